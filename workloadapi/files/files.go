@@ -3,7 +3,8 @@
 // A certificate must never be seen with another certificate's key, so all files change together, as in a Kubernetes
 // volume. Each generation has its own folder, ..data links to the newest, and svid.pem and the others link through
 // ..data. The previous generation stays until the next change. A program that reads several files should open the
-// folder ..data once, or reload when it is told that all files are in place.
+// folder ..data once, or reload when it is told that all files are in place. The name of a deleted generation stays
+// for a while as a link to ..data, for programs that cache resolved paths.
 //
 // The folder may belong to the program's user while root writes. So every change goes through the open folder, every
 // file is newly made, and its owner and mode are set through the open file.
@@ -12,7 +13,6 @@
 package files
 
 import (
-	"bytes"
 	"cmp"
 	"crypto/rand"
 	"errors"
@@ -26,12 +26,13 @@ import (
 	"syscall"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/workloadapi/internal/generations"
 )
 
 const (
-	DataLink   = "..data" // links to the newest generation
-	generation = "..at-"  // followed by a random suffix
-	nextSuffix = ".next"  // of a file or link that is about to be renamed
+	DataLink   = generations.DataLink // links to the newest generation
+	generation = generations.Prefix   // followed by a random suffix
+	nextSuffix = ".next"              // of a file or link that is about to be renamed
 )
 
 // File is one file of a generation. Its name must pass IsName.
@@ -57,7 +58,7 @@ func IsName(name string) bool {
 }
 
 // Publish makes files the newest generation in dir. A crash leaves the one before, and a folder that the next call
-// removes.
+// removes. If the newest generation already has exactly these files, it stays, and only the older ones go.
 func Publish(dir string, files []File) error {
 	root, err := openFolder(dir, true)
 	if err != nil {
@@ -75,20 +76,23 @@ func Publish(dir string, files []File) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("reading the \"..data\" symlink, which points to the current files, in %s: %w", dir, err)
 	}
-	at := generation + rand.Text()[:12]
-	if err = writeGeneration(root, at, before, files); err == nil {
-		err = relink(root, DataLink, at)
-	}
-	if err != nil {
-		_ = root.RemoveAll(at) // or the next call does
-		return fmt.Errorf("in %s: %w", dir, err)
+	at := before
+	if !isCurrent(root, before, files) {
+		at = generation + rand.Text()[:12]
+		if err = writeGeneration(root, at, before, files); err == nil {
+			err = relink(root, DataLink, at)
+		}
+		if err != nil {
+			_ = root.RemoveAll(at) // or the next call does
+			return fmt.Errorf("in %s: %w", dir, err)
+		}
 	}
 	for _, f := range files {
 		if err := relink(root, f.Name, filepath.Join(DataLink, f.Name)); err != nil {
 			return fmt.Errorf("in %s: %w", dir, err)
 		}
 	}
-	return removeOld(root, at, before) // readers of the previous generation may finish
+	return generations.Retire(root, at, before) // readers of the previous generation may finish
 }
 
 func writeGeneration(root *os.Root, name, before string, files []File) error {
@@ -118,16 +122,6 @@ func writeGeneration(root *os.Root, name, before string, files []File) error {
 		}
 	}
 	return errors.Join(d.Chmod(0o755), d.Sync()) // each file has its own mode
-}
-
-// holds reports whether path is a regular file with f's data and mode.
-func holds(root *os.Root, path string, f File) bool {
-	if info, err := root.Lstat(path); err != nil || info.Mode() != f.Mode || info.Size() != int64(len(f.Data)) {
-		return false
-	}
-	data, err := root.ReadFile(path)
-	defer clear(data)
-	return err == nil && bytes.Equal(data, f.Data)
 }
 
 // create writes a new file. It fails if the name exists, even as a link.
@@ -228,22 +222,7 @@ func relink(root *os.Root, name, target string) error {
 	return nil
 }
 
-// removeOld deletes older generations, including their keys.
-func removeOld(root *os.Root, kept ...string) error {
-	names, err := fs.ReadDir(root.FS(), ".")
-	if err != nil {
-		return fmt.Errorf("looking for older files: %w", err)
-	}
-	var errs []error
-	for _, n := range names {
-		if strings.HasPrefix(n.Name(), generation) && !slices.Contains(kept, n.Name()) && n.IsDir() {
-			errs = append(errs, root.RemoveAll(n.Name()))
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// Prune deletes all generations but the newest.
+// Prune deletes all generations but the newest, and the expired links that have replaced earlier ones.
 func Prune(dir string) error {
 	root, err := openFolder(dir, false)
 	if err != nil {
@@ -255,7 +234,7 @@ func Prune(dir string) error {
 		return fmt.Errorf("cannot remove outdated files, because the \"..data\" symlink to the current files is "+
 			"unreadable: %w", err)
 	}
-	return removeOld(root, newest)
+	return generations.Retire(root, newest)
 }
 
 // Withdraw removes a file from every generation, and overwrites it for those who have it open. It cannot reach a file

@@ -185,7 +185,7 @@ func TestReplaceInherits(t *testing.T) {
 func TestWithdrawUnlinksAllBeforeItOverwrites(t *testing.T) {
 	dir, list := t.TempDir(), []File{{Name: "key", Data: []byte("k"), Mode: 0o600, Carry: true}}
 	must(t, Publish(dir, list))
-	must(t, Publish(dir, list))
+	must(t, Publish(dir, append(list, File{Name: "other", Mode: 0o600})))
 	watch, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	must(t, err)
 	defer unix.Close(watch)

@@ -63,7 +63,7 @@ func TestAFolderKeepsItsReceipts(t *testing.T) {
 	f = newFolder(f.Dir)
 	f.Restore()
 	f.Fail(errors.New("too many open files"))
-	wantFiles(t, f, "a1", 2)
+	wantFiles(t, f, "a1", 1)
 	if req := f.Request(); req.Receipts["shop/a"] != receipt || len(req.Uses) != 2 {
 		t.Errorf("after a restart it asks %v, want the receipt and both fields", req)
 	}

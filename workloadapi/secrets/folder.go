@@ -1,6 +1,7 @@
 package secrets
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/workloadapi/files"
+	"countersign.io/countersign/workloadapi/internal/generations"
 )
 
 const (
@@ -40,15 +42,14 @@ type Folder struct {
 	GID  int
 
 	written int       // Set.edits at the last write
-	pruneAt time.Time // when the previous generation goes; zero: there is none
+	pruneAt time.Time // when the previous generation or the oldest link goes; zero: there is none
 	started bool
 }
 
 // Restore takes up the files of an earlier process. Sync removes what it could not read.
 func (f *Folder) Restore() {
-	var e ends
-	data, err := os.ReadFile(filepath.Join(f.Dir, files.DataLink, endsFile))
-	if err != nil || json.Unmarshal(data, &e) != nil || e.Version != endsVersion {
+	e, ok := f.readEnds()
+	if !ok {
 		return
 	}
 	f.until = At(e.Identity)
@@ -62,6 +63,7 @@ func (f *Folder) Restore() {
 			if receipt := e.Receipts[it.Name]; receipt != "" {
 				f.receipts[it.Name] = receipt
 			}
+			var err error
 			if f.values[it.Key], err = os.ReadFile(filepath.Join(f.Dir, files.DataLink, it.Key)); err != nil {
 				lost = append(lost, it.Name)
 			}
@@ -70,6 +72,12 @@ func (f *Folder) Restore() {
 	for _, name := range lost {
 		f.withdraw(name, nil)
 	}
+}
+
+func (f *Folder) readEnds() (e ends, ok bool) {
+	data, err := os.ReadFile(filepath.Join(f.Dir, files.DataLink, endsFile))
+	ok = err == nil && json.Unmarshal(data, &e) == nil && e.Version == endsVersion
+	return e, ok
 }
 
 // Sync makes the files equal to the Set, and returns when to call it again.
@@ -97,7 +105,10 @@ func (f *Folder) Sync() (wait time.Duration, err error) {
 	if err := files.Prune(f.Dir); err != nil {
 		return min(wait, retryWrite), fmt.Errorf("removing replaced secrets: %w", err)
 	}
-	f.pruneAt = time.Time{}
+	f.pruneAt = generations.NextExpiry(f.Dir)
+	if !f.pruneAt.IsZero() {
+		wait = min(wait, time.Until(f.pruneAt))
+	}
 	return wait, nil
 }
 
@@ -114,10 +125,33 @@ func (f *Folder) publish(values map[string][]byte) error {
 		return err
 	}
 	list := []files.File{{Name: endsFile, Data: data, Mode: 0o600}}
+	if f.isWritten(values) {
+		// One rename records the new times. Publish then finds nothing new, and leaves the values at their paths.
+		if err := files.Replace(filepath.Join(f.Dir, files.DataLink), list); err != nil {
+			return err
+		}
+	}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		list = append(list, files.File{Name: key, Data: values[key], Mode: f.Mode, GID: f.GID, Carry: true})
 	}
 	return files.Publish(f.Dir, list)
+}
+
+// isWritten reports whether the newest generation was written for just the secrets that are held, with these values.
+func (f *Folder) isWritten(values map[string][]byte) bool {
+	e, ok := f.readEnds()
+	if !ok || !slices.Equal(slices.Sorted(maps.Keys(e.Secrets)), slices.Sorted(maps.Keys(f.expires))) {
+		return false
+	}
+	for key, value := range values {
+		data, err := os.ReadFile(filepath.Join(f.Dir, files.DataLink, key))
+		same := err == nil && bytes.Equal(data, value)
+		clear(data)
+		if !same {
+			return false
+		}
+	}
+	return true
 }
 
 // Remove wipes the files and deletes the folder.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -32,6 +33,7 @@ func wantFiles(t *testing.T, f *Folder, want string, generations int) {
 	user, _ := os.ReadFile(filepath.Join(f.Dir, "user"))
 	port, _ := os.ReadFile(filepath.Join(f.Dir, "port"))
 	all, _ := filepath.Glob(filepath.Join(f.Dir, "..at-*", "user"))
+	all = slices.DeleteFunc(all, func(path string) bool { return !must(os.Lstat(filepath.Dir(path))).IsDir() })
 	if got := string(user) + string(port); err != nil || got != want || len(all) != generations {
 		t.Fatalf("%q in %d generations, %v: want %q in %d", got, len(all), err, want, generations)
 	}
@@ -54,7 +56,7 @@ func TestFolder(t *testing.T) {
 		f = newFolder(f.Dir)
 		f.Restore()
 		f.Fail(identity.ErrUnavailable)
-		wantFiles(t, f, "c3", 2)
+		wantFiles(t, f, "c3", 1)
 		time.Sleep(time.Hour)
 		wantFiles(t, f, "", 0)
 
@@ -68,7 +70,7 @@ func TestFolder(t *testing.T) {
 	})
 }
 
-// Every new SVID makes a generation. A program that opened a value before must read it on, until it is withdrawn.
+// Every change makes a generation. A program that opened a value before must read it on, until it is withdrawn.
 func TestWithdrawalReachesOldReaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFolder(t.TempDir())
@@ -90,7 +92,7 @@ func TestWithdrawalReachesOldReaders(t *testing.T) {
 		wantFiles(t, f, "a2", 2)
 		f = newFolder(f.Dir)
 		f.Restore()
-		wantFiles(t, f, "a2", 2)
+		wantFiles(t, f, "a2", 1)
 		time.Sleep(readersTime)
 		wantFiles(t, f, "a2", 1)
 		wantOpen('a')

@@ -93,7 +93,7 @@ func TestFolderKeepsItsLogin(t *testing.T) {
 		t.Fatalf("the leases are %v", f.Leases())
 	}
 	f.Apply(State{Name: shop, Secret: &secretv1.Secret{Id: "one"}})
-	wantFiles(t, f, "a", 2)
+	wantFiles(t, f, "a", 1)
 	f.Apply(State{Name: shop, Secret: &secretv1.Secret{Id: "another"}})
 	if wantFiles(t, f, "", 0); len(f.Leases()) != 0 || !Passing(f.Why(shop)) {
 		t.Errorf("after a login that it lacks: %v, %v", f.Leases(), f.Why(shop))

@@ -107,6 +107,9 @@ func TestPublish(t *testing.T) {
 	}
 	var got []string
 	for _, n := range names {
+		if target, _ := os.Readlink(filepath.Join(dir, n.Name())); target == files.DataLink {
+			continue // only the name of a deleted generation
+		}
 		got = append(got, strings.Split(n.Name(), "-")[0])
 	}
 	if want := "..at ..at ..data bundle bundle.pem key.pem svid.pem"; strings.Join(got, " ") != want {
