@@ -72,6 +72,12 @@ func TestFifthReleaseFolder(t *testing.T) {
 	if m.data.BackupRevision() == 0 {
 		t.Error("backup.json gives no revision, want that of the sample's backup")
 	}
+	m.wantContinuedAuditLog(t, stop, 51)
+}
+
+// wantContinuedAuditLog stops the member, and verifies the sample's audit log with the records that were added to it.
+func (m *member) wantContinuedAuditLog(t *testing.T, stop func(), sampleRecords uint64) {
+	t.Helper()
 	root, err := x509.ParseCertificate(m.store.Bundle().X509[0])
 	if err != nil {
 		t.Fatal(err)
@@ -79,9 +85,10 @@ func TestFifthReleaseFolder(t *testing.T) {
 	stop()
 	roots := x509.NewCertPool()
 	roots.AddCert(root)
-	rep, err := audit.VerifyDir(filepath.Join(c.DataDir, "audit"), audit.VerifyConfig{Roots: roots})
-	if err != nil || len(rep.Faults) > 0 || rep.Records <= 51 {
-		t.Errorf("the audit log is %+v (%v), want no faults, and more than the sample's 51 records", rep, err)
+	rep, err := audit.VerifyDir(filepath.Join(m.c.DataDir, "audit"), audit.VerifyConfig{Roots: roots})
+	if err != nil || len(rep.Faults) > 0 || rep.Records <= sampleRecords {
+		t.Errorf("the audit log is %+v (%v), want no faults, and more than the sample's %d records",
+			rep, err, sampleRecords)
 	}
 }
 
