@@ -78,7 +78,7 @@ func TestManualSuites(t *testing.T) {
 	for _, l := range harness.DutyLines(t) {
 		command := strings.TrimSpace(m.OK("MAKEFLAGS='-n --no-print-directory' " + l.Text))
 		if strings.Contains(command, "go test ") {
-			m.OK("GOFLAGS=-n " + command + " 2>&1 | tail -n 5")
+			m.OK(`GOFLAGS="$GOFLAGS -n" ` + command + " 2>&1 | tail -n 5")
 			continue
 		}
 		// Go's flag package stops at the first wrong flag, and names it before the usage.
@@ -91,5 +91,5 @@ func TestManualSuites(t *testing.T) {
 // TestImage runs the tests of "make image", which is a separate module.
 func TestImage(t *testing.T) {
 	harness.Slow(t) // the kube suite builds and runs the images in CI
-	inCheckout(t).OK("CGO_ENABLED=0 GOFLAGS=-trimpath go test -C deploy/image -vet=off -count 1 .")
+	inCheckout(t).OK("CGO_ENABLED=0 go test -C deploy/image -vet=off -count 1 .")
 }
