@@ -59,22 +59,29 @@ type drill struct {
 	faults     int
 }
 
+// releaseBefore returns the release from which the drill upgrades to a commit.
+func releaseBefore(commit string) string {
+	switch commit {
+	case harness.FifthCommit:
+		return harness.FourthCommit
+	case harness.LastCommit:
+		return harness.FifthCommit
+	}
+	return harness.LastCommit
+}
+
 func newDrill(ctx context.Context, t *testing.T, p plan, target *release) *drill {
 	d := &drill{ctx: ctx, t: t, plan: p, random: rand.New(rand.NewPCG(p.seed, 1)), manual: target, target: target,
 		shared: filepath.Join(t.TempDir(), "shared"), machines: map[string]*machine{}, safe: map[string]string{},
 		secrets: map[string]string{}, round: round{procedure: procedure{name: "install"}}}
 	if p.beginsWithLastRelease() {
-		before := harness.LastCommit
-		if target.commit == before { // a release cannot be upgraded to itself
-			before = harness.FourthCommit
-		}
-		d.manual = loadRelease(t, before)
+		d.manual = loadRelease(t, releaseBefore(target.commit))
 	}
 	d.must(os.CopyFS(d.shared, os.DirFS("testdata/drill")))
 	workload := harness.TextOf(t, filepath.Join(harness.Bin, "workload"))
 	d.must(os.WriteFile(filepath.Join(d.shared, "workload"), []byte(workload), 0o755))
 	for _, r := range slices.Compact([]*release{d.manual, d.target}) {
-		d.must(os.CopyFS(filepath.Join(d.shared, r.folder()), os.DirFS(harness.BuildDeb(t, r.commit))))
+		d.must(os.CopyFS(filepath.Join(d.shared, r.folder()), os.DirFS(harness.Built(t, harness.Deb(r.commit)))))
 	}
 	for _, part := range parts() {
 		if p.has(part.name) {

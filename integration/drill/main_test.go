@@ -32,7 +32,9 @@ var (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, "apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
+	flag.Parse()
+	builds := []harness.Build{harness.Deb(*commitFlag), harness.Deb(releaseBefore(*commitFlag))}
+	harness.MainWith(m, builds, "apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
 }
 
 func TestDrill(t *testing.T) {

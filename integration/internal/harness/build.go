@@ -33,14 +33,35 @@ const ThirdCommit = "8e56fc6e"
 // FourthCommit is release 0.4.0. Its level is 5.
 const FourthCommit = "1db91e07"
 
-// LastCommit is the newest release, 0.5.0, and LastLevel is its level. The working tree may have the same level.
+// FifthCommit is release 0.5.0. Its level is 6.
+const FifthCommit = "6bdd17a5"
+
+// LastCommit is the newest release, 0.6.0, and LastLevel is its level. The working tree may have the same level.
 const (
-	LastCommit = "6bdd17a5"
-	LastLevel  = 6
+	LastCommit = "c4a58e27"
+	LastLevel  = 7
 )
 
-// buildOnce returns the directory of a variant of the programs, and builds it unless a suite of this run already has.
-func buildOnce(variant string, build func(dir string) error) (string, error) {
+var errNotInClone = errors.New("the commit is not in this clone (a shallow one, or no git)")
+
+// A Build makes programs, packages or images with BuildOnce, and returns their path.
+type Build func() (string, error)
+
+// Built returns the result of a build. Call it before the test's time limit begins, because -prepare may not have run.
+func Built(t *testing.T, build Build) string {
+	t.Helper()
+	path, err := build()
+	if errors.Is(err, errNotInClone) {
+		t.Skip(err)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+// BuildOnce returns the directory of a variant of the programs, and builds it unless a suite of this run already has.
+func BuildOnce(variant string, build func(dir string) error) (string, error) {
 	if RaceEnabled {
 		variant += "-race"
 	}
@@ -68,21 +89,26 @@ func buildOnce(variant string, build func(dir string) error) (string, error) {
 func goBuild(dir string, env []string, args ...string) error {
 	cmd := exec.Command("go", append([]string{"build", "-ldflags=-w", "-o", dir + "/"}, args...)...)
 	cmd.Dir, cmd.Env = "..", append(os.Environ(), env...)
+	return RunBuild(cmd)
+}
+
+// RunBuild runs a command of a build. If the command fails, the error includes its output.
+func RunBuild(cmd *exec.Cmd) error {
 	if out, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("building: %w\n%s", err, out)
+		return fmt.Errorf("running %s: %w\n%s", cmd, err, out)
 	}
 	return nil
 }
 
 func buildCurrent() (string, error) {
-	return buildOnce("current", func(dir string) error {
+	return BuildOnce("current", func(dir string) error {
 		return cluster.Build(context.Background(), "..", dir, RaceEnabled)
 	})
 }
 
 // BuildStatic returns the directory of the programs that run in pods, where there is no C library.
 func BuildStatic() (string, error) {
-	return buildOnce("static", func(dir string) error {
+	return BuildOnce("static", func(dir string) error {
 		// go build keeps these copies if they are static already, which saves linking them again.
 		if err := errors.Join(os.CopyFS(dir, os.DirFS(Bin)), goBuild(dir, []string{"CGO_ENABLED=0"},
 			"./cmd/countersign", "./cmd/countersign-agent", "./integration/workload", "./integration/pod",
@@ -99,7 +125,7 @@ func BuildStatic() (string, error) {
 
 // BuildWithFaults returns the path of a member whose clock and snapshots the environment controls.
 func BuildWithFaults() (string, error) {
-	dir, err := buildOnce("faults", func(dir string) error {
+	dir, err := BuildOnce("faults", func(dir string) error {
 		tags, err := cluster.BuildTags("..", "faults")
 		if err != nil {
 			return err
@@ -109,63 +135,90 @@ func BuildWithFaults() (string, error) {
 	return filepath.Join(dir, "countersign"), err
 }
 
-// BuildRelease builds a commit from the repository's history, and returns the directory of its programs.
+// BuildRelease builds a commit from the repository's history, and returns the directory of its programs. A test with
+// any commit but the last release is a slow one, because each release takes minutes to compile.
 func BuildRelease(t *testing.T, commit string) string {
 	t.Helper()
-	// An older release has other dependencies, which take minutes to compile.
-	if commit != LastCommit && commit != FourthCommit {
+	if commit != LastCommit {
 		Slow(t)
 	}
-	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
-		t.Skipf("commit %s is not in this clone (a shallow one, or no git): %v", commit, err)
+	return Built(t, release(commit))
+}
+
+// Releases returns the builds of those commits for which BuildRelease does not skip a test as slow.
+func Releases(commits ...string) []Build {
+	var builds []Build
+	for _, commit := range commits {
+		if commit == LastCommit || SlowEnabled() {
+			builds = append(builds, release(commit))
+		}
 	}
-	dir, err := buildOnce(commit, func(dir string) error {
-		return cluster.Build(t.Context(), SourceOf(t, commit), dir, RaceEnabled)
-	})
+	return builds
+}
+
+func release(commit string) Build {
+	return func() (string, error) {
+		if commit == "" {
+			return Bin, nil
+		}
+		return BuildOnce(commit, func(dir string) error {
+			source, err := sourceOf(commit)
+			if err != nil {
+				return err
+			}
+			return cluster.Build(context.Background(), source, dir, RaceEnabled)
+		})
+	}
+}
+
+// SourceOf returns a directory with the source of a commit, which tests share. That of "" is the working tree.
+func SourceOf(t *testing.T, commit string) string {
+	t.Helper()
+	source, err := sourceOf(commit)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return dir
+	return source
 }
 
-// SourceOf returns a directory with the source of a commit. That of "" is the working tree.
-func SourceOf(t *testing.T, commit string) string {
-	t.Helper()
+func sourceOf(commit string) (string, error) {
 	if commit == "" {
-		return ".."
+		return "..", nil
 	}
-	const unpack = `git -C .. archive "$0" | tar -x -C "$1"`
-	src := t.TempDir()
-	if out, err := exec.Command("sh", "-ec", unpack, commit, src).CombinedOutput(); err != nil {
-		t.Fatalf("unpacking %s: %v: %s", commit, err, out)
+	if err := exec.Command("git", "cat-file", "-e", commit+"^{commit}").Run(); err != nil {
+		return "", fmt.Errorf("%s: %w: %w", commit, errNotInClone, err)
 	}
-	return src
+	return BuildOnce("source-"+commit, func(dir string) error {
+		return RunBuild(exec.Command("sh", "-ec", `git -C .. archive "$0" | tar -x -C "$1"`, commit, dir))
+	})
 }
 
-// BuildDeb returns a directory with the .deb of a commit, or of the working tree for "". The commit's own packer makes
-// it. Its man pages and completions are empty, because making them takes longer than all the rest.
-func BuildDeb(t *testing.T, commit string) string {
-	t.Helper()
-	const pack = `mkdir -p "$STAGE"/{man,completions/{bash,zsh,fish}}
+// Deb builds a directory with the .deb of a commit, or of the working tree for "". The commit's own packer makes it.
+// Its man pages and completions are empty, because making them takes longer than all the rest.
+func Deb(commit string) Build {
+	return func() (string, error) {
+		return BuildOnce("deb-"+cmp.Or(commit, "current"), func(dir string) error { return packDeb(commit, dir) })
+	}
+}
+
+func packDeb(commit, dir string) error {
+	const pack = `STAGE=$(mktemp -d)
+		trap 'rm -rf "$STAGE"' EXIT
+		mkdir -p "$STAGE"/{man,completions/{bash,zsh,fish}}
 		touch "$STAGE"/{man/countersign.1.gz,completions/{bash,zsh,fish}/countersign}
 		ln -s "$PROGRAMS" "$STAGE/$ARCH"
 		go run -C deploy/packages . -stage "$STAGE" -out "$OUT" -arch "$ARCH" -format deb -time "$EPOCHSECONDS" \
 		  -version "$(<internal/version/VERSION)"`
-	programs := Bin
-	if commit != "" {
-		programs = BuildRelease(t, commit)
-	}
-	dir, err := buildOnce("deb-"+cmp.Or(commit, "current"), func(dir string) error {
-		cmd := exec.CommandContext(t.Context(), "bash", "-ec", pack)
-		cmd.Dir = SourceOf(t, commit)
-		cmd.Env = append(os.Environ(), "STAGE="+t.TempDir(), "PROGRAMS="+programs, "ARCH="+runtime.GOARCH, "OUT="+dir)
-		if out, err := cmd.CombinedOutput(); err != nil {
-			return fmt.Errorf("packing: %w\n%s", err, out)
-		}
-		return nil
-	})
+	programs, err := release(commit)()
 	if err != nil {
-		t.Fatal(err)
+		return err
 	}
-	return dir
+	source, err := sourceOf(commit)
+	if err != nil {
+		return err
+	}
+	cmd := exec.Command("bash", "-ec", pack)
+	cmd.Dir = source
+	cmd.Env = append(os.Environ(), "PROGRAMS="+programs, "ARCH="+runtime.GOARCH, "OUT="+dir)
+	return RunBuild(cmd)
 }

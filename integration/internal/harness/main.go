@@ -13,10 +13,18 @@ import (
 	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 )
 
+var prepare = flag.Bool("prepare", false, "install the tools and build what the tests need, but run no test")
+
 // Main is a suite's TestMain. It installs the named tools (see integration/tools/install), builds the programs and runs
 // the tests. Their working directory is integration/, so that all suites share its testdata.
 func Main(m *testing.M, tools ...string) {
-	code, err := runSuite(m, tools)
+	MainWith(m, nil, tools...)
+}
+
+// MainWith is Main for a suite whose tests need further builds. The flag -prepare runs those, so that they take neither
+// a test's time nor the CPU of the tests beside it.
+func MainWith(m *testing.M, builds []Build, tools ...string) {
+	code, err := runSuite(m, builds, tools)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		code = 1
@@ -24,8 +32,7 @@ func Main(m *testing.M, tools ...string) {
 	os.Exit(code)
 }
 
-func runSuite(m *testing.M, tools []string) (code int, err error) {
-	prepare := flag.Bool("prepare", false, "install the tools and build the programs, but run no test")
+func runSuite(m *testing.M, builds []Build, tools []string) (code int, err error) {
 	flag.Parse()
 	if flag.Lookup("test.list").Value.String() != "" {
 		return m.Run(), nil
@@ -50,11 +57,29 @@ func runSuite(m *testing.M, tools []string) (code int, err error) {
 		}
 		defer os.RemoveAll(buildDir)
 	}
-	if Bin, err = buildCurrent(); err != nil || *prepare {
+	if Bin, err = buildCurrent(); err != nil {
 		return 0, err
+	}
+	if *prepare {
+		return 0, prepareBuilds(builds)
 	}
 	defer closeNodes()
 	return hsmtest.Run(m), nil
+}
+
+// prepareBuilds does nothing if TEST selects some tests (see integration/run). Most tests need none of the builds, and
+// the others run theirs when they begin.
+func prepareBuilds(builds []Build) error {
+	if selected := os.Getenv("TEST"); selected != "" && selected != "." {
+		return nil
+	}
+	for _, build := range builds {
+		// The tests that need a missing commit are skipped, and say so.
+		if _, err := build(); err != nil && !errors.Is(err, errNotInClone) {
+			return err
+		}
+	}
+	return nil
 }
 
 func installTools(tools []string) error {

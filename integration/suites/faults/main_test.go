@@ -10,5 +10,5 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, "prometheus", "apt:iproute2", "apt:strace")
+	harness.MainWith(m, []harness.Build{harness.BuildWithFaults}, "prometheus", "apt:iproute2", "apt:strace")
 }

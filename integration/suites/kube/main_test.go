@@ -15,5 +15,5 @@ func TestMain(m *testing.M) {
 	if harness.SlowEnabled() {
 		tools = append(tools, "gvisor", "envoy") // the shared node needs gVisor when it starts
 	}
-	harness.Main(m, tools...)
+	harness.MainWith(m, []harness.Build{harness.BuildStatic, buildImages}, tools...)
 }

@@ -45,28 +45,24 @@ func rolled(p *harness.Play, what string) {
 	p.T.Logf("%s: took %v", what, harness.Since(began))
 }
 
-// realImages are those of make image, on the node.
-func realImages(p *harness.Play, tag string) {
-	p.T.Helper()
-	dir := p.T.TempDir()
-	cmd := exec.CommandContext(p.Ctx, "go", "run", ".", "-root", "../..", "-out", dir, "-version", tag,
-		"-repo", "node.test", "-arch", "amd64")
-	cmd.Dir = "../deploy/image"
-	if out, err := cmd.CombinedOutput(); err != nil {
-		p.T.Fatalf("making the images: %v: %s", err, out)
-	}
-	if err := p.N.Import(p.Ctx, filepath.Join(dir, "countersign.tar"),
-		filepath.Join(dir, "countersign-agent.tar")); err != nil {
-		p.T.Fatal(err)
-	}
+// buildImages builds the images of make image, with the tag "real".
+func buildImages() (string, error) {
+	return harness.BuildOnce("images", func(dir string) error {
+		return harness.RunBuild(exec.Command("go", "run", "-C", "../deploy/image", ".", "-root", "../..", "-out", dir,
+			"-version", "real", "-repo", "node.test", "-arch", "amd64"))
+	})
 }
 
 // TestStageUpgrade upgrades members and agent to the images of make image, tries one that does not exist, and rolls
 // back, while pods shake hands all the time: none fails. Their SVIDs last 2 min, renewed after one: longer than an
 // agent is away on a machine that has other things to do, shorter than all of this.
 func TestStageUpgrade(t *testing.T) {
+	images := harness.Built(t, buildImages)
 	p := onStage(t)
-	realImages(p, "real")
+	if err := p.N.Import(p.Ctx, filepath.Join(images, "countersign.tar"),
+		filepath.Join(images, "countersign-agent.tar")); err != nil {
+		t.Fatal(err)
+	}
 	k := talkingThroughRestarts(p)
 	k.shaken(50)
 	t.Cleanup(func() { // for the tests that follow

@@ -10,5 +10,9 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, "servers", "apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
+	builds := []harness.Build{packages("deb")}
+	if harness.SlowEnabled() {
+		builds = append(builds, packages(allFormats))
+	}
+	harness.MainWith(m, builds, "servers", "apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
 }

@@ -15,6 +15,8 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
+const allFormats = "deb rpm tar.gz"
+
 // TestPackage installs the .deb under a real systemd, sets a member and an agent up, upgrades and removes it. The steps
 // are in testdata/packages/steps.
 func TestPackage(t *testing.T) {
@@ -25,7 +27,7 @@ func TestPackage(t *testing.T) {
 // TestPackageOtherFormats goes on with the tarball, the .rpm, and a member that joins.
 func TestPackageOtherFormats(t *testing.T) {
 	harness.Slow(t, "apt:rpm")
-	runPackageSteps(t, "deb rpm tar.gz", "deb", "others")
+	runPackageSteps(t, allFormats, "deb", "others")
 }
 
 // TestPackageRunsAWSCLI has the real AWS CLI get a token inside the agent's sandbox. The machine has only loopback.
@@ -38,13 +40,13 @@ func TestPackageRunsAWSCLI(t *testing.T) {
 // TestPackageOfLastRelease upgrades the .deb that the last release's own Makefile builds.
 func TestPackageOfLastRelease(t *testing.T) {
 	harness.Slow(t)
-	run, dir, source := packageRunner(t), t.TempDir(), t.TempDir()
-	run("sh", "-ec", `git -C .. archive "$0" | tar -x -C "$1"`, harness.LastCommit, source)
-	// In a clone without tags, that Makefile takes the commit for the version.
-	run("make", "-s", "-C", source, "package", "ARCHS="+runtime.GOARCH, "FORMATS=deb", "PKGDIR="+dir+"/old",
-		"VERSION="+harness.LastCommit)
-	run("make", "-s", "-C", "..", "package", "ARCHS="+runtime.GOARCH, "FORMATS=deb", "PKGDIR="+dir+"/new")
-	runOnMachine(t, run, dir, "last_release")
+	dir := t.TempDir()
+	for name, source := range map[string]string{"old": harness.SourceOf(t, harness.LastCommit), "new": ".."} {
+		if err := makePackage(source, "FORMATS=deb", "PKGDIR="+dir+"/"+name); err != nil {
+			t.Fatal(err)
+		}
+	}
+	runOnMachine(t, packageRunner(t), dir, "last_release")
 }
 
 // packageRunner returns a function that runs a command, which must succeed.
@@ -67,13 +69,34 @@ func packageRunner(t *testing.T) func(argv ...string) {
 	}
 }
 
+// makePackage runs make package, which starts programs that have the clouds' libraries. It has no network wherever
+// that can be arranged, because -prepare runs outside the suite's network namespace.
+func makePackage(source string, variables ...string) error {
+	launcher := "./isolate"
+	if exec.Command(launcher, "true").Run() != nil {
+		launcher = "env"
+	}
+	args := append([]string{"make", "-s", "-C", source, "package", "ARCHS=" + runtime.GOARCH}, variables...)
+	return harness.RunBuild(exec.Command(launcher, args...))
+}
+
+// packages builds two versions of the packages into the directories old and new. Both have today's programs.
+func packages(formats string) harness.Build {
+	return func() (string, error) {
+		return harness.BuildOnce("packages-"+strings.ReplaceAll(formats, " ", "-"), func(dir string) error {
+			if err := makePackage("..", "FORMATS="+formats, "VERSION=v0.2.0", "PKGDIR="+dir+"/new"); err != nil {
+				return err
+			}
+			return harness.RunBuild(exec.Command("go", "run", "-C", "../deploy/packages", ".", "-version", "v0.1.0",
+				"-stage", dir+"/new/stage", "-out", dir+"/old", "-arch", runtime.GOARCH, "-format", formats))
+		})
+	}
+}
+
 func runPackageSteps(t *testing.T, formats string, parts ...string) {
+	built := harness.Built(t, packages(formats))
 	run, dir := packageRunner(t), t.TempDir()
-	run("make", "-s", "-C", "..", "package", "ARCHS="+runtime.GOARCH, "FORMATS="+formats, "VERSION=v0.2.0",
-		"PKGDIR="+dir+"/new")
-	// The release before has the same programs.
-	run("go", "run", "-C", "../deploy/packages", ".", "-stage", dir+"/new/stage", "-out", dir+"/old",
-		"-arch", runtime.GOARCH, "-format", formats, "-version", "v0.1.0")
+	run("cp", "-a", built+"/old", built+"/new", dir)
 	run("cp", "testdata/packages/aws.py", "testdata/packages/service.py", "../docs/SECRETS.md", dir)
 	run("ln", "-s", cluster.Tool("awscli"), dir+"/awscli")
 	// The units and scripts of the last release that ran the agent as the member's user.

@@ -18,7 +18,7 @@ import (
 // TestMeshKeyExchange checks on the node's network what docs/POST-QUANTUM.md says about pods.
 func TestMeshKeyExchange(t *testing.T) {
 	harness.Slow(t)
-	released := harness.BuildRelease(t, "6bdd17a5") // 0.5.0, the last release that does not offer the hybrid
+	released := harness.BuildRelease(t, harness.FifthCommit) // the last release that does not offer the hybrid
 	p := newMeshCluster(t, "example.org")
 	p.installMesh(gatewayValues()...)
 	p.sideBySide(map[string]func(*meshPlay){

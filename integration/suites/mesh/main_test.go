@@ -10,5 +10,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, "kubernetes", "kubeapi", "containerd", "nginx", "servers", "apt:curl", "apt:nghttp2-client")
+	builds := append(harness.Releases(harness.FifthCommit), harness.BuildStatic)
+	harness.MainWith(m, builds,
+		"kubernetes", "kubeapi", "containerd", "nginx", "servers", "apt:curl", "apt:nghttp2-client")
 }

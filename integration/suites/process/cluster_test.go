@@ -20,11 +20,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/store"
 )
 
 func well(n int) func(*harness.ClusterStatus) bool {
 	return func(s *harness.ClusterStatus) bool {
-		return s.Healthy && len(s.Members) == n && s.FailureTolerance == (n-1)/2 && s.Level == 7
+		return s.Healthy && len(s.Members) == n && s.FailureTolerance == (n-1)/2 && s.Level == store.Level
 	}
 }
 
@@ -34,7 +35,7 @@ func TestClusterCare(t *testing.T) {
 	c := harness.NewCare(t, 3, "")
 	first := c.Status(c.Members[1], "the cluster is well", well(3))
 	for _, m := range first.Members {
-		if !m.Voter || !m.Issuing || m.Level != 7 || m.Version == "" || m.DiskFree == "" {
+		if !m.Voter || !m.Issuing || m.Level != store.Level || m.Version == "" || m.DiskFree == "" {
 			t.Errorf("%+v", m)
 		}
 	}

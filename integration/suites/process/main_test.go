@@ -10,5 +10,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, "prometheus", "apt:softhsm2")
+	builds := harness.Releases(harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit, harness.LastCommit)
+	harness.MainWith(m, builds, "prometheus", "apt:softhsm2")
 }

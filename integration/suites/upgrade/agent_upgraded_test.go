@@ -13,9 +13,7 @@ import (
 // keys, so the agent gets its key on record by itself. The reboot after that does not lock it out.
 func TestAgentUpgraded(t *testing.T) {
 	t.Parallel()
-	for _, commit := range []string{
-		harness.OldCommit, harness.SecondCommit, harness.ThirdCommit, harness.FourthCommit, harness.LastCommit,
-	} {
+	for _, commit := range allReleases {
 		t.Run(commit, func(t *testing.T) { agentUpgraded(t, harness.BuildRelease(t, commit)) })
 	}
 }

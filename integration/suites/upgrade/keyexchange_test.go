@@ -17,7 +17,7 @@ func TestSkewKeyExchange(t *testing.T) {
 	harness.Slow(t)
 	t.Parallel()
 	type end struct{ bin, godebug, postQuantum string }
-	released := harness.BuildRelease(t, "6bdd17a5") // 0.5.0, the last release that does not offer the hybrid
+	released := harness.BuildRelease(t, harness.FifthCommit) // the last release that does not offer the hybrid
 	current, off := end{harness.Bin, "", ""}, end{harness.Bin, "", "false"}
 	fips, fipsOff := end{harness.Bin, "fips140=only", ""}, end{harness.Bin, "fips140=only", "false"}
 	old, oldFIPS := end{released, "", ""}, end{released, "fips140=only", ""}

@@ -10,5 +10,5 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m)
+	harness.MainWith(m, harness.Releases(allReleases...))
 }

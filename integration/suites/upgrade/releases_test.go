@@ -6,11 +6,15 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/store"
 )
 
-// fromRecentReleases runs a test with the programs and the level of the last release. While the working tree has that
-// level too, such an upgrade neither raises nor holds a level, so the test then also runs with 0.4.0.
+var allReleases = []string{
+	harness.OldCommit, harness.SecondCommit, harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit,
+	harness.LastCommit,
+}
+
+// fromRecentReleases runs a test with the programs and the level of the last release, and as a slow test with those of
+// the release before. While the working tree has the last release's level, only the slow run raises or holds a level.
 func fromRecentReleases(t *testing.T, test func(t *testing.T, old string, oldLevel int)) {
 	run := func(name, commit string, level int) {
 		t.Run(name, func(t *testing.T) {
@@ -19,7 +23,5 @@ func fromRecentReleases(t *testing.T, test func(t *testing.T, old string, oldLev
 		})
 	}
 	run("the last release", harness.LastCommit, harness.LastLevel)
-	if harness.LastLevel == store.Level {
-		run("0.4.0", harness.FourthCommit, 5)
-	}
+	run("0.5.0", harness.FifthCommit, 6)
 }

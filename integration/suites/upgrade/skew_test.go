@@ -34,9 +34,11 @@ func buildFuture(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	future := bytes.Replace(src, []byte("const Level = 7\n"), []byte("const Level = 8\n"), 1)
+	const declaration = "const Level = %d\n"
+	current := fmt.Appendf(nil, declaration, store.Level)
+	future := bytes.Replace(src, current, fmt.Appendf(nil, declaration, store.Level+1), 1)
 	if bytes.Equal(src, future) {
-		t.Fatal("store/level.go does not say const Level = 7 any more: raise what this test makes of it")
+		t.Fatalf("store/level.go lacks the line %q, which this test replaces", current)
 	}
 	harness.WriteFile(t, filepath.Join(out, "level.go"), future)
 	overlay, err := json.Marshal(map[string]any{"Replace": map[string]string{file: filepath.Join(out, "level.go")}})
