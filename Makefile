@@ -1,4 +1,4 @@
-# Countersign. The two commands to know: make demo, make test.
+# Countersign. The two commands to know: make dev, make test.
 SHELL := /bin/bash
 GO    ?= go
 VERSION ?= $(shell cat internal/version/VERSION)
@@ -7,18 +7,28 @@ LDFLAGS := -s -w -X main.version=$(VERSION)
 # Each other set of flags compiles all dependencies again, so every target uses those of a release. The tags leave out
 # parts of libraries that we do not use (docs/dev/BINARIES.md). make lint runs vet.
 BUILDTAGS := $(shell cat cmd/buildtags.txt)
-RELEASE_GOFLAGS := -trimpath -tags=$(BUILDTAGS) -vet=off
+RELEASE_GOFLAGS := $(shell cat cmd/buildflags.txt) -tags=$(BUILDTAGS)
 export GOFLAGS := $(RELEASE_GOFLAGS) $(filter-out $(RELEASE_GOFLAGS),$(shell $(GO) env GOFLAGS))
 export CGO_ENABLED ?= 0
 
-.PHONY: help demo test build package image release race fuzz mutate lint compat integration slow kubelatest alerts nodes mesh clusters thirdparty vaultclients kms consumers acmehosts simulate soak drill bench scale pgo generate man clean
+.PHONY: help dev demo test build package image release race fuzz mutate lint compat integration slow slow-changed kubelatest alerts nodes mesh clusters thirdparty vaultclients kms consumers acmehosts simulate soak drill bench scale pgo generate man clean
 
 help: ## Show this list
-	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+
+# The Kubernetes controller's libraries take longest to compile, so these two targets leave it out. Their programs
+# have their own directory and version, so that nobody takes them for those of make build.
+DEVBUILD = GO=$(GO) cmd/build bin/dev -tags $(BUILDTAGS),nocontroller -ldflags '-s -w -X main.version=$(VERSION)-nocontroller' \
+  ./cmd/countersign ./cmd/countersign-agent
+dev: ## Build into bin/dev/, and start a CA and an agent for development
+	@$(DEVBUILD)
+	@echo "These programs lack the Kubernetes controller. For programs to install, run: make build"
+	@exec bin/dev/countersign dev
 
 demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing stops (KEEP=1 leaves it running)
-	@GO=$(GO) integration/demo/build bin/demo
-	@bin/demo/demo
+	@$(DEVBUILD) ./integration/workload ./integration/demo
+	@echo "The demo takes about a minute."
+	@bin/dev/demo
 
 # Many tests wait more than they compute, so more packages run than there are cores, and the longest start first.
 # By default the race runtime sleeps for a second at the end of every process. GOGC trades memory for CPU time.
@@ -41,14 +51,12 @@ BINDIR := bin
 PROGRAMS := ./cmd/...
 COMMA := ,
 build: ## Both binaries, static, into bin/ (CGO_ENABLED=1 for PKCS#11; TAGS="aws gcp azure")
-	CGO_ENABLED=$(CGO_ENABLED) $(GO) build -trimpath $(PGOFLAG) -tags '$(subst $() ,$(COMMA),$(strip $(BUILDTAGS) $(TAGS)))' -ldflags '$(LDFLAGS)' -o $(BINDIR)/ $(PROGRAMS)
+	@CGO_ENABLED=$(CGO_ENABLED) GO=$(GO) cmd/build $(BINDIR) -trimpath $(PGOFLAG) -tags '$(subst $() ,$(COMMA),$(strip $(BUILDTAGS) $(TAGS)))' -ldflags '$(LDFLAGS)' $(PROGRAMS)
 
-# Each platform compiles all dependencies again. Nothing is kept, so optimization is off.
 CROSS ?= darwin/arm64 windows/amd64
 .PHONY: cross
-cross: ## Check that the SDK and countersign compile for macOS and Windows (CROSS=darwin/amd64 for another platform)
-	set -e; for p in $(CROSS); do CGO_ENABLED=0 GOOS=$${p%/*} GOARCH=$${p#*/} \
-	  $(GO) build -gcflags='all=-N -l -dwarf=false' ./sdk ./cmd/countersign; done
+cross: ## Type-check the SDK and countersign for macOS and Windows (CROSS=darwin/amd64 for another platform)
+	set -e; for p in $(CROSS); do $(GO) run -C internal/compat ./typecheck ../.. $$p ./sdk ./cmd/countersign; done
 
 # The programs for this machine print the completions, so they are built whatever ARCHS is.
 ARCHS  ?= amd64 arm64
@@ -107,13 +115,16 @@ RELEASED ?= c4a58e27
 compat: ## Compare the Go API, protobuf, flags, settings, chart values and metrics with the last release
 	@git cat-file -e '$(RELEASED)^{commit}' || { echo "make compat needs the history: git fetch --unshallow" >&2; exit 1; }
 	@set -eo pipefail; buf=$$(.ci/tool buf); PATH=$${buf%/*}:$$PATH; d=$$(mktemp -d); trap 'rm -rf "$$d"' EXIT; \
-	git archive $(RELEASED) | tar -xC "$$d"; cd internal/compat; $(GO) test .; $(GO) run . "$$d" ../..
+	git archive $(RELEASED) | tar -xC "$$d"; cd internal/compat; $(GO) test ./...; $(GO) run . "$$d" ../..
 
 integration: ## The integration suites (root; SUITE=mesh for one, TEST=TestMesh/away for one test; installs what they need)
 	./integration/run
 
 slow: ## The same, with the tests that are too slow for CI (root)
 	SLOW=1 JOBS=$${JOBS:-2} ./integration/run
+
+slow-changed: ## The slow tests and the race detector for the files changed since a commit (root; SINCE=origin/main; LIST=1 only lists them)
+	@$(GO) run ./integration/slowchanged -since '$(SINCE)' $(if $(LIST),-list)
 
 kubelatest: ## The kube and mesh suites on the newest Kubernetes, which takes 15 minutes to build (root)
 	KUBERNETES=latest SUITE='kube mesh' ./integration/run

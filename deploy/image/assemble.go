@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -71,8 +72,9 @@ func (p product) buildTags(root string) (string, error) {
 // buildBinary compiles one static binary, the same on every machine: no cgo, no paths, no state of the checkout, no
 // flags from the environment, and the lowest level of the processor that the architecture has.
 func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byte, error) {
-	tags, err := p.buildTags(o.root)
-	if err != nil {
+	tags, tagsErr := p.buildTags(o.root)
+	flags, flagsErr := os.ReadFile(filepath.Join(o.root, "cmd/buildflags.txt"))
+	if err := cmp.Or(tagsErr, flagsErr); err != nil {
 		return nil, fmt.Errorf("cannot build for %s (%w). Check -root", arch, err)
 	}
 	dir, err := os.MkdirTemp("", "image-")
@@ -81,14 +83,15 @@ func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byt
 	}
 	defer os.RemoveAll(dir)
 	out := filepath.Join(dir, p.Name)
-	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-buildvcs=false", "-mod=readonly", "-tags", tags,
+	cmd := exec.CommandContext(ctx, "go", "build", "-buildvcs=false", "-mod=readonly", "-tags", tags,
 		"-pgo", o.pgo, "-ldflags", "-s -w -buildid= -X main.version="+o.version, "-o", out, "./cmd/"+p.Name)
 	cmd.Dir = o.root
 	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool {
 		name, _, _ := strings.Cut(v, "=")
 		return slices.Contains([]string{"GOFLAGS", "GOEXPERIMENT", "GODEBUG", "GOWORK", "GOFIPS140"}, name) ||
 			strings.HasPrefix(name, "CGO_")
-	}), "CGO_ENABLED=0", "GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "GOWORK=off")
+	}), "CGO_ENABLED=0", "GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "GOWORK=off",
+		"GOFLAGS="+strings.TrimSpace(string(flags)))
 	var log bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &log, &log
 	if err := cmd.Run(); err != nil {

@@ -466,6 +466,7 @@ func TestTwoArchitectures(t *testing.T) {
 	src, dir := t.TempDir(), t.TempDir()
 	for file, text := range map[string]string{
 		"go.mod":                        "module example.org/small\n\ngo 1.26.0\n",
+		"cmd/buildflags.txt":            "-trimpath\n",
 		"cmd/buildtags.txt":             "small\n",
 		"cmd/countersign/main.go":       "package main\n\nvar version string\n\nfunc main() { println(version) }\n",
 		"cmd/countersign-agent/main.go": "package main\n\nvar version string\n\nfunc main() { println(version) }\n",

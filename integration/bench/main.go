@@ -225,8 +225,9 @@ func (b *bench) prepare(ctx context.Context) (err error) {
 // build makes the binaries as make build does, and the program that stands in for a large node.
 func (b *bench) build(ctx context.Context) error {
 	tags, err := cluster.BuildTags(b.root)
-	if err := errors.Join(err, os.Setenv("CGO_ENABLED", "0"),
-		os.Setenv("GOFLAGS", os.Getenv("GOFLAGS")+" -trimpath -tags="+tags)); err != nil {
+	flags, flagsErr := os.ReadFile(filepath.Join(b.root, "cmd/buildflags.txt"))
+	if err := errors.Join(err, flagsErr, os.Setenv("CGO_ENABLED", "0"),
+		os.Setenv("GOFLAGS", os.Getenv("GOFLAGS")+" "+strings.TrimSpace(string(flags))+" -tags="+tags)); err != nil {
 		return fmt.Errorf("building: %w", err)
 	}
 	if err := cluster.Build(ctx, b.root, b.bin, false); err != nil {

@@ -1,6 +1,6 @@
 //go:build nocontroller
 
-// make demo builds with this tag, because the controller's libraries take longest to compile.
+// make dev and make demo build with this tag, because the controller's libraries take longest to compile.
 
 package control
 
@@ -14,8 +14,8 @@ type (
 	podCertificateSigner = any
 )
 
-var errNoController = errors.New("this binary was built for the demo, without the Kubernetes controller. For a full " +
-	"build, run: `make build`")
+var errNoController = errors.New("this binary was built for development, without the Kubernetes controller. For a " +
+	"full build, run: `make build`")
 
 func (Config) publishBundle(context.Context, func(string, error)) error { return errNoController }
 func (Config) publishBundleElsewhere(context.Context, func(string, error)) error {

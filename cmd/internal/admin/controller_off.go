@@ -4,7 +4,7 @@ package admin
 
 import "github.com/spf13/cobra"
 
-// controllerCommand is a help topic in the build of make demo.
+// controllerCommand is a help topic in the build of make dev and make demo.
 func controllerCommand(*admin) *cobra.Command {
-	return &cobra.Command{Use: "controller", Short: "Not in the demo's build: use make build"}
+	return &cobra.Command{Use: "controller", Short: "Not in this development build: use make build"}
 }

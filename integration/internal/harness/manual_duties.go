@@ -28,7 +28,9 @@ func ManualDuties() []Duty {
 		return Duty{Test: test, Page: page, placeholders: placeholders, Lines: lines}
 	}
 	return []Duty{
-		of("TestManualBuilds", "README.md", "registry.example", "make build", "make demo", "make image"),
+		of("TestMakeDev", "README.md", "", "make dev"),
+		of("TestMakeDev", "docs/TUTORIAL.md", "", "make dev"),
+		of("TestManualBuilds", "README.md", "registry.example", "make demo", "make image"),
 		of("TestManualBuilds", kube, "registry.example", "make image"),
 		of("TestManualBuilds", "docs/INSTALL.md", "", "make package"),
 		of("TestRelease", "docs/INSTALL.md", "", "#Verify a release"),

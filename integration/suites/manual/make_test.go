@@ -38,7 +38,7 @@ func TestManualBuilds(t *testing.T) {
 			m.OK(strings.Replace(l.Text, "registry.example", registry, 1))
 		}
 	}
-	m.OK("bin/countersign version && bin/countersign-agent version")
+	m.OK("make build && bin/countersign version && bin/countersign-agent version")
 	m.OK("grep " + registry + "/team bin/image/values.yaml")
 	m.OK("cd bin/package && sha256sum -c SHA256SUMS && ls *{amd64,arm64}*.{deb,tar.gz} *{x86_64,aarch64}.rpm")
 	for _, image := range []string{"countersign", "countersign-agent"} {

@@ -1,17 +1,18 @@
 # The README's first steps, without root. make test runs them.
-ln -s "$WORK/bin" bin
+mkdir -m 755 bin
+ln -s "$WORK/bin" bin/dev
 @page README.md
-@start bin/countersign dev
+start 'bin/dev/countersign dev' # TestMakeDev runs the page's make dev, which ends with this command
 says 'Ctrl-C'
-@one bin/countersign-agent fetch x509
+@one bin/dev/countersign-agent fetch x509
 says spiffe://dev.test/user/
-@all bin/countersign
+@all bin/dev/countersign
 @one export SPIFFE_ENDPOINT_SOCKET
-one 'bin/countersign-agent fetch x509'
+one 'bin/dev/countersign-agent fetch x509'
 
 # A second one finds free ports, and the commands that it prints reach it instead of the first.
 first=$job
-start 'bin/countersign dev --data "a b" --trust-domain second.test'
+start 'bin/dev/countersign dev --data "a b" --trust-domain second.test'
 says 'Ctrl-C'
 one "set -e; $(grep '^  ' "$out")"
 says 'spiffe://second.test/user/'
@@ -20,7 +21,7 @@ stop
 stop $first
 
 # It starts again on its data with the default ports.
-start 'bin/countersign dev --data "a b" --trust-domain second.test'
+start 'bin/dev/countersign dev --data "a b" --trust-domain second.test'
 says 'Ctrl-C'
 one "set -e; $(grep '^  ' "$out")"
 stop
