@@ -40,16 +40,15 @@ func (w *podWorld) caller(context.Context) (*attestor.Workload, error) {
 	}, nil
 }
 
-func TestPod(t *testing.T) {
+// TestPod runs on a fake clock, because a caller with a cached denial waits only briefly for the member's push.
+func TestPod(t *testing.T) { synctest.Test(t, testPod) }
+
+func testPod(t *testing.T) {
 	w := newPodWorld(t)
 	a := run(t, w.cfg)
 	currentErr(t, a.Agent, w.caller, identity.ErrDenied) // and not Unavailable: a member said so
 	w.grant("token-1", web())
-	eventually(t, "the cached denial ends", func() bool {
-		_, err := a.Current(t.Context(), w.caller)
-		return err == nil
-	})
-	s := watchUpdates(t, a.Agent, w.caller)
+	s := watchUpdates(t, a.Agent, w.caller) // the very next call must succeed, long before the denial expires
 	if u := s.next(); u.SVIDs[0].ID.String() != web().id {
 		t.Fatalf("got %+v", u)
 	}
