@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -58,6 +59,17 @@ func eventually(t *testing.T, what string, ok func() bool) {
 	}
 }
 
+// awaitedContext records that somebody has begun to wait for its end. Follow does so after the first files.
+type awaitedContext struct {
+	context.Context
+	awaited atomic.Bool
+}
+
+func (c *awaitedContext) Done() <-chan struct{} {
+	c.awaited.Store(true)
+	return c.Context.Done()
+}
+
 // TestReloadSignal checks that a server is signalled for each change of the files, even if it was not running at that
 // moment.
 func TestReloadSignal(t *testing.T) {
@@ -70,14 +82,18 @@ func TestReloadSignal(t *testing.T) {
 	}
 	publish("1")
 	var out, errs lockedBuffer
-	r := &Reloader{Run: "echo following", Signal: "usr1", PIDFile: pidFile, ErrOut: &errs, Every: time.Millisecond}
+	r := &Reloader{Signal: "usr1", PIDFile: pidFile, ErrOut: &errs, Every: time.Millisecond}
 	if err := r.Check(true); err != nil {
 		t.Fatal(err)
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
-	go func() { ended <- r.Follow(ctx, dir, &out) }()
-	eventually(t, "it has seen the first files", func() bool { return strings.Contains(errs.String(), "following") })
+	follower := &awaitedContext{Context: ctx}
+	go func() { ended <- r.Follow(follower, dir, &out) }()
+	eventually(t, "it has seen the first files", follower.awaited.Load)
+	if got := errs.String(); got != "" {
+		t.Errorf("got the message %q at the start, want none, because the server need not run yet", got)
+	}
 	pid, reloads := server(t)
 	publish("2") // the server is starting, and may have read the first generation
 	eventually(t, "nobody is there to be told", func() bool { return strings.Contains(errs.String(), "trying again") })
