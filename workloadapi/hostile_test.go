@@ -363,10 +363,14 @@ func TestHostileFloods(t *testing.T) {
 			if sent >= 16<<20 {
 				t.Error("the server takes all that it is sent")
 			}
-			// gRPC queues 10,000 frames before it stops reading. For resets, their streams take 16 MiB. The 4 MiB
-			// response may also have been encoded after the first measurement.
-			if grown := heapInUse() - heap; grown > 32<<20 {
-				t.Errorf("%d MiB of memory are kept", grown>>20)
+			limit := int64(16 << 20)
+			if name == "resets" {
+				// gRPC queues 10,000 frames before it stops reading, and their streams take 16 MiB. The 4 MiB
+				// response may also have been encoded after the first measurement.
+				limit = 32 << 20
+			}
+			if grown := heapInUse() - heap; grown > limit {
+				t.Errorf("%d MiB of memory are kept, want at most %d", grown>>20, limit>>20)
 			}
 			served()
 			attacker.Close()
