@@ -23,6 +23,8 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
 )
@@ -157,9 +159,11 @@ func TestEveryCredentialAtEveryDoor(t *testing.T) {
 	w.held.Lock()
 	release := sync.OnceFunc(w.held.Unlock)
 	defer release()
+	w.lagging = last
 	late := w.newTenant("late")
 	report("a member lags, and knows none of the records", late, last)
 	release()
+	w.lagging = nil
 	late.takeLeases()
 	settle(w.members...)
 	late.awaitPods(w.members...)
@@ -270,13 +274,31 @@ func (x *tenant) admitting(m *testMember, c *credential) string {
 		if d.name == "issuance" && c.podToken == "" || i < 2 && c.cert == nil {
 			continue
 		}
-		wg.Go(func() { answers[i] = describeAnswer(d.name, d.try()) })
+		wg.Go(func() { answers[i] = x.awaitVerdict(ctx, m, d.name, d.try) })
 	}
 	wg.Wait()
 	if admitted := strings.Fields(strings.Join(answers, " ")); len(admitted) > 0 {
 		return strings.Join(admitted, " ")
 	}
 	return "-"
+}
+
+// awaitVerdict tries a door again while the member says that it cannot tell, as a client does. On a busy machine that
+// answer is correct: a member waits only two seconds for the leader before it denies a new credential, and it loads
+// its token verifiers after it has applied a write. The first admission or denial counts, and so does the first answer
+// of the member that lags on purpose.
+func (w *doorWorld) awaitVerdict(ctx context.Context, m *testMember, door string, try func() error) string {
+	// After MaxLag, a doubt that the member should never have had would also end in a denial.
+	ctx, cancel := context.WithTimeout(ctx, authn.MaxLag/4)
+	defer cancel()
+	for {
+		err := try()
+		answer := describeAnswer(door, err)
+		if answer != door+"?" || m == w.lagging || !retry.Sleep(ctx, 250*time.Millisecond) {
+			return answer
+		}
+		w.t.Logf("asking %s again at the door %q after: %v", m.c.Name, door, err)
+	}
 }
 
 // askAboutBroker asks as an agent does whose Broker API was shown the SVID.

@@ -295,7 +295,13 @@ func (x *tenant) orderByACME() *tls.Certificate {
 }
 
 func (x *tenant) vaultToken(cert *tls.Certificate, path, body string) string {
-	code, token, err := x.vault(x.members[0], cert, "", path, body)
+	var code int
+	var token string
+	var err error
+	until(x.t, "the member is available", func() bool {
+		code, token, err = x.vault(x.members[0], cert, "", path, body)
+		return code != http.StatusServiceUnavailable
+	})
 	if err != nil || code != http.StatusOK {
 		x.t.Fatalf("%s: status %d, %v", path, code, err)
 	}
@@ -316,10 +322,13 @@ func (x *tenant) obtainCredentials() {
 	alone, served := x.watched.podToken("alone"), x.issue(x.agent, x.watched.podToken("served"))
 	conn := x.dial(x.members[0], x.agent, "h2")
 	defer conn.Close()
-	tokens, err := workloadv1.NewWorkloadClient(conn).IssueJWT(x.t.Context(), &workloadv1.IssueJWTRequest{
-		Evidence: &workloadv1.Evidence{Token: x.watched.podToken("served")}, Audience: []string{"vault.leak.test"},
+	var tokens *workloadv1.IssueJWTResponse
+	x.persist(func() (err error) {
+		tokens, err = workloadv1.NewWorkloadClient(conn).IssueJWT(x.t.Context(), &workloadv1.IssueJWTRequest{
+			Evidence: &workloadv1.Evidence{Token: x.watched.podToken("served")}, Audience: []string{"vault.leak.test"},
+		})
+		return err
 	})
-	x.must(err)
 	member, err := x.members[2].ca.MemberCertificate()
 	x.must(err)
 	x.credentials = []*credential{

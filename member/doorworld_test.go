@@ -36,6 +36,7 @@ type doorWorld struct {
 	*acmeWorld
 	socket  *grpc.ClientConn // of the first member
 	held    sync.RWMutex     // locked while nothing reaches the last member from the others
+	lagging *testMember      // the last member, while held is locked
 	sources atomic.Uint32
 	// brokersAgent is an agent that stays served.
 	brokersAgent *tls.Certificate
@@ -69,13 +70,16 @@ func newDoorWorld(t *testing.T, listed []string) *doorWorld {
 			w.must(err)
 			more += "join_token_file: " + w.write(fmt.Sprint("token", i), []byte(token.Token)) + "\n"
 		}
-		prepare := func(*member) {}
+		prepare := keepLeader
 		if i == 2 {
 			front, err := net.Listen("tcp", "127.0.0.1:0")
 			w.must(err)
 			t.Cleanup(func() { front.Close() })
 			more += "advertise: " + front.Addr().String() + "\n"
-			prepare = func(m *member) { go w.relay(front, m.c.Listen) }
+			prepare = func(m *member) {
+				keepLeader(m)
+				go w.relay(front, m.c.Listen)
+			}
 		}
 		w.members = append(w.members, startHere(t, w.dir, fmt.Sprint("ca-", i), more, prepare))
 	}
@@ -99,6 +103,10 @@ func newDoorWorld(t *testing.T, listed []string) *doorWorld {
 	}}
 	return w
 }
+
+// keepLeader prevents the election that follows when a busy machine stalls the members for a second. A write that is
+// under way would end with an unknown outcome, and most writes of this test cannot be repeated.
+func keepLeader(m *member) { m.hooks.heartbeatTimeout = 10 * time.Second }
 
 func (w *doorWorld) write(name string, data []byte) (path string) {
 	path = filepath.Join(w.dir, name)

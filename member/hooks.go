@@ -10,6 +10,7 @@ type hooks struct {
 	snapshotThreshold uint64
 	trailingLogs      uint64
 	snapshotInterval  time.Duration
+	heartbeatTimeout  time.Duration
 }
 
 func newHooks() hooks { return hooks{now: wallClock} }

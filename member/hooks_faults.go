@@ -15,6 +15,7 @@ type hooks struct {
 	snapshotThreshold uint64
 	trailingLogs      uint64
 	snapshotInterval  time.Duration
+	heartbeatTimeout  time.Duration
 }
 
 // newHooks reads COUNTERSIGN_FAULT_CLOCK, a file with a duration by which this member's clock is wrong and which is

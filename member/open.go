@@ -175,6 +175,7 @@ func (m *member) replicate(ctx context.Context) error {
 		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
 		TrailingLogs: m.hooks.trailingLogs, Proposed: m.timings.proposed, Applied: m.timings.applied,
 		Impaired: m.impaired, Witness: m.data.File("applied"), BeforeAppend: m.beforeWrite,
+		HeartbeatTimeout: m.hooks.heartbeatTimeout,
 		// An election must not take longer than members may be stale.
 		MaxHeartbeatTimeout: min(raft.DefaultMaxHeartbeatTimeout, c.MaxStaleness/2),
 	})
