@@ -166,7 +166,7 @@ soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h
 	$(GO) run ./integration/soak $(SOAK)
 
 DRILL ?=
-drill: ## The manual's procedures in random order, under real applications (root; DRILL="-for 30m -seed 7 -commit 6bdd17a5")
+drill: ## The manual's procedures in random order, under real applications (root; DRILL="-for 30m -seed 7 -commit c4a58e27")
 	SLOW=1 $(GO) test -tags $(BUILDTAGS),integration ./integration/drill -count 1 -v -timeout 0 -args $(DRILL)
 
 bench: ## Measure what docs/BENCHMARKS.md shows, and say what is short of its bar (BENCH="-only jwt -update")
