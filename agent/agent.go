@@ -47,11 +47,11 @@ import (
 	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/simulated/hostclock"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // memberOrder returns the members to attest at. It is called after a join token has added its addresses.

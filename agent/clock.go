@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // This file keeps the agent from trusting a compromised key again when its cluster is restored from an earlier backup.

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/internal/link"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // TestSlowConnections is a node, or members, with so much to do that no connection is made within the time of the first

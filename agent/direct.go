@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
 )
 
 // DirectConfig is for a workload that has no agent beside it and asks a member itself. Servers, Token and one of Pin,

@@ -36,7 +36,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const wait = 20 * time.Second // for what must happen

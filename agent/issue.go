@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/api"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/epoch"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 

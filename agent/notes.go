@@ -3,7 +3,7 @@ package agent
 import (
 	"fmt"
 
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // Notes say what an operator should know though the agent is ready.

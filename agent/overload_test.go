@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // afterOutage runs an agent of a cluster with so many agents, and stops its members for two minutes. It returns with

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
 )
 
 // live reports whether the agent can show an SVID now.

@@ -4,7 +4,7 @@ import (
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/agent/internal/trust"
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/state/epoch"
 )
 
 // sawPush notes the position of a push. A member of 0.4.0 names its sequence only with a bundle.

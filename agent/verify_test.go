@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/relay"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 func TestWhichJWTsTheAgentPassesOn(t *testing.T) {

@@ -1,6 +1,6 @@
 package api
 
-import "countersign.io/countersign/internal/featurelevel"
+import "countersign.io/countersign/internal/state/featurelevel"
 
 // With EffectsKey in its metadata, a call that changes an entry, intention, secret policy or agent asks who gains and
 // who loses. The member answers with an adminv1.PreviewResponse in the trailer EffectsTrailer.

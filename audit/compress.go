@@ -12,8 +12,8 @@ import (
 	"syscall"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // This file contains the goroutine that compresses full files. It shares no lock with the writer during any work, and

@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // A file is named after its first record's number, so that the names sort in record order.

@@ -7,7 +7,7 @@ import (
 	"strconv"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/state/anchor"
 )
 
 // Head returns the newest record that is durable in the files, which no crash can take back, and a channel that is

@@ -26,7 +26,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Config configures a Log. Zero values stand for the defaults, where one is named.

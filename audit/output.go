@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 const (

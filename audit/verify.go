@@ -17,7 +17,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/state/anchor"
 )
 
 // FaultKind classifies a fault in a log.

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/anchor"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // This file compares a log with the heads that the cluster has recorded.

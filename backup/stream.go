@@ -9,7 +9,7 @@ import (
 	"io"
 	"slices"
 
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/spireparent"
+	"countersign.io/countersign/internal/importer/spireparent"
 )
 
 // SPIRE is how the resources of SPIRE's controller manager are followed (docs/MIGRATING-KUBERNETES.md).

@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // A page is a heading, an optional form, and parts that load side by side.

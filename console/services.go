@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/console/graph"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/auditwords"
+	"countersign.io/countersign/internal/text/auditwords"
 )
 
 const (

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"countersign.io/countersign/internal/errtext"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 //go:embed templates static

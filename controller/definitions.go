@@ -16,8 +16,8 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // revisionAnnotation counts the changes of a CustomResourceDefinition, so that of two releases the newer one's stays.

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // refusedMost is the longest pause before a rule that the members refused is offered again.

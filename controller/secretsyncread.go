@@ -14,7 +14,7 @@ import (
 
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secretcopy"
+	"countersign.io/countersign/internal/secrets/secretcopy"
 )
 
 // This file reads the secrets of a SecretSync, and tells a decision, which removes a key, from a fault, which does not.

@@ -9,7 +9,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/text/errtext"
 )
 
 // The condition of every resource, and its reasons.

@@ -17,8 +17,8 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client"
 	"sigs.k8s.io/controller-runtime/pkg/client/apiutil"
 
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // The signer that the ClusterTrustBundle speaks for.

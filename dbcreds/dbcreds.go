@@ -9,7 +9,7 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/internal/dblogin"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // The engines.

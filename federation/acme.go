@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/certfile"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // ACMEConfig configures certificates from an ACME CA (RFC 8555).

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 )
 
 func TestNewPublicRefuses(t *testing.T) {

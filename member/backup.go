@@ -11,9 +11,8 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/backupkey"
-	"countersign.io/countersign/internal/receipt"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/seal"
@@ -26,7 +25,7 @@ const confirmTimeout = 5 * time.Second
 // saveRequested writes a backup for an operator, and notes for countersign check which revision it includes.
 func (m *member) saveRequested(ctx context.Context, w io.Writer) error {
 	revision, err := m.writeBackup(ctx, w)
-	if err == nil && !receipt.Promised(ctx) {
+	if err == nil && !callmeta.ReceiptPromised(ctx) {
 		m.noteBackup(revision)
 	}
 	return err
@@ -77,7 +76,7 @@ func (m *member) writeBackup(ctx context.Context, w io.Writer) (uint64, error) {
 	}
 	defer closeKEK()
 	if sealkey.InFolder(m.c.Backup.Key, m.c.DataDir) {
-		backupkey.MarkInData(ctx)
+		callmeta.MarkKeyInData(ctx)
 	}
 	confirmed, err := m.checkStateComplete(ctx)
 	if err != nil {

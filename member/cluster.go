@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/fence"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/mtls"
@@ -139,8 +139,9 @@ func (m *member) checkNotCloned(ctx context.Context) error {
 			return nil
 		}
 		_, _ = m.node.Health(ctx) // shows the leader both processes, so that check reports them
-		return fence.Set(m.data.File("raft"), fmt.Errorf("%w: member %q is already running at %s, and data_dir %s is "+
-			"a copy of its data directory. Two instances of one member could corrupt the cluster",
+		return durable.Fence(m.data.File("raft"), fmt.Errorf(
+			"%w: member %q is already running at %s, and data_dir %s is "+
+				"a copy of its data directory. Two instances of one member could corrupt the cluster",
 			identity.ErrPrecondition, x.ID, x.Address, m.c.DataDir))
 	}
 	return nil

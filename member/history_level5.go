@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/store"
 )

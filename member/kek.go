@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/keys/vault"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // A member whose key-encryption key is in another service waits for it at the start, and warns early if the next start

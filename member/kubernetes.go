@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/member/control"
 	"countersign.io/countersign/server/home"
 )

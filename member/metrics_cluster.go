@@ -1,7 +1,7 @@
 package member
 
 import (
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/raft"
 )

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/internal/levelhold"
 	"countersign.io/countersign/raft"

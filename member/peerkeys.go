@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
 )
 

@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/store"
 )
 

@@ -11,8 +11,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // A recovered member raises the bundle's sequence above all earlier ones, and then removes the marker.

@@ -9,8 +9,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/member/internal/levelhold"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store"

@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/sockopt"
+	"countersign.io/countersign/internal/network/sockopt"
 )
 
 // conn is an admitted connection with all sockets that serve it.

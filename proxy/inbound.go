@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/reasontext"
+	"countersign.io/countersign/internal/text/reasontext"
 	"countersign.io/countersign/mesh"
 )
 

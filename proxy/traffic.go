@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/reasontext"
+	"countersign.io/countersign/internal/text/reasontext"
 )
 
 // While nobody takes the counts, new flows lose their minute, method and path beyond maxExactFlows, and their source

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/fence"
+	"countersign.io/countersign/internal/durable"
 )
 
 const (
@@ -104,7 +104,7 @@ func (d *duplicates) answered(st status) {
 	d.mu.Unlock()
 	d.learn(st)
 	if st.Incumbent != "" {
-		n.fail(fence.Set(n.cfg.Dir, fmt.Errorf(
+		n.fail(durable.Fence(n.cfg.Dir, fmt.Errorf(
 			"%w: member %q is already running at %s (reported by %s). The directory %s is a copy of its data",
 			errDuplicate, n.cfg.ID, st.Incumbent, st.ID, n.cfg.Dir)))
 	}

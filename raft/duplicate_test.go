@@ -6,7 +6,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"countersign.io/countersign/internal/fence"
+	"countersign.io/countersign/internal/durable"
 )
 
 // A service manager starts a refused copy again and again, and so also while the member itself restarts.
@@ -19,10 +19,10 @@ func TestRefusedCopyStaysOut(t *testing.T) {
 		t.Fatalf("Run = %v, want it to end as a duplicate", err)
 	}
 	m.crash()
-	if err := c.tryStart(m, false); !errors.Is(err, fence.ErrFenced) {
+	if err := c.tryStart(m, false); !errors.Is(err, durable.ErrFenced) {
 		t.Fatalf("the next start: %v, want a refusal", err)
 	}
-	if err := Recover(RecoverConfig{Dir: m.dir, ID: m.name, Address: m.address}); !errors.Is(err, fence.ErrFenced) {
+	if err := Recover(RecoverConfig{Dir: m.dir, ID: m.name, Address: m.address}); !errors.Is(err, durable.ErrFenced) {
 		t.Fatalf("Recover = %v, want a refusal", err)
 	}
 	if err := os.Remove(filepath.Join(m.dir, "fenced")); err != nil {

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Never is the staleness of a member that has not caught up with any leader since it started.

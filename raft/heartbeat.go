@@ -6,7 +6,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // heartbeats reports the delays of heartbeats to the leeway, at both ends. On the leader it also extends the lease by

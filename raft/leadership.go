@@ -7,7 +7,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // leadership tracks whether this member leads with all earlier writes applied. It notifies waiters of that and of any

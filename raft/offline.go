@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	hraft "github.com/hashicorp/raft"
 
-	"countersign.io/countersign/internal/fence"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/raft/disk"
 )
 
@@ -65,7 +65,7 @@ func recoverFolder(cfg RecoverConfig, step func(string) error) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, folder.Close()) }()
-	if err := fence.Check(cfg.Dir); err != nil {
+	if err := durable.CheckFence(cfg.Dir); err != nil {
 		return err
 	}
 	if rebuild, err := folder.ReadRebuild(); err != nil || rebuild != nil {

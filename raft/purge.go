@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Eraser is a StateMachine that deletes data which must not stay on disk. The node then purges its log and its

@@ -33,8 +33,8 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"countersign.io/countersign/internal/fence"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/raft/disk"
 )
 
@@ -147,7 +147,7 @@ func Open(cfg Config) (_ *Node, err error) {
 	if n.folder, err = disk.Open(cfg.Dir, cfg.ID, newHCLog(cfg.Log, slog.LevelError, nil)); err != nil {
 		return nil, err
 	}
-	if err := fence.Check(cfg.Dir); err != nil {
+	if err := durable.CheckFence(cfg.Dir); err != nil {
 		return nil, err
 	}
 	n.logs = n.folder.Log

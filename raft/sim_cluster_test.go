@@ -20,7 +20,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/store"

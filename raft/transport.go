@@ -10,7 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // maxPool is how many idle connections raft keeps to each member: for heartbeats, appends and commit notices.

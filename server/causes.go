@@ -7,7 +7,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )

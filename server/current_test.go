@@ -6,7 +6,7 @@ import (
 
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/server/servertest"
 )
 

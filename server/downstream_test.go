@@ -25,7 +25,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"

@@ -5,7 +5,7 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/patience"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 )
@@ -13,7 +13,7 @@ import (
 // withoutSilent returns a context in which those members are not asked that accept no connection in the time that the
 // caller allows. A new connection tells a member that hangs from one that needs a while for a long answer.
 func withoutSilent(ctx context.Context, self string, cluster peers.Asked) context.Context {
-	limit, ok := patience.OfCaller(ctx)
+	limit, ok := callmeta.WaitLimit(ctx)
 	if !ok {
 		return ctx
 	}

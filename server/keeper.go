@@ -8,8 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // keepAgain is the delay after a failed write.

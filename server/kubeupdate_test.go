@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/ifunchanged"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -20,11 +20,11 @@ func TestKubeUpdateUndoesNoOtherChange(t *testing.T) {
 	}
 	k := all.KubeClusters[0]
 	k.Replace, k.Audience = true, "first"
-	if _, err := c.AddKubeCluster(ifunchanged.Require(ctx), k); err != nil {
+	if _, err := c.AddKubeCluster(callmeta.IfUnchanged(ctx), k); err != nil {
 		t.Fatalf("with the current revision: got %v, want success", err)
 	}
 	k.Audience = "second"
-	_, err = c.AddKubeCluster(ifunchanged.Require(ctx), k)
+	_, err = c.AddKubeCluster(callmeta.IfUnchanged(ctx), k)
 	servertest.WantCode(t, err, codes.FailedPrecondition)
 
 	k, err = c.AddKubeCluster(ctx, k)
@@ -35,6 +35,6 @@ func TestKubeUpdateUndoesNoOtherChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	k.Replace = true
-	_, err = c.AddKubeCluster(ifunchanged.Require(ctx), k)
+	_, err = c.AddKubeCluster(callmeta.IfUnchanged(ctx), k)
 	servertest.WantCode(t, err, codes.FailedPrecondition)
 }

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/peers"
 )

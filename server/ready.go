@@ -11,11 +11,11 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/failover"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 )

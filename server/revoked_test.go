@@ -17,7 +17,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"

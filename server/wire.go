@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
-	"countersign.io/countersign/internal/receipt"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
@@ -527,7 +527,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterSecretsServer(g, secretAPIs{secretCalls: s.secrets})
 		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})
 		adminv1.RegisterLoggingServer(g, logging.Service{Member: s.cfg.MemberID, Switch: s.cfg.LogLevel})
-		adminv1.RegisterBackupReceiptsServer(g, receipt.Service{Stored: s.cfg.BackupStored})
+		adminv1.RegisterBackupReceiptsServer(g, callmeta.Receipts{Stored: s.cfg.BackupStored})
 		adminv1.RegisterDebugServer(g, debug)
 		adminv1.RegisterSecretSyncsServer(g, syncs.Service{Read: s.secrets.ReadForSync, Record: s.rpc.Record})
 		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})

@@ -11,7 +11,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/state/anchor"
 )
 
 // The tables of this file are not kept in memory, and no watcher hears of them: they decide nothing.

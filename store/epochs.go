@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 )
 
 // epochsRecord lists the latest epochs under epochsKey, the oldest first.

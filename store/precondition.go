@@ -7,15 +7,15 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/stranded"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
 )
 
 // conditionalData is a command that applies only while some records have the given revisions.
 type conditionalData struct {
-	If   []precondition.Record `json:"if"`
-	Type string                `json:"type"`
-	Data json.RawMessage       `json:"data"`
+	If   []txn.Record    `json:"if"`
+	Type string          `json:"type"`
+	Data json.RawMessage `json:"data"`
 	// Strands is stored if the command succeeds. It needs level 6.
 	Strands []stranded.Note `json:"strands,omitempty"`
 }
@@ -25,7 +25,7 @@ const conditional = "conditional"
 
 // conditionsOf returns a command with the context's preconditions and notes, and without its data.
 func (w *Writer) conditionsOf(ctx context.Context, typ string) conditionalData {
-	d := conditionalData{If: precondition.From(ctx), Type: typ}
+	d := conditionalData{If: txn.Required(ctx), Type: typ}
 	if notes := stranded.From(ctx); len(notes) > 0 && w.store.Level() >= level6 {
 		d.Strands = notes
 	}
@@ -89,7 +89,7 @@ func (a *applier) applyInner(h handler, d *conditionalData) (any, error) {
 }
 
 // firstChanged returns the first condition that does not hold, or nil.
-func (a *applier) firstChanged(conditions []precondition.Record) (*precondition.Record, error) {
+func (a *applier) firstChanged(conditions []txn.Record) (*txn.Record, error) {
 	for i, r := range conditions {
 		tb := conditionTable(r.Kind)
 		if tb == nil {
@@ -106,11 +106,11 @@ func (a *applier) firstChanged(conditions []precondition.Record) (*precondition.
 // conditionTable returns the table that a precondition names, or nil.
 func conditionTable(kind string) anyTable {
 	switch kind {
-	case precondition.Entry:
+	case txn.Entry:
 		return &entryTable
-	case precondition.Intention:
+	case txn.Intention:
 		return &intentionTable
-	case precondition.SecretPolicy:
+	case txn.SecretPolicy:
 		return &policyTable
 	}
 	for _, tb := range tables {

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/overlap"
+	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/entryset"
 )

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 )
 
 var revocationTable = table[revocation.Record]{

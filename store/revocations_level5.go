@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/txn"
 )
 
 // At level 5 a mark is a log index, or else the revision of the record revocation.FloorID if that is higher.

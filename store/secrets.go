@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/freepages"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/durable/freepages"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/secretdb"
 )

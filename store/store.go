@@ -37,8 +37,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/raft"
 )
 

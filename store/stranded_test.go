@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/stranded"
+	"countersign.io/countersign/internal/state/stranded"
 )
 
 func TestStrandedNotes(t *testing.T) {

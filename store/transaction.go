@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/store/entryset"
 )
 

@@ -10,8 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
 )
@@ -88,7 +87,7 @@ func TestTransaction(t *testing.T) {
 		}
 		unchanged()
 	}
-	ctx = precondition.With(fill(), []precondition.Record{{Kind: "providers", Key: "p", Revision: 1}})
+	ctx = txn.Require(fill(), []txn.Record{{Kind: "providers", Key: "p", Revision: 1}})
 	r.rule(ctx, "s", identity.Deny)
 	if res := r.commit(); !strings.Contains(res.Conflict, "providers p") {
 		t.Fatalf("%+v", res)

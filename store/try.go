@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/raft"
 )
 

@@ -9,8 +9,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/overlap"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/entryset"
 	"countersign.io/countersign/store/ruleindex"

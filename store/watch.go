@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // maxPending is how many changes wait for a slow watcher before they become one Reset.

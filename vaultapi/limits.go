@@ -10,7 +10,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 )
 
 func TestCallsOfASharedAddress(t *testing.T) {

@@ -23,7 +23,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 	"countersign.io/countersign/internal/telemetry/redact"
 )
 

@@ -20,7 +20,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 )
 
 // caller identifies the account that a new connection is charged to before attestation.

@@ -21,7 +21,7 @@ import (
 	protobuf "google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/bundledoc"
+	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // message is a response in wire format, encoded once for all its recipients.

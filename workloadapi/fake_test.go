@@ -34,7 +34,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/bundledoc"
+	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // must is for what cannot fail in a test.

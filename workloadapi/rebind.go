@@ -13,9 +13,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // checkEvery is how often the files of all sockets are checked. Each check is one system call of a microsecond or two.

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/revocation"
 )
 

@@ -9,8 +9,8 @@ import (
 	"os"
 	"path/filepath"
 
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // share hard-links the socket into an otherwise empty folder. Containers must mount a folder, because the mount of a

@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/socketpath"
+	"countersign.io/countersign/internal/network/socketpath"
 )
 
 // socket is a bound Unix socket. Close removes its file, unless another agent has put its own socket there meanwhile.

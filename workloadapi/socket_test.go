@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/socketpath"
+	"countersign.io/countersign/internal/network/socketpath"
 )
 
 func shortDir(t *testing.T) string {

@@ -7,8 +7,8 @@ import (
 	"os"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // ListenWhenFree is Listen for a path that another program, such as SPIRE, may still be using. It never takes the path

@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/bundledoc"
+	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // JWT-SVID sections 2 to 2.3: no header but alg, kid, typ; no other algorithm; typ JWT or JOSE or absent. (The

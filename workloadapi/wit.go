@@ -15,7 +15,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/bundledoc"
+	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // WITSource provides WIT-SVIDs. The rules of Source apply.

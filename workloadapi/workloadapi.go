@@ -32,8 +32,8 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 

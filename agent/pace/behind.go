@@ -5,7 +5,7 @@ import (
 	"runtime"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // gatherFor is how long a batch waits at most for requests that were announced.

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Link is the relay's use of one stream to a member. None of its exported methods waits for I/O.

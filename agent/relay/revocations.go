@@ -14,10 +14,10 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

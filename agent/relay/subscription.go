@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // The sets of more than largeSet bytes share maxLargeBytes. One team's rules can thus neither exhaust the agent's

@@ -22,8 +22,8 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

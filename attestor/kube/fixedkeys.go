@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // A cluster that is registered with a JWKS stops working when it changes its signing key. Its old tokens are accepted

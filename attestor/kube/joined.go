@@ -20,8 +20,8 @@ import (
 	"k8s.io/client-go/rest"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // A joined cluster has no kubeconfig file. Its record has the API server's address and CA, and a sealed token.

@@ -36,7 +36,7 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Config is what a Verifier needs. Zero durations and counts mean the defaults.

@@ -20,7 +20,7 @@ import (
 
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // loadKubeconfig never quotes the file: a wrong path may lead to a secret.

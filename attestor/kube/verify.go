@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // Verify checks a service account token and returns the claims that it proves. It checks, in this order:

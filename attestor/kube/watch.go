@@ -17,7 +17,7 @@ import (
 	"k8s.io/client-go/metadata"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -19,7 +19,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/x509pop"
+	"countersign.io/countersign/internal/protocol/x509pop"
 )
 
 // Limits of an x509pop exchange.

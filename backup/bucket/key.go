@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // maxKeyFile is how long a file with credentials may be: it may have many profiles.

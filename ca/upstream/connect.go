@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
 )
 
 // Connect calls use with a connection to each of the upstream's members in turn, until it returns nil. The connections

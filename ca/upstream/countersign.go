@@ -22,9 +22,9 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/failover"
-	"countersign.io/countersign/internal/resolve"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/network/resolve"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

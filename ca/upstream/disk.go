@@ -17,8 +17,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
-	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // settleTime is how long the files must be quiet before they are read, because several files are replaced one by one.

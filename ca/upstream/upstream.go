@@ -17,7 +17,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -28,7 +28,7 @@ import (
 
 	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const acmeClients = 16

@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/issuer"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 func podID(name string) string { return "spiffe://" + trustDomain + "/ns/shop/sa/" + name }

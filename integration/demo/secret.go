@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/issuer"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // showSecret hands a secret to one pod and refuses it to another.

@@ -16,7 +16,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/state/anchor"
 	"countersign.io/countersign/member/datadir"
 )
 

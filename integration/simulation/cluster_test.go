@@ -26,7 +26,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 	"countersign.io/countersign/internal/simulated"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/member"

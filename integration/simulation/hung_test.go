@@ -7,7 +7,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/patience"
+	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 // hangMember measures, in virtual time, how long the calls before a ban or a revocation wait for a silent follower.
@@ -27,13 +27,13 @@ func hangMember(w *world) {
 
 	for _, limit := range []time.Duration{brief, longest - brief} {
 		within(limit, "the search for an agent's name", func() {
-			_, err := at.admin().ListAgents(patience.With(background, limit),
+			_, err := at.admin().ListAgents(callmeta.WithWaitLimit(background, limit),
 				&adminv1.ListRequest{Status: true})
 			w.must(err)
 		})
 	}
 	within(0, "the question for the level, before a strict change", func() {
-		st, err := at.admin().ClusterStatus(patience.With(background, 0), &adminv1.Empty{})
+		st, err := at.admin().ClusterStatus(callmeta.WithWaitLimit(background, 0), &adminv1.Empty{})
 		w.must(err)
 		if st.Level != w.home.commonLevel() {
 			w.check(reported, fmt.Errorf("the level is %d, want %d", st.Level, w.home.commonLevel()))

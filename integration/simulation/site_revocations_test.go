@@ -10,8 +10,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 const (

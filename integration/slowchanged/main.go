@@ -13,7 +13,7 @@ import (
 	"os/exec"
 	"strings"
 
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 func main() {

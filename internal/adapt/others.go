@@ -8,8 +8,8 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
-	"countersign.io/countersign/internal/dblogin"
+	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/internal/state/anchor"
 )
 
 // The real types that package server makes itself are checked in its needs.go.

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/pages"
+	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/secret"
 )
 

@@ -11,10 +11,10 @@ import (
 	"iter"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/secret"
 )
 

@@ -5,11 +5,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/stranded"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 )
 

@@ -12,8 +12,8 @@ import (
 	attestor "countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // node keeps a banned machine from staying an admin until its SVID expires, and so from lifting its own ban.

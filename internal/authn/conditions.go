@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // denied is the sentinel for a credential that no longer counts at this door.

@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // Power is an admin role, or the right to be a downstream CA. An entry gives it only to the SVIDs that carry the

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/store"
 )

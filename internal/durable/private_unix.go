@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // NoFollow is the flag of os.OpenFile that refuses a symbolic link.

@@ -13,7 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/idle"
+	"countersign.io/countersign/internal/task/idle"
 )
 
 // Export asks a member for the values of all records, or of one owner's.

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Some errors differ at every attempt, for example because they name a port or a temporary file. So only the first

@@ -18,7 +18,7 @@ import (
 	"math"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // ErrFinished is what a task returns when it has nothing left to do. It is not a failure.

@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 var errBroken = errors.New("10.1.2.3 refused the connection")

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
 )

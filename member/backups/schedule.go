@@ -14,8 +14,8 @@ import (
 
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/idle"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/idle"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Schedule makes backups periodically and keeps the newest. Each member runs its own schedule.

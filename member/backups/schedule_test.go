@@ -19,7 +19,7 @@ import (
 
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/seal"
 )
 

@@ -22,10 +22,10 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/kubesettings"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/checks/kubesettings"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/workloadapi"
 )

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/internal/secretcopy"
+	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/backup"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/store"
 )
 

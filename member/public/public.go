@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/member/internal/exports"
 )

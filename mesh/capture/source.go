@@ -13,7 +13,7 @@ import (
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
-	"countersign.io/countersign/internal/sockopt"
+	"countersign.io/countersign/internal/network/sockopt"
 )
 
 const (

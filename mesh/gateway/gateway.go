@@ -16,7 +16,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const logEvery = 10 * time.Second

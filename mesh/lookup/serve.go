@@ -17,8 +17,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 )
 

@@ -29,8 +29,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // Plane is the part of proxy.Proxy that the client feeds. Its methods MUST be safe for concurrent use, and it MUST stop

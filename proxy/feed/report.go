@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // The agent's socket takes messages of 64 KiB, and 4,000 KiB a second from one caller. Reports use half of that rate at

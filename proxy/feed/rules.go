@@ -18,10 +18,10 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
-	"countersign.io/countersign/internal/rootcert"
 )
 
 const maxSetBytes = 128 << 20 // of all parts of one set; twice what a cluster stores

@@ -29,7 +29,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 var (

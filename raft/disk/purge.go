@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/freepages"
+	"countersign.io/countersign/internal/durable/freepages"
 )
 
 // purgeFile is empty. It exists while the log or a snapshot may hold data that the state machine has erased.

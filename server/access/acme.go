@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // Whoever gets the binding key of an ACME account gets its ID, as if they had minted it. So an account never gives a

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"

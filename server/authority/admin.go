@@ -16,9 +16,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 )

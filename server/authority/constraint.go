@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // Earlier versions constrained every authority to the trust domain's URIs, which many verifiers reject (see package

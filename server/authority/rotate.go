@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

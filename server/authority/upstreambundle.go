@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 )

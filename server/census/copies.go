@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/usage"

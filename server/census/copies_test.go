@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )

@@ -10,9 +10,9 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"

@@ -3,8 +3,8 @@ package census
 import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 )
 
 // needs is Config with the complete interfaces in place of the released ones: see package adapt.

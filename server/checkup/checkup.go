@@ -13,7 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/expiry"
-	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/server/peers"
 )
 

@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
 )

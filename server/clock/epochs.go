@@ -8,11 +8,11 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/epoch"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
 )
 

@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/epoch"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/testing/newest"
-	"countersign.io/countersign/internal/txn"
 	"countersign.io/countersign/server/peers"
 )
 

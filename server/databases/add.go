@@ -10,10 +10,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
 )

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/server/checkup"
 )
 

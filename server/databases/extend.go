@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
 )

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/dbcreds"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
 )
 

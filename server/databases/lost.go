@@ -8,9 +8,9 @@ import (
 
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"

@@ -8,7 +8,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/task"
 )
 

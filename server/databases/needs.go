@@ -5,8 +5,8 @@ import (
 
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/adapt"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 )
 
 // needs is Config with the complete interfaces in place of the released ones: see package adapt.

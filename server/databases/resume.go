@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 )

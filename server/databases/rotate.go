@@ -8,7 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 )
 

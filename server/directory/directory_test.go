@@ -17,7 +17,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"

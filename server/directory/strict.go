@@ -10,8 +10,8 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"

@@ -16,9 +16,9 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/mesh/imports"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 )
 

@@ -12,7 +12,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/state/anchor"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )

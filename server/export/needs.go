@@ -3,7 +3,7 @@ package export
 import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
-	"countersign.io/countersign/internal/anchor"
+	"countersign.io/countersign/internal/state/anchor"
 )
 
 // needs is Config with the methods that its released interfaces lack: see package adapt.

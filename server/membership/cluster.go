@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/patience"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -32,7 +32,7 @@ const (
 // ClusterStatus asks every member for its status. It also answers without a leader, and says so.
 func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.ClusterStatusResponse, error) {
 	health := s.cfg.Cluster.Health
-	if limit, ok := patience.OfCaller(ctx); ok && limit == 0 { // it only wants the level
+	if limit, ok := callmeta.WaitLimit(ctx); ok && limit == 0 { // it only wants the level
 		ctx, health = rollcall.Alone(ctx), s.cfg.Cluster.View().Health
 	}
 	began := s.cfg.Clock.Uptime()

@@ -10,8 +10,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"testing"
 
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
 )

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/peers"
 )
 

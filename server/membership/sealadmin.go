@@ -16,8 +16,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/peers"
 )
 

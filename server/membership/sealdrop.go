@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // keepTerms is how many data keys the cluster keeps at the most, if all members can be asked: the leader drops the

@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/selfsigned"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/network/selfsigned"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/rpc"
 )
 

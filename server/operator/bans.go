@@ -10,10 +10,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/rpc"
@@ -29,7 +29,7 @@ func (s *Service) ban(ctx context.Context, a *identity.Agent) error {
 	if err := s.cfg.State.BanAgent(ctx, a.ID); err != nil {
 		return err
 	}
-	return s.revokeBanned(precondition.With(ctx, nil), a) // the ban has changed what they name
+	return s.revokeBanned(txn.Require(ctx, nil), a) // the ban has changed what they name
 }
 
 // deleteKubeCluster also has proxies refuse the SVIDs of its pods, from level 6 on.

@@ -13,9 +13,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -24,7 +23,7 @@ import (
 // Entries returns the kind of entries. An update requires the new record's Revision, unless that is 0.
 func (p Planned) Entries() *write.Kind[identity.Entry] {
 	return &write.Kind[identity.Entry]{
-		Table: precondition.Entry, Key: func(e *identity.Entry) string { return e.ID }, Plan: p.planEntry,
+		Table: txn.Entry, Key: func(e *identity.Entry) string { return e.ID }, Plan: p.planEntry,
 		Revision: func(r *identity.Entry) uint64 { return r.Revision },
 		Call: func(old, next *identity.Entry) (string, any) {
 			switch {

@@ -12,13 +12,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/ifunchanged"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/txn"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/write"
@@ -208,9 +207,9 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		k.ManagedBy = cmp.Or(k.ManagedBy, old.ManagedBy)
 	}
 	kind := s.alone().KubeClusters(req)
-	if ifunchanged.Required(ctx) && s.cfg.State.Level() >= featurelevel.Apply { // a precondition needs that level
-		asRead := precondition.Record{Kind: kind.Table, Key: k.Name, Revision: req.Revision}
-		ctx = precondition.With(ctx, append(precondition.From(ctx), asRead))
+	if callmeta.WantsUnchanged(ctx) && s.cfg.State.Level() >= featurelevel.Apply { // a precondition needs that level
+		asRead := txn.Record{Kind: kind.Table, Key: k.Name, Revision: req.Revision}
+		ctx = txn.Require(ctx, append(txn.Required(ctx), asRead))
 	}
 	var kept identity.KubeCluster
 	var warnings []string

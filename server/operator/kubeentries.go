@@ -5,9 +5,9 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/pages"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/pages"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 )
 

@@ -5,8 +5,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
-	"countersign.io/countersign/internal/epoch"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/internal/write"
 )
 

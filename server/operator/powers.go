@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
 )
 

@@ -15,9 +15,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/rootcert"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )

@@ -15,8 +15,8 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/trace"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -38,7 +38,7 @@ type Self struct {
 	Compromised  *distrust.List   // the keys that this member has seen revoked as compromised; nil: it keeps no list
 }
 
-// The feature levels that features need. These names stay because they are released; internal/featurelevel explains
+// The feature levels that features need. These names stay because they are released; package featurelevel explains
 // each, and new code uses that table.
 const (
 	LevelRoles       = featurelevel.Roles

@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/rootcert"
+	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/internal/holders"
 )
 

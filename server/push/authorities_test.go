@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/servertest"
 )

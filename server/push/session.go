@@ -9,8 +9,8 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/rpc"
 )
 

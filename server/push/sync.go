@@ -14,8 +14,8 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )

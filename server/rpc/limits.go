@@ -11,7 +11,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 )
 
 // Limits bound the load that strangers, a compromised agent or an admin can cause. Zero values mean the defaults.

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 )
 
 func TestLimitsTotal(t *testing.T) {

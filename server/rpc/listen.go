@@ -17,7 +17,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 )
 
 // ALPN is the protocol name of HTTP/2, and so of gRPC.

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/origins"
+	"countersign.io/countersign/internal/network/origins"
 )
 
 // TestStalledHandshakes fills the port with connections that never speak; the oldest give way, and all end.

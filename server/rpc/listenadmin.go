@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/socketpath"
+	"countersign.io/countersign/internal/network/socketpath"
 )
 
 // ListenAdmin opens the operators' Unix socket at an absolute path, for this process's user alone (0600); root may

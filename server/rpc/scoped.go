@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // This file serves the admins who have a method's role only in some scopes. It applies Config.Scoped.

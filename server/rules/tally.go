@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // tallyBytes bounds the allowed flows of a tally, about 50,000 of them. Denied flows have the same room of their own,

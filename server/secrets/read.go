@@ -15,7 +15,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"

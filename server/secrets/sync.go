@@ -11,7 +11,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secretcopy"
+	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/secret"
 )
 

@@ -4,7 +4,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/sortedset"
+	"countersign.io/countersign/internal/state/sortedset"
 )
 
 // nameIndex knows the SPIFFE IDs that entries give, and the agents that they select.

@@ -31,7 +31,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/workloadapi"
 )
 

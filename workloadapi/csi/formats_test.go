@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/secrettemplate"
+	"countersign.io/countersign/internal/secrets/secrettemplate"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/workloadapi/secrets"
 )

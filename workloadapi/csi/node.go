@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // NodePublishVolume mounts a pod's volume, or gives an existing volume its newest token. It is idempotent.

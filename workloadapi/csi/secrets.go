@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

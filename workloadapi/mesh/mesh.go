@@ -19,8 +19,8 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -22,9 +22,9 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/workloadapi"
 )
 

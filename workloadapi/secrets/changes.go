@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrettemplate"
+	"countersign.io/countersign/internal/secrets/secrettemplate"
 	"countersign.io/countersign/secret"
 )
 

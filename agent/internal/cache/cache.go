@@ -17,10 +17,10 @@ import (
 
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/simulated/hostclock"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Config configures a cache.

@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // A member ends a stream that reports more workloads than it watches, and all of them need that stream. So the cache

@@ -6,7 +6,7 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Stream is one open Updates call. gone is owned by Cache.mu.

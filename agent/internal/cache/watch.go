@@ -9,7 +9,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Selectors holds a workload's selectors in one string, which takes half the memory of a slice. No selector has a

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/pace"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // RetryTainted is the delay before a retry when a member has signed under a tainted authority.

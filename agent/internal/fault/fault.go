@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // ErrBadResponse marks an invalid response from a member. The next member may give a valid one.

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
 )
 
 // Call runs f against a member, and against the next one when that fails in a way that another may not.

@@ -20,12 +20,12 @@ import (
 	"countersign.io/countersign/agent/pace"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/failover"
-	"countersign.io/countersign/internal/resolve"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/network/resolve"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/simulated/hostclock"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 

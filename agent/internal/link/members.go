@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
 )
 
 // Members returns the members that the cluster has named, or nil. The caller must not modify the result.

@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // This file adapts timeouts and backoff to overload. An outage of all members is followed by a reconnect storm, during

@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // KeyFileConfig configures a KeyFile. All fields except Path and Instance are mandatory. The functions must not block,

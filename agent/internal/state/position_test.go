@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/state/epoch"
 )
 
 func TestPositionFile(t *testing.T) {

@@ -11,10 +11,10 @@ import (
 
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/epoch"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/simulated/hostclock"
+	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/selfsigned"
+	"countersign.io/countersign/internal/network/selfsigned"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/simulated/hostclock"
 )
 

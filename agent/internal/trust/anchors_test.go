@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 func TestContactVerify(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // Recheck decides which SVIDs a trust no longer accepts. It caches the result for each shared chain.

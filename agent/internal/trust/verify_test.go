@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 const (

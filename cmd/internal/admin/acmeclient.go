@@ -12,7 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 const exampleACMEClient = "shop_x3dyQ0c1VvQyn1uXr8kqJm5oTb7LwEa2HfZs9PiG4Yc"

@@ -13,7 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/acmetimer"
+	"countersign.io/countersign/internal/protocol/acmetimer"
 )
 
 // printBinding prints a new binding key. As text, it adds the set-up of the common clients.

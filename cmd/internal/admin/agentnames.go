@@ -13,7 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/patience"
+	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 // allowAgentNames lets every command that takes an agent's ID take its whole name too.
@@ -81,14 +81,14 @@ func listForName(ctx context.Context, conn *grpc.ClientConn, given string, urgen
 		return agents, err
 	}
 	began := time.Now()
-	agents, err = allAgents(patience.With(ctx, briefAsk), conn, true)
+	agents, err = allAgents(callmeta.WithWaitLimit(ctx, briefAsk), conn, true)
 	ids, settled := matchAgents(agents, given)
 	found := slices.ContainsFunc(agents, func(g *adminv1.Agent) bool { return !g.Banned && slices.Contains(ids, g.Id) })
 	left := longestAsk - time.Since(began)
 	if err != nil || settled || (urgent && found) || len(membersWithNames(agents)) == 0 || left <= 0 {
 		return agents, err
 	}
-	return allAgents(patience.With(ctx, left), conn, true)
+	return allAgents(callmeta.WithWaitLimit(ctx, left), conn, true)
 }
 
 func allAgents(ctx context.Context, conn *grpc.ClientConn, askMembers bool) (all []*adminv1.Agent, _ error) {

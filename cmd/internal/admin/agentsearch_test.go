@@ -16,20 +16,20 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/patience"
+	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 // listingMember has a peer that never answers, and one that answers after a second. A page has one agent.
 type listingMember struct {
 	adminv1.UnimplementedAdminServer
 	stored, quick, slow []string // the agents' names, as the state and ever more members know them
-	old                 bool     // it knows no package patience
+	old                 bool     // it ignores the wait limit
 }
 
 func (m listingMember) ListAgents(ctx context.Context, req *adminv1.ListRequest) (*adminv1.ListAgentsResponse, error) {
 	names := m.stored
 	if req.Status {
-		limit, ok := patience.OfCaller(ctx)
+		limit, ok := callmeta.WaitLimit(ctx)
 		if !ok || m.old {
 			limit = 2 * time.Second
 		}

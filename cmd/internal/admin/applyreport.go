@@ -15,11 +15,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // reportFaults returns an error with a line for each fault. cause decides the exit code.

@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/auditwords"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/text/auditwords"
 )
 
 func auditCommand(a *admin) *cobra.Command {

@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/auditwords"
+	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // TestRecordLine checks that text from callers cannot control a terminal or pass for another field.

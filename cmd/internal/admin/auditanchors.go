@@ -15,9 +15,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/state/anchor"
 )
 
 // maxAnchorBytes is room for the roots of a rotation every hour for ten years.

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/auditwords"
+	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // recordPrinter prints the lines of one stream unchanged, or as sentences.

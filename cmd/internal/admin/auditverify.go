@@ -17,10 +17,10 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/anchor"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 func (a *admin) auditVerify() *cobra.Command {

@@ -21,9 +21,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/backupkey"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/receipt"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/member/backups"
 )
 
@@ -130,7 +129,7 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 	var h backup.Header
 	var keyInData bool
 	err := patient.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-		stream, err := c.SaveBackup(receipt.Promise(ctx), &adminv1.Empty{})
+		stream, err := c.SaveBackup(callmeta.PromiseReceipt(ctx), &adminv1.Empty{})
 		if err != nil {
 			return err
 		}
@@ -163,7 +162,7 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 			return fmt.Errorf("%w: the backup is incomplete (received %d of %d bytes). Try again",
 				identity.ErrUnavailable, total, size)
 		}
-		keyInData = backupkey.InData(stream.Trailer())
+		keyInData = callmeta.KeyInData(stream.Trailer())
 		return nil
 	})
 	if err == nil && !h.Confirmed {

@@ -21,10 +21,10 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/bundledoc"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/protocol/bundledoc"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 func bundleCommand(a *admin) *cobra.Command {

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 func checkCommand(a *admin) *cobra.Command {

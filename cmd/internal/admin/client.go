@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/idle"
+	"countersign.io/countersign/internal/task/idle"
 )
 
 // admin holds the settings that all operator commands share: the socket, the output format and the timeout of a call.

@@ -12,7 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/text/errtext"
 )
 
 // databaseCommand returns the group.

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/run/dev"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 func devCommand() *cobra.Command {

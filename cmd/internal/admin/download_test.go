@@ -14,7 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // slowAnswer is a connection with one stream, which pauses before each of its empty messages.

@@ -19,10 +19,10 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 func federationCommand(a *admin) *cobra.Command {

@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/internal/importer/spire"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/parse/yamlfile"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // The limits of the files that import reads. An export of SPIRE has about 800 bytes for each entry.

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/auditwords"
+	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // asksAboutCall gives a command the flags that describe a call, and makes it show the member's answer.

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/mesh/rulefile"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 const ruleFileHelp = `The file is YAML or JSON, as list and show print it. An intention with the id of an existing one

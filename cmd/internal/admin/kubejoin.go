@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/kubejoin"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // bothSides holds the flags by which kube join and kube leave reach the cluster and the members.

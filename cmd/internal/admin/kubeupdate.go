@@ -11,8 +11,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/ifunchanged"
 	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 func kubeUpdate(a *admin) *cobra.Command {
@@ -88,7 +88,7 @@ func (a *admin) replaceKubeCluster(ctx context.Context, cmd *cobra.Command, conn
 		res, err := adminv1.NewPreviewClient(conn).AddKubeCluster(ctx, k)
 		return a.printPreview(cmd, res, err)
 	}
-	res, err := adminv1.NewAdminClient(conn).AddKubeCluster(ifunchanged.Require(ctx), k)
+	res, err := adminv1.NewAdminClient(conn).AddKubeCluster(callmeta.IfUnchanged(ctx), k)
 	if err != nil {
 		return err
 	}

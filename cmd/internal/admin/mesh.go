@@ -10,7 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	meshstatus "countersign.io/countersign/cmd/internal/mesh/status"
-	"countersign.io/countersign/internal/idle"
+	"countersign.io/countersign/internal/task/idle"
 )
 
 // meshCommand returns the group of commands for the mesh on Kubernetes.

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // readyPoll is how often --wait asks for the state of the keys.

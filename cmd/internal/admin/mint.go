@@ -25,8 +25,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 func x509Command(a *admin) *cobra.Command {

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/member"
 )
 

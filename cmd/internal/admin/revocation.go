@@ -13,10 +13,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/task/idle"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // revocationCommand returns the group "revocation".

@@ -12,8 +12,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/idle"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/task/idle"
 )
 
 // scopeCommand returns the group "scope".

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/auditwords"
+	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // searchCommand returns the command "search".

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/cmd/internal/admin/client"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // judge says who decides whether a change has warnings.

@@ -16,8 +16,8 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errtext"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // confirmed requires the name of a kind of thing, given by --confirm or typed at the prompt.

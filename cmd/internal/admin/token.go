@@ -20,8 +20,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/idle"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/task/idle"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 func tokenCommand(a *admin) *cobra.Command {

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/mesh/simulate"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/auditwords"
+	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // trafficTable has a row for each count.

@@ -16,8 +16,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // callTrust is like call, for the Trust service, which changes authorities.

@@ -8,7 +8,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // holderUpdated is the state of a holder that a change has reached.

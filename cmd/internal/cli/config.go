@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/text/errtext"
 )
 
 // ConfigCommand returns the config command of a program that checks files by check, and by default the file usual.

@@ -15,9 +15,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/redact"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // DebugHelp is the part of their description that the debug commands of both programs share.

@@ -14,10 +14,10 @@ import (
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errtext"
-	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/redact"
+	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // Logger writes to w as the configuration says.

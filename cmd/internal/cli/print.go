@@ -15,7 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // outputVariable sets the default of -o.

@@ -16,10 +16,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
+	"countersign.io/countersign/internal/network/socketpath"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/shellword"
-	"countersign.io/countersign/internal/socketpath"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // Report describes a valid configuration.

@@ -21,8 +21,8 @@ import (
 	"countersign.io/countersign/cmd/internal/run/platform"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // tokenFlags say where a workload without an agent has its token.

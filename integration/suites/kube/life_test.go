@@ -18,7 +18,7 @@ import (
 
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/integration/node"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

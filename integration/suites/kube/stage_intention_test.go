@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // documentedYAML returns the first manifest after a heading of docs/kubernetes.

@@ -13,7 +13,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // loadPath is in every request of the load. It must never be readable on the wire.

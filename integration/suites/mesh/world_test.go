@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/integration/node"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // toolsImage has Debian's PostgreSQL, psql, NATS, curl and a shell, and the program pod.

@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // TestAgentReportsAFailingTask puts a directory in the place of a file that the agent saves every minute. The agent

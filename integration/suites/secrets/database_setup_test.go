@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/dblogin"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 func TestDatabaseSetUp(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 const addDefaultIDs = "An admin with the role security must add the default IDs of these pods to the scope's IDs"

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/stranded"
+	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/secret"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // ExaminePermissions checks the permissions of the files that the member trusts. It reads none of them.

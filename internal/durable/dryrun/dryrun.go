@@ -17,7 +17,7 @@ import (
 	"path/filepath"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // ErrStopped means that a step found no fault before the point at which it would have had an effect.

@@ -10,7 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/importer"
-	"countersign.io/countersign/internal/spireparent"
+	"countersign.io/countersign/internal/importer/spireparent"
 )
 
 // SPIRE gives an entry to the agents that its parent ID stands for: the agent with that ID, the agents that match a

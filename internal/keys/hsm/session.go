@@ -15,7 +15,7 @@ import (
 
 	"github.com/miekg/pkcs11"
 
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // Available says why this build cannot load a module. With cgo it can.

@@ -7,7 +7,7 @@ import (
 	"net/http"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -12,9 +12,9 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/parse/yamlfile"
-	"countersign.io/countersign/internal/warning"
 )
 
 const (

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 )
 
 // process is what the name of a socket claims. Anybody can open a socket with such a name.

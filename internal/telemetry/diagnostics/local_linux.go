@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 )
 
 // An agent or a proxy is asked through an abstract Unix socket, because a pod's proxy has no folder that it can write

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/internal/errtext"
+	"countersign.io/countersign/internal/text/errtext"
 )
 
 // Readiness also changes as time passes, without an event, so Watch asks as a probe of /ready does.

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errtext"
 	"countersign.io/countersign/internal/telemetry/redact"
+	"countersign.io/countersign/internal/text/errtext"
 )
 
 // A change always ends, because a forgotten debug level fills a disk and a forgotten error level hides refusals.

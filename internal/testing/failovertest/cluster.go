@@ -27,7 +27,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/resolve"
+	"countersign.io/countersign/internal/network/resolve"
 )
 
 // Some callers shuffle the members, so a member is known by when it is tried: the name that is looked up first leads to

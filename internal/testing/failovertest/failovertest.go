@@ -1,4 +1,4 @@
-// Package failovertest holds the table of faults that every caller of internal/failover must pass. Its members live in
+// Package failovertest holds the table of faults that every caller of package failover must pass. Its members live in
 // memory and run on the clock of testing/synctest, so the callers' real timeouts cost no time.
 package failovertest
 
@@ -44,7 +44,7 @@ const (
 	busyDelay   = time.Second     // longer than a head start, and shorter than any timeout
 )
 
-// Caller describes one caller of internal/failover.
+// Caller describes one caller of internal/network/failover.
 type Caller struct {
 	// Ask makes one request to the cluster.
 	Ask func(t *testing.T, c *Cluster) error

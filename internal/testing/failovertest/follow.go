@@ -8,7 +8,7 @@ import (
 
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
 )
 
 // RunFollower checks a caller of failover.Members.Follow. Its Ask must keep a stream open until the test ends.

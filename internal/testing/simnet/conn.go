@@ -9,7 +9,7 @@ import (
 	"syscall"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // conn is one end of a connection. Its buffer has no limit, so a write never waits.

@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Network connects hosts by name. It is safe for concurrent use.

@@ -12,7 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
 )

@@ -7,9 +7,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 )
 

@@ -5,8 +5,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/warning"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/write"
 )

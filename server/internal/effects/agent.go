@@ -5,9 +5,9 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/gather"
 )

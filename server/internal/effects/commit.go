@@ -15,9 +15,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/stranded"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
@@ -90,7 +89,7 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 		return RefuseIfStrict(ctx, blocking)
 	}
 	if strict {
-		ctx = precondition.With(ctx, slices.Concat(precondition.From(ctx), report.Basis))
+		ctx = txn.Require(ctx, slices.Concat(txn.Required(ctx), report.Basis))
 	}
 	err := write(stranded.With(ctx, report.Stranded))
 	if mode != "" && (err == nil || errors.Is(err, txn.ErrTried)) {

@@ -14,8 +14,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
@@ -186,7 +186,7 @@ func (p *plan) warnOf(kind Kind, name warning.Name, format string, names []strin
 
 // restOn adds a record to the report's basis.
 func (p *plan) restOn(kind, key string, revision uint64) {
-	if r := (precondition.Record{Kind: kind, Key: key, Revision: revision}); !slices.Contains(p.Basis, r) {
+	if r := (txn.Record{Kind: kind, Key: key, Revision: revision}); !slices.Contains(p.Basis, r) {
 		p.Basis = append(p.Basis, r)
 	}
 }

@@ -8,16 +8,16 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/gather"
 )
 
 // changeEntry judges the replacement of old by e. Either may be nil.
 func (p *plan) changeEntry(old, e *identity.Entry) {
 	if old != nil {
-		p.restOn(precondition.Entry, old.ID, old.Revision)
+		p.restOn(txn.Entry, old.ID, old.Revision)
 		if old.ManagedBy != "" && p.detailed {
 			p.warn(Caution, warning.Managed, "%s", ManagedWarning(old.ManagedBy))
 		}
@@ -295,7 +295,7 @@ func (p *plan) loseRole(old, e *identity.Entry) {
 		for _, o := range entries {
 			if o.ID != old.ID && !o.Expired(p.now) && o.Power().Includes(role) {
 				if !p.view.EntryChanged(o) {
-					p.restOn(precondition.Entry, o.ID, o.Revision)
+					p.restOn(txn.Entry, o.ID, o.Revision)
 				}
 				return true
 			}

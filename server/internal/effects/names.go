@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/access"
 )
 

@@ -9,9 +9,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/shellword"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
 )
 
@@ -23,7 +23,7 @@ func (p *plan) policiesOverlapping(prefix string, id identity.Pattern) (_ []*sec
 // changePolicy judges the replacement of stored by n. Either may be nil.
 func (p *plan) changePolicy(stored, n *secret.Policy) {
 	key, old, existed := cmp.Or(n, stored), cmp.Or(stored, &secret.Policy{}), stored != nil
-	p.restOn(precondition.SecretPolicy, key.Key(), old.Revision)
+	p.restOn(txn.SecretPolicy, key.Key(), old.Revision)
 	if old.ManagedBy != "" && p.detailed {
 		p.warn(Caution, warning.Managed, "%s", ManagedWarning(old.ManagedBy))
 	}
@@ -135,7 +135,7 @@ func (p *plan) liftDenial(old, n *secret.Policy, lifted []secret.Capability) {
 			}
 			i := slices.IndexFunc(denials, func(d *secret.Policy) bool { return spans(d, prefix, id, c) })
 			if i >= 0 && !p.view.PolicyChanged(denials[i]) {
-				p.restOn(precondition.SecretPolicy, denials[i].Key(), denials[i].Revision)
+				p.restOn(txn.SecretPolicy, denials[i].Key(), denials[i].Revision)
 			}
 			return i >= 0
 		})
@@ -165,7 +165,7 @@ func (p *plan) endGuard(old, n *secret.Policy) {
 		if o.Guarded && secret.Covers(o.Prefix, old.Prefix) &&
 			(o.Prefix != secret.Root || !secret.Reserved(old.Prefix)) {
 			if !p.view.PolicyChanged(o) {
-				p.restOn(precondition.SecretPolicy, o.Key(), o.Revision)
+				p.restOn(txn.SecretPolicy, o.Key(), o.Revision)
 			}
 			return
 		}

@@ -9,10 +9,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/stranded"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // A report travels in a trailer, so each of its three lists has at most maxSentences of maxSentenceBytes.
@@ -55,7 +55,7 @@ type Report struct {
 	Gains, Losses []string
 	Warnings      []Warning
 	// Basis lists the records on which the absence of a warning rests. A strict change requires them unchanged.
-	Basis []precondition.Record
+	Basis []txn.Record
 	// Stranded is stored with the change, so that check goes on reporting these records.
 	Stranded []stranded.Note
 }

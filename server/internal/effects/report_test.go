@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 func TestSelectorCannotPoseAsAdvice(t *testing.T) {

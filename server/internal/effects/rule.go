@@ -7,8 +7,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/mesh"
 )
 
@@ -88,7 +88,7 @@ func (p *plan) rulesCovering(r *identity.Intention) []*identity.Intention {
 // changeRule judges the replacement of old by r. Either may be nil.
 func (p *plan) changeRule(old, r *identity.Intention) {
 	if old != nil {
-		p.restOn(precondition.Intention, old.ID, old.Revision)
+		p.restOn(txn.Intention, old.ID, old.Revision)
 		if old.ManagedBy != "" && p.detailed {
 			p.warn(Caution, warning.Managed, "%s", ManagedWarning(old.ManagedBy))
 		}
@@ -176,7 +176,7 @@ func (p *plan) liftDeny(old, r *identity.Intention) {
 		held := intersection(old, allow)
 		if i := slices.IndexFunc(denies, func(d *identity.Intention) bool { return outlasts(d, held) }); i >= 0 {
 			if d := denies[i]; !p.view.RuleChanged(d) {
-				p.restOn(precondition.Intention, d.ID, d.Revision)
+				p.restOn(txn.Intention, d.ID, d.Revision)
 			}
 			continue
 		}

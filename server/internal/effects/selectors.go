@@ -11,8 +11,8 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // This file finds the selectors that no workload can have. Released members stored them, so they remain valid.

@@ -10,7 +10,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/acmetimer"
+	"countersign.io/countersign/internal/protocol/acmetimer"
 )
 
 // Kind says how a holder gets the keys. The values appear in the admin API.

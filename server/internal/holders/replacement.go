@@ -9,8 +9,8 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/rootcert"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/usage"
 )
 

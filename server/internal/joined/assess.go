@@ -12,10 +12,10 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
 	"countersign.io/countersign/internal/mesh/meshoff"
-	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 )
 

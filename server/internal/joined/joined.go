@@ -18,9 +18,9 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )

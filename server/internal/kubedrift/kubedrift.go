@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/pages"
+	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/internal/finding"

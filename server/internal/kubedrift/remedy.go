@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // resourceOwner starts the owner of a registration that a KubeCluster resource manages.

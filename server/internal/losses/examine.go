@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/epoch"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -1,6 +1,6 @@
 package losses
 
-import "countersign.io/countersign/internal/epoch"
+import "countersign.io/countersign/internal/state/epoch"
 
 // narrow makes a position of an agent's highest sequence and highest revision, which is all that one of 0.4.0 reports.
 // The two may come from different messages, so a revision that a later epoch has used proves no loss, and is left out.

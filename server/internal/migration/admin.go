@@ -17,7 +17,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/clock"
 	agentuse "countersign.io/countersign/server/usage"
 )

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/peers"
 	agentuse "countersign.io/countersign/server/usage"

@@ -9,9 +9,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/featurelevel"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/precondition"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
@@ -27,7 +27,7 @@ type Cleaner struct {
 		PutKubeCluster(ctx context.Context, k identity.KubeCluster, replace bool) (identity.KubeCluster, error)
 	}
 
-	clean map[precondition.Record]bool // so that no file is parsed twice
+	clean map[txn.Record]bool // so that no file is parsed twice
 }
 
 // Clean rewrites each such record, unless somebody changes it meanwhile. That condition needs level 4.
@@ -37,16 +37,16 @@ func (c *Cleaner) Clean(ctx context.Context) error {
 	}
 	var errs []error
 	before := c.clean
-	c.clean = map[precondition.Record]bool{}
-	visit := func(r precondition.Record, keys pubkeys.Keys, rewrite func(context.Context, pubkeys.Keys) error) {
+	c.clean = map[txn.Record]bool{}
+	visit := func(r txn.Record, keys pubkeys.Keys, rewrite func(context.Context, pubkeys.Keys) error) {
 		if before[r] || keys.Equal(keys.Cleaned()) {
 			c.clean[r] = true
-		} else if err := rewrite(precondition.With(ctx, []precondition.Record{r}), keys.Cleaned()); err != nil {
+		} else if err := rewrite(txn.Require(ctx, []txn.Record{r}), keys.Cleaned()); err != nil {
 			errs = append(errs, fmt.Errorf("%s %s: %w", r.Kind, r.Key, err))
 		}
 	}
 	for _, k := range c.State.KubeClusters() {
-		visit(precondition.Record{Kind: "kube_clusters", Key: k.Name, Revision: k.Revision}, pubkeys.OfKube(&k),
+		visit(txn.Record{Kind: "kube_clusters", Key: k.Name, Revision: k.Revision}, pubkeys.OfKube(&k),
 			func(ctx context.Context, keys pubkeys.Keys) error {
 				k.CAPEM, k.JWKS = keys.CA, keys.JWKS
 				req := api.KubeClusterToWire(&k)
@@ -59,7 +59,7 @@ func (c *Cleaner) Clean(ctx context.Context) error {
 		return errors.Join(errs...)
 	}
 	for _, p := range c.Providers.Providers() {
-		visit(precondition.Record{Kind: "providers", Key: p.Name, Revision: p.Revision}, pubkeys.OfProvider(&p),
+		visit(txn.Record{Kind: "providers", Key: p.Name, Revision: p.Revision}, pubkeys.OfProvider(&p),
 			func(ctx context.Context, keys pubkeys.Keys) error {
 				p.CAPEM, p.JWKS = keys.CA, keys.JWKS
 				return c.RPC.AsSelf(ctx, adminv1.Providers_AddProvider_FullMethodName, Request(&p, true),

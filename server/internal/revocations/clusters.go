@@ -7,9 +7,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
-	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/usage"
 )

@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 )
 

@@ -8,8 +8,8 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/rpc"
 )
@@ -26,11 +26,11 @@ func (s *Service) whileUnchanged(ctx context.Context, key string) context.Contex
 	if rpc.CallOf(ctx).Kind != rpc.Remote {
 		return ctx
 	}
-	condition := precondition.Record{Kind: tableName, Key: key}
+	condition := txn.Record{Kind: tableName, Key: key}
 	if old, ok := s.cfg.State.Revocation(key); ok {
 		condition.Revision = old.LogIndex()
 	}
-	return precondition.With(ctx, append(precondition.From(ctx), condition))
+	return txn.Require(ctx, append(txn.Required(ctx), condition))
 }
 
 // checkScopeMayUndo refuses to give back SVIDs that have a scope's ID, but names that the scope could not give.

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/finding"

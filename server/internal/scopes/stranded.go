@@ -10,10 +10,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/prose"
-	"countersign.io/countersign/internal/stranded"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"

@@ -10,9 +10,9 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/rpc"
 )
 

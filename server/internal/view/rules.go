@@ -5,7 +5,7 @@ import (
 	"strconv"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/overlap"
+	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secret"
 )
 

@@ -3,7 +3,7 @@ package write
 import (
 	"context"
 
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 )
 

@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/stranded"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
@@ -33,7 +33,7 @@ var (
 //
 // Roles go by the present state. That is enough, because whatever decides which role a change needs (admin entries,
 // guards, kube clusters, scopes) can itself be changed only with the highest role.
-func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn []precondition.Record, _ error) {
+func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn []txn.Record, _ error) {
 	switch rpc.CallOf(ctx).Kind {
 	case rpc.Local:
 		return nil, nil
@@ -65,7 +65,7 @@ func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn 
 	}
 	for _, s := range set {
 		if one := (scope.Set{s}); len(set) == 1 || one.Holds(c.Old) || one.Holds(c.New) {
-			restsOn = append(restsOn, precondition.Record{Kind: scopeTable, Key: s.Name, Revision: s.Revision})
+			restsOn = append(restsOn, txn.Record{Kind: scopeTable, Key: s.Name, Revision: s.Revision})
 		}
 	}
 	return restsOn, nil

@@ -6,9 +6,8 @@ import (
 	"fmt"
 	"slices"
 
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/stranded"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 )
@@ -24,7 +23,7 @@ type Batch struct {
 
 type requirement struct {
 	by *txn.Txn
-	precondition.Record
+	txn.Record
 }
 
 // View returns the state after the changes.
@@ -52,16 +51,16 @@ func (b *Batch) Add(ctx context.Context, t *txn.Txn, c *Change, strict, offline 
 	if err != nil {
 		return err
 	}
-	restsOn := slices.DeleteFunc(slices.Clone(c.restsOn), func(r precondition.Record) bool {
+	restsOn := slices.DeleteFunc(slices.Clone(c.restsOn), func(r txn.Record) bool {
 		return b.required[requirement{t, r}]
 	})
-	conditions := slices.Concat([]precondition.Record{c.Condition()}, restsOn)
+	conditions := slices.Concat([]txn.Record{c.Condition()}, restsOn)
 	if strict {
 		conditions = append(conditions, c.Report.Basis...)
 	}
 	ctx = stranded.With(ctx, c.Report.Stranded)
 	steps := len(t.Steps)
-	err = write(precondition.With(txn.With(ctx, t), conditions))
+	err = write(txn.Require(txn.With(ctx, t), conditions))
 	for _, r := range restsOn {
 		b.required[requirement{t, r}] = err == nil && len(t.Steps) > steps
 	}

@@ -7,8 +7,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/precondition"
-	"countersign.io/countersign/internal/warning"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/rpc"
@@ -28,7 +28,7 @@ type RuleStore interface {
 func Intentions(st RuleStore, now time.Time) *Kind[identity.Intention] {
 	type rule = identity.Intention
 	return &Kind[rule]{
-		Table: precondition.Intention, Key: func(r *rule) string { return r.ID },
+		Table: txn.Intention, Key: func(r *rule) string { return r.ID },
 		Revision: func(r *rule) uint64 { return r.Revision },
 		Call: func(old, next *rule) (string, any) {
 			if next == nil {
@@ -82,7 +82,7 @@ func PolicyToWire(p *secret.Policy) *adminv1.SecretPolicy {
 func Policies(st PolicyStore, guard Guard) *Kind[secret.Policy] {
 	type policy = secret.Policy
 	return &Kind[policy]{
-		Table: precondition.SecretPolicy, Key: (*policy).Key,
+		Table: txn.SecretPolicy, Key: (*policy).Key,
 		Revision: func(r *policy) uint64 { return r.Revision },
 		Call: func(old, next *policy) (string, any) {
 			if next == nil {

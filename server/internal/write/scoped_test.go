@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/stranded"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
@@ -99,7 +99,7 @@ func (w *teams) entryKind() *Kind[identity.Entry] {
 	type entry = identity.Entry
 	write := func(ctx context.Context) (entry, error) {
 		w.written = true
-		for _, r := range precondition.From(ctx) {
+		for _, r := range txn.Required(ctx) {
 			w.restsOn = append(w.restsOn, r.Key)
 		}
 		return entry{}, nil

@@ -16,10 +16,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/precondition"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/stranded"
-	"countersign.io/countersign/internal/txn"
+	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
@@ -54,10 +53,10 @@ type Change struct {
 	// Call is that of the Kind.
 	Call func() (method string, req any)
 	// Condition holds while the stored record is Old.
-	Condition func() precondition.Record
+	Condition func() txn.Record
 
 	plan    func(context.Context) (write func(context.Context) error, _ error)
-	restsOn []precondition.Record // see authorize
+	restsOn []txn.Record // see authorize
 }
 
 // Change returns the replacement of old by next, for a Batch.
@@ -65,8 +64,8 @@ func (k *Kind[T]) Change(old, next *T) *Change { return k.change(old, next, new(
 
 func (k *Kind[T]) change(old, next, kept *T) *Change {
 	c := &Change{Change: view.ChangeOf(old, next), Call: func() (string, any) { return k.Call(old, next) }}
-	c.Condition = func() precondition.Record {
-		r := precondition.Record{Kind: k.Table, Key: k.Key(cmp.Or(old, next))}
+	c.Condition = func() txn.Record {
+		r := txn.Record{Kind: k.Table, Key: k.Key(cmp.Or(old, next))}
 		if old != nil {
 			r.Revision = k.Revision(old)
 		}
@@ -169,7 +168,7 @@ func (p *Path) commit(ctx context.Context, c *Change) (err error) {
 		return err
 	}
 	if len(c.restsOn) > 0 {
-		ctx = precondition.With(ctx, append(c.restsOn, precondition.From(ctx)...))
+		ctx = txn.Require(ctx, append(c.restsOn, txn.Required(ctx)...))
 	}
 	return planner.Commit(ctx, v, &c.Report, write)
 }

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 )
 
 // examineAgent reports an agent that runs beside the member and could read its keys. It looks at the running process,

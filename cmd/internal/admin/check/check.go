@@ -13,7 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/checks/subject"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // The severities, as the member names them.

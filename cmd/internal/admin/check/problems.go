@@ -3,7 +3,7 @@ package check
 import (
 	"strings"
 
-	"countersign.io/countersign/internal/cause"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/subject"
 )
 

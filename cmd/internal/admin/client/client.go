@@ -22,9 +22,9 @@ import (
 	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/resolve"
 )
 
 // Target says which member to ask, and as whom. Its fields are the values of the flags that its errors name.

@@ -11,8 +11,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/featurelevel"
-	"countersign.io/countersign/internal/patience"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // Reporting is a connection on which a change reports who gains and who loses. It is for one call at a time.
@@ -48,7 +48,7 @@ func StrictlyAt(ctx context.Context, conn grpc.ClientConnInterface, level uint32
 func needStrict(ctx context.Context, conn grpc.ClientConnInterface, level uint32) error {
 	// A cluster's level only rises, so this holds for whichever member takes the change. The member knows it without
 	// the others, so one that is down delays no strict ban.
-	st, err := adminv1.NewAdminClient(conn).ClusterStatus(patience.With(ctx, 0), &adminv1.Empty{})
+	st, err := adminv1.NewAdminClient(conn).ClusterStatus(callmeta.WithWaitLimit(ctx, 0), &adminv1.Empty{})
 	if err != nil {
 		return fmt.Errorf("checking whether every member supports --strict: %w", api.FromStatus(err))
 	}

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
-	"countersign.io/countersign/internal/resolve"
+	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/testing/failovertest"
 )
 

@@ -17,9 +17,9 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/resolve"
 )
 
 // dialTime is how long one member may take to accept a connection.

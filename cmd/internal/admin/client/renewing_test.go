@@ -22,7 +22,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/resolve"
+	"countersign.io/countersign/internal/network/resolve"
 )
 
 // TestLasting checks that a long-running process always uses a valid SVID and an available member, and loses no call

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 )
 
 // socketOptions makes a connection to the default admin socket verify who listens. The packaged agent may create files

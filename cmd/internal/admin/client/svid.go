@@ -26,12 +26,12 @@ import (
 	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // identitySource holds the caller's SVID and trust bundle.

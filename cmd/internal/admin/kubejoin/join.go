@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Options are the choices of a join. What is not given stays as the last join left it.

@@ -11,8 +11,8 @@ import (
 	appsv1 "k8s.io/api/apps/v1"
 	corev1 "k8s.io/api/core/v1"
 
-	"countersign.io/countersign/internal/retry"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // waitInterval is how often the members are asked. The admin API has no watch for agents.

@@ -25,7 +25,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/contexts"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // personTime is how long the person has to log in at the provider.

@@ -23,7 +23,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/testing/idptest"
 )
 

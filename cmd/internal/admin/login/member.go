@@ -22,11 +22,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/distrust"
-	"countersign.io/countersign/internal/failover"
+	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/network/resolve"
+	"countersign.io/countersign/internal/network/selfsigned"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/resolve"
-	"countersign.io/countersign/internal/selfsigned"
+	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // connectTime is how long one member may take to accept a connection, if Config has no Timeout.

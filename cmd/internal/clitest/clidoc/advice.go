@@ -23,8 +23,8 @@ var notVerbs = []string{"and", "manages", "checkpoint", "fingerprint", "lasting"
 // frozenRefusals have the results of released Raft commands, whose words cannot change. They may lack a name.
 // Package errtext quotes them.
 var frozenRefusals = []string{
-	"store/acme.go", "store/acmeclients.go", "store/scopes.go", "internal/errtext/rewordings.go",
-	"internal/errtext/rewordings_secrets.go",
+	"store/acme.go", "store/acmeclients.go", "store/scopes.go", "internal/text/errtext/rewordings.go",
+	"internal/text/errtext/rewordings_secrets.go",
 }
 
 // CheckAdvice checks each call of the program in the strings of the product. Its command and flags must exist, and the

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 )
 

@@ -16,8 +16,8 @@ import (
 	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -9,8 +9,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/auditwords"
-	"countersign.io/countersign/internal/prose"
+	"countersign.io/countersign/internal/text/auditwords"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
 )
 

@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/errcode"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh/lookup"
 )
 

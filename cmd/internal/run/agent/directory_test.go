@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/errcode"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // directoryMember is a member and its one stream. It fails at once, or passes on the problems that it is given.

@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 )
 

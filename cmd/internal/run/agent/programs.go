@@ -11,8 +11,8 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -24,9 +24,9 @@ import (
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/kubesettings"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/checks/kubesettings"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/member/control"
 )
 

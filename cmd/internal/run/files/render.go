@@ -25,7 +25,7 @@ import (
 	"countersign.io/countersign/cmd/internal/run/files/keystore"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
-	"countersign.io/countersign/internal/shellword"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/workloadapi/files"
 )
 

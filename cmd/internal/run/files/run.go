@@ -23,7 +23,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 // Client is the Workload API. The watches MUST reconnect by themselves, and return when their context ends.

@@ -28,7 +28,7 @@ import (
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 	"countersign.io/countersign/secret/transit"
 )
 

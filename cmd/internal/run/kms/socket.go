@@ -14,9 +14,9 @@ import (
 
 	"google.golang.org/grpc"
 
-	"countersign.io/countersign/internal/peercred"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/network/peercred"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/workloadapi"
 )
 

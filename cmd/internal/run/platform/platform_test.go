@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const token, audience = "aGVhZA.Ym9keQ.c2ln", "api://countersign"

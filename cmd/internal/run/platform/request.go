@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

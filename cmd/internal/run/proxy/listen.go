@@ -16,7 +16,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/peercred"
+	"countersign.io/countersign/internal/network/peercred"
 )
 
 // listen binds a. mode is for a Unix socket, which replaces only the socket of a process that has died.

@@ -21,8 +21,8 @@ import (
 
 	"countersign.io/countersign/cmd/internal/mesh/directory"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/mesh"

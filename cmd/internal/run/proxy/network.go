@@ -7,8 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"countersign.io/countersign/internal/retry"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 func TestPodNetwork(t *testing.T) {

@@ -20,10 +20,10 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
-	"countersign.io/countersign/internal/prose"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
 )

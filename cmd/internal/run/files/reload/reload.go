@@ -15,7 +15,7 @@ import (
 
 	runfiles "countersign.io/countersign/cmd/internal/run/files"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/retry"
+	"countersign.io/countersign/internal/task/retry"
 )
 
 const (

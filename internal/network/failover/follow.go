@@ -1,0 +1,111 @@
+package failover
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"countersign.io/countersign/internal/task/retry"
+)
+
+// CurrentService is the name under which a member's gRPC health service says whether the member is ready and has just
+// heard from a leader.
+const CurrentService = "countersign.current"
+
+const (
+	probeEvery = time.Second
+	probeTime  = 2 * time.Second // for a member to answer a health check
+	searchTime = 5 * time.Second // for another member to accept a connection and answer a health check
+)
+
+// Follow is Call for a request that needs the cluster's newest state and is always safe to repeat, such as a stream of
+// changes. If its member hangs or has lost the leader, Follow closes the connection, waits for request to return, and
+// calls it again with another member.
+//
+// It leaves a member only once it has a connection to a current one. A cluster without a quorum, or behind a slow link,
+// therefore keeps serving the request.
+func (m Members) Follow(ctx context.Context, movesOn func(error) bool, request func(*Conn) error) error {
+	return m.Call(ctx, movesOn, func(conn *Conn) (err error) {
+		if _, outdated := probe(ctx, conn); outdated { // its answer could undo what another member has said
+			if current := m.findCurrent(ctx, false); current != nil {
+				conn.Close()
+				conn = current
+			}
+		}
+		for conn != nil {
+			conn, err = m.whileCurrent(ctx, conn, request)
+		}
+		return err
+	})
+}
+
+// whileCurrent runs request and closes conn. If it has interrupted the request, it returns the connection to use next.
+func (m Members) whileCurrent(ctx context.Context, conn *Conn, request func(*Conn) error) (next *Conn, err error) {
+	ctx, cancel := context.WithCancel(ctx)
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		defer conn.Close()
+		for next == nil && retry.Sleep(ctx, probeEvery) {
+			if current, _ := probe(ctx, conn); !current && ctx.Err() == nil {
+				next = m.findCurrent(ctx, true)
+			}
+		}
+	})
+	err = request(conn)
+	cancel()
+	watching.Wait()
+	return next, err
+}
+
+// findCurrent returns a connection to the first member that says that it is current, or nil. It also tries the address
+// that is in use, because a load balancer may lead to another member. With await it keeps asking those that have no
+// leader, because the member that hangs may have been their leader.
+func (m Members) findCurrent(ctx context.Context, await bool) (found *Conn) {
+	ctx, cancel := context.WithTimeout(ctx, searchTime)
+	defer cancel()
+	var first sync.Once
+	var asking sync.WaitGroup
+	for _, address := range m.Addresses {
+		asking.Go(func() {
+			one := m
+			one.Addresses = []string{address}
+			conn, err := one.Dial(ctx)
+			for await && err != nil && retry.Sleep(ctx, probeEvery) { // it may be restarting
+				conn, err = one.Dial(ctx)
+			}
+			if err != nil {
+				return
+			}
+			current, outdated := probe(ctx, conn)
+			for await && outdated && retry.Sleep(ctx, probeEvery/2) {
+				current, outdated = probe(ctx, conn)
+			}
+			if current {
+				first.Do(func() { found, conn = conn, nil })
+				cancel()
+			}
+			if conn != nil {
+				conn.Close()
+			}
+		})
+	}
+	asking.Wait()
+	return found
+}
+
+// probe asks a member whether it is current. Both results are false if it does not answer. Releases up to 0.5.0 do not
+// know CurrentService, so such a member counts as current for as long as it answers.
+func probe(ctx context.Context, conn *Conn) (current, outdated bool) {
+	ctx, cancel := context.WithTimeout(ctx, probeTime)
+	defer cancel()
+	resp, err := healthv1.NewHealthClient(conn).Check(ctx, &healthv1.HealthCheckRequest{Service: CurrentService})
+	if err != nil {
+		return status.Code(err) == codes.NotFound, false
+	}
+	current = resp.Status == healthv1.HealthCheckResponse_SERVING
+	return current, !current
+}
