@@ -1,4 +1,4 @@
-package countersign
+package conventions
 
 import (
 	"go/ast"

@@ -1,4 +1,4 @@
-package countersign
+package conventions
 
 import (
 	"crypto/sha256"
@@ -24,7 +24,7 @@ func TestReleasedSamplesAreFrozen(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	list, err := os.ReadFile("testdata/released-samples.sha256")
+	list, err := os.ReadFile("internal/conventions/testdata/released-samples.sha256")
 	if err != nil {
 		t.Fatal(err)
 	}
