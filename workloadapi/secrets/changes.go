@@ -138,8 +138,9 @@ func (s *Store) changed(names []string, byMember bool) {
 	defer s.mu.Unlock()
 	for _, name := range names {
 		for e := range s.followed[name] {
-			if e.stale = true; byMember {
-				e.notBefore = time.Time{}
+			e.reads.request()
+			if byMember {
+				e.reads.endPause()
 			}
 			s.settle(e)
 		}

@@ -127,8 +127,8 @@ func (s *Store) join(f *follower, req Request) error {
 			s.edited.Notify()
 		}
 		s.followed[name][e], e.followers[f] = struct{}{}, struct{}{}
-		f.names = append(f.names, followed{entry: e, after: e.begun, held: newHolding(name, req)})
-		e.stale, e.notBefore = true, time.Time{}
+		f.names = append(f.names, followed{entry: e, after: e.reads.begun, held: newHolding(name, req)})
+		e.reads.requestNow()
 		s.settle(e)
 	}
 	return nil
@@ -140,7 +140,7 @@ func (s *Store) leave(f *follower) {
 	for _, n := range f.names {
 		e := n.entry
 		if delete(e.followers, f); len(e.followers) == 0 {
-			e.used, e.idleEnd = time.Now(), At(f.caller.until)
+			e.touch(f.caller)
 			if errors.Is(context.Cause(f.ctx), identity.ErrDenied) {
 				s.set(e, nil, context.Cause(f.ctx))
 			} else if e.job && e.secret != nil { // nobody gets its password again
@@ -173,7 +173,7 @@ func (s *Store) renewed(f *follower, u *identity.Update) {
 	f.wake.Notify()
 	for i := range f.names {
 		if e := f.names[i].entry; f.ctx.Err() == nil {
-			e.stale, e.notBefore = true, time.Time{}
+			e.reads.requestNow()
 			s.settle(e)
 		}
 	}
@@ -187,7 +187,7 @@ func (s *Store) news(f *follower) (changed []State, until time.Time) {
 	defer s.mu.Unlock()
 	for i := range f.names {
 		n := &f.names[i]
-		if n.ended <= n.after {
+		if n.reads.ended <= n.after {
 			continue
 		}
 		s.expire(n.entry)
@@ -201,7 +201,7 @@ func (s *Store) news(f *follower) (changed []State, until time.Time) {
 		now = n.held.admit(now, n.entry)
 		if n.held.fault != "" && n.held.fault != reported { // the next read tells the member
 			s.warn("a workload keeps the last good value of a secret", "name", n.name, "reason", n.held.fault)
-			n.stale, n.notBefore = true, time.Time{}
+			n.reads.requestNow()
 			s.settle(n.entry)
 		}
 		isNew := n.sent.Secret == nil || now.Secret.GetId() != n.sent.Secret.Id
@@ -229,13 +229,13 @@ func (s *Store) readFor(f *follower, c caller, e *entry) {
 	} else if err != nil {
 		s.warn("a watched secret could not be read: asking again", "name", e.name, "error", err)
 	}
-	e.running = false
+	e.reads.running = false
 	s.settle(e)
 }
 
 // Retry ends the backoff of a workload's failed reads, because it has new evidence.
 func (s *Store) Retry(workload string) {
-	s.each(workload, func(e *entry) { e.notBefore = time.Time{} })
+	s.each(workload, func(e *entry) { e.reads.endPause() })
 }
 
 // Forget drops the values of a workload that will not come again.

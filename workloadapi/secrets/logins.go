@@ -28,9 +28,6 @@ func (st State) confirms() bool {
 	return isLogin(st.Name) && st.Secret != nil && len(st.Secret.Value) == 0
 }
 
-// lease returns the ID of what the workload has, or "".
-func (e *entry) lease() string { return cmp.Or(e.secret.GetId(), e.claimed) }
-
 // openFor is open for a follower. have is the lease that it names, which counts only once a member has confirmed it.
 func (s *Store) openFor(c caller, name, have string, job bool) (*entry, error) {
 	if len(have) > maxLeaseID {

@@ -16,7 +16,6 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
 )
 
@@ -118,8 +117,7 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	s.expire(e)
 	had, have, spent, since := e.secret, e.lease(), s.spent(e), e.revision
 	oneOff := e.gets > 0
-	e.stale = false // a change from now on sets it again
-	e.begun++
+	e.reads.begin()
 	ids, copies := e.copies()
 	s.mu.Unlock()
 
@@ -133,11 +131,11 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 		err = s.apply(e, c, a, had)
 	}
 	if err != nil && ctx.Err() == context.Canceled { // the caller left: another follower asks at once
-		e.stale = true
+		e.reads.request()
 		return err
 	}
-	e.ended, e.failure = e.begun, err
-	if err != nil && e.secret != nil && e.lostIdentity(c) {
+	e.failure = err
+	if err != nil && e.secret != nil && e.grant.lostIdentity(c) {
 		s.set(e, nil, fmt.Errorf("%w: access to secret %s was withdrawn, because the workload has lost one of its "+
 			"SPIFFE IDs",
 			identity.ErrDenied, e.name))
@@ -146,12 +144,7 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	// The member that told of a change may be ahead of another that answered. And by this node's clock a fresh answer
 	// may be due or over already. Neither must become a tight loop.
 	elsewhere := s.changes != nil && a.from != s.changes
-	if err != nil || troubled || elsewhere || e.expires.Passed() || e.refresh.Passed() {
-		e.stale, e.notBefore = true, time.Now().Add(retry.Jitter(e.backoff.Next()))
-	} else {
-		e.notBefore = time.Time{}
-		e.backoff.Reset()
-	}
+	e.reads.end(err != nil || troubled || elsewhere || e.expires.Passed() || e.refresh.Passed())
 	return err
 }
 
@@ -177,7 +170,7 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 			next.Receipt = cmp.Or(had.Receipt, next.Receipt) // a later one is no news
 		}
 	}
-	e.ids, e.reader = c.ids, a.Reader
+	e.grant.renew(c, a.Reader)
 	if proto.Equal(next, e.secret) {
 		return nil
 	}
@@ -185,21 +178,11 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 		return err
 	}
 	s.set(e, next, nil)
-	e.recorded = e.recorded || !a.Unchanged
-	expires, refresh := api.TimeFromWire(next.ExpiresAt), api.TimeFromWire(next.RefreshAt)
+	e.grant.recorded = e.grant.recorded || !a.Unchanged
 	if a.Unchanged && isLogin(e.name) && had != nil {
-		e.expires, e.refresh = e.expires.shifted(expires), e.refresh.shifted(refresh)
-		return nil
-	}
-	made := api.TimeFromWire(next.CreatedAt)
-	past := made
-	if start := c.svids[0].NotBefore; start.After(past) { // a secret may be months old
-		past = start
-	}
-	e.expires, e.refresh = e.expires.moved(expires, past), e.refresh.moved(refresh, past)
-	if !a.Unchanged && !made.IsZero() {
-		// A clock that is behind must not make it last longer than its whole life.
-		e.expires, e.refresh = e.expires.within(expires.Sub(made)), e.refresh.within(refresh.Sub(made))
+		e.extendDeadlines()
+	} else {
+		e.setDeadlines(c.svids[0].NotBefore, !a.Unchanged)
 	}
 	return nil
 }
@@ -248,7 +231,7 @@ func (s *Store) Get(ctx context.Context, attest attestor.Func, name string, vers
 	defer s.settle(e)
 	e.gets--
 	s.expire(e)
-	if e.secret != nil && (err == nil || Passing(err) && !e.lostIdentity(c) && !At(c.until).Passed()) {
+	if e.secret != nil && (err == nil || (Passing(err) && !e.grant.lostIdentity(c) && !At(c.until).Passed())) {
 		rereads = e.deliver(c, nil)
 		return e.secret, nil
 	}

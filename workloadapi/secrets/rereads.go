@@ -24,11 +24,11 @@ type reread struct {
 // deliver notes that the caller is given the entry's secret, and appends that to rereads unless it is on record. The
 // caller holds Store.mu.
 func (e *entry) deliver(c caller, rereads []reread) []reread {
-	if e.recorded {
-		e.recorded = false
+	if e.grant.recorded {
+		e.grant.recorded = false
 		return rereads
 	}
-	reader := &c.svids[max(0, slices.Index(c.ids, e.reader))]
+	reader := &c.svids[max(0, slices.Index(c.ids, e.grant.reader))]
 	return append(rereads, reread{reader, e.name, e.secret.Version})
 }
 

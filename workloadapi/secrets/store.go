@@ -12,7 +12,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"sync"
 	"time"
 
@@ -52,44 +51,6 @@ type account struct {
 
 func newAccount(id string, q quota) *account {
 	return &account{id: id, limit: q, calls: make(chan struct{}, q.calls)}
-}
-
-type entryKey struct {
-	workload, name string
-	private        uint64 // 0: all callers of the workload share the entry; see logins.go
-}
-
-// entry is what one workload has of one name. Store.mu guards all but the first three fields.
-type entry struct {
-	entryKey
-	account *account
-	reading chan struct{} // held during a read, so that answers apply in order and one lease is made at a time
-
-	secret           *secretv1.Secret // never modified; nil: none
-	expires, refresh Deadline
-	ids              []string // the identities with which it was read
-	reader           string   // the one of them that the policy names; empty: the first
-	recorded         bool     // a member has recorded a delivery of the secret that is still to be made
-	revision         uint64   // of the last answer
-	withdrawn        error    // why the workload must not use the name; nil with a secret, and before any answer
-	failure          error    // why the last read got no answer
-
-	job      bool   // the login was made for one job
-	claimed  string // the lease that the followers have from an earlier stream, until a member has answered
-	previous string // the lease that the login has replaced
-
-	copyStates map[string]secretv1.CopyState // of the last answer, by the versions' IDs; see copies.go
-
-	followers map[*follower]struct{}
-	gets      int      // under way
-	idleEnd   Deadline // without followers, the entry ends with the SVID of its last caller
-	used      time.Time
-
-	stale, running bool // a read is due; one is under way for the followers
-	begun, ended   uint64
-	notBefore      time.Time
-	backoff        retry.Backoff
-	timer          *time.Timer
 }
 
 // Store holds the secrets of a node's workloads.
@@ -166,6 +127,14 @@ func (s *Store) closeAccount(a *account) {
 	}
 }
 
+// charge adds to an account and to the total. Negative numbers give room back.
+func (s *Store) charge(own *account, entries, bytes int) {
+	for _, a := range []*account{own, s.total} {
+		a.entries += entries
+		a.bytes += bytes
+	}
+}
+
 // open finds or makes an entry. Use it, and then call settle.
 func (s *Store) open(c caller, name string, private uint64) (*entry, error) {
 	key := entryKey{c.key, name, private}
@@ -177,18 +146,16 @@ func (s *Store) open(c caller, name string, private uint64) (*entry, error) {
 			return nil, err
 		}
 		e = &entry{
-			entryKey: key, account: a, reading: make(chan struct{}, 1), followers: map[*follower]struct{}{},
-			backoff: retry.Backoff{Min: 250 * time.Millisecond, Max: 30 * time.Second},
+			entryKey: key, account: a, reading: make(chan struct{}, 1),
+			demand: demand{followers: map[*follower]struct{}{}},
+			reads:  schedule{backoff: retry.Backoff{Min: 250 * time.Millisecond, Max: 30 * time.Second}},
 		}
 		s.entries[key] = e
-		a.entries++
-		s.total.entries++
+		s.charge(a, 1, 0)
 	}
-	e.used, e.idleEnd = time.Now(), At(c.until)
+	e.touch(c)
 	return e, nil
 }
-
-func (e *entry) idle() bool { return len(e.followers) == 0 && e.gets == 0 && !e.running }
 
 // makeRoom drops the idle entries that were used longest ago, until the additions fit.
 func (s *Store) makeRoom(own *account, entries, bytes int) error {
@@ -217,30 +184,15 @@ func (s *Store) drop(e *entry) {
 		e.timer.Stop()
 	}
 	delete(s.entries, e.entryKey)
-	e.account.entries--
-	s.total.entries--
+	s.charge(e.account, -1, 0)
 	s.closeAccount(e.account)
 }
 
 // set replaces the entry's secret, or withdraws it.
 func (s *Store) set(e *entry, secret *secretv1.Secret, withdrawn error) {
-	more := len(secret.GetValue()) - len(e.secret.GetValue())
-	e.account.bytes += more
-	s.total.bytes += more
-	if old := e.lease(); old != "" && old != secret.GetId() {
-		e.previous = old
-	}
-	e.secret, e.withdrawn, e.claimed = secret, withdrawn, ""
-	if secret == nil {
-		e.expires, e.refresh = Deadline{}, Deadline{}
-	}
+	s.charge(e.account, 0, len(secret.GetValue())-len(e.secret.GetValue()))
+	e.replace(secret, withdrawn)
 	e.wake()
-}
-
-func (e *entry) wake() {
-	for f := range e.followers {
-		f.wake.Notify()
-	}
 }
 
 // Expired is the reason for withdrawing a value at its expiry.
@@ -253,31 +205,31 @@ func Expired(name string, at time.Time) error {
 func (s *Store) expire(e *entry) {
 	if e.secret != nil && e.expires.Passed() {
 		s.set(e, nil, Expired(e.name, api.TimeFromWire(e.secret.ExpiresAt)))
-		e.stale = true
+		e.reads.request()
 	}
 }
 
-// settle does what is due for an entry, and sets its timer for the rest.
+// settle does what the entry's phase calls for, and sets the timer for when time may change the phase.
 func (s *Store) settle(e *entry) {
 	if s.entries[e.entryKey] != e {
 		return
 	}
 	s.expire(e)
 	wait := e.expires.Wait()
-	switch {
-	case e.idle() && (e.secret == nil || e.idleEnd.Passed() || e.private != 0 && !e.job):
+	switch e.phase() {
+	case phaseObsolete:
 		s.drop(e)
 		return
-	case e.idle(): // no hurry, because nobody gets the value without a check
+	case phaseCached: // no hurry, because nobody gets the value without a check
 		wait = min(e.expires.left(), e.idleEnd.left())
-	case e.running || len(e.followers) == 0:
-	case !e.stale && !e.refresh.Passed():
+	case phaseBusy: // whoever reads calls settle afterwards
+	case phaseCurrent:
 		wait = min(wait, e.refresh.Wait())
-	case time.Now().Before(e.notBefore):
-		wait = min(wait, time.Until(e.notBefore))
-	default:
+	case phaseBackingOff:
+		wait = min(wait, e.reads.pauseLeft())
+	case phaseDue:
 		for f := range e.followers { // any will do: they are one workload
-			e.running = true
+			e.reads.running = true
 			go s.readFor(f, f.caller, e)
 			break
 		}
@@ -291,11 +243,6 @@ func (s *Store) settle(e *entry) {
 		defer s.mu.Unlock()
 		s.settle(e)
 	})
-}
-
-// lostIdentity reports whether the value was read with an identity that the caller no longer has.
-func (e *entry) lostIdentity(c caller) bool {
-	return slices.ContainsFunc(e.ids, func(id string) bool { return !slices.Contains(c.ids, id) })
 }
 
 // Passing reports whether an error is no decision about the workload, so that it may keep what it has.
