@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/text/prose"
@@ -14,10 +13,10 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// This file has what a report says about the other clusters of the trust domain, and about others who hold our roots.
+// This file has what a report says about the other clusters of the trust domain.
 
-// trustHolders judges the other clusters, and adds those whom no revocation reaches. A scoped admin gets no names.
-func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named bool) []*adminv1.TrustHolder {
+// judgeDownstreams says for each downstream cluster whether it enforces the revocation.
+func (s *Service) judgeDownstreams(ctx context.Context, r *revocation.Record) []holders.Status {
 	ids, _ := s.cfg.Holders.Downstreams(s.cfg.Now())
 	passesOn := s.cfg.State.ClusterName() != 0
 	var answers map[string]*downstreamv1.Enforcement
@@ -25,7 +24,7 @@ func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named 
 		answers = s.cfg.Sites(ctx, r.LogIndex())
 	}
 	var all []holders.Status
-	for i, id := range ids {
+	for _, id := range ids {
 		site := holders.Status{
 			Holder: holders.Holder{Kind: holders.Downstream, Name: id}, State: holders.NotYet, Todo: byHand(r),
 		}
@@ -48,21 +47,21 @@ func (s *Service) trustHolders(ctx context.Context, r *revocation.Record, named 
 			site.Why = fmt.Sprintf("its members, %s and %s enforce the revocation",
 				prose.Count(e.Agents, "agent", "agents"), prose.Count(e.Proxies, "proxy", "proxies"))
 		}
-		if !named {
-			site.Name = fmt.Sprintf("%d of %d", i+1, len(ids))
-		}
 		all = append(all, site)
 	}
-	if h, ok := s.cfg.Holders.Upstream(); ok && r.Upstream == nil && kindOf(r) != ofPerson {
-		all = append(all, holders.Status{
-			Holder: h, State: holders.CannotKnow, Why: "it does not receive this cluster's revocations",
-			Todo: "revoke the workloads' SVIDs in the upstream cluster too, if you have not already (docs/STOLEN.md)",
-		})
+	return all
+}
+
+// judgeUpstream returns the upstream cluster, if there is one and the revocation did not come from it.
+func (s *Service) judgeUpstream(r *revocation.Record) []holders.Status {
+	h, ok := s.cfg.Holders.Upstream()
+	if !ok || r.Upstream != nil {
+		return nil
 	}
-	if named {
-		all = append(all, s.cfg.Holders.OfRevocation()...)
-	}
-	return holders.ToWire(all)
+	return []holders.Status{{
+		Holder: h, State: holders.CannotKnow, Why: "it does not receive this cluster's revocations",
+		Todo: "revoke the workloads' SVIDs in the upstream cluster too, if you have not already (docs/STOLEN.md)",
+	}}
 }
 
 // byHand says how to shut the copy out of a cluster that does not get the record. It avoids a revocation by ID, which

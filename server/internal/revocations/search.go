@@ -1,12 +1,18 @@
 package revocations
 
 import (
+	"context"
+	"slices"
+	"strings"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // The actions that give an SVID, and those whose caller knows a secret's value.
@@ -26,4 +32,98 @@ func query(since time.Time, subject string, actions []audit.Action) *adminv1.Aud
 		q.Actions = append(q.Actions, string(a))
 	}
 	return q
+}
+
+// history is what the audit logs say about the SVIDs that a revocation covers.
+type history struct {
+	seen      bool      // one was issued, even if it has expired, or the ID has read a secret
+	from      time.Time // the issue of the first that was still valid at the revocation, or the search's start
+	workloads workloads
+	served    map[string]bool
+	holders   map[string]*adminv1.RevocationReport_Holder
+	gaps      []string
+}
+
+func (s *Service) history(ctx context.Context, r *revocation.Record) *history {
+	h := &history{served: map[string]bool{}, holders: map[string]*adminv1.RevocationReport_Holder{}}
+	if kindOf(r) == ofSerial {
+		e, gaps := s.issuanceOf(ctx, r)
+		h.gaps = gaps
+		if e != nil {
+			h.add(e)
+			h.workloads.add(e)
+		}
+		return h
+	}
+	life := identity.MaxX509TTL
+	givesID := func(a identity.ACMEAccount) bool { return a.SPIFFEID == r.ID }
+	if slices.ContainsFunc(s.cfg.State.ACMEAccounts(), givesID) {
+		life = identity.MaxACMETTL
+	}
+	since := r.CreatedAt.Add(-life)
+	h.gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) { h.consider(r, e) }, historyQueries(r, since)...)
+	if h.from.IsZero() {
+		h.from = since
+	}
+	return h
+}
+
+func historyQueries(r *revocation.Record, since time.Time) []*adminv1.AuditQuery {
+	if kindOf(r) == ofPerson {
+		return []*adminv1.AuditQuery{query(since, "", []audit.Action{audit.IssuePerson})}
+	}
+	queries := []*adminv1.AuditQuery{query(since, r.ID, issuances)}
+	if kindOf(r) == ofID { // a workload needs no SVID to read a secret
+		queries = append(queries, query(since, r.ID, []audit.Action{audit.ReadSecret}))
+	}
+	return queries
+}
+
+// consider takes a result of historyQueries, if it concerns the revocation and came before it.
+func (h *history) consider(r *revocation.Record, e *audit.Record) {
+	earlier := r.Revision == 0 || e.Revision < r.LogIndex() // a dry run has no revision
+	if !earlier || !concerns(r, e) {
+		return
+	}
+	h.seen = true
+	h.workloads.add(e)
+	if e.Action != audit.ReadSecret && e.NotAfter.After(r.CreatedAt) {
+		h.add(e)
+	}
+}
+
+// concerns reports whether a workload read a secret with the revoked ID, or an SVID went to or through that ID.
+func concerns(r *revocation.Record, e *audit.Record) bool {
+	if e.Action == audit.ReadSecret {
+		return slices.Contains(e.Subjects, r.ID) && !slices.Contains(byIDAlone, e.Who.Kind)
+	}
+	return isOf(r, e.Subjects[0]) || (len(r.Holders) > 0 && e.Who.ID == r.ID)
+}
+
+// isOf reports whether the record is that of an ID, or of a certificate with it.
+func isOf(r *revocation.Record, id string) bool {
+	parsed, err := spiffeid.FromString(id)
+	return err == nil &&
+		(id == r.ID || revocation.KeyOf(parsed) == r.ID || slices.Contains(r.People, revocation.PersonOf(parsed)))
+}
+
+// add takes the record of a covered SVID.
+func (h *history) add(e *audit.Record) {
+	h.seen = true
+	if h.from.IsZero() || e.Time.Before(h.from) {
+		h.from = e.Time
+	}
+	switch {
+	case e.Action == audit.AttestNode || e.Action == audit.RenewAgent: // it attests anew
+	case e.Who.Kind == "agent":
+		if len(h.served) < maxServed {
+			h.served[e.Who.ID+" "+strings.Join(e.Workload, " ")] = true
+		}
+	default: // a holder is listed once, with the SVID that expires last
+		holder := describeHolder(e)
+		old, known := h.holders[holder.Who]
+		if (!known && len(h.holders) < maxListed) || (known && e.NotAfter.After(old.ExpiresAt.AsTime())) {
+			h.holders[holder.Who] = holder
+		}
+	}
 }
