@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
@@ -115,7 +116,11 @@ func (s *Service) reportedAsRoot(x *checkup.Report, a *identity.Authority, c *x5
 
 // examineGivenUpRoots reports withdrawn roots that stay in the bundle because of retired authorities.
 func (s *Service) examineGivenUpRoots(x *checkup.Report) {
-	for _, a := range onGivenUp(s.cfg.State.Authorities(), s.upstreamBundle().X509, x.Now) {
+	current := s.upstreamBundle().X509
+	for _, a := range onGivenUp(s.cfg.State.Authorities(), current, x.Now) {
+		if rootcert.In(a.Roots[0], current...) {
+			continue // the root was extended, so it stays trusted after the authority is revoked
+		}
 		name := "this authority's root"
 		if c, err := x509.ParseCertificate(a.Roots[0]); err == nil {
 			name = fmt.Sprintf("this authority's root %q", c.Subject.String())

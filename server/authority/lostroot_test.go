@@ -91,6 +91,11 @@ func TestExtendedRootIsRenewedButNotLost(t *testing.T) {
 		if r := s.srv.replacement(old, &active); r.Tainted != lost || r.RootStays == lost {
 			t.Errorf("Tainted = %t and RootStays = %t, want %t and %t", r.Tainted, r.RootStays, lost, !lost)
 		}
+		x := &checkup.Report{Now: s.Now}
+		s.srv.examineGivenUpRoots(x)
+		if reported := len(x.Findings) > 0; reported != lost {
+			t.Errorf("lost = %t: got the findings %v, want one only for a lost root", lost, x.Findings)
+		}
 	}
 }
 
