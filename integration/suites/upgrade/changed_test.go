@@ -11,18 +11,30 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
+// These are the numbers of SVIDs that are signed when three entries are created and one is deleted.
+const (
+	allSigned     = 1 + 2 + 3 + 2
+	onlyNewSigned = 1 + 1 + 1 + 0
+)
+
 // TestChangedEntriesBetweenReleases: all SVIDs are signed again unless both the member and the agent can keep some.
 // Those of 0.4.0 cannot.
 func TestChangedEntriesBetweenReleases(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildRelease(t, harness.FourthCommit)
+	t.Run("the last release", func(t *testing.T) {
+		changedEntries(t, harness.BuildRelease(t, harness.LastCommit), onlyNewSigned)
+	})
+	t.Run("0.4.0", func(t *testing.T) { changedEntries(t, harness.BuildRelease(t, harness.FourthCommit), allSigned) })
+}
+
+func changedEntries(t *testing.T, old string, signedWithOld float64) {
 	for name, c := range map[string]struct {
 		member, agent string
 		signed        float64
 	}{
-		"an old member": {old, harness.Bin, 1 + 2 + 3 + 2},
-		"an old agent":  {harness.Bin, old, 1 + 2 + 3 + 2},
-		"both new":      {harness.Bin, harness.Bin, 1 + 1 + 1 + 0},
+		"an old member": {old, harness.Bin, signedWithOld},
+		"an old agent":  {harness.Bin, old, signedWithOld},
+		"both new":      {harness.Bin, harness.Bin, onlyNewSigned},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := harness.NewWorldOf(t, c.member, 1, "")
@@ -49,7 +61,7 @@ func TestChangedEntriesBetweenReleases(t *testing.T) {
 			if cluster.StateDir(w.Dir, a.Name) == "none" {
 				return
 			}
-			// An agent of 0.4.0 restores SVIDs with several keys.
+			// The old agent restores SVIDs with several keys.
 			a.Stop()
 			w.Bin = old
 			if err := w.RestartAgent(w.Ctx, a); err != nil {

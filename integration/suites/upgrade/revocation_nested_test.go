@@ -56,11 +56,8 @@ func TestSkewNestedMembers(t *testing.T) {
 	for older, newer := range map[string]string{"main": "site", "site": "main"} {
 		t.Run("old "+older, func(t *testing.T) {
 			bin := map[string]string{older: old, newer: harness.Bin}
-			main := harness.NewWorldOf(t, bin["main"], 1, "")
-			link, id := main.Agent(), "spiffe://"+main.TrustDomain
-			main.CreateEntry(append(main.OnlyAgent(), "--id", id+"/site", "--downstream")...)
-			site := harness.NewWorldOf(t, bin["site"], 1, fmt.Sprintf(
-				"ca: {upstream: {countersign: {servers: ['%s'], socket: %s}}}\n", main.Members[0].Address, link.Socket))
+			main, site := nestedClusters(t, bin["main"], bin["site"])
+			id := "spiffe://" + main.TrustDomain
 			worlds := map[string]*harness.World{"main": main, "site": site}
 			main.MustAdmin("revocation", "create", "--id", id+"/web")
 			const finding = "does not receive"
@@ -83,6 +80,33 @@ func TestSkewNestedMembers(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestNestedWithLastRelease revokes at the main cluster while one of two nested clusters runs the last release.
+func TestNestedWithLastRelease(t *testing.T) {
+	t.Parallel()
+	last := harness.BuildRelease(t, harness.LastCommit)
+	for name, bin := range map[string]struct{ main, site string }{
+		"old main": {last, harness.Bin}, "old site": {harness.Bin, last},
+	} {
+		t.Run(name, func(t *testing.T) {
+			main, site := nestedClusters(t, bin.main, bin.site)
+			id := "spiffe://" + main.TrustDomain + "/web"
+			awaitWords(site, "/web", false, "revocation", "list")
+			main.MustAdmin("revocation", "create", "--id", id)
+			awaitWords(site, "/web", true, "revocation", "list")
+			awaitWords(main, "Up to date:", true, "revocation", "show", id)
+		})
+	}
+}
+
+// nestedClusters starts a main cluster and its downstream cluster, each with its own programs.
+func nestedClusters(t *testing.T, mainBin, siteBin string) (main, site *harness.World) {
+	main = harness.NewWorldOf(t, mainBin, 1, "")
+	link := main.Agent()
+	main.CreateEntry(append(main.OnlyAgent(), "--id", "spiffe://"+main.TrustDomain+"/site", "--downstream")...)
+	return main, harness.NewWorldOf(t, siteBin, 1, fmt.Sprintf(
+		"ca: {upstream: {countersign: {servers: ['%s'], socket: %s}}}\n", main.Members[0].Address, link.Socket))
 }
 
 func atMember(w *harness.World, args ...string) harness.Result {
