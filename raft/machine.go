@@ -32,6 +32,10 @@ type StateMachine interface {
 	// so no clock, no randomness, no map order. It MUST make the index of the last entry part of the state
 	// in the same write. A command that is refused is an answer, not a failure.
 	//
+	// Between releases, only an answer's code and data MUST stay the same. Its message for people may be
+	// reworded, because members compare their states and not their answers. So that message MUST NOT become
+	// part of the state.
+	//
 	// A machine that cannot go on (a command of a version it does not know, a full disk) MUST return fewer
 	// answers than entries: those of the entries before the one it stopped at. The node then gives it no
 	// further entry, takes no further snapshot, and its Run returns an error.

@@ -69,7 +69,7 @@ func sameAsBefore(t *testing.T, written string, level uint32) {
 	dir := stateDir(t)
 	s := openAt(t, dir)
 	for i, res := range s.ApplyBatch(log) {
-		if string(res) != answers[i] {
+		if withoutWording(t, string(res)) != withoutWording(t, answers[i]) {
 			t.Errorf("entry %d answers %s, and once answered %s", log[i].Index, res, answers[i])
 		}
 	}
