@@ -56,7 +56,7 @@ func TestIntentionDestinations(t *testing.T) {
 		{"", "", "", "namespace: shop2", others},
 		{"", "", "", "spiffeID: ~/ns/sho/sa/shop", others},
 		{"", "", "", "spiffeID: ~/ns/*", others},
-		{"", "", "", "spiffeID: ~/ns/shop*", "whole segments"},
+		{"", "", "", "spiffeID: ~/ns/shop*", "a prefix that ends in"},
 		{"", "", "", "spiffeID: ~/ns/shop/../bank/*", "dot segments"},
 		{"", "", "", "spiffeID: ~/*", "covers all of them"},
 		{"", "", "", "spiffeID: ~/shop/db", nobody},

@@ -216,7 +216,7 @@ func TestRefreshKeepsTheLastGood(t *testing.T) {
 		f.set(func() { f.seq = 2 })
 		time.Sleep(70 * time.Second)
 		synctest.Wait()
-		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "went back from sequence 9 to 2") ||
+		if st, _ := r.Status("partner.org"); !strings.Contains(st.LastError, "sequence 2 is below 9") ||
 			c.bundle("partner.org").Sequence != 9 {
 			t.Errorf("%+v, %+v", st, c.bundle("partner.org"))
 		}

@@ -158,14 +158,15 @@ func CheckACMEAccount(a *ACMEAccount) error {
 		errs = append(errs, fmt.Errorf("%w: "+format, append([]any{ErrInvalid}, args...)...))
 	}
 	if !isKubeName(a.Name) {
-		bad("ACME account name %.100q: want lower-case letters, digits, - and ., at most 63, "+
-			"with a letter or digit at each end", a.Name)
+		bad("ACME account name %.100q must be at most 63 lower-case letters, digits, hyphens and dots, with a letter "+
+			"or digit at each end", a.Name)
 	}
 	if _, err := spiffeid.FromString(a.SPIFFEID); err != nil {
 		bad("--id %.200q: %v", a.SPIFFEID, err)
 	}
 	if n := len(a.DNSNames); n+len(a.IPAddresses) == 0 || n > MaxACMENames {
-		bad("the account has %d DNS names: give --dns from 1 to %d times, or only --ip", n, MaxACMENames)
+		bad("the ACME account has an invalid number of DNS names (%d). Give --dns 1 to %d times, or use only --ip",
+			n, MaxACMENames)
 	}
 	for _, name := range a.DNSNames[:min(len(a.DNSNames), MaxACMENames)] {
 		if _, err := netip.ParseAddr(name); err == nil {
@@ -183,7 +184,7 @@ func CheckACMEAccount(a *ACMEAccount) error {
 	unknown := func(c string) bool { return c != ChallengeHTTP && c != ChallengeDNS && c != ChallengeALPN }
 	if !slices.Equal(a.Challenges, []string{ChallengeNone}) &&
 		(len(a.Challenges) == 0 || slices.ContainsFunc(a.Challenges, unknown)) {
-		bad("--challenge %.100q: want some of http-01, dns-01 and tls-alpn-01, or none alone",
+		bad(`--challenge %.100q must be one or more of http-01, dns-01 and tls-alpn-01, or only "none"`,
 			strings.Join(a.Challenges, ","))
 	}
 	if len(a.IPAddresses) > 0 && slices.Equal(a.Challenges, []string{ChallengeDNS}) {

@@ -30,11 +30,11 @@ func TestACMEAccountNames(t *testing.T) {
 	for _, row := range []struct{ dns, ip, commonName, challenge, says string }{
 		{dns: "**.x.test", ip: "10.0.0.1", commonName: "app_shop", challenge: "none"},
 		{ip: "fd00::1", challenge: "http-01"},
-		{challenge: "none", says: "0 DNS names"},
+		{challenge: "none", says: "DNS names (0)"},
 		{dns: "**", challenge: "none", says: "DNS name"},
 		{dns: "a.**.test", challenge: "none", says: "DNS name"},
 		{ip: "10.0.0.0/8", challenge: "none", says: "without a mask"},
-		{ip: "0.0.0.0", challenge: "none", says: "one host's address"},
+		{ip: "0.0.0.0", challenge: "none", says: "a single host"},
 		{ip: "10.0.0.1", challenge: "dns-01", says: "cannot prove"},
 		{dns: "x.test", commonName: "a,O=b", challenge: "none", says: "common name"},
 	} {

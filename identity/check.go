@@ -106,8 +106,8 @@ func CheckManagedBy(s string) (err error) {
 
 func checkManagedBy(s string, bad func(string, ...any)) {
 	if len(s) > MaxManagedBy || strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		bad("managed_by of %d bytes: want at the most %d printable ones, such as workloadidentity/main/web",
-			len(s), MaxManagedBy)
+		bad("managed_by (%d bytes) must be at most %d printable ASCII characters without spaces, such as "+
+			"workloadidentity/main/web", len(s), MaxManagedBy)
 	}
 }
 
@@ -179,21 +179,21 @@ func ParseDNSName(s string) error {
 
 func whyNoDNSName(s string) string {
 	if len(s) > 253 {
-		return fmt.Sprintf("it has %d characters: at the most 253", len(s))
+		return fmt.Sprintf("the name is too long (%d characters, the limit is 253)", len(s))
 	}
 	for i, label := range strings.Split(s, ".") {
 		switch {
 		case len(label) > 63:
-			return fmt.Sprintf("label %d has %d characters: at the most 63 between two dots", i+1, len(label))
+			return fmt.Sprintf("label %d is too long (%d characters, the limit is 63)", i+1, len(label))
 		case label == "" && s != "":
-			return "it has a dot at one end, or two in a row: want a name such as web.prod.svc"
+			return "the name begins or ends with a dot, or has two dots in a row. Use a name such as web.prod.svc"
 		case strings.Trim(label, "-") != label:
-			return "a label begins or ends with a hyphen: want a name such as web.prod.svc"
+			return "a label begins or ends with a hyphen. Use a name such as web.prod.svc"
 		case strings.Contains(label, "*") && (i > 0 || label != "*"):
-			return "a star can only be the whole first label, as in *.prod.svc"
+			return "a wildcard (*) must be the whole first label, as in *.prod.svc"
 		}
 	}
-	return "want lower-case labels of letters, digits and hyphens, such as web.prod.svc"
+	return "the name must consist of lower-case letters, digits, hyphens and dots, such as web.prod.svc"
 }
 
 func checkDNSTemplate(s string) error {

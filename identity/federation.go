@@ -77,9 +77,10 @@ func (f *Federation) CheckNext(next uint64) error {
 	if f.Bundle == nil || next >= f.Bundle.Sequence {
 		return nil
 	}
-	return fmt.Errorf("%w: the bundle of %q went back from sequence %d to %d: "+
-		"if %q was set up anew, pin its new bundle (countersign federation update %s --bundle-file, or --invite)",
-		ErrPrecondition, f.TrustDomain, f.Bundle.Sequence, next, f.TrustDomain, f.TrustDomain)
+	return fmt.Errorf("%w: the bundle of %q is older than the stored bundle (sequence %d is below %d). If %q was "+
+		"reinstalled, get the new bundle from its admins and run: "+
+		"`countersign federation update %s --bundle-file FILE`",
+		ErrPrecondition, f.TrustDomain, next, f.Bundle.Sequence, f.TrustDomain, f.TrustDomain)
 }
 
 // FederationStatus is the refresh status of a relationship. The leader keeps it in memory.

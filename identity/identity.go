@@ -259,15 +259,16 @@ const (
 func (j *JoinToken) Admits(purpose string, now time.Time) error {
 	switch {
 	case j.Purpose != purpose:
-		return fmt.Errorf("%w: join token %s admits one %s, not one %s", ErrDenied, j.ID, j.Purpose, purpose)
+		return fmt.Errorf("%w: join token %s was created with --%s. Create a token with --%s instead",
+			ErrDenied, j.ID, j.Purpose, purpose)
 	case !j.UsedAt.IsZero():
-		return fmt.Errorf("%w: join token %s was used at %s: each admits once; make another one",
-			ErrPrecondition, j.ID, j.UsedAt.Format(time.RFC3339))
+		return fmt.Errorf("%w: join token %s was already used at %s, and works only once. "+
+			`Create a new token with "countersign token create"`, ErrPrecondition, j.ID, j.UsedAt.Format(time.RFC3339))
 	case !j.RevokedAt.IsZero():
-		return fmt.Errorf("%w: join token %s was revoked at %s: make another one",
+		return fmt.Errorf(`%w: join token %s was revoked at %s. Create a new token with "countersign token create"`,
 			ErrUnauthenticated, j.ID, j.RevokedAt.Format(time.RFC3339))
 	case !now.Before(j.ExpiresAt):
-		return fmt.Errorf("%w: join token %s expired at %s: make another one",
+		return fmt.Errorf(`%w: join token %s expired at %s. Create a new token with "countersign token create"`,
 			ErrUnauthenticated, j.ID, j.ExpiresAt.Format(time.RFC3339))
 	}
 	return nil

@@ -74,16 +74,17 @@ type Pattern string
 // in the same form.
 func ParsePattern(s string) (Pattern, error) {
 	if len(strings.TrimSuffix(s, "/*")) > maxPatternBytes {
-		return "", fmt.Errorf("a name of %d bytes: at the most %d", len(s), maxPatternBytes)
+		return "", fmt.Errorf("the SPIFFE ID or pattern is too long (%d bytes, the limit is %d)",
+			len(s), maxPatternBytes)
 	}
 	base, below := strings.CutSuffix(s, "/*")
 	id, err := spiffeid.FromString(base)
 	if err != nil {
 		if whole, notID := spiffeid.FromString("spiffe://" + base); notID == nil && whole.Path() != "" &&
 			strings.Contains(whole.TrustDomain().Name(), ".") {
-			return "", fmt.Errorf("%q: %w, which a rule needs: write spiffe://%s", s, err, s)
+			return "", fmt.Errorf("%q: %w. Use the full SPIFFE ID, spiffe://%s", s, err, s)
 		}
-		return "", fmt.Errorf("%q: %w; want an ID (spiffe://example.org/web), whole segments and a star "+
+		return "", fmt.Errorf("%q: %w. Use a SPIFFE ID (spiffe://example.org/web), a prefix that ends in /* "+
 			"(spiffe://example.org/ns/shop/*) or a trust domain (spiffe://example.org)", s, err)
 	}
 	if below || id.Path() == "" {

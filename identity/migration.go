@@ -130,14 +130,17 @@ func (m *Migration) Check() error {
 	case m.Phase != MigrationActive && m.Phase != MigrationFinished && m.Phase != MigrationAborted:
 		return bad("unknown phase %q", m.Phase)
 	case !m.Active() && len(m.Roots)+len(m.JWT) > 0:
-		return bad("it has ended, and still has SPIRE's keys")
+		return bad("cannot save the migration as finished or aborted while it still lists SPIRE's keys as trusted. " +
+			"This is a bug in Countersign")
 	case len(m.Roots) > MaxSPIREKeys || len(m.JWT) > MaxSPIREKeys || size > MaxSPIREKeyBytes:
-		return bad("SPIRE has %d valid roots and %d JWT keys, of %d bytes: at most %d each, and %d bytes",
-			len(m.Roots), len(m.JWT), size, MaxSPIREKeys, MaxSPIREKeyBytes)
+		return bad("SPIRE's bundle is too large to migrate (%d valid roots, %d JWT keys, %d bytes). The limits are %d "+
+			"keys of each kind and %d bytes", len(m.Roots), len(m.JWT), size, MaxSPIREKeys, MaxSPIREKeyBytes)
 	case admins > MaxSPIREAdmins:
-		return bad("SPIRE has %d admin and downstream IDs: at most %d", admins, MaxSPIREAdmins)
+		return bad("SPIRE has too many admin and downstream IDs to migrate (%d, the limit is %d). "+
+			"Remove the unused ones", admins, MaxSPIREAdmins)
 	case len(m.Given) > MaxGivenKeys:
-		return bad("%d keys were given to SPIRE: at most %d", len(m.Given), MaxGivenKeys)
+		return bad("the migration has added too many keys to SPIRE's bundle (%d, the limit is %d). "+
+			"More can be added when earlier keys have expired", len(m.Given), MaxGivenKeys)
 	case m.SyncTime < 0 || m.LongestTTL < 0:
 		return bad("a duration is negative")
 	}

@@ -75,8 +75,8 @@ func (r *Rotation) Check() error {
 		return bad("a deadline is negative")
 	}
 	if len(r.Ignore) > MaxIgnored || !slices.IsSorted(r.Ignore) || len(r.Why) > 4096 {
-		return bad("%d names to ignore, at the most %d, sorted; %d bytes of why, at the most 4096",
-			len(r.Ignore), MaxIgnored, len(r.Why))
+		return bad("the rotation has too many names in --ignore (%d, the limit is %d), they are not sorted, or its "+
+			"reason is too long (%d bytes, the limit is 4096)", len(r.Ignore), MaxIgnored, len(r.Why))
 	}
 	return nil
 }

@@ -18,7 +18,8 @@ const (
 // of their own, where other characters could start another attribute, need escaping, or be a wildcard.
 func ParseCommonName(s string) error {
 	if s == "" || len(s) > MaxCommonName {
-		return fmt.Errorf("%w: common name %.80q has %d bytes: want 1 to %d", ErrInvalid, s, len(s), MaxCommonName)
+		return fmt.Errorf("%w: common name %.80q must be 1 to %d bytes long, not %d",
+			ErrInvalid, s, MaxCommonName, len(s))
 	}
 	for _, r := range s {
 		if !isAlphanumeric(r) && !strings.ContainsRune(".-_:@", r) {
@@ -49,14 +50,14 @@ func ExpandCommonName(template string, sel []Selector) (string, error) {
 // ParseIPAddresses accepts at most MaxIPAddresses addresses that a client can dial, and drops repetitions.
 func ParseIPAddresses(in []string) ([]netip.Addr, error) {
 	if len(in) > MaxIPAddresses {
-		return nil, fmt.Errorf("%w: %d IP addresses: at the most %d", ErrInvalid, len(in), MaxIPAddresses)
+		return nil, fmt.Errorf("%w: too many IP addresses (%d, the limit is %d)", ErrInvalid, len(in), MaxIPAddresses)
 	}
 	var out []netip.Addr
 	for _, s := range in {
 		a, err := netip.ParseAddr(s)
 		if err != nil || a.Zone() != "" || a.Is4In6() || a.IsUnspecified() || a.IsMulticast() {
-			return nil, fmt.Errorf("%w: IP address %.80q: want one host's address, such as 10.0.0.7 or fd00::7, "+
-				"without a mask, port, zone or placeholder", ErrInvalid, s)
+			return nil, fmt.Errorf("%w: IP address %.80q must be the address of a single host, such as 10.0.0.7 or "+
+				"fd00::7, without a mask, port, zone or placeholder", ErrInvalid, s)
 		}
 		if !slices.Contains(out, a) {
 			out = append(out, a)

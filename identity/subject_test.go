@@ -31,8 +31,8 @@ func TestEntrySubject(t *testing.T) {
 		{"k8s:cluster:main", "app_{k8s:sa}", "", anyNamespace},
 		{"k8s:cluster:main", "app-{k8s:ns}-{k8s:sa}", "", anyNamespace},
 
-		{"k8s:ns:shop", strings.Repeat("x", 65), "", "65 bytes"},
-		{"k8s:ns:shop", strings.Repeat("x", 61) + "{k8s:ns}", "", "65 bytes"},
+		{"k8s:ns:shop", strings.Repeat("x", 65), "", "not 65"},
+		{"k8s:ns:shop", strings.Repeat("x", 61) + "{k8s:ns}", "", "not 65"},
 		{"k8s:ns:shop", "a,O=b", "", "','"},
 		{"k8s:ns:shop", "a=b", "", "'='"},
 		{"k8s:ns:shop", "a/b", "", "'/'"},
@@ -42,11 +42,11 @@ func TestEntrySubject(t *testing.T) {
 		{"k8s:ns:shop", "*.shop", "", "'*'"},
 		{"k8s:ns:shop", "{k8s:pod-label}", "", "unknown placeholder"},
 		{"agent:kind:join_token unix:path:/bin/db", "{unix:path}", "", "not valid in a SPIFFE ID"},
-		{"k8s:ns:shop", "", "10.0.0.0/8", "one host's address"},
-		{"k8s:ns:shop", "", "0.0.0.0", "one host's address"},
-		{"k8s:ns:shop", "", "fe80::1%eth0", "one host's address"},
-		{"k8s:ns:shop", "", "::ffff:10.0.0.7", "one host's address"},
-		{"k8s:ns:shop", "", strings.Repeat("10.0.0.7 ", 17), "at the most 16"},
+		{"k8s:ns:shop", "", "10.0.0.0/8", "a single host"},
+		{"k8s:ns:shop", "", "0.0.0.0", "a single host"},
+		{"k8s:ns:shop", "", "fe80::1%eth0", "a single host"},
+		{"k8s:ns:shop", "", "::ffff:10.0.0.7", "a single host"},
+		{"k8s:ns:shop", "", strings.Repeat("10.0.0.7 ", 17), "the limit is 16"},
 	} {
 		sel, err := ParseSelectors(strings.Fields(c.selectors))
 		if err != nil {

@@ -292,7 +292,7 @@ func TestRFC8555(t *testing.T) {
 		w.must(rolls.AccountKeyRollover(ctx, next))
 		old.ask(newOrder, orderOf("a.rolls.test"), nil).want(t, 400, "malformed")
 		old.ask(newAccount, jsonMap{"onlyReturnExisting": true}, nil).want(t, 400, "accountDoesNotExist")
-		wantProblem(t, old.register(b), 403, "unauthorized", "had this account key")
+		wantProblem(t, old.register(b), 403, "unauthorized", "already used this ACME account key")
 		if r := rolls.ask(newAccount, jsonMap{}, nil).want(t, 200, ""); r.Header.Get("Location") != string(old.KID) {
 			t.Errorf("the account has moved to %v", r.Header)
 		}

@@ -30,8 +30,8 @@ type Database struct {
 // Check accepts a name of one segment. The error wraps identity.ErrInvalid.
 func (d *Database) Check() error {
 	if len(d.Name) > 63 || !databasePattern.MatchString(d.Name) {
-		return fmt.Errorf(`%w: a database's name has 1 to 63 ASCII letters, digits, ".", "_" and "-", `+
-			"and begins with a letter or digit", identity.ErrInvalid)
+		return fmt.Errorf(`%w: a database name must have 1 to 63 ASCII letters, digits, ".", "_" and "-", and must `+
+			"begin with a letter or digit", identity.ErrInvalid)
 	}
 	return nil
 }
@@ -89,8 +89,8 @@ func (l *Lease) Waits() bool { return strings.HasPrefix(l.Trouble, LeaseWaits) }
 // Check checks what the sweep relies on. The error wraps identity.ErrInvalid.
 func (l *Lease) Check() error {
 	if !leasePattern.MatchString(l.ID) || l.Identity == "" || l.Life() <= 0 {
-		return fmt.Errorf("%w: lease %q needs a random ID, an identity, and an expiry after its creation",
-			identity.ErrInvalid, l.ID)
+		return fmt.Errorf("%w: the record of database lease %q is malformed. "+
+			"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, l.ID)
 	}
 	return (&Database{Name: l.Database}).Check()
 }

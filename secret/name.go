@@ -46,8 +46,8 @@ func CheckPrefix(prefix string) error {
 		return nil
 	}
 	if fault := faultOf(strings.TrimSuffix(prefix, "/")); fault != "" {
-		return fmt.Errorf("%w: prefix %+.80q %s; a prefix is like shop/, an exact name, or / for all",
-			identity.ErrInvalid, prefix, fault)
+		return fmt.Errorf("%w: prefix %+.80q %s. Use a prefix such as shop/, the exact name of a secret, or / for all "+
+			"secrets", identity.ErrInvalid, prefix, fault)
 	}
 	return nil
 }
@@ -66,8 +66,8 @@ func faultOf(name string) string {
 		case unicode.IsControl(r):
 			return fmt.Sprintf("has the control character %U at byte %d: remove it", r, i)
 		case r >= utf8.RuneSelf:
-			return fmt.Sprintf("has %U at byte %d, which is not ASCII and may only look like it: type the name again",
-				r, i)
+			return fmt.Sprintf("has %U at byte %d, which is not an ASCII character. "+
+				"Type the name instead of pasting it", r, i)
 		default:
 			return fmt.Sprintf(`has %q at byte %d: use letters, digits, ".", "_" and "-", with "/" between segments`,
 				r, i)
@@ -76,7 +76,7 @@ func faultOf(name string) string {
 	for segment := range strings.SplitSeq(name, "/") {
 		switch segment {
 		case "":
-			return "has an empty segment: remove the slash at its start or end, or the doubled one"
+			return "has an empty segment. Remove the leading, trailing or doubled slash"
 		case ".", "..":
 			return fmt.Sprintf("has the segment %q, which is path traversal: write the name in full", segment)
 		}

@@ -38,7 +38,8 @@ func Capabilities() []Capability {
 func ParseCapabilities[S ~string](names []S) ([]Capability, error) {
 	for _, n := range names {
 		if !slices.Contains(Capabilities(), Capability(n)) {
-			return nil, fmt.Errorf("%w: capability %+.40q: use some of %v", identity.ErrInvalid, n, Capabilities())
+			return nil, fmt.Errorf("%w: unknown capability %+.40q. Use one or more of %v",
+				identity.ErrInvalid, n, Capabilities())
 		}
 	}
 	return slices.DeleteFunc(Capabilities(), func(c Capability) bool { return !slices.Contains(names, S(c)) }), nil
@@ -82,12 +83,13 @@ func Normalize(p Policy) (Policy, error) {
 		p.Can = Capabilities()
 	}
 	if len(p.Can) == 0 {
-		return p, fmt.Errorf("%w: the policy allows nothing: name some of %v", identity.ErrInvalid, Capabilities())
+		return p, fmt.Errorf("%w: the secret policy has no capabilities. Specify one or more of %v",
+			identity.ErrInvalid, Capabilities())
 	}
 	for _, c := range p.Can {
 		if c != Read && c != Write && c != List && !p.Deny && !strings.HasPrefix(p.Prefix, TransitPrefix) {
-			return p, fmt.Errorf("%w: a policy on %s cannot allow %s, which is about keys: set it on %s or %sNAME",
-				identity.ErrInvalid, p.Prefix, c, TransitPrefix, TransitPrefix)
+			return p, fmt.Errorf("%w: a policy on %s cannot allow %s, which applies only to transit keys. "+
+				"Set the policy on %s or %sNAME", identity.ErrInvalid, p.Prefix, c, TransitPrefix, TransitPrefix)
 		}
 	}
 	return p, nil
@@ -97,7 +99,8 @@ func Normalize(p Policy) (Policy, error) {
 func (p *Policy) Check() error {
 	n, err := Normalize(*p)
 	if err == nil && (n.ID != p.ID || !slices.Equal(n.Can, p.Can)) {
-		err = fmt.Errorf("%w: policy %s is not in its normal form", identity.ErrInvalid, p.Key())
+		err = fmt.Errorf("%w: the record of secret policy %s is malformed. "+
+			"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, p.Key())
 	}
 	return err
 }

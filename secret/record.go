@@ -111,8 +111,9 @@ func CheckValue(name string, size int) error {
 		return fmt.Errorf("%w: the value for secret %s is empty: give it at least one byte, or destroy the secret",
 			identity.ErrInvalid, name)
 	case size > MaxValueBytes:
-		return fmt.Errorf("%w: the value for secret %s has %d bytes, and the limit is %d (64 KiB): "+
-			"keep large data elsewhere, and its key here", identity.ErrInvalid, name, size, MaxValueBytes)
+		return fmt.Errorf("%w: the value for secret %s has %d bytes, and the limit is %d (64 KiB). Store large data "+
+			"elsewhere in encrypted form, and keep only its encryption key as a secret",
+			identity.ErrInvalid, name, size, MaxValueBytes)
 	}
 	return nil
 }
@@ -128,8 +129,8 @@ const (
 func (v Version) Check(name string) error {
 	inRange := func(t time.Time) bool { return t.Unix() > 0 && t.UTC().Year() <= 9999 }
 	if v.Number == 0 || v.ID == "" || len(v.ID) > maxIDBytes || len(v.By) > MaxByBytes {
-		return fmt.Errorf("%w: version %d of secret %s has a malformed number, ID or writer",
-			identity.ErrInvalid, v.Number, name)
+		return fmt.Errorf("%w: version %d of secret %s has an invalid number, ID or author. "+
+			"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, v.Number, name)
 	}
 	if !inRange(v.CreatedAt) || !v.ExpiresAt.IsZero() && !inRange(v.ExpiresAt) {
 		return fmt.Errorf("%w: version %d of secret %s has a time outside the years 1970 to 9999",
@@ -147,14 +148,16 @@ func (s *Secret) Check() error {
 		return err
 	}
 	if n := len(s.Versions); n == 0 || n > MaxVersions || s.LastID == "" || len(s.LastID) > maxIDBytes {
-		return fmt.Errorf("%w: secret %s has %d versions, or a malformed last ID", identity.ErrInvalid, s.Name, n)
+		return fmt.Errorf("%w: the version history of secret %s is invalid (versions: %d). "+
+			"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, s.Name, n)
 	}
 	for i, v := range s.Versions {
 		if err := v.Check(s.Name); err != nil {
 			return err
 		}
 		if v.Number > s.Last || i > 0 && v.Number <= s.Versions[i-1].Number {
-			return fmt.Errorf("%w: the versions of secret %s are out of order", identity.ErrInvalid, s.Name)
+			return fmt.Errorf("%w: the record of secret %s is damaged (its versions are out of order)",
+				identity.ErrInvalid, s.Name)
 		}
 	}
 	return CheckWrappedKey(s.Name, s.WrappedKey)
@@ -163,7 +166,8 @@ func (s *Secret) Check() error {
 // CheckWrappedKey checks that a key has the form of the keyring's ciphertexts.
 func CheckWrappedKey(name string, key []byte) error {
 	if _, ok := identity.SealedUnder(key); !ok || len(key) > maxWrappedKeyBytes {
-		return fmt.Errorf("%w: the data key of secret %s is not wrapped by the keyring", identity.ErrInvalid, name)
+		return fmt.Errorf("%w: the encryption key of secret %s is malformed. "+
+			"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, name)
 	}
 	return nil
 }
@@ -178,7 +182,8 @@ func (p *Put) Check() error {
 	}
 	first := p.Number == 1
 	if len(p.Ciphertext) != p.Size+Overhead || first != (p.After == "") || first != (len(p.WrappedKey) > 0) {
-		return fmt.Errorf("%w: the put of secret %s does not come from the envelope", identity.ErrInvalid, p.Name)
+		return fmt.Errorf("%w: cannot store secret %s, because its value was not encrypted correctly. "+
+			"This is probably a bug in Countersign", identity.ErrInvalid, p.Name)
 	}
 	if first {
 		return CheckWrappedKey(p.Name, p.WrappedKey)

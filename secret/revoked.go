@@ -62,7 +62,8 @@ func (r *RevokedTokens) Check() error {
 	bad := func(t Token) bool { return len(t.Hash) != sha256.Size || t.Login < 0 || t.Login > maxTime }
 	if r.ID == "" || r.Until <= 0 || r.Until > maxTime || len(r.Tokens) > MaxRevokedTokens ||
 		slices.ContainsFunc(r.Tokens, bad) {
-		return fmt.Errorf("%w: the revoked tokens of %.200q are malformed", identity.ErrInvalid, r.ID)
+		return fmt.Errorf("%w: the list of revoked Vault API tokens for %.200q is malformed. "+
+			"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, r.ID)
 	}
 	return nil
 }

@@ -19,7 +19,7 @@ var badNames = map[string]string{
 	"": "empty", "/a": "empty segment", "a/": "empty segment", "a//b": "empty segment",
 	"a/../b": "traversal", "..": "traversal", "./a": "traversal", "a/%2e%2e/b": "'%'", `a\b`: `'\\'`,
 	"a\x00": "control character U+0000", "a\nb": "control character", "a\x1b[2J": "control character",
-	"sh\u043ep/a": "U+043E", "a\u2215b": "look like", "a\u200b": "U+200B", "a\xff": "not ASCII",
+	"sh\u043ep/a": "U+043E", "a\u2215b": "Type the name", "a\u200b": "U+200B", "a\xff": "not an ASCII",
 	"a b": "' '", "a/*": "'*'", strings.Repeat("a", 257): "257 bytes",
 }
 

@@ -198,7 +198,7 @@ func TestFederationAdmin(t *testing.T) {
 		t.Errorf("%v, %v", res, err)
 	}
 	_, err = c.UpdateFederation(ctx, up)
-	servertest.WantCode(t, err, codes.FailedPrecondition, "read it again")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "changed by someone else")
 
 	// Entries warn of a federates_with that has no effect.
 	e := w.createEntry(t, &adminv1.Entry{
@@ -359,9 +359,9 @@ func TestTakeFederated(t *testing.T) {
 		b    *identity.Bundle
 		says string
 	}{
-		"back":        {foreignBundle(t, "partner.org", 4), "went back from sequence 5 to 4"},
+		"back":        {foreignBundle(t, "partner.org", 4), "sequence 4 is below 5"},
 		"put back":    {foreignBundle(t, "partner.org", 4), "it was restored from a snapshot"},
-		"no sequence": {foreignBundle(t, "partner.org", 0), "went back from sequence 5 to 0"},
+		"no sequence": {foreignBundle(t, "partner.org", 0), "sequence 0 is below 5"},
 		"our root":    {&identity.Bundle{Sequence: 9, X509: w.state.Bundle().X509}, `also belongs to "example.org"`},
 		"our JWT key": {&identity.Bundle{Sequence: 9, JWT: w.state.Bundle().JWT}, `also belongs to "example.org"`},
 		"ours under a new kid": {

@@ -64,7 +64,7 @@ func TestPreviewOfEntriesThatNeedLevel4(t *testing.T) {
 	}
 	for _, e := range entries {
 		_, err := preview.CreateEntry(t.Context(), e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "must wait")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "needs feature level")
 	}
 	w.state.ForceLevel(4)
 	for _, e := range entries {
@@ -83,7 +83,7 @@ func TestOnCallNeedsLevel4(t *testing.T) {
 	_, update := adminv1.NewAdminClient(conn).UpdateEntry(ctx, old)
 	_, dry := adminv1.NewPreviewClient(conn).CreateEntry(ctx, fresh)
 	for _, err := range []error{create, update, dry} {
-		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "on-call must wait") {
+		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "on-call needs feature") {
 			t.Errorf("got %v", err)
 		}
 	}

@@ -83,9 +83,9 @@ func TestContainersAndGroupsNeedLevel4(t *testing.T) {
 	for _, sel := range []string{"docker:label:app:web", "unix:supplementary_gid:27", "k8s:container-name:a"} {
 		e := &adminv1.Entry{SpiffeId: "spiffe://example.org/a", Selectors: []string{"agent:kind:join_token", sel}}
 		_, err := adminv1.NewAdminClient(conn).CreateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "supplementary groups must wait")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "supplementary groups needs feature level")
 		_, err = adminv1.NewPreviewClient(conn).CreateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "supplementary groups must wait")
+		servertest.WantCode(t, err, codes.FailedPrecondition, "supplementary groups needs feature level")
 	}
 	w.registerCluster(t, seen)
 	_, cert := w.agent(t, "a1", "node-1")

@@ -307,7 +307,7 @@ func TestSVIDKeepsItsScope(t *testing.T) {
 	}
 	e.AdminRole = "operator@nowhere"
 	servertest.WantCode(t, servertest.ErrOf(w.admin(t).UpdateEntry(t.Context(), e)),
-		codes.FailedPrecondition, "create it first")
+		codes.FailedPrecondition, "Create it first")
 }
 
 func TestPersonInTwoTeams(t *testing.T) {

@@ -248,7 +248,7 @@ func TestScopedWriteEndsWithItsScope(t *testing.T) {
 	w.deleteShopAtNextWrite()
 	_, err := shop.CreateEntry(t.Context(),
 		&adminv1.Entry{Selectors: []string{"k8s:ns:shop"}, SpiffeId: secretsTD + "/ns/shop/web"})
-	servertest.WantCode(t, err, codes.FailedPrecondition, "shop meanwhile")
+	servertest.WantCode(t, err, codes.FailedPrecondition, "shop at the same time")
 }
 
 // Only the first step of an apply requires the scope, and that ends all of them.

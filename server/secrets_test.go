@@ -405,7 +405,7 @@ func TestGuardedSecrets(t *testing.T) {
 	} {
 		err := operator.Invoke(ctx, service+c.method, c.req, &adminv1.Empty{})
 		if c.guarded {
-			if !strings.Contains(fmt.Sprint(err), "needs the role security") {
+			if !strings.Contains(fmt.Sprint(err), "the role security") {
 				t.Errorf("%s %v by an operator: %v", c.method, c.req, err)
 			}
 			err = security.Invoke(ctx, service+c.method, c.req, &adminv1.Empty{})

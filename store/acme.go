@@ -91,11 +91,11 @@ func (a *applier) acmeAccount(d *acmeData) (*identity.ACMEAccount, error) {
 	case err != nil:
 		return nil, err
 	case r == nil:
-		return nil, fmt.Errorf("%w: ACME account %.100q: countersign acme account list shows which there are",
+		return nil, fmt.Errorf("%w: ACME account %.100q. To list the accounts, run: `countersign acme account list`",
 			identity.ErrNotFound, d.Name)
 	case d.IfRevision != 0 && d.IfRevision != r.Revision:
-		return nil, fmt.Errorf("%w: ACME account %s is at revision %d, not %d: read it again",
-			identity.ErrPrecondition, d.Name, r.Revision, d.IfRevision)
+		return nil, fmt.Errorf("%w: ACME account %s was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, d.Name, r.Revision, d.IfRevision)
 	}
 	r.Revision = a.index
 	return r, nil
@@ -119,15 +119,17 @@ func (w *Writer) CreateACMEAccount(ctx context.Context, r identity.ACMEAccount) 
 
 func (a *applier) createACMEAccount(d *acmeData) (any, error) {
 	if acmeTable.has(a.state, d.Name) {
-		return nil, fmt.Errorf("%w: ACME account %s: update it, or choose another name; "+
-			"countersign acme account rekey --keep-clients makes a key for another client", identity.ErrExists, d.Name)
+		return nil, fmt.Errorf("%w: ACME account %s. Update it, or choose another name. To get a binding key for "+
+			"another client, run: `countersign acme account rekey %s --keep-clients`",
+			identity.ErrExists, d.Name, d.Name)
 	}
 	count := 0
 	if err := acmeTable.in(a.state).ForEach(func(_, _ []byte) error { count++; return nil }); err != nil {
 		return nil, err
 	}
 	if count >= identity.MaxACMEAccounts {
-		return nil, fmt.Errorf("%w: there are %d ACME accounts: delete one first", identity.ErrExhausted, count)
+		return nil, fmt.Errorf("%w: the limit of %d ACME accounts is reached. Delete an account first",
+			identity.ErrExhausted, count)
 	}
 	return a.saveACMEAccount(&identity.ACMEAccount{
 		Name: d.Name, SPIFFEID: d.SPIFFEID, ACMERules: d.Rules, ACMEBinding: d.Binding,
@@ -150,8 +152,8 @@ func (a *applier) updateACMEAccount(d *acmeData) (any, error) {
 		return nil, fmt.Errorf("%w: ACME account %s has the ID %s, which cannot change: create another account",
 			identity.ErrPrecondition, r.Name, r.SPIFFEID)
 	case d.Rules.MaxClients < a.placesTaken(r, time.Time{}):
-		return nil, a.orDeleteClient(fmt.Errorf("%w: ACME account %s has %d clients already: allow as many, or "+
-			"remove them all with countersign acme account rekey",
+		return nil, a.orDeleteClient(fmt.Errorf("%w: ACME account %s has more clients than the new limit. Set "+
+			`--clients to at least %d, or remove all clients with "countersign acme account rekey NAME"`,
 			identity.ErrPrecondition, r.Name, a.placesTaken(r, time.Time{})))
 	}
 	if d.Rules.MaxClients < r.MaxClients && d.Rules.MaxClients == a.placesTaken(r, time.Time{}) {
@@ -185,8 +187,8 @@ func (a *applier) rekeyACMEAccount(d *acmeData) (any, error) {
 	case !d.KeepClients:
 		r.Clients, r.Since, r.LongestTTL = nil, a.index, 0
 	case a.placesTaken(r, a.now) >= r.MaxClients:
-		return nil, a.orDeleteClient(fmt.Errorf("%w: ACME account %s has no room for another client: first run "+
-			"countersign acme account update %s --clients %d",
+		return nil, a.orDeleteClient(fmt.Errorf("%w: ACME account %s has reached its client limit. To raise the "+
+			"limit, run: `countersign acme account update %s --clients %d`",
 			identity.ErrPrecondition, r.Name, r.Name, r.MaxClients+1))
 	case len(r.Clients) > 0:
 		d.Binding.BySecurity = d.Binding.BySecurity && r.BySecurity

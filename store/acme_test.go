@@ -103,21 +103,21 @@ func TestACMEPlaces(t *testing.T) {
 		noErr(t, f.join(id, now))
 	}
 	noErr(t, f.w.DeactivateACMEClient(ctx, "shop", "c"))
-	wantErr(t, f.rekey(now), identity.ErrPrecondition, "no room") // as level 4 was released
+	wantErr(t, f.rekey(now), identity.ErrPrecondition, "client limit") // as level 4 was released
 
 	noErr(t, f.w.SetLevel(ctx, level5))
 	wantErr(t, f.join("d", now), identity.ErrDenied, "used up")
 	noErr(t, f.rekey(days(100)))
 	noErr(t, f.join("d", days(100)))
 	f.wantClients("a", "b", "c", "d") // a and b may have renewed until the upgrade
-	wantErr(t, f.rekey(days(129)), identity.ErrPrecondition, "no room")
+	wantErr(t, f.rekey(days(129)), identity.ErrPrecondition, "client limit")
 
 	// b is silent, comes back before its successor, and falls silent again.
 	noErr(t, f.w.SeeACMEClient(ctx, "shop", "a", days(130)))
 	noErr(t, f.w.SeeACMEClient(ctx, "shop", "d", days(130)))
 	noErr(t, f.rekey(days(131)))
 	noErr(t, f.w.SeeACMEClient(ctx, "shop", "b", days(132)))
-	wantErr(t, f.join("e", days(133)), identity.ErrDenied, "no room")
+	wantErr(t, f.join("e", days(133)), identity.ErrDenied, "client limit")
 	noErr(t, f.w.SeeACMEClient(ctx, "shop", "a", days(160)))
 	noErr(t, f.w.SeeACMEClient(ctx, "shop", "d", days(160)))
 	noErr(t, f.join("e", days(163)))
@@ -174,9 +174,9 @@ func TestACMEClientTags(t *testing.T) {
 		return f.w.ChangeACMEClientKey(ctx, "shop", old, identity.ACMEClient{ID: "b", ChangedKey: next})
 	}
 	wantErr(t, change("b", "b3"), identity.ErrDenied, "replaced")
-	wantErr(t, change("b2", "a"), identity.ErrExists, "new account key")
-	wantErr(t, f.join("b", now), identity.ErrDenied, "had this account key")
-	wantErr(t, f.join("b2", now), identity.ErrDenied, "had this account key")
+	wantErr(t, change("b2", "a"), identity.ErrExists, "new ACME account key")
+	wantErr(t, f.join("b", now), identity.ErrDenied, "already used this ACME account key")
+	wantErr(t, f.join("b2", now), identity.ErrDenied, "already used this ACME account key")
 	noErr(t, f.w.DeleteACMEAccount(ctx, "shop", 0))
 	stand(f.s)
 }

@@ -28,7 +28,7 @@ func (a *applier) orDeleteClient(err error) error {
 	if a.level < level5 {
 		return err
 	}
-	return fmt.Errorf("%w; countersign acme client delete frees one place", err)
+	return fmt.Errorf(`%w. You can also remove a client with "countersign acme client delete NAME"`, err)
 }
 
 // startCounting begins the silence of the clients that joined below level 5, of which it is unknown when they renewed.
@@ -78,12 +78,14 @@ func (a *applier) joinACMEAccount(d *acmeData) (any, error) {
 	case known != nil && known.Thumbprint() == c.ID:
 		return a.saveACMEAccount(r)
 	case known != nil || hasKey(r, c.ID):
-		return nil, fmt.Errorf("%w: another client has or had this account key: make a new one", identity.ErrDenied)
+		return nil, fmt.Errorf("%w: another client has already used this ACME account key. Generate a new account key",
+			identity.ErrDenied)
 	case r.KeyID != d.Binding.KeyID || len(r.SealedKey) == 0:
-		return nil, fmt.Errorf("%w: the binding key is used up, or was replaced", identity.ErrDenied)
+		return nil, fmt.Errorf("%w: the external account binding (EAB) key is used up or was replaced. "+
+			"Ask an admin for a new key", identity.ErrDenied)
 	case a.placesTaken(r, now) >= r.MaxClients: // a silent client has come back since the key was made
-		return nil, fmt.Errorf("%w: ACME account %s has no room for another client: an operator can raise its "+
-			"--clients, or run countersign acme client delete", identity.ErrDenied, r.Name)
+		return nil, fmt.Errorf("%w: ACME account %s has reached its client limit. An admin can raise --clients, or "+
+			`remove a client with "countersign acme client delete NAME"`, identity.ErrDenied, r.Name)
 	}
 	if a.level >= level5 {
 		if gone := r.Displaced(now); gone != nil {
@@ -108,8 +110,8 @@ func (a *applier) acmeClient(d *acmeData) (*identity.ACMEAccount, *identity.ACME
 	if c == nil && a.level < level5 { // as it was released
 		return nil, nil, fmt.Errorf("%w: the client of ACME account %s", identity.ErrNotFound, r.Name)
 	} else if c == nil {
-		return nil, nil, fmt.Errorf("%w: client %.100q of ACME account %s: countersign acme client list shows which "+
-			"there are", identity.ErrNotFound, d.Client.ID, r.Name)
+		return nil, nil, fmt.Errorf("%w: client %.100q of ACME account %s. "+
+			`Use "countersign acme client list" to see the clients`, identity.ErrNotFound, d.Client.ID, r.Name)
 	}
 	return r, c, nil
 }
@@ -166,9 +168,10 @@ func (a *applier) changeACMEClientKey(d *acmeData) (any, error) {
 	case err != nil:
 		return nil, err
 	case c.Deactivated || c.Thumbprint() != d.OldKey:
-		return nil, fmt.Errorf("%w: the account key was deactivated or replaced meanwhile", identity.ErrDenied)
+		return nil, fmt.Errorf("%w: the ACME account key was deactivated or replaced during this request",
+			identity.ErrDenied)
 	case hasKey(r, d.Client.ChangedKey):
-		return nil, fmt.Errorf("%w: a client has the new account key", identity.ErrExists)
+		return nil, fmt.Errorf("%w: the new ACME account key is already in use", identity.ErrExists)
 	}
 	c.PublicKey, c.ChangedKey = d.Client.PublicKey, d.Client.ChangedKey
 	return a.saveACMEAccount(r)

@@ -74,9 +74,8 @@ func (a *applier) admitAgent(d *admitAgentData) (any, error) {
 	}
 	r := &d.Agent
 	if r.KubeCluster != j.KubeCluster || r.KubeNode != j.KubeNode {
-		return nil, fmt.Errorf(
-			"%w: join token %s vouches for node %q of kube cluster %q, and agent %s is to speak for node %q of %q",
-			identity.ErrDenied, j.ID, j.KubeNode, j.KubeCluster, r.ID, r.KubeNode, r.KubeCluster)
+		return nil, fmt.Errorf("%w: join token %s is for node %q of Kubernetes cluster %q, but agent %s claims node "+
+			"%q of cluster %q", identity.ErrDenied, j.ID, j.KubeNode, j.KubeCluster, r.ID, r.KubeNode, r.KubeCluster)
 	}
 	if err := a.checkAgent(r); err != nil {
 		return nil, err
@@ -94,7 +93,7 @@ func (a *applier) admitAgent(d *admitAgentData) (any, error) {
 func (a *applier) agentRecord(id string) (*identity.Agent, error) {
 	r, err := agentTable.get(a.state, id)
 	if err == nil && r == nil {
-		err = fmt.Errorf("%w: agent %s: list the agents to see which there are", identity.ErrNotFound, id)
+		err = fmt.Errorf("%w: agent %s. To list the agents, run: `countersign agent list`", identity.ErrNotFound, id)
 	}
 	return r, err
 }
@@ -119,7 +118,8 @@ func (a *applier) checkAgent(r *identity.Agent) error {
 	}
 	// Of two processes that show an instance's token, only the first becomes its agent, whichever members they ask.
 	if old != nil && old.Provider != "" && !bytes.Equal(old.Key, r.Key) {
-		return fmt.Errorf("%w: agent %s has another lasting key on record", identity.ErrExists, r.ID)
+		return fmt.Errorf("%w: agent %s is already registered with a different persistent key (key_file). Check "+
+			"whether the key file was replaced, or another machine uses the same agent ID", identity.ErrExists, r.ID)
 	}
 	r.AttestedAt, r.FirstAt, r.SeenAt, r.Revision = r.AttestedAt.UTC(), time.Time{}, time.Time{}, a.index
 	r.Banned, r.BannedMachine, r.BannedName = false, false, ""
@@ -177,7 +177,7 @@ func (a *applier) evictAgent(d *evictAgentData) (any, error) {
 		return nil, err
 	}
 	if r.Banned && !d.Banned {
-		return nil, fmt.Errorf("%w: agent %s is banned: its record is what keeps it out",
+		return nil, fmt.Errorf("%w: agent %s is banned, and was not evicted. Evicting the agent would lift the ban",
 			identity.ErrPrecondition, r.ID)
 	}
 	if r.Banned {
@@ -204,7 +204,8 @@ func (a *applier) putAgentKey(d *putAgentKeyData) (any, error) {
 	case len(d.Key) == 0:
 		return nil, fmt.Errorf("%w: no key", identity.ErrInvalid)
 	case len(r.Key) > 0 && !bytes.Equal(r.Key, d.Key):
-		return nil, fmt.Errorf("%w: agent %s has another lasting key on record", identity.ErrExists, r.ID)
+		return nil, fmt.Errorf("%w: agent %s is already registered with a different persistent key (key_file). Check "+
+			"whether the key file was replaced, or another machine uses the same agent ID", identity.ErrExists, r.ID)
 	case len(r.Key) > 0:
 		return r, nil
 	}

@@ -109,7 +109,8 @@ func (a *applier) recordAuditHead(d *auditHeadData) (any, error) {
 		return nil, err
 	}
 	if m == nil || len(m.Key) == 0 || anchor.KeyName(m.Key) != d.Key {
-		return nil, fmt.Errorf("%w: member %s is not registered with this key", identity.ErrPrecondition, d.Member)
+		return nil, fmt.Errorf("%w: cannot save the audit log position of member %s, because it is not registered "+
+			"with that key. Check whether the member was removed or replaced", identity.ErrPrecondition, d.Member)
 	}
 	all, err := auditLogTable.all(a.state)
 	if err != nil {
@@ -118,7 +119,8 @@ func (a *applier) recordAuditHead(d *auditHeadData) (any, error) {
 	logs := values(all)
 	current := anchor.Current(logs, d.Member, d.Key)
 	if current.Last().Hash != d.After || d.Lost && current == nil {
-		return nil, fmt.Errorf("%w: member %s has recorded another head meanwhile", identity.ErrPrecondition, d.Member)
+		return nil, fmt.Errorf("%w: member %s cannot save the latest hash of its audit log, because another request "+
+			"saved a hash at the same time. It is retried automatically", identity.ErrPrecondition, d.Member)
 	}
 	d.Head.Time = d.Head.Time.UTC()
 	next, begins := current, current == nil || d.Lost
@@ -128,7 +130,8 @@ func (a *applier) recordAuditHead(d *auditHeadData) (any, error) {
 			next.Number = logs[len(logs)-1].Number + 1
 		}
 	} else if d.Head.Seq <= current.Last().Seq {
-		return nil, fmt.Errorf("%w: the head of member %s would go back", identity.ErrPrecondition, d.Member)
+		return nil, fmt.Errorf("%w: the latest audit log hash of member %s was not saved, because the cluster already "+
+			"has the same or a newer one. No action is needed", identity.ErrPrecondition, d.Member)
 	}
 	next.Add(d.Head)
 	if err := next.Check(); err != nil {
@@ -158,8 +161,8 @@ func (a *applier) forgetAuditLog(logs []anchor.Log) error {
 			return auditLogTable.delete(a, auditLogKey(l.Number))
 		}
 	}
-	return fmt.Errorf("%w: the cluster has the heads of %d audit logs: acknowledge the losses that countersign check "+
-		"reports", identity.ErrExhausted, len(logs))
+	return fmt.Errorf("%w: the cluster cannot track more than %d audit logs, including lost ones. "+
+		`To make room, acknowledge the lost logs that "countersign check" reports`, identity.ErrExhausted, len(logs))
 }
 
 type auditLossData struct {
@@ -178,15 +181,16 @@ func (w *Writer) AcknowledgeAuditLoss(ctx context.Context, log uint64, by, reaso
 
 func (a *applier) acknowledgeAuditLoss(d *auditLossData) (any, error) {
 	if d.By == "" || d.Reason == "" || max(len(d.By), len(d.Reason)) > maxLossText {
-		return nil, fmt.Errorf("%w: give a reason of 1 to %d bytes", identity.ErrInvalid, maxLossText)
+		return nil, fmt.Errorf("%w: to acknowledge the loss of audit records, give a reason that is 1 to %d bytes long",
+			identity.ErrInvalid, maxLossText)
 	}
 	l, err := auditLogTable.get(a.state, auditLogKey(d.Log))
 	switch {
 	case err != nil:
 		return nil, err
 	case l == nil || l.Loss == nil:
-		return nil, fmt.Errorf("%w: no loss of audit log %d is on record: countersign check names those that are",
-			identity.ErrNotFound, d.Log)
+		return nil, fmt.Errorf("%w: audit log %d is not recorded as lost. "+
+			"To see the lost logs, run: `countersign check`", identity.ErrNotFound, d.Log)
 	case !l.Alarms(): // the first acknowledgement stands
 		return l, nil
 	}

@@ -66,7 +66,7 @@ func (a *applier) createAuthority(r *identity.Authority) (any, error) {
 func (a *applier) checkNewAuthority(r *identity.Authority) (*trust, error) {
 	err := errors.Join(checkKey("authority ID", r.ID), checkKey("authority kind", string(r.Kind)))
 	if err == nil {
-		err = needLevel(a.level, levelOfAuthority(r), "an authority below an upstream, or with its key elsewhere,")
+		err = needLevel(a.level, levelOfAuthority(r), "an authority with an upstream CA or an external key")
 	}
 	if err == nil {
 		err = a.checkSealed(r.SealedKey)
@@ -105,8 +105,8 @@ func (a *applier) addAuthority(before *trust, r *identity.Authority) (any, error
 
 func (a *applier) prepareAuthority(r *identity.Authority) (any, error) {
 	if r.State != identity.AuthorityPrepared {
-		return nil, fmt.Errorf("%w: authority %s is to be prepared, and its state is %q",
-			identity.ErrInvalid, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s cannot be added, because of a bug in Countersign. "+
+			"Its state must be prepared, not %q", identity.ErrInvalid, authorityKey(r), r.State)
 	}
 	before, err := a.checkNewAuthority(r)
 	if err != nil {
@@ -162,11 +162,11 @@ func (a *applier) activateAuthority(d *activateData) (any, error) {
 	case r.State == identity.AuthorityPrepared && !d.Back:
 	case d.Back && (r.State == identity.AuthorityRetiring || r.State == identity.AuthorityTainted):
 	case d.Back:
-		return nil, fmt.Errorf("%w: authority %s is %s: only what signed before, and is not revoked, can sign again",
+		return nil, fmt.Errorf("%w: authority %s is %s, and only a retiring or tainted authority can be reactivated",
 			identity.ErrPrecondition, authorityKey(r), r.State)
 	default:
-		return nil, fmt.Errorf("%w: authority %s is %s: only a prepared one becomes active; prepare another one",
-			identity.ErrPrecondition, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s is %s, and only a prepared authority can be activated. "+
+			"Prepare a new authority first", identity.ErrPrecondition, authorityKey(r), r.State)
 	}
 	now := *r
 	now.State, now.Revision, now.ActivatedAt = identity.AuthorityActive, a.index, a.now
@@ -200,7 +200,8 @@ func (a *applier) replaceAuthority(before *trust, r *identity.Authority) (any, e
 // replace its SVIDs.
 func (a *applier) taintAuthority(d *taintData) (any, error) {
 	if d.Spread < 0 || d.Spread > maxSpread {
-		return nil, fmt.Errorf("%w: a spread of %v: want 0 to %v", identity.ErrInvalid, d.Spread, maxSpread)
+		return nil, fmt.Errorf("%w: the time over which SVID renewals are spread must be from 0 to %v, not %v",
+			identity.ErrInvalid, maxSpread, d.Spread)
 	}
 	before, err := a.trust()
 	if err != nil {
@@ -213,8 +214,8 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 	case r.State == identity.AuthorityTainted && !d.Compromised:
 		return r, nil
 	case r.State != identity.AuthorityRetiring && r.State != identity.AuthorityTainted:
-		return nil, fmt.Errorf("%w: authority %s is %s: only a retiring one is tainted; activate another one first",
-			identity.ErrPrecondition, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s is %s, and only a retiring authority can be tainted. "+
+			"Activate another authority first", identity.ErrPrecondition, authorityKey(r), r.State)
 	}
 	if d.Compromised { // every chain of cross-certificates passes through the last signer
 		for _, b := range before.authorities {
@@ -249,9 +250,8 @@ func (a *applier) revokeAuthority(d *authorityData) (any, error) {
 	case r.State == identity.AuthorityRevoked:
 		return r, nil
 	case r.State != identity.AuthorityRetiring && r.State != identity.AuthorityTainted:
-		return nil, fmt.Errorf(
-			"%w: authority %s is %s: only a retiring or tainted one is revoked; activate another one first",
-			identity.ErrPrecondition, authorityKey(r), r.State)
+		return nil, fmt.Errorf("%w: authority %s is %s, and only a retiring or tainted authority can be revoked. "+
+			"Activate another authority first", identity.ErrPrecondition, authorityKey(r), r.State)
 	}
 	now := *r
 	now.State, now.RevokedAt, now.SealedKey = identity.AuthorityRevoked, a.now, nil
@@ -271,13 +271,11 @@ func (a *applier) resealAuthority(d *resealData) (any, error) {
 	case err != nil:
 		return nil, err
 	case d.IfRevision != 0 && d.IfRevision != r.Revision:
-		return nil, fmt.Errorf(
-			"%w: authority %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
-			identity.ErrPrecondition, authorityKey(r), r.Revision, d.IfRevision)
+		return nil, fmt.Errorf("%w: authority %s was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, authorityKey(r), r.Revision, d.IfRevision)
 	case len(r.SealedKey) == 0 || len(d.SealedKey) == 0:
-		return nil, fmt.Errorf(
-			"%w: authority %s has no sealed key, or would have none: what is elsewhere is not sealed here",
-			identity.ErrPrecondition, authorityKey(r))
+		return nil, fmt.Errorf("%w: authority %s cannot be re-encrypted, because there is no encrypted key. "+
+			"This is probably a bug in Countersign", identity.ErrPrecondition, authorityKey(r))
 	case bytes.Equal(r.SealedKey, d.SealedKey):
 		return r, nil
 	}
@@ -296,7 +294,7 @@ func (a *applier) dropAuthority(d *authorityData) (any, error) {
 		return nil, err
 	}
 	if r.State != identity.AuthorityPrepared && a.now.Before(r.NotAfter) {
-		return nil, fmt.Errorf("%w: authority %s is %s until %s: what it signed counts until then",
+		return nil, fmt.Errorf("%w: authority %s is %s, and cannot be deleted before it expires at %s",
 			identity.ErrPrecondition, authorityKey(r), r.State, r.NotAfter.Format(time.RFC3339))
 	}
 	if err := authorityTable.delete(a, authorityKey(r)); err != nil {
@@ -388,12 +386,11 @@ func (a *applier) moveAuthorityKey(d *moveAuthorityKeyData) (any, error) {
 	case err != nil:
 		return nil, err
 	case d.IfRevision != 0 && d.IfRevision != r.Revision:
-		return nil, fmt.Errorf(
-			"%w: authority %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
-			identity.ErrPrecondition, authorityKey(r), r.Revision, d.IfRevision)
+		return nil, fmt.Errorf("%w: authority %s was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, authorityKey(r), r.Revision, d.IfRevision)
 	case r.KeyURI == "" || d.KeyURI == "":
-		return nil, fmt.Errorf("%w: the key of authority %s is sealed here, or would be nowhere",
-			identity.ErrPrecondition, authorityKey(r))
+		return nil, fmt.Errorf("%w: the key of authority %s cannot be moved. "+
+			"Both the old and the new location must be a KMS or HSM key URI", identity.ErrPrecondition, authorityKey(r))
 	case r.KeyURI == d.KeyURI:
 		return r, nil
 	}

@@ -96,7 +96,7 @@ func TestAuthorityLife(t *testing.T) {
 	must[identity.Authority](t)(w.PrepareAuthority(ctx, now, prepared(identity.AuthorityJWT, "two"))) // another kind
 	are(3, "active prepared")
 	wantErr(t, w.ActivateAuthority(ctx, now, x, "three", false), identity.ErrNotFound, "x509/three")
-	wantErr(t, w.DropAuthority(ctx, now, x, "one"), identity.ErrPrecondition, "active until 2026-03-01T13:00:00Z")
+	wantErr(t, w.DropAuthority(ctx, now, x, "one"), identity.ErrPrecondition, "expires at 2026-03-01T13:00:00Z")
 
 	next, _ := startWatch(t, s)
 	next() // the reset
@@ -134,8 +134,8 @@ func TestResealAuthority(t *testing.T) {
 		return w.ResealAuthority(ctx, identity.AuthorityX509, id, []byte(key), revision)
 	}
 	wantErr(t, reseal("two", "x", 0), identity.ErrNotFound, "x509/two")
-	wantErr(t, reseal("one", "x", a.Revision+1), identity.ErrPrecondition, "somebody changed it")
-	wantErr(t, reseal("one", "", 0), identity.ErrPrecondition, "no sealed key")
+	wantErr(t, reseal("one", "x", a.Revision+1), identity.ErrPrecondition, "changed by someone else")
+	wantErr(t, reseal("one", "", 0), identity.ErrPrecondition, "no encrypted key")
 	if err := reseal("one", "again", a.Revision); err != nil {
 		t.Fatal(err)
 	}
@@ -152,7 +152,7 @@ func TestResealAuthority(t *testing.T) {
 	elsewhere := prepared(identity.AuthorityX509, "hsm")
 	elsewhere.SealedKey, elsewhere.KeyURI = nil, "pkcs11:object=x"
 	must[identity.Authority](t)(w.PrepareAuthority(ctx, now, elsewhere))
-	wantErr(t, reseal("hsm", "a copy", 0), identity.ErrPrecondition, "not sealed here")
+	wantErr(t, reseal("hsm", "a copy", 0), identity.ErrPrecondition, "no encrypted key")
 	checkConsistent(t, s)
 }
 
@@ -444,9 +444,9 @@ func TestAdmitAgent(t *testing.T) {
 		want  error
 		words string
 	}{
-		{"guess", agent("a"), identity.ErrUnauthenticated, "no such"},
+		{"guess", agent("a"), identity.ErrUnauthenticated, "unknown join token"},
 		{"late", agent("a"), identity.ErrUnauthenticated, "expired"},
-		{"server", agent("a"), identity.ErrDenied, "admits one server"},
+		{"server", agent("a"), identity.ErrDenied, "created with --server"},
 		{"bound", agent("a"), identity.ErrDenied, `"n1"`},
 		{"bound", on("a", "prod", "n2"), identity.ErrDenied, `"n2"`},
 		{"bound", on("a", "dev", "n1"), identity.ErrDenied, `"dev"`},
@@ -478,7 +478,7 @@ func TestAdmitAgent(t *testing.T) {
 		t.Errorf("the token is %+v", j)
 	}
 	_, err := w.AdmitAgent(ctx, now, hashOf("bound"), in)
-	wantErr(t, err, identity.ErrPrecondition, "was used")
+	wantErr(t, err, identity.ErrPrecondition, "was already used")
 	if _, ok := s.JoinToken(nil); ok {
 		t.Error("a token of no hash")
 	}

@@ -67,7 +67,7 @@ func storable(v any) error {
 
 func checkKey(what, key string) error {
 	if key == "" || len(key) > maxKeyBytes {
-		return fmt.Errorf("%w: %s of %d bytes: want 1 to %d", identity.ErrInvalid, what, len(key), maxKeyBytes)
+		return fmt.Errorf("%w: %s must be 1 to %d bytes long, not %d", identity.ErrInvalid, what, maxKeyBytes, len(key))
 	}
 	return nil
 }

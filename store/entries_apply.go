@@ -32,7 +32,8 @@ func (a *applier) createEntry(e *identity.Entry) (any, error) {
 		return nil, err
 	}
 	if entryTable.has(a.state, r.ID) {
-		return nil, fmt.Errorf("%w: entry %s: choose another ID, or update that one", identity.ErrExists, r.ID)
+		return nil, fmt.Errorf("%w: entry %s. Choose another ID, or update the existing record",
+			identity.ErrExists, r.ID)
 	}
 	if err := a.checkRule(&r.Entry); err != nil {
 		return nil, err
@@ -70,7 +71,7 @@ func (a *applier) checkEntryLevel(e *identity.Entry) error {
 
 func (a *applier) checkRule(e *identity.Entry) error {
 	if owner := a.rules.Owner(e); owner != "" && owner != e.ID {
-		return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID %s: update that one",
+		return fmt.Errorf("%w: entry %s has the same selectors and the same SPIFFE ID (%s). Update that entry instead",
 			identity.ErrExists, owner, e.SPIFFEID)
 	}
 	return nil
@@ -79,7 +80,7 @@ func (a *applier) checkRule(e *identity.Entry) error {
 func (a *applier) entry(id string) (*entryRecord, error) {
 	r, err := entryTable.get(a.state, id)
 	if err == nil && r == nil {
-		err = fmt.Errorf("%w: entry %s: list the entries to see which there are", identity.ErrNotFound, id)
+		err = fmt.Errorf("%w: entry %s. To list the entries, run: `countersign entry list`", identity.ErrNotFound, id)
 	}
 	return r, err
 }
@@ -92,8 +93,8 @@ func (a *applier) updateEntry(d *updateEntryData) (any, error) {
 		return nil, err
 	}
 	if d.IfRevision != 0 && d.IfRevision != old.Revision {
-		return nil, fmt.Errorf("%w: entry %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
-			identity.ErrPrecondition, old.ID, old.Revision, d.IfRevision)
+		return nil, fmt.Errorf("%w: entry %s was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, old.ID, old.Revision, d.IfRevision)
 	}
 	r := &entryRecord{Created: old.Created, Entry: d.Entry}
 	r.CreatedAt, r.ExpiresAt, r.Revision = old.CreatedAt, d.Entry.ExpiresAt.UTC(), old.Revision
@@ -150,7 +151,7 @@ func (r *entryRecord) check() error {
 	}
 	if len(r.Selectors) == 0 || !slices.IsSorted(r.Selectors) ||
 		len(slices.Compact(slices.Clone(r.Selectors))) != len(r.Selectors) {
-		return fmt.Errorf("%w: entry %s: its selectors are not a sorted set", identity.ErrInvalid, r.ID)
+		return fmt.Errorf("%w: entry %s has unsorted or duplicate selectors", identity.ErrInvalid, r.ID)
 	}
 	return nil
 }
@@ -196,7 +197,7 @@ func needOfEntry(e *identity.Entry) (uint32, string) {
 		return level, "an entry with JWT claims or unique JWTs"
 	}
 	if ownedPower(e) {
-		return level, "an entry that gives power and has an owner"
+		return level, "a managed admin or downstream entry"
 	}
 	if e.KeepDefault != "" {
 		return level, "an entry that keeps the default ID"

@@ -87,7 +87,7 @@ func TestEntryRefused(t *testing.T) {
 		},
 		{
 			"stale revision", update(entryFor("second", "/c", "k8s:ns:c"), 1), identity.ErrPrecondition,
-			[]string{"revision 3, not 1"},
+			[]string{"revision is 3, not 1"},
 		},
 		{"update of none", update(entryFor("none", "/c", "k8s:ns:c"), 0), identity.ErrNotFound, []string{"none"}},
 		{"already expired", create(expired), identity.ErrInvalid, []string{"past"}},
@@ -170,7 +170,7 @@ func TestSweep(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = w.UseJoinToken(ctx, now, hashOf("used"), identity.JoinAgent)
-	wantErr(t, err, identity.ErrUnauthenticated, "no such")
+	wantErr(t, err, identity.ErrUnauthenticated, "unknown join token")
 	checkConsistent(t, s)
 }
 

@@ -66,8 +66,8 @@ func (a *applier) beginEpoch(b *epoch.Break) (any, error) {
 		return nil, err
 	}
 	if b.Sequence > uint64(revocation.MaxMark) || b.Mark > revocation.MaxMark {
-		return nil, fmt.Errorf("%w: an epoch above sequence %d and mark %d: at the most %d",
-			identity.ErrInvalid, b.Sequence, b.Mark, revocation.MaxMark)
+		return nil, fmt.Errorf("%w: an internal counter is too large (%d or %d, the limit is %d). Either the data is "+
+			"damaged, or this is a bug in Countersign", identity.ErrInvalid, b.Sequence, b.Mark, revocation.MaxMark)
 	}
 	list, err := epochsTable.get(a.state, epochsKey)
 	switch {

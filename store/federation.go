@@ -64,7 +64,7 @@ func (a *applier) putFederation(d *putFederationData) (any, error) {
 		return nil, err
 	}
 	if f.TrustDomain == a.td.Name() {
-		return nil, fmt.Errorf("%w: %q is the own trust domain", identity.ErrInvalid, f.TrustDomain)
+		return nil, fmt.Errorf("%w: %q is this cluster's own trust domain", identity.ErrInvalid, f.TrustDomain)
 	}
 	all, err := federationTable.all(a.state)
 	if err != nil {
@@ -81,12 +81,11 @@ func (a *applier) putFederation(d *putFederationData) (any, error) {
 		return nil, fmt.Errorf("%w: federation with %q: update it, or delete it first",
 			identity.ErrExists, f.TrustDomain)
 	case old != nil && d.IfRevision != 0 && d.IfRevision != old.Revision:
-		return nil, fmt.Errorf(
-			"%w: the federation with %q is at revision %d, not %d: somebody changed it meanwhile; read it again",
-			identity.ErrPrecondition, f.TrustDomain, old.Revision, d.IfRevision)
+		return nil, fmt.Errorf("%w: the federation with %q was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, f.TrustDomain, old.Revision, d.IfRevision)
 	case old == nil && len(all) >= identity.MaxFederations:
-		return nil, fmt.Errorf("%w: there are %d federations already: delete one that is no more",
-			identity.ErrExhausted, identity.MaxFederations)
+		return nil, fmt.Errorf("%w: the limit of %d federated trust domains is reached. "+
+			"Delete a federation that you no longer need", identity.ErrExhausted, identity.MaxFederations)
 	}
 	f.CreatedAt, f.Revision = a.now, a.index
 	if f.Bundle != nil {
@@ -124,8 +123,8 @@ func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 	case old == nil:
 		return nil, fmt.Errorf("%w: no federation with %q", identity.ErrNotFound, d.TrustDomain)
 	case old.Revision != d.Of:
-		return nil, fmt.Errorf("%w: the federation with %q was changed while its bundle was fetched",
-			identity.ErrPrecondition, d.TrustDomain)
+		return nil, fmt.Errorf("%w: the federation with %q was changed during the download of its bundle, so the "+
+			"downloaded bundle was not saved", identity.ErrPrecondition, d.TrustDomain)
 	}
 	b := &d.Bundle
 	if err := old.CheckNext(b.Sequence); err != nil {

@@ -32,7 +32,7 @@ func TestFederation(t *testing.T) {
 	_, err := put(partnerFederation("partner.org"), false, 0)
 	wantErr(t, err, identity.ErrExists, "partner.org", "update")
 	_, err = put(partnerFederation("partner.org"), true, 1)
-	wantErr(t, err, identity.ErrPrecondition, "revision 2", "read it again")
+	wantErr(t, err, identity.ErrPrecondition, "revision is 2", "changed by someone else")
 	_, err = put(partnerFederation("other.org"), true, 7)
 	wantErr(t, err, identity.ErrNotFound, "other.org")
 
@@ -71,7 +71,7 @@ func TestFederation(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			wantErr(t, w.PutFederatedBundle(ctx, now, "partner.org", f.Revision, old), identity.ErrPrecondition,
-				"sequence 5", "pin its new bundle")
+				"is below 5", "get the new bundle")
 		})
 	}
 	wantErr(t, w.PutFederatedBundle(ctx, now, "other.org", f.Revision, fetched), identity.ErrNotFound, "other.org")
@@ -85,7 +85,7 @@ func TestFederation(t *testing.T) {
 	}
 	fetched.Sequence = 6
 	wantErr(t, w.PutFederatedBundle(ctx, now, "partner.org", f.Revision, fetched), identity.ErrPrecondition,
-		"while its bundle was fetched")
+		"during the download")
 
 	// A pinned bundle begins anew, whatever the sequence was; none of it is merged with another's.
 	other := caCert(t, "partner, made anew")
@@ -179,7 +179,7 @@ func TestFederationRefuses(t *testing.T) {
 		must[identity.Federation](t)(w.PutFederation(ctx, now, partnerFederation(fmt.Sprintf("p%d.org", i)), false, 0))
 	}
 	_, err = w.PutFederation(ctx, now, partnerFederation("one-more.org"), false, 0)
-	wantErr(t, err, identity.ErrExhausted, "delete one")
+	wantErr(t, err, identity.ErrExhausted, "Delete a federation")
 	f := partnerFederation("p1.org")
 	f.Bundle = &identity.FederatedBundle{X509: [][]byte{root}}
 	must[identity.Federation](t)(w.PutFederation(ctx, now, f, true, 0))

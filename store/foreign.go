@@ -51,13 +51,14 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 		}
 	}
 	if old == nil && len(before.foreign) >= maxForeign {
-		return nil, fmt.Errorf("%w: %d clusters publish their keys here already: remove one that is no more",
-			identity.ErrExhausted, len(before.foreign))
+		return nil, fmt.Errorf("%w: the limit of %d clusters that publish their keys here is reached. "+
+			"Remove a downstream cluster that no longer exists", identity.ErrExhausted, len(before.foreign))
 	}
 	for _, r := range before.authorities {
 		for _, k := range f.JWT {
 			if r.Kind == identity.AuthorityJWT && r.ID == k.ID && !bytes.Equal(r.PublicKey, k.PublicKey) {
-				return nil, fmt.Errorf("%w: key %s of %s is another key than the authority of that ID here",
+				return nil, fmt.Errorf("%w: key %s of %s has the same key ID as a different JWT key of this cluster. "+
+					"Check the cluster that sent the key, because key IDs do not collide by chance",
 					identity.ErrExists, k.ID, f.Source)
 			}
 		}
@@ -138,8 +139,8 @@ func (a *applier) storeForeign(f *identity.Foreign) error {
 func checkKeyIDConflict(f *identity.Foreign, id string, key []byte) error {
 	for _, k := range f.JWT {
 		if k.ID == id && !bytes.Equal(k.PublicKey, key) {
-			return fmt.Errorf("%w: key %s is another key than the one that %s publishes under that ID",
-				identity.ErrExists, id, f.Source)
+			return fmt.Errorf("%w: key %s has the same key ID as a different key that %s publishes. "+
+				"Check both clusters, because key IDs do not collide by chance", identity.ErrExists, id, f.Source)
 		}
 	}
 	return nil

@@ -156,9 +156,9 @@ func TestRewrite(t *testing.T) {
 		}
 		w := n.Writer(&directLog{s: n, index: n.Revision()})
 		_, err = w.AdmitAgent(t.Context(), now, fresh.Hash, agent("thief"))
-		wantErr(t, err, identity.ErrPrecondition, "was used at 2026-11-05T07:00:00Z")
+		wantErr(t, err, identity.ErrPrecondition, "was already used at 2026-11-05T07:00:00Z")
 		_, err = w.AdmitAgent(t.Context(), now, used.Hash, agent("thief"))
-		wantErr(t, err, identity.ErrPrecondition, "was used at 2026-03-01T12:00:00Z")
+		wantErr(t, err, identity.ErrPrecondition, "was already used at 2026-03-01T12:00:00Z")
 		must[identity.Authority](t)(w.PrepareAuthority(t.Context(), now, prepared(identity.AuthorityX509, "after")))
 		if n.Bundle().Sequence != want.Sequence+1 {
 			t.Errorf("the bundle goes on at %d", n.Bundle().Sequence)

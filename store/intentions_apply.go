@@ -28,7 +28,8 @@ type updateIntentionData struct {
 // checkIntention enforces the invariants that the indexes rely on. It must not change within a command version.
 func checkIntention(r *identity.Intention) error {
 	if r.From == "" || r.To == "" || r.Action != identity.Allow && r.Action != identity.Deny {
-		return fmt.Errorf("%w: intention %.80q: want a source, a destination and an action", identity.ErrInvalid, r.ID)
+		return fmt.Errorf("%w: intention %.80q is incomplete. It must have a source, a destination and an action",
+			identity.ErrInvalid, r.ID)
 	}
 	return errors.Join(checkKey("intention ID", r.ID), storable(r))
 }
@@ -45,7 +46,8 @@ func (a *applier) createIntention(r *identity.Intention) (any, error) {
 	case sameIntention(old, *r):
 		return old, nil
 	}
-	return nil, fmt.Errorf("%w: intention %s: choose another ID, or update that one", identity.ErrExists, r.ID)
+	return nil, fmt.Errorf("%w: intention %s. Choose another ID, or update the existing record",
+		identity.ErrExists, r.ID)
 }
 
 // updateIntention accepts an update that changes nothing at any revision: it loses nothing, and may be a retry.
@@ -57,9 +59,8 @@ func (a *applier) updateIntention(d *updateIntentionData) (any, error) {
 	case sameIntention(old, d.Intention):
 		return old, nil
 	case d.IfRevision != 0 && d.IfRevision != old.Revision:
-		return nil, fmt.Errorf(
-			"%w: intention %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
-			identity.ErrPrecondition, old.ID, old.Revision, d.IfRevision)
+		return nil, fmt.Errorf("%w: intention %s was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, old.ID, old.Revision, d.IfRevision)
 	}
 	d.Intention.CreatedAt = old.CreatedAt
 	return a.putIntention(old, &d.Intention)
@@ -118,8 +119,8 @@ func (t state) checkNoTwin(r *identity.Intention, now time.Time) error {
 		if !twin.ExpiresAt.IsZero() {
 			until = " until " + twin.ExpiresAt.Format(time.RFC3339)
 		}
-		return fmt.Errorf("%w: intention %s says the same%s: to change its note or expiry, update that one",
-			identity.ErrExists, twin.ID, until)
+		return fmt.Errorf("%w: intention %s already has the same effect%s. "+
+			"To change the note or the expiry, update that intention", identity.ErrExists, twin.ID, until)
 	}
 	return nil
 }
@@ -138,7 +139,7 @@ func (t state) checkRoom(old, r *identity.Intention) error {
 		return err
 	}
 	size, maxCount, maxBytes := intentionSize(r), uint64(maxIntentions), uint64(maxIntentionBytes)
-	hint := " (an operator's deny may use a reserve)"
+	hint := " (an admin's deny intentions have higher limits)"
 	if mayUseReserve(r, level) {
 		maxCount, maxBytes, hint = maxCount+reserveIntentions, maxBytes+reserveIntentionBytes, ""
 	}
@@ -148,9 +149,9 @@ func (t state) checkRoom(old, r *identity.Intention) error {
 	}
 	isNew := old == nil || mayUseReserve(old, level) && !mayUseReserve(r, level)
 	if isNew && count > maxCount || total > maxBytes && (isNew || size > intentionSize(old)) {
-		return fmt.Errorf("%w: there would be %d intentions of %d MiB, and the limits are %d and %d MiB%s: "+
-			"delete some, or replace many by one with a prefix",
-			identity.ErrExhausted, count, total>>20, maxCount, maxBytes>>20, hint)
+		return fmt.Errorf("%w: there is no room for this intention. The total would be %d of at most %d intentions, "+
+			"and %d of at most %d MiB%s. Delete some intentions, or combine several with a pattern that ends in /*",
+			identity.ErrExhausted, count, maxCount, total>>20, maxBytes>>20, hint)
 	}
 	return nil
 }
@@ -176,7 +177,8 @@ func twinKey(r *identity.Intention) []byte {
 func (t state) intention(id string) (*identity.Intention, error) {
 	r, err := intentionTable.get(t, id)
 	if err == nil && r == nil {
-		err = fmt.Errorf("%w: intention %.80q: list the intentions to see which there are", identity.ErrNotFound, id)
+		err = fmt.Errorf("%w: intention %.80q. To list the intentions, run: `countersign intention list`",
+			identity.ErrNotFound, id)
 	}
 	return r, err
 }

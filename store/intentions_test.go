@@ -70,7 +70,7 @@ func TestIntentionsNeedLevel3(t *testing.T) {
 		errOfRule(w.CreateIntention(ctx, now, r)), errOfRule(w.UpdateIntention(ctx, now, r, 0)),
 		errOfRule(w.DeleteIntention(ctx, "a")), errOfRule(w.CheckIntention(now, r)),
 	} {
-		wantErr(t, err, identity.ErrPrecondition, "intentions must wait until every member runs this version")
+		wantErr(t, err, identity.ErrPrecondition, "needs feature level")
 	}
 	if len(l.cmds) != n {
 		t.Error("a command was proposed that stops an older member")
@@ -157,7 +157,7 @@ func TestIntentionLimitsLeaveRoomForADeny(t *testing.T) {
 		managed, shadow := deny, deny
 		managed.ManagedBy, shadow.Shadow = "controller/shop", true
 		for _, r := range []identity.Intention{allow, managed, shadow} {
-			wantErr(t, create(r), identity.ErrExhausted, "reserve")
+			wantErr(t, create(r), identity.ErrExhausted, "higher limits")
 		}
 		noErr(t, errors.Join(create(deny), update(ruleFor("old", "api", "db"))))
 		wantErr(t, update(allow), identity.ErrExhausted)
@@ -179,9 +179,9 @@ func TestOwnedDenyUsesTheReserve(t *testing.T) {
 		r.Action, r.ManagedBy = identity.Deny, managedBy
 		return errOfRule(w.CreateIntention(t.Context(), now, r))
 	}
-	wantErr(t, create("git"), identity.ErrExhausted, "reserve")
+	wantErr(t, create("git"), identity.ErrExhausted, "higher limits")
 	noErr(t, w.SetLevel(t.Context(), 4))
-	wantErr(t, create("intention/main/web"), identity.ErrExhausted, "reserve")
+	wantErr(t, create("intention/main/web"), identity.ErrExhausted, "higher limits")
 	noErr(t, create("git"))
 }
 

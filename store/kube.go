@@ -79,7 +79,8 @@ func (a *applier) renewKubeCredential(d *renewKubeCredentialData) (any, error) {
 		return nil, err
 	}
 	if k == nil || !k.Joined() || k.Revision != d.Revision {
-		return nil, fmt.Errorf("%w: the registration of kube cluster %s has changed", identity.ErrPrecondition, d.Name)
+		return nil, fmt.Errorf("%w: the registration of Kubernetes cluster %s changed while its access token was "+
+			"being renewed", identity.ErrPrecondition, d.Name)
 	}
 	k.Credential = d.Credential
 	return nil, kubeTable.save(a, k)
@@ -89,7 +90,7 @@ func whatNeedsLevel(k *identity.KubeCluster) string {
 	if k.Joined() {
 		return "a joined kube cluster"
 	}
-	return "a kube cluster that is managed, or has several issuers,"
+	return "a Kubernetes cluster that is managed or has several issuers"
 }
 
 func levelOfKube(k *identity.KubeCluster) uint32 {
@@ -120,14 +121,14 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 	}
 	k.Later = a.level >= level3
 	if d.EvictAgents {
-		if err := needLevel(a.level, level3, "a kube cluster with other keys"); err != nil {
+		if err := needLevel(a.level, level3, "replacing the keys of a Kubernetes cluster"); err != nil {
 			return nil, err
 		}
 	}
 	a.setClusterGenerations(&k, old, false)
 	if old != nil {
 		if !d.Replace {
-			return nil, fmt.Errorf("%w: kube cluster %s: ask for it to be replaced, or choose another name",
+			return nil, fmt.Errorf("%w: Kubernetes cluster %s. Use --replace, or choose another name",
 				identity.ErrExists, k.Name)
 		}
 		k.Revision, k.Later = old.Revision, a.level >= level3 && (old.Later || d.EvictAgents)

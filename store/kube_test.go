@@ -76,7 +76,7 @@ func TestKubeCredentialStaysWithItsAPIServer(t *testing.T) {
 			if err := w.RenewKubeCredential(ctx, "edge", first.Revision, kubeCredential(3)); name == "the same" {
 				noErr(t, err)
 			} else {
-				wantErr(t, err, identity.ErrPrecondition, "has changed")
+				wantErr(t, err, identity.ErrPrecondition, "changed while")
 			}
 			wantErr(t, w.RenewKubeCredential(ctx, "gone", 1, kubeCredential(3)), identity.ErrPrecondition)
 			noErr(t, s.Restore(bytes.NewReader(snapshotOf(t, s))))

@@ -85,13 +85,8 @@ func needLevel(have, need uint32, what string) error {
 	if have >= need {
 		return nil
 	}
-	if need >= level6 { // the text for lower levels is part of what released commands return
-		return fmt.Errorf("%w: %s must wait until every member runs this version and the upgrade is finished "+
-			"(level %d; the cluster is at level %d): countersign cluster status shows versions, and whether the "+
-			"level is held", identity.ErrPrecondition, what, need, have)
-	}
-	return fmt.Errorf("%w: %s must wait until every member runs this version (level %d; the cluster is at level %d): "+
-		"countersign cluster status shows versions",
+	return fmt.Errorf("%w: %s needs feature level %d, but the cluster is at level %d. Upgrade every member and "+
+		"finish the upgrade. To see what is missing, run: `countersign cluster status`",
 		identity.ErrPrecondition, what, need, have)
 }
 
@@ -130,7 +125,7 @@ func (d *setLevelData) known() error {
 // setLevel also rebuilds the bundle in the new level's order. Its contents and sequence stay the same.
 func (a *applier) setLevel(d *setLevelData) (any, error) {
 	if d.Level < a.level {
-		return nil, fmt.Errorf("%w: the cluster is at level %d, and a level never goes down",
+		return nil, fmt.Errorf("%w: the cluster is at feature level %d, which cannot be lowered",
 			identity.ErrPrecondition, a.level)
 	}
 	if d.Level == a.level {

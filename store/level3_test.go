@@ -86,7 +86,7 @@ func TestAgentKey(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	wantErr(t, w.PutAgentKey(ctx, a.ID, second), identity.ErrExists, "another lasting key")
+	wantErr(t, w.PutAgentKey(ctx, a.ID, second), identity.ErrExists, "different persistent key")
 	if r, _ := s.Agent(a.ID); !bytes.Equal(r.Key, first) {
 		t.Error("the key was replaced")
 	}
@@ -180,9 +180,9 @@ func TestMoveAuthorityKey(t *testing.T) {
 	a := must[identity.Authority](t)(w.CreateAuthority(ctx, elsewhere))
 	must[identity.Authority](t)(w.CreateAuthority(ctx, authority(identity.AuthorityJWT, "j1")))
 	wantErr(t, w.MoveAuthorityKey(ctx, a.Kind, a.ID, "kms:a/1", a.Revision+9), identity.ErrPrecondition,
-		"read it again")
+		"changed by someone else")
 	wantErr(t, w.MoveAuthorityKey(ctx, identity.AuthorityJWT, "j1", "kms:a/1", 0),
-		identity.ErrPrecondition, "sealed here")
+		identity.ErrPrecondition, "cannot be moved")
 	wantErr(t, w.MoveAuthorityKey(ctx, a.Kind, "x2", "kms:a/1", 0), identity.ErrNotFound)
 	if err := w.MoveAuthorityKey(ctx, a.Kind, a.ID, "kms:a/1", a.Revision); err != nil {
 		t.Fatal(err)

@@ -48,7 +48,7 @@ func TestSetLevel(t *testing.T) {
 	if err := w.SetLevel(ctx, 2); err != nil || len(l.cmds) != 2 {
 		t.Errorf("again: %v, %d commands", err, len(l.cmds))
 	}
-	wantErr(t, w.SetLevel(ctx, 1), identity.ErrPrecondition, "never goes down")
+	wantErr(t, w.SetLevel(ctx, 1), identity.ErrPrecondition, "cannot be lowered")
 	checkConsistent(t, s)
 
 	dir := s.dir
@@ -78,8 +78,8 @@ func TestBelowLevel2(t *testing.T) {
 	for name, err := range map[string]error{
 		"create downstream": errOf(w.CreateEntry(ctx, now, downstreamEntry("d", "/d"))),
 		"update downstream": errOf(w.UpdateEntry(ctx, now, downstreamEntry("d", "/d"), 0)),
-		"below an upstream": errOf(w.CreateAuthority(ctx, below)),
-		"key elsewhere":     errOf(w.CreateAuthority(ctx, elsewhere)),
+		"an upstream CA":    errOf(w.CreateAuthority(ctx, below)),
+		"an external key":   errOf(w.CreateAuthority(ctx, elsewhere)),
 		"admit":             errOf(w.AdmitAgent(ctx, now, hashOf("t"), agent("a"))),
 		"put term":          w.PutSealTerm(ctx, now, 1, hashOf("k")[:16]),
 		"ack term":          w.AckSealTerm(ctx, 1, "m"),
@@ -95,7 +95,7 @@ func TestBelowLevel2(t *testing.T) {
 		"federated bundle":  w.PutFederatedBundle(ctx, now, "partner.org", 0, identity.FederatedBundle{}),
 	} {
 		t.Run(name, func(t *testing.T) {
-			wantErr(t, err, identity.ErrPrecondition, "until every member runs this version",
+			wantErr(t, err, identity.ErrPrecondition, "needs feature level",
 				"countersign cluster status")
 		})
 	}

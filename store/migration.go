@@ -53,7 +53,8 @@ func (a *applier) putMigration(m *identity.Migration) (any, error) {
 		stored = before.migration.Revision
 	}
 	if m.Revision != stored {
-		return nil, fmt.Errorf("%w: the migration was changed meanwhile: try again", identity.ErrPrecondition)
+		return nil, fmt.Errorf("%w: someone else changed the migration at the same time. Try again",
+			identity.ErrPrecondition)
 	}
 	if m.Active() && before.hasUpstream() {
 		return nil, errUpstreamDuringMigration
@@ -68,9 +69,8 @@ func (a *applier) putMigration(m *identity.Migration) (any, error) {
 // errUpstreamDuringMigration refuses whichever comes second: an active migration, or an upstream's root in the bundle.
 // If SPIRE's authority chained to that root, it could sign a member's certificate. Comparing roots would not rule that
 // out, because a CA can be cross-signed, and SPIRE can change its upstream without asking.
-var errUpstreamDuringMigration = fmt.Errorf("%w: a cluster cannot be below an upstream during a migration from "+
-	"SPIRE, whose keys could chain to the same root: remove ca.upstream from every member (docs/MIGRATING.md)",
-	identity.ErrPrecondition)
+var errUpstreamDuringMigration = fmt.Errorf("%w: an upstream CA cannot be used during a migration from SPIRE. "+
+	"Remove ca.upstream from every member (docs/MIGRATING.md)", identity.ErrPrecondition)
 
 // hasUpstream reports whether the bundle has a key of an upstream.
 func (v *trust) hasUpstream() bool {

@@ -31,7 +31,7 @@ func TestJoinToken(t *testing.T) {
 	_, err := use(now, "t1", identity.JoinServer)
 	wantErr(t, err, identity.ErrDenied, "t1", "agent", "server")
 	_, err = use(now, "guess", identity.JoinAgent)
-	wantErr(t, err, identity.ErrUnauthenticated, "no such")
+	wantErr(t, err, identity.ErrUnauthenticated, "unknown join token")
 	_, err = w.UseJoinToken(ctx, now, nil, identity.JoinAgent)
 	wantErr(t, err, identity.ErrUnauthenticated)
 	_, err = use(now.Add(time.Minute), "t2", identity.JoinServer)
@@ -43,9 +43,9 @@ func TestJoinToken(t *testing.T) {
 		t.Fatalf("used %+v, want %+v", got, tok)
 	}
 	_, err = use(now.Add(2*time.Second), "t1", identity.JoinAgent)
-	wantErr(t, err, identity.ErrPrecondition, "t1", "was used at")
+	wantErr(t, err, identity.ErrPrecondition, "t1", "was already used at")
 	_, err = use(now.Add(time.Hour), "t1", identity.JoinAgent)
-	wantErr(t, err, identity.ErrPrecondition, "was used at") // more telling than expired
+	wantErr(t, err, identity.ErrPrecondition, "was already used at") // more telling than expired
 
 	wantErr(t, w.CreateJoinToken(ctx, token("t1", identity.JoinAgent, now)), identity.ErrExists, "t1")
 	other := token("t1", identity.JoinAgent, now.Add(time.Minute))

@@ -67,7 +67,7 @@ func (a *applier) applyConditional(d *conditionalData) (any, error) {
 	if r, err := a.firstChanged(d.If); err != nil {
 		return nil, err
 	} else if r != nil {
-		return nil, fmt.Errorf("%w: somebody changed %s %s meanwhile, so nothing was changed: try again",
+		return nil, fmt.Errorf("%w: somebody changed %s %s at the same time, so your change was not made. Try again",
 			identity.ErrPrecondition, r.Kind, r.Key)
 	}
 	h, _ := handlerOf(d.Type) // known has found it
@@ -77,7 +77,7 @@ func (a *applier) applyConditional(d *conditionalData) (any, error) {
 // applyInner runs the command of d, whose conditions hold.
 func (a *applier) applyInner(h handler, d *conditionalData) (any, error) {
 	if len(d.Strands) > 0 {
-		if err := needLevel(a.level, level6, "a note of a stranded record"); err != nil {
+		if err := needLevel(a.level, level6, "tracking an orphaned record"); err != nil {
 			return nil, err
 		}
 	}

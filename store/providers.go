@@ -95,15 +95,16 @@ func (a *applier) putProvider(d *putProviderData) (any, error) {
 		case o.Name == p.Name:
 			old, p.ManagedBy = o, cmp.Or(p.ManagedBy, o.ManagedBy) // omitting the owner does not remove it
 		case o.Overlaps(&p):
-			return nil, fmt.Errorf("%w: provider %s has the same issuer, and a token must belong to one provider: "+
-				"for a further tenant, repeat --require there", identity.ErrExists, o.Name)
+			return nil, fmt.Errorf("%w: provider %s has the same issuer, so a token could match both providers. "+
+				"To accept another tenant, add a --require to the existing provider", identity.ErrExists, o.Name)
 		default:
 			others++
 		}
 	}
 	switch {
 	case others >= identity.MaxProviders:
-		return nil, fmt.Errorf("%w: there are %d providers: delete one first", identity.ErrExhausted, others)
+		return nil, fmt.Errorf("%w: the limit of %d identity providers is reached. Delete a provider first",
+			identity.ErrExhausted, others)
 	case old != nil && !d.Replace:
 		return nil, fmt.Errorf("%w: provider %s: use --replace, or choose another name", identity.ErrExists, p.Name)
 	case old != nil && p.Continues(old):
@@ -122,7 +123,7 @@ func (a *applier) putProvider(d *putProviderData) (any, error) {
 
 func (a *applier) deleteProvider(d *keyData) (any, error) {
 	if !providerTable.has(a.state, d.Key) {
-		return nil, fmt.Errorf("%w: provider %s: countersign idp list shows which there are",
+		return nil, fmt.Errorf("%w: provider %s. To list the identity providers, run: `countersign idp list`",
 			identity.ErrNotFound, d.Key)
 	}
 	return nil, providerTable.remove(a, d.Key)

@@ -29,7 +29,8 @@ var renewedTokenTable = table[renewedToken]{
 	sample:    `{"id":"spiffe://example.org/a","hash":"AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=","until":9}`,
 	check: func(r *renewedToken) error {
 		if r.ID == "" || len(r.Hash) != sha256.Size || r.Until <= 0 {
-			return fmt.Errorf("%w: a renewed token of %.200q is malformed", identity.ErrInvalid, r.ID)
+			return fmt.Errorf("%w: the record of a renewed Vault API token of %.200q is malformed. "+
+				"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, r.ID)
 		}
 		return nil
 	},
@@ -79,8 +80,8 @@ func (a *applier) renewToken(r *renewedToken) (any, error) {
 	case old != nil:
 		r.Until, err = max(r.Until, old.Until), a.expiry().Delete(old.expiryKey())
 	case a.countRenewedTokens([]byte(r.keyPrefix())) >= maxRenewedTokens:
-		err = fmt.Errorf("%w: %s has %d renewed tokens that have not expired", identity.ErrExhausted, r.ID,
-			maxRenewedTokens)
+		err = fmt.Errorf("%w: %s has reached the limit of %d renewed Vault API tokens. "+
+			"Log in again instead of renewing", identity.ErrExhausted, r.ID, maxRenewedTokens)
 	}
 	if err != nil {
 		return nil, err

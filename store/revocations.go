@@ -192,9 +192,9 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 	case old == nil || old.Deleted:
 		for _, q := range quotasOf(r) {
 			if a.counter(q.counter) >= q.most {
-				return nil, fmt.Errorf("%w: %s have made %d revocations that have not expired, which is the limit: "+
-					"an admin can delete some, revoke whole IDs or agents, or replace the authority",
-					identity.ErrExhausted, q.whose, q.most)
+				return nil, fmt.Errorf("%w: %s have reached the limit of %d unexpired revocations. An admin can "+
+					"delete some revocations or rotate the CA. To need fewer revocations, revoke SPIFFE IDs or agents "+
+					"instead of single certificates", identity.ErrExhausted, q.whose, q.most)
 			}
 		}
 	case !r.Serial.IsZero():
@@ -288,7 +288,7 @@ func (a *applier) deleteRevocation(d *keyData) (any, error) {
 		return nil, err
 	}
 	if old == nil || old.Deleted {
-		return nil, fmt.Errorf("%w: revocation of %.200q: countersign revocation list shows which there are",
+		return nil, fmt.Errorf("%w: revocation of %.200q. To list the revocations, run: `countersign revocation list`",
 			identity.ErrNotFound, d.Key)
 	}
 	r := *old

@@ -144,7 +144,7 @@ func TestPersonIsPutBackWhileTheLevelIsHeld(t *testing.T) {
 
 	s, w, _ := newStoreAt(t, level5)
 	_, err := w.Revoke(t.Context(), r)
-	wantErr(t, err, identity.ErrPrecondition, "whether the level is held")
+	wantErr(t, err, identity.ErrPrecondition, "finish the upgrade")
 	must[revocation.Record](t)(w.Revoke(t.Context(), revocation.NewFloor(now.Add(time.Minute))))
 	noErr(t, w.RestoreRevocation(t.Context(), r))
 	if back, ok := s.Revocation(r.ID); !ok || !r.AddsPeopleTo(back) {

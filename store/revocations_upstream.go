@@ -36,7 +36,8 @@ func (w *Writer) AdoptRevocations(ctx context.Context, records []revocation.Reco
 func (a *applier) adoptRevocations(d *adoptRevocationsData) (any, error) {
 	for _, r := range d.Records {
 		if r.Upstream == nil {
-			return nil, fmt.Errorf("%w: the revocation of %.200s is not the upstream's", identity.ErrInvalid, r.Key())
+			return nil, fmt.Errorf("%w: cannot import the revocation of %.200s, because it is not marked as an "+
+				"upstream cluster's revocation. This is a bug in Countersign", identity.ErrInvalid, r.Key())
 		}
 		if _, err := a.earlierRevocation(&r); err != nil {
 			return nil, err

@@ -53,13 +53,14 @@ func (a *applier) revokeToken(d *revokeTokenData) (any, error) {
 	switch {
 	case err != nil:
 	case r != nil && a.level >= level5 && wouldOverflow(r, d.Token, a.now):
-		err = fmt.Errorf("%w: %s has %d revoked tokens that have not expired", identity.ErrExhausted, d.ID,
-			secret.MaxRevokedTokens)
+		err = fmt.Errorf("%w: %s has reached the limit of %d revoked Vault API tokens. "+
+			"Try again when some have expired", identity.ErrExhausted, d.ID, secret.MaxRevokedTokens)
 	case r != nil:
 		err = a.expiry().Delete(revokedExpiryKey(r))
 	case a.counter(metaRevoking) >= secret.MaxRevokingIdentities:
-		err = fmt.Errorf("%w: %d identities have revoked tokens that have not expired: try again later, or deny %s "+
-			"by a policy", identity.ErrExhausted, a.counter(metaRevoking), d.ID)
+		err = fmt.Errorf("%w: the token was not revoked, because the list of revoked Vault API tokens is full (%d "+
+			"identities). Try again later, or deny %s with a secret policy",
+			identity.ErrExhausted, a.counter(metaRevoking), d.ID)
 	default:
 		r, err = &secret.RevokedTokens{ID: d.ID}, a.setCounter(metaRevoking, a.counter(metaRevoking)+1)
 	}

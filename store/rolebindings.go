@@ -77,7 +77,8 @@ func (a *applier) putRoleBinding(d *putRoleBindingData) (any, error) {
 			return nil, err
 		}
 		if count >= identity.MaxRoleBindings {
-			return nil, fmt.Errorf("%w: there are %d role bindings: remove one first", identity.ErrExhausted, count)
+			return nil, fmt.Errorf("%w: the limit of %d role bindings is reached. Remove a binding first",
+				identity.ErrExhausted, count)
 		}
 	} else {
 		samePeople := old.Provider == b.Provider && old.Group == b.Group && old.Domain == b.Domain &&
@@ -103,7 +104,7 @@ func (a *applier) putRoleBinding(d *putRoleBindingData) (any, error) {
 
 func (a *applier) deleteRoleBinding(d *keyData) (any, error) {
 	if !roleBindingTable.has(a.state, d.Key) {
-		return nil, fmt.Errorf("%w: role binding %.100q: countersign role list shows which there are",
+		return nil, fmt.Errorf("%w: role binding %.100q. To list the role bindings, run: `countersign role list`",
 			identity.ErrNotFound, d.Key)
 	}
 	return nil, roleBindingTable.remove(a, d.Key)

@@ -26,11 +26,12 @@ func (a *applier) putRotation(d *putRotationData) (any, error) {
 	}
 	switch {
 	case d.IfRevision == 0 && old != nil && !old.Ended():
-		return nil, fmt.Errorf("%w: a rotation of the %s authority is under way since %s: wait for it, or roll it back",
+		return nil, fmt.Errorf("%w: a rotation of the %s authority has been in progress since %s. Wait for it to "+
+			"finish, or roll it back. To see its progress, run: `countersign bundle status`",
 			identity.ErrPrecondition, r.Kind, old.StartedAt.Format(time.RFC3339))
 	case d.IfRevision != 0 && (old == nil || old.Revision != d.IfRevision):
-		return nil, fmt.Errorf("%w: the rotation of the %s authority has moved on meanwhile: look at it again",
-			identity.ErrPrecondition, r.Kind)
+		return nil, fmt.Errorf("%w: the rotation of the %s authority changed during this request. "+
+			"To see its current step, run: `countersign bundle status`", identity.ErrPrecondition, r.Kind)
 	}
 	r.StartedAt, r.PhaseAt, r.NotBefore = r.StartedAt.UTC(), r.PhaseAt.UTC(), r.NotBefore.UTC()
 	r.Revision = a.index

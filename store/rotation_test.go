@@ -320,14 +320,14 @@ func TestPutRotation(t *testing.T) {
 		t.Errorf("told %+v", c)
 	}
 	_, err := w.PutRotation(ctx, now, rotationOf(x, identity.RotationPrepare), 0)
-	wantErr(t, err, identity.ErrPrecondition, "under way", "roll it back")
+	wantErr(t, err, identity.ErrPrecondition, "in progress", "roll it back")
 	// the other kind's
 	must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(identity.AuthorityJWT, identity.RotationPrepare), 0))
 	moved := must[identity.Rotation](t)(w.PutRotation(ctx, now, rotationOf(x, identity.RotationActivate),
 		begun.Revision))
 	for _, stale := range []uint64{begun.Revision, moved.Revision + 1} {
 		_, err = w.PutRotation(ctx, now, rotationOf(x, identity.RotationRevoke), stale)
-		wantErr(t, err, identity.ErrPrecondition, "moved on")
+		wantErr(t, err, identity.ErrPrecondition, "changed during this request")
 	}
 	if got := s.Rotations(); len(got) != 2 || !reflect.DeepEqual(got[1], moved) ||
 		got[0].Kind != identity.AuthorityJWT {
@@ -388,9 +388,9 @@ func TestRotationCheck(t *testing.T) {
 		"without a new":        func(r *identity.Rotation) { r.Phase = identity.RotationActivate },
 		"deadline is negative": func(r *identity.Rotation) { r.AckDeadline = -1 },
 		"is negative":          func(r *identity.Rotation) { r.UseDeadline = -1 },
-		"names to ignore":      func(r *identity.Rotation) { r.Ignore = names(identity.MaxIgnored + 1) },
+		"too many names":       func(r *identity.Rotation) { r.Ignore = names(identity.MaxIgnored + 1) },
 		"sorted":               func(r *identity.Rotation) { r.Ignore = []string{"b", "a"} },
-		"bytes of why":         func(r *identity.Rotation) { r.Why = strings.Repeat("x", 4097) },
+		"reason is too long":   func(r *identity.Rotation) { r.Why = strings.Repeat("x", 4097) },
 	} {
 		r := rotationOf(identity.AuthorityX509, identity.RotationPrepare)
 		change(&r)

@@ -65,15 +65,15 @@ func (a *applier) putScope(d *putData[identity.Scope]) (any, error) {
 	case old == nil:
 		return a.createScope(&s)
 	case d.IfRevision != 0 && d.IfRevision != old.Revision:
-		return nil, fmt.Errorf("%w: scope %s is at revision %d, not %d: somebody changed it meanwhile; read it again",
-			identity.ErrPrecondition, s.Name, old.Revision, d.IfRevision)
+		return nil, fmt.Errorf("%w: scope %s was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, s.Name, old.Revision, d.IfRevision)
 	}
 	s.Since, s.Revision = old.Since, old.Revision
 	if same(&s, old) { // repeating a creation is no error
 		return old, nil
 	}
 	if !d.Replace {
-		return nil, fmt.Errorf("%w: scope %s: use countersign scope update, or choose another name",
+		return nil, fmt.Errorf(`%w: scope %s. Change it with "countersign scope update NAME", or choose another name`,
 			identity.ErrExists, s.Name)
 	}
 	s.Revision = a.index
@@ -86,7 +86,8 @@ func (a *applier) createScope(s *identity.Scope) (any, error) {
 		count++
 	}
 	if count >= maxScopes {
-		return nil, fmt.Errorf("%w: there are %d scopes: delete one first", identity.ErrExhausted, count)
+		return nil, fmt.Errorf("%w: the limit of %d scopes is reached. Delete a scope first",
+			identity.ErrExhausted, count)
 	}
 	s.Since, s.Revision = a.index, a.index
 	return s, scopeTable.save(a, s)
@@ -104,10 +105,10 @@ func (a *applier) checkRoleBegins(scope string, since uint64) error {
 	if scope == "" || since != a.index || scopeTable.has(a.state, scope) {
 		return nil
 	}
-	return fmt.Errorf("%w: there is no scope %.100q: create it first, with countersign scope create",
+	return fmt.Errorf(`%w: scope %.100q does not exist. Create it first with "countersign scope create NAME"`,
 		identity.ErrPrecondition, scope)
 }
 
 func noScope(name string) error {
-	return fmt.Errorf("%w: scope %.100q: countersign scope list shows which there are", identity.ErrNotFound, name)
+	return fmt.Errorf("%w: scope %.100q. To list the scopes, run: `countersign scope list`", identity.ErrNotFound, name)
 }

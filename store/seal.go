@@ -38,7 +38,8 @@ func sealTermKey(n uint32) string { return fmt.Sprintf("%010d", n) }
 
 func checkSealTerm(number uint32, keyID []byte) error {
 	if number == 0 || len(keyID) != sealKeyIDBytes {
-		return fmt.Errorf("%w: seal term %d with a key ID of %d bytes: want a number from 1 on, and %d bytes",
+		return fmt.Errorf("%w: data key %d (for encryption at rest) has an invalid number or ID (the ID has %d bytes, "+
+			"expected %d). Either the data is damaged, or this is a bug in Countersign",
 			identity.ErrInvalid, number, len(keyID), sealKeyIDBytes)
 	}
 	return nil
@@ -75,10 +76,12 @@ func (a *applier) putSealTerm(d *putSealTermData) (any, error) {
 		case t.State == identity.SealPending && t.Number == d.Number && bytes.Equal(t.KeyID, d.KeyID):
 			return t, nil
 		case t.State == identity.SealPending:
-			return nil, fmt.Errorf("%w: seal term %d is pending: let it become active, or drop it",
+			return nil, fmt.Errorf("%w: cannot create another data key (for encryption at rest) while data key %d is "+
+				"still pending. Wait until it is active. To see which members have it, run: `countersign seal status`",
 				identity.ErrPrecondition, t.Number)
 		case t.Number >= d.Number:
-			return nil, fmt.Errorf("%w: seal term %d: there is a term %d already, and numbers only go up",
+			return nil, fmt.Errorf("%w: cannot create data key %d (for encryption at rest), because key %d was "+
+				"created first. To see the current keys, run: `countersign seal status`",
 				identity.ErrPrecondition, d.Number, t.Number)
 		}
 	}
@@ -92,7 +95,8 @@ func (a *applier) ackSealTerm(d *ackSealTermData) (any, error) {
 		return nil, err
 	}
 	if !bytes.Equal(t.KeyID, d.KeyID) {
-		return nil, fmt.Errorf("%w: seal term %d has another key than the one that %s says it keeps",
+		return nil, fmt.Errorf("%w: the copy of data key %d (for encryption at rest) on member %s does not match the "+
+			"cluster's key. To see which members have each key, run: `countersign seal status`",
 			identity.ErrPrecondition, d.Number, d.Member)
 	}
 	if !memberTable.has(a.state, d.Member) {
@@ -116,8 +120,8 @@ func (a *applier) activateSealTerm(d *sealTermData) (any, error) {
 	case t.State == identity.SealActive:
 		return t, nil
 	case t.State != identity.SealPending:
-		return nil, fmt.Errorf("%w: seal term %d is %s: only a pending one becomes active",
-			identity.ErrPrecondition, t.Number, t.State)
+		return nil, fmt.Errorf("%w: cannot activate data key %d (for encryption at rest), because it is already %s. "+
+			"To see the current key, run: `countersign seal status`", identity.ErrPrecondition, t.Number, t.State)
 	}
 	members, err := memberTable.all(a.state)
 	if err != nil {
@@ -130,7 +134,8 @@ func (a *applier) activateSealTerm(d *sealTermData) (any, error) {
 		}
 	}
 	if len(missing) > 0 || len(members) == 0 {
-		return nil, fmt.Errorf("%w: seal term %d waits for members to fetch its key: %s",
+		return nil, fmt.Errorf("%w: data key %d (for encryption at rest) cannot be activated until every member has "+
+			"fetched it. Make sure that these members are running: %s",
 			identity.ErrPrecondition, t.Number, strings.Join(missing, ", "))
 	}
 	terms, err := a.sealTerms()
@@ -156,8 +161,8 @@ func (a *applier) dropSealTerm(d *sealTermData) (any, error) {
 		return nil, err
 	}
 	if t.State == identity.SealActive {
-		return nil, fmt.Errorf("%w: seal term %d is active: make another one active first",
-			identity.ErrPrecondition, t.Number)
+		return nil, fmt.Errorf("%w: data key %d is active, and cannot be dropped while it encrypts the cluster's "+
+			"stored data. To replace it, run: `countersign seal rotate`", identity.ErrPrecondition, t.Number)
 	}
 	if err := a.checkNoSecretsUnder(t.Number); err != nil {
 		return nil, err
@@ -174,8 +179,8 @@ func (a *applier) dropSealTerms(d *sealTermsData) (any, error) {
 	}
 	for _, t := range terms {
 		if t.State == identity.SealActive && slices.Contains(d.Numbers, t.Number) {
-			return nil, fmt.Errorf("%w: seal term %d is active: make another one active first",
-				identity.ErrPrecondition, t.Number)
+			return nil, fmt.Errorf("%w: data key %d is active, and cannot be dropped while it encrypts the cluster's "+
+				"stored data. To replace it, run: `countersign seal rotate`", identity.ErrPrecondition, t.Number)
 		}
 	}
 	if err := a.checkNoSecretsUnder(d.Numbers...); err != nil {
@@ -209,8 +214,8 @@ func (a *applier) checkSealed(sealed []byte) error {
 		slices.ContainsFunc(terms, func(t *identity.SealTerm) bool { return t.Number == n }) {
 		return err
 	}
-	return fmt.Errorf("%w: the key is sealed under seal term %d, which is not there: seal it under the active one",
-		identity.ErrPrecondition, n)
+	return fmt.Errorf("%w: the value was not stored, because it was encrypted with data key %d, which the cluster no "+
+		"longer has. Try again", identity.ErrPrecondition, n)
 }
 
 // forgetHolder withdraws the acknowledgements of a removed member. A successor of the same name has another disk.

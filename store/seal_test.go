@@ -37,7 +37,7 @@ func TestSealTerms(t *testing.T) {
 	}
 	putMembers(t, w, "a", "b")
 	wantErr(t, w.PutSealTerm(ctx, now, 0, keyID("1")), identity.ErrInvalid)
-	wantErr(t, w.PutSealTerm(ctx, now, 1, []byte("short")), identity.ErrInvalid, "16 bytes")
+	wantErr(t, w.PutSealTerm(ctx, now, 1, []byte("short")), identity.ErrInvalid, "expected 16")
 	next, _ := startWatch(t, s)
 	next() // the reset
 	ok(w.PutSealTerm(ctx, now, 1, keyID("1")))
@@ -53,14 +53,14 @@ func TestSealTerms(t *testing.T) {
 	if got := s.SealTerms(); got[0].Revision != 4 {
 		t.Errorf("said again: %+v", got)
 	}
-	wantErr(t, w.PutSealTerm(ctx, now, 1, keyID("other")), identity.ErrPrecondition, "1 is pending")
-	wantErr(t, w.PutSealTerm(ctx, now, 2, keyID("2")), identity.ErrPrecondition, "1 is pending")
+	wantErr(t, w.PutSealTerm(ctx, now, 1, keyID("other")), identity.ErrPrecondition, "1 is still pending")
+	wantErr(t, w.PutSealTerm(ctx, now, 2, keyID("2")), identity.ErrPrecondition, "1 is still pending")
 
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "a, b")
 	wantErr(t, w.AckSealTerm(ctx, 2, "a"), identity.ErrNotFound, "2")
 	wantErr(t, w.AckSealTerm(ctx, 1, "stranger"), identity.ErrNotFound, "stranger")
 	ok(w.AckSealTerm(ctx, 1, "b"))
-	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "fetch its key: a")
+	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "are running: a")
 	ok(w.AckSealTerm(ctx, 1, "a"))
 	ok(w.AckSealTerm(ctx, 1, "a"))
 	ok(w.ActivateSealTerm(ctx, 1))
@@ -70,20 +70,20 @@ func TestSealTerms(t *testing.T) {
 		t.Fatalf("active: %+v", got)
 	}
 	wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrPrecondition, "active")
-	wantErr(t, w.PutSealTerm(ctx, now, 1, keyID("1")), identity.ErrPrecondition, "only go up")
+	wantErr(t, w.PutSealTerm(ctx, now, 1, keyID("1")), identity.ErrPrecondition, "was created first")
 
 	ok(w.PutSealTerm(ctx, now, 3, keyID("3")))
 	ok(w.AckSealTerm(ctx, 3, "a"))
 	ok(w.AckSealTerm(ctx, 3, "b"))
 	putMembers(t, w, "c") // came meanwhile
-	wantErr(t, w.ActivateSealTerm(ctx, 3), identity.ErrPrecondition, "fetch its key: c")
+	wantErr(t, w.ActivateSealTerm(ctx, 3), identity.ErrPrecondition, "are running: c")
 	ok(w.AckSealTerm(ctx, 3, "c"))
 	ok(w.ActivateSealTerm(ctx, 3))
 	if got := states(); !reflect.DeepEqual(got, []identity.SealState{identity.SealRetired, identity.SealActive}) {
 		t.Fatalf("states %v", got)
 	}
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "retired")
-	wantErr(t, w.PutSealTerm(ctx, now, 2, keyID("2")), identity.ErrPrecondition, "term 3")
+	wantErr(t, w.PutSealTerm(ctx, now, 2, keyID("2")), identity.ErrPrecondition, "key 3")
 	ok(w.DropSealTerms(ctx, 1))
 	wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrNotFound, "1")
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrNotFound, "1")
@@ -126,8 +126,8 @@ func TestLateAckIsOfItsKey(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, decodeResult(res, nil), identity.ErrPrecondition, "another key")
-	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "fetch its key: a")
+	wantErr(t, decodeResult(res, nil), identity.ErrPrecondition, "does not match")
+	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "are running: a")
 }
 
 // Removing a member withdraws its acknowledgements, because a successor of that name has another disk.
@@ -152,7 +152,7 @@ func TestRemovedMemberHoldsNothing(t *testing.T) {
 		t.Errorf("told %+v", notified)
 	}
 	putMembers(t, w, "b")
-	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "fetch its key: b")
+	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "are running: b")
 	if err := w.RemoveMember(ctx, "b"); err != nil {
 		t.Fatal(err)
 	}
@@ -206,7 +206,7 @@ func TestDropSealTerms(t *testing.T) {
 	old := authority(identity.AuthorityJWT, "k1")
 	old.SealedKey = sealedUnder(2)
 	old = must[identity.Authority](t)(w.CreateAuthority(ctx, old))
-	wantErr(t, w.DropSealTerms(ctx, 1, 2), identity.ErrPrecondition, "jwt/k1", "seal term 2")
+	wantErr(t, w.DropSealTerms(ctx, 1, 2), identity.ErrPrecondition, "jwt/k1", "data key 2")
 	wantErr(t, w.DropSealTerms(ctx, 1, 4), identity.ErrPrecondition, "4 is active")
 	if got := numbers(); !reflect.DeepEqual(got, []uint32{1, 2, 3, 4}) {
 		t.Fatalf("some were dropped where others could not be: %v", got)
@@ -221,13 +221,13 @@ func TestDropSealTerms(t *testing.T) {
 	late := authority(identity.AuthorityJWT, "k2")
 	late.State, late.SealedKey = identity.AuthorityPrepared, sealedUnder(3)
 	_, err := w.PrepareAuthority(ctx, now, late)
-	wantErr(t, err, identity.ErrPrecondition, "seal term 3", "not there")
-	wantErr(t, w.ResealAuthority(ctx, old.Kind, old.ID, sealedUnder(1), 0), identity.ErrPrecondition, "seal term 1")
+	wantErr(t, err, identity.ErrPrecondition, "data key 3", "no longer has")
+	wantErr(t, w.ResealAuthority(ctx, old.Kind, old.ID, sealedUnder(1), 0), identity.ErrPrecondition, "data key 1")
 	late.SealedKey = sealedUnder(4)
 	must[identity.Authority](t)(w.PrepareAuthority(ctx, now, late))
 	// The numbers are not used again.
 	for _, n := range []uint32{1, 3, 4} {
-		wantErr(t, w.PutSealTerm(ctx, now, n, keyID("new")), identity.ErrPrecondition, "only go up")
+		wantErr(t, w.PutSealTerm(ctx, now, n, keyID("new")), identity.ErrPrecondition, "was created first")
 	}
 	checkConsistent(t, s)
 }

@@ -70,8 +70,8 @@ type resealFieldData struct {
 func (tb *table[T]) applyReseal(a *applier, d *resealFieldData) (any, error) {
 	i := slices.IndexFunc(tb.sealed, func(f sealedField[T]) bool { return f.name == d.Field })
 	if i < 0 || len(d.New) == 0 {
-		return nil, fmt.Errorf("%w: resealing %q of %s %s: want a sealed field and a ciphertext",
-			identity.ErrInvalid, d.Field, tb.name, d.Key)
+		return nil, fmt.Errorf("%w: cannot re-encrypt the field %q of %s %s, because the internal request is invalid. "+
+			"This is probably a bug in Countersign", identity.ErrInvalid, d.Field, tb.name, d.Key)
 	}
 	r, err := tb.get(a.state, d.Key)
 	if err != nil {
@@ -82,8 +82,8 @@ func (tb *table[T]) applyReseal(a *applier, d *resealFieldData) (any, error) {
 	}
 	value := tb.sealed[i].value(r)
 	if sum := sha256.Sum256(*value); len(*value) == 0 || !bytes.Equal(sum[:], d.Old) {
-		return nil, fmt.Errorf("%w: the %s of %s %s has changed: read it again",
-			identity.ErrPrecondition, d.Field, tb.name, d.Key)
+		return nil, fmt.Errorf("%w: the %s of %s %s was changed by another request while it was being re-encrypted. "+
+			"Try again", identity.ErrPrecondition, d.Field, tb.name, d.Key)
 	}
 	*value = d.New
 	return nil, tb.save(a, r)
@@ -122,7 +122,8 @@ func (tb *table[T]) checkNotSealedUnder(t state, terms []uint32) error {
 	for _, r := range records {
 		for _, f := range tb.sealed {
 			if n, ok := identity.SealedUnder(*f.value(r)); ok && slices.Contains(terms, n) {
-				return fmt.Errorf("%w: the %s of %s %s is sealed under seal term %d: seal it anew first",
+				return fmt.Errorf("%w: the %s of %s %s is still encrypted with data key %d, so that encryption key "+
+					"cannot be deleted yet. To see what each key encrypts, run: `countersign seal status`",
 					identity.ErrPrecondition, f.name, tb.name, tb.key(r), n)
 			}
 		}

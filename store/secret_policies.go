@@ -82,8 +82,8 @@ func (w *Writer) DeleteSecretPolicy(ctx context.Context, prefix string, id ident
 func (a *applier) policyToChange(d *policyData) (*secret.Policy, error) {
 	old, err := policyTable.get(a.state, d.Policy.Key())
 	if err == nil && !d.MayGuard && (d.Policy.Guarded || old != nil && old.Guarded) {
-		err = fmt.Errorf("%w: policy %s is guarded: changing it needs the role security",
-			identity.ErrDenied, d.Policy.Key())
+		err = fmt.Errorf("%w: policy %s is protected (it was set with --guarded), so only an admin with the role "+
+			"security can change it", identity.ErrDenied, d.Policy.Key())
 	}
 	return old, err
 }
@@ -99,8 +99,8 @@ func (a *applier) setSecretPolicy(d *policyData) (any, error) {
 	old, err := a.policyToChange(d)
 	if err == nil && old == nil {
 		if a.counter(metaPolicies) >= limit {
-			return nil, fmt.Errorf("%w: there are %d policies for secrets: delete some, or use wider ones",
-				identity.ErrExhausted, a.counter(metaPolicies))
+			return nil, fmt.Errorf("%w: there are already %d secret policies. "+
+				"Delete some, or combine them under wider prefixes", identity.ErrExhausted, a.counter(metaPolicies))
 		}
 		err = a.setCounter(metaPolicies, a.counter(metaPolicies)+1)
 	}

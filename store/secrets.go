@@ -173,8 +173,9 @@ func (a *applier) checkNoSecretsUnder(terms ...uint32) error {
 	under := secretdb.In(a.tx).Usage().ByTerm
 	for _, n := range terms {
 		if under[n] > 0 {
-			return fmt.Errorf("%w: the keys of %d secrets are sealed under seal term %d: seal them anew first",
-				identity.ErrPrecondition, under[n], n)
+			return fmt.Errorf("%w: data key %d still encrypts %d of the stored secrets, and cannot be deleted until "+
+				"they are re-encrypted. To see what each key encrypts, run: `countersign seal status`",
+				identity.ErrPrecondition, n, under[n])
 		}
 	}
 	return nil

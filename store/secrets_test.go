@@ -18,6 +18,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/secretdb"
@@ -53,6 +54,14 @@ func wantValue(t testing.TB, s *Store, name string, version uint64, want string)
 	}
 }
 
+func TestMissingSecretKeepsItsWords(t *testing.T) {
+	s, w, _ := newStore(t)
+	_, err := s.Secret("a")
+	oldtext.NoSecret.Then("a").Check(t, fmt.Sprint(err))
+	_, err = w.DestroySecret(t.Context(), "a", 0, "")
+	oldtext.NoSecret.Then("a").Check(t, fmt.Sprint(err))
+}
+
 func TestSecretVersions(t *testing.T) {
 	s, w, _ := newStore(t)
 	ctx, watch := t.Context(), &watcher{}
@@ -66,10 +75,10 @@ func TestSecretVersions(t *testing.T) {
 	wantValue(t, s, "a", 0, "v11")
 	wantValue(t, s, "a", 2, "v02")
 	_, err := s.SealedSecret("a", 1)
-	wantErr(t, err, identity.ErrNotFound, "oldest is 2")
+	wantErr(t, err, identity.ErrNotFound, "oldest version is 2")
 
 	_, err = w.DestroySecret(ctx, "a", 11, "")
-	wantErr(t, err, identity.ErrPrecondition, "version 10 would be delivered")
+	wantErr(t, err, identity.ErrPrecondition, "the older version 10")
 	wantValue(t, s, "a", 0, "v11")
 	must[[]secret.Version](t)(w.DestroySecret(ctx, "a", 10, ""))
 	_, err = w.DestroySecret(ctx, "a", 10, "")
@@ -137,14 +146,14 @@ func TestSecretKeysHoldTheirTerm(t *testing.T) {
 		noErr(t, w.ActivateSealTerm(ctx, n+1))
 	}
 	key := putValue(t, w, "a", "x").WrappedKey
-	wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrPrecondition, "1 secrets")
+	wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrPrecondition, "1 of the stored secrets")
 	rewrap := func(old []byte, term byte) (int, error) {
 		sum, next := sha256.Sum256(old), bytes.Clone(key)
 		next[4] = term
 		return w.RewrapSecrets(ctx, []secret.Rewrap{{Name: "gone", New: next}, {Name: "a", Old: sum[:], New: next}})
 	}
 	_, err := rewrap(key, 3)
-	wantErr(t, err, identity.ErrPrecondition, "seal term 3")
+	wantErr(t, err, identity.ErrPrecondition, "data key 3")
 	prepared := nextPut(t, s, "a", "y")
 	if must[int](t)(rewrap(nil, 2)) != 0 || must[int](t)(rewrap(key, 2)) != 1 {
 		t.Error("want only the rewrap of the present key to count")
@@ -153,7 +162,7 @@ func TestSecretKeysHoldTheirTerm(t *testing.T) {
 	must[secret.Written](t)(w.PutSecret(ctx, prepared))
 	wantValue(t, s, "a", 0, "y")
 	_, err = w.PutSecret(ctx, nextPut(t, s, "b", "x"))
-	wantErr(t, err, identity.ErrPrecondition, "seal term 1")
+	wantErr(t, err, identity.ErrPrecondition, "data key 1")
 }
 
 func TestSecretPolicies(t *testing.T) {

@@ -167,14 +167,14 @@ func TestSnapshotRecordFaults(t *testing.T) {
 		{
 			"unsorted selectors",
 			[]record{{kindEntry, "a", `{"created":1,"id":"a","selectors":["k8s:ns:x","agent:id:x"],"spiffe_id":"x"}`}},
-			"sorted set",
+			"unsorted or duplicate",
 		},
 		{"same token ID twice", []record{token("A", "t"), token("B", "t")}, "duplicate join token ID t"},
 		{
 			"token without hash",
 			[]record{
 				{kindJoinToken, "t", `{"id":"t","hash":"AA==","purpose":"agent","expires_at":"2026-01-01T00:00:00Z"}`},
-			}, "hash of 1 bytes, not 32",
+			}, "1 bytes, expected 32",
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -80,8 +80,8 @@ func (tb *table[T]) applyPut(a *applier, d *putData[T]) (any, error) {
 	case old != nil && !d.Replace:
 		return nil, fmt.Errorf("%w: %s %s: update it, or delete it first", identity.ErrExists, tb.name, key)
 	case d.IfRevision != 0 && d.IfRevision != *tb.stamp(old):
-		return nil, fmt.Errorf("%w: %s %s is at revision %d, not %d: read it again",
-			identity.ErrPrecondition, tb.name, key, *tb.stamp(old), d.IfRevision)
+		return nil, fmt.Errorf("%w: %s %s was changed by someone else (its revision is %d, not %d). "+
+			"Review the change and try again", identity.ErrPrecondition, tb.name, key, *tb.stamp(old), d.IfRevision)
 	}
 	*tb.stamp(r) = a.index
 	return r, tb.save(a, r)

@@ -220,7 +220,7 @@ func (tb *table[T]) testSealed(t *testing.T) {
 		t.Fatalf("%d sealed fields are listed as %+v", len(tb.sealed), all)
 	}
 	for _, v := range all {
-		wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrPrecondition, v.Field, v.Key, "seal term 1")
+		wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrPrecondition, v.Field, v.Key, "data key 1")
 		noErr(t, w.Reseal(ctx, v, sealedUnder(2)))
 	}
 	noErr(t, w.DropSealTerms(ctx, 1))
@@ -228,12 +228,12 @@ func (tb *table[T]) testSealed(t *testing.T) {
 		if !bytes.Equal(v.Ciphertext, sealedUnder(2)) || !bytes.Equal(v.AD, all[i].AD) {
 			t.Errorf("%+v was resealed as %+v", all[i], v)
 		}
-		wantErr(t, w.Reseal(ctx, v, sealedUnder(1)), identity.ErrPrecondition, "seal term 1")
+		wantErr(t, w.Reseal(ctx, v, sealedUnder(1)), identity.ErrPrecondition, "data key 1")
 		if w.Reseal(ctx, v, nil) == nil {
 			t.Errorf("resealing erased the %s", v.Name)
 		}
 		noErr(t, w.Reseal(ctx, v, append(sealedUnder(2), 1)))
-		wantErr(t, w.Reseal(ctx, v, sealedUnder(2)), identity.ErrPrecondition, "read it again")
+		wantErr(t, w.Reseal(ctx, v, sealedUnder(2)), identity.ErrPrecondition, "was changed by")
 		v.Key += "x"
 		wantErr(t, w.Reseal(ctx, v, sealedUnder(2)), identity.ErrNotFound)
 	}

@@ -139,7 +139,8 @@ func tokenExpiryKey(j *identity.JoinToken) []byte {
 
 func checkToken(j *identity.JoinToken) error {
 	if len(j.Hash) != sha256.Size {
-		return fmt.Errorf("%w: join token %s: hash of %d bytes, not %d",
+		return fmt.Errorf("%w: the cluster's record of join token %s is malformed (its hash has %d bytes, expected "+
+			"%d). Either the data is damaged, or this is a bug in Countersign",
 			identity.ErrInvalid, j.ID, len(j.Hash), sha256.Size)
 	}
 	return checkKey("join token ID", j.ID)
@@ -166,7 +167,7 @@ func (a *applier) revokeJoinToken(d *keyData) (any, error) {
 	case err != nil:
 		return nil, err
 	case j == nil:
-		return nil, fmt.Errorf("%w: join token %.100q: countersign token list shows which there are",
+		return nil, fmt.Errorf("%w: join token %.100q. To list the join tokens, run: `countersign token list`",
 			identity.ErrNotFound, d.Key)
 	case !j.UsedAt.IsZero():
 		return nil, fmt.Errorf("%w: join token %s was already used at %s",
@@ -201,8 +202,8 @@ func (a *applier) spendToken(hash []byte, purpose string) (*identity.JoinToken, 
 	case err != nil:
 		return nil, err
 	case j == nil:
-		return nil, fmt.Errorf("%w: no such join token: it was not made here, or it expired long ago; make another one",
-			identity.ErrUnauthenticated)
+		return nil, fmt.Errorf("%w: unknown join token. It has expired, or this cluster did not create it. "+
+			`Create a new token with "countersign token create"`, identity.ErrUnauthenticated)
 	}
 	if err := j.Admits(purpose, a.now); err != nil {
 		return nil, err

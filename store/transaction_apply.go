@@ -68,7 +68,7 @@ var transactionTable = table[transactionRecord]{
 	revision:  func(r *transactionRecord) uint64 { return r.Revision },
 }
 
-const overtaken = "another large change began meanwhile"
+const overtaken = "another large change was started at the same time"
 
 // stageTransaction stores a part. Only one transaction is staged at a time: a first part removes all others.
 func (a *applier) stageTransaction(d *transactionPart) (any, error) {
@@ -78,7 +78,8 @@ func (a *applier) stageTransaction(d *transactionPart) (any, error) {
 	}
 	switch {
 	case d.Staged >= maxParts:
-		return nil, fmt.Errorf("%w: a transaction of more than %d parts", identity.ErrInvalid, maxParts)
+		return nil, fmt.Errorf("%w: the change is too large to apply at once (more than %d Raft log entries). "+
+			"Split it into smaller changes", identity.ErrInvalid, maxParts)
 	case d.Staged == 0:
 		if err := a.dropParts(); err != nil {
 			return nil, err
@@ -159,7 +160,7 @@ func (a *applier) beginAnew(end func() error) error {
 func (a *applier) runSteps(since uint64, steps []step) (res txn.Result, _ error) {
 	last, err := transactionTable.get(a.state, lastTransaction)
 	if err != nil || last != nil && last.Revision > since {
-		return txn.Result{Conflict: "somebody applied other files meanwhile"}, err
+		return txn.Result{Conflict: "another apply ran at the same time"}, err
 	}
 	for i := range steps {
 		if r, err := a.firstChanged(steps[i].If); err != nil {

@@ -105,21 +105,24 @@ func (r *Record) Check() error {
 	switch id, err := spiffeid.FromString(r.ID); {
 	case r.ID == "" && !r.Serial.IsZero():
 	case err != nil || id.Path() == "":
-		bad("revocation of %.200q: want a serial number, or a SPIFFE ID with a path", r.ID)
+		bad("revocation of %.200q has an invalid target. Give a serial number, or a SPIFFE ID with a path", r.ID)
 	case identity.RoleOf(id) == identity.RoleMember:
-		bad("%s is a member, which cannot be revoked: remove it with countersign cluster remove NAME", r.ID)
+		bad("%s is a member of the CA cluster, and cannot be revoked. "+
+			"To remove the member, run: `countersign cluster remove NAME`", r.ID)
 	}
 	if !r.Serial.IsZero() && (!r.BlockUntil.IsZero() || len(r.Holders) > 0) {
-		bad("the revocation of a serial number covers one certificate, and blocks nothing: revoke its ID instead")
+		bad("cannot block new SVIDs by revoking a serial number, which affects only that certificate. " +
+			"Revoke the SPIFFE ID instead")
 	}
 	if r.ExpiresAt.IsZero() || r.Serial.IsZero() && r.Before.IsZero() {
-		bad("the revocation of %.200s lacks its times", r.Key())
+		bad("the revocation of %.200s has no cut-off time or no expiry", r.Key())
 	}
 	if r.Upstream != nil && (r.Cluster == 0 || !r.HasAdoptedKey() || !r.Serial.IsZero()) {
-		bad("the upstream's revocation of %.200s lacks its cluster, or a key of its own", r.Key())
+		bad("the upstream's revocation of %.200s cannot be imported, because its cluster or its ID is invalid. "+
+			"This is probably a bug in Countersign", r.Key())
 	}
 	if len(r.Reason) > MaxReasonBytes || !utf8.ValidString(r.Reason) || identity.Printable(r.Reason) != r.Reason {
-		bad("reason %.50q: want one line of at most %d bytes", r.Reason, MaxReasonBytes)
+		bad("the reason %.50q is invalid. It must be one line of at most %d bytes", r.Reason, MaxReasonBytes)
 	}
 	return errors.Join(errs...)
 }

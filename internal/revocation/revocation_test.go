@@ -138,11 +138,11 @@ func TestParseSerial(t *testing.T) {
 
 func TestCheck(t *testing.T) {
 	for want, spoil := range map[string]func(*Record){
-		"want a serial number": func(r *Record) { r.ID = "spiffe://example.org" },
+		"Give a serial number": func(r *Record) { r.ID = "spiffe://example.org" },
 		"is a member":          func(r *Record) { r.ID = member.String() },
-		"blocks nothing":       func(r *Record) { r.Serial[0], r.BlockUntil = 1, now },
-		"lacks its times":      func(r *Record) { r.Before = time.Time{} },
-		"want one line":        func(r *Record) { r.Reason = "a\nb" },
+		"cannot block":         func(r *Record) { r.Serial[0], r.BlockUntil = 1, now },
+		"no cut-off time":      func(r *Record) { r.Before = time.Time{} },
+		"must be one line":     func(r *Record) { r.Reason = "a\nb" },
 	} {
 		r := ofID(web.String(), 1)
 		if spoil(&r); r.Check() == nil || !strings.Contains(r.Check().Error(), want) {

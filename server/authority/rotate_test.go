@@ -478,7 +478,7 @@ func TestRotateTwice(t *testing.T) {
 	// At the same moment: each looked before the other wrote.
 	r.srv.cfg.State = fixedRotation{r.State, &identity.Rotation{}} // of no kind
 	servertest.WantCode(t, api.ToStatus(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}))),
-		codes.FailedPrecondition, "wait for it, or roll it back")
+		codes.FailedPrecondition, "Wait for it to finish, or roll it back")
 	r.srv.cfg.State = r.State
 	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "jwt"}); err != nil {
 		t.Errorf("the other kind: %v", err)

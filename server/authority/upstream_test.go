@@ -53,7 +53,7 @@ func TestUpstreamWaitsForMigration(t *testing.T) {
 		w.start(t)
 		w.looked()
 		if said := strings.Join(w.srv.Degraded(), "\n"); contains(w.State.Bundle().X509, u.Root.Raw) ||
-			!strings.Contains(said, "remove ca.upstream") || w.srv.CheckSigning() != nil {
+			!strings.Contains(said, "Remove ca.upstream") || w.srv.CheckSigning() != nil {
 			t.Fatalf("%d roots, and the status says %q", len(w.State.Bundle().X509), said)
 		}
 		w.State.Must(w.State.PutMigration(t.Context(),

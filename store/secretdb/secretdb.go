@@ -95,8 +95,8 @@ func (d DB) Get(name string) (*secret.Secret, error) {
 }
 
 func noVersion(s *secret.Secret, number uint64) error {
-	return fmt.Errorf("%w: version %d of secret %s: its oldest is %d and its newest %d", identity.ErrNotFound,
-		number, s.Name, s.Versions[0].Number, s.Newest().Number)
+	return fmt.Errorf("%w: version %d of secret %s. The oldest version is %d, and the newest is %d",
+		identity.ErrNotFound, number, s.Name, s.Versions[0].Number, s.Newest().Number)
 }
 
 // Sealed returns a version (0: the newest), or ErrNotFound.

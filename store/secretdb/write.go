@@ -28,8 +28,8 @@ func (d DB) Put(p *secret.Put, revision uint64) (out secret.Written, _ error) {
 		return out, nil
 	}
 	if s.LastID != p.After || s.Last+1 != p.Number {
-		return out, fmt.Errorf("%w: secret %s has changed since version %d was prepared: read it again",
-			secret.ErrConflict, p.Name, p.Number)
+		return out, fmt.Errorf("%w: secret %s changed while version %d was being written. "+
+			"Review the change and try again", secret.ErrConflict, p.Name, p.Number)
 	}
 	keep := secret.MaxVersions
 	if secret.Reserved(p.Name) { // old passwords and trimmed keys must not linger
@@ -54,11 +54,11 @@ func (d DB) admit(p *secret.Put, isNew bool, freed int64) error {
 	switch {
 	case !isNew && secret.Reserved(p.Name):
 	case isNew && u.Secrets >= secret.MaxSecrets:
-		return fmt.Errorf("%w: secret %s would be one more than the %d that a cluster keeps: destroy some first",
-			identity.ErrExhausted, p.Name, secret.MaxSecrets)
+		return fmt.Errorf("%w: secret %s cannot be created, because the limit of %d secrets is reached. "+
+			"Destroy unused secrets first", identity.ErrExhausted, p.Name, secret.MaxSecrets)
 	case growth > 0 && u.Bytes+growth > secret.MaxTotalBytes:
-		return fmt.Errorf("%w: with this value of %s all secrets would take more than %d GiB: "+
-			"destroy some secrets or old versions first", identity.ErrExhausted, p.Name, secret.MaxTotalBytes>>30)
+		return fmt.Errorf("%w: cannot store %s, because all secrets together would exceed the limit of %d GiB. "+
+			"Destroy some secrets or old versions first", identity.ErrExhausted, p.Name, secret.MaxTotalBytes>>30)
 	}
 	return nil
 }
@@ -100,11 +100,12 @@ func (d DB) Destroy(c *Destroy, revision uint64) ([]secret.Version, error) {
 		return nil, err
 	}
 	if c.IfLastID != "" && c.IfLastID != old.LastID {
-		return nil, fmt.Errorf("%w: secret %s has a new version: read it again", secret.ErrConflict, c.Name)
+		return nil, fmt.Errorf("%w: secret %s got a new version during this request. Review the change and try again",
+			secret.ErrConflict, c.Name)
 	}
 	if n := len(old.Versions); n > 1 && c.Version == old.Newest().Number {
-		return nil, fmt.Errorf("%w: version %d is the newest of secret %s, and version %d would be delivered in its "+
-			"place: put a new version first, or destroy the whole secret",
+		return nil, fmt.Errorf("%w: version %d is the newest version of secret %s. If it were destroyed, workloads "+
+			"would get the older version %d. Put a new version first, or destroy the whole secret",
 			identity.ErrPrecondition, c.Version, c.Name, old.Versions[n-2].Number)
 	}
 	s := *old
@@ -127,8 +128,8 @@ func (d DB) Destroy(c *Destroy, revision uint64) ([]secret.Version, error) {
 // refuse a key under a term that was dropped.
 func (d DB) Rewrap(batch []secret.Rewrap, checkTerm func(key []byte) error) (done int, _ error) {
 	if len(batch) > secret.MaxRewraps {
-		return 0, fmt.Errorf("%w: %d keys in one batch: at the most %d",
-			identity.ErrInvalid, len(batch), secret.MaxRewraps)
+		return 0, fmt.Errorf("%w: too many secrets to re-encrypt in one batch (%d, the limit is %d). "+
+			"This is a bug in Countersign", identity.ErrInvalid, len(batch), secret.MaxRewraps)
 	}
 	checked := map[uint32]bool{}
 	for _, r := range batch {

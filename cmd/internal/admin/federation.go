@@ -21,7 +21,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/internal/text/prose"
 )
 
@@ -394,7 +393,7 @@ func federationTable(all ...*adminv1.FederationRelationship) cli.Table {
 		t.Rows = append(t.Rows, []string{
 			f.TrustDomain, f.Profile, sequence, strconv.Itoa(int(f.X509Authorities)),
 			strconv.Itoa(int(f.JwtAuthorities)),
-			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), errtext.Reword(words.FederationState(f)),
+			ago(f.Status.GetLastSuccess()), in(f.Status.GetNextRefresh()), words.FederationState(f),
 		})
 	}
 	return t
@@ -441,7 +440,7 @@ func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
 	if f.Status != nil || f.StatusUnknownBecause != "" {
 		t.Rows = append(t.Rows, []string{"refreshed", ago(f.Status.GetLastSuccess())},
 			[]string{"next", in(f.Status.GetNextRefresh())},
-			[]string{"state", errtext.Reword(words.FederationState(f))})
+			[]string{"state", words.FederationState(f)})
 	}
 	return t
 }

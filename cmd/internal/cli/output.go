@@ -192,7 +192,7 @@ func strict(c *cobra.Command) {
 }
 
 // AdviseMissingSecret adds a next step to the error for a secret that does not exist, and returns other errors as they
-// are. That error cannot change at its source, because replicated commands return it.
+// are. That error cannot change at its source, because released programs match it.
 func AdviseMissingSecret(err error, program string) error {
 	if !errors.Is(err, identity.ErrNotFound) ||
 		!regexp.MustCompile(`not found: secret \S+( \(request ID \S+\))?$`).MatchString(err.Error()) {

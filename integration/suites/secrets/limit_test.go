@@ -62,7 +62,7 @@ func TestSecretsAtTheLimit(t *testing.T) {
 		return err
 	}))
 	_, err = admin.PutSecret(ctx, &secretv1.PutRequest{Name: "shop/more", Value: []byte("x")})
-	if err == nil || !strings.Contains(err.Error(), "destroy") {
+	if err == nil || !strings.Contains(err.Error(), "Destroy some secrets") {
 		t.Errorf("one byte more: %v", err)
 	}
 

@@ -88,14 +88,15 @@ func (l *Log) AcknowledgeCommand() string {
 // Check fails for a log that the store could not have written.
 func (l *Log) Check() error {
 	if l.Member == "" || len(l.Heads) > maxHeads || l.Loss != nil && len(l.Heads) == 0 {
-		return fmt.Errorf("%w: log %d needs a member, and at most %d heads", identity.ErrInvalid, l.Number, maxHeads)
+		return fmt.Errorf("%w: the record of audit log %d is malformed (expected a member name and 1 to %d hashes). "+
+			"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, l.Number, maxHeads)
 	}
 	var before uint64
 	for _, h := range l.Heads {
 		raw, err := hex.DecodeString(h.Hash)
 		if err != nil || len(raw) != sha256.Size || hex.EncodeToString(raw) != h.Hash || h.Seq <= before {
-			return fmt.Errorf("%w: head %d of log %d needs a SHA-256 in lower-case hex, and a higher number than "+
-				"the head before it", identity.ErrInvalid, h.Seq, l.Number)
+			return fmt.Errorf("%w: the saved hash of record %d in audit log %d is malformed or out of order. "+
+				"Either the data is damaged, or this is a bug in Countersign", identity.ErrInvalid, h.Seq, l.Number)
 		}
 		before = h.Seq
 	}

@@ -78,6 +78,12 @@ var Managed = Text{
 	"--strict rejects a file that changes the intentions that it manages",
 }
 
+// NoSecret must be followed by the secret's name, and by nothing else.
+var NoSecret = Text{
+	"not found: secret ", Equals, "the command line, also of this release",
+	"it does not say how to list the secrets",
+}
+
 // These texts are stored, or travel where there is no room for a code. They are formats, which this release reads too.
 var (
 	// NoEntry must be followed by the selectors and a closing bracket. Only "permission denied: " may precede it.

@@ -30,16 +30,15 @@ func OnePrefix(line string) string {
 
 const (
 	quoted = `"(?:[^"\\]|\\.)*"`
-	// value matches what a verb has printed. Outside quotes it takes only characters that are safe in a shell, because
-	// some values become part of a suggested command. It leaves the punctuation that follows the value.
+	// value matches what a verb has printed. It leaves the punctuation that follows the value.
 	value = `(` + quoted + `|[\w./:@+-]*\w)`
 )
 
-// Reword replaces the frozen texts in a message with clearer ones, and leaves the rest as it is. A text is frozen if a
-// replicated command returns it, because every release must give the same result for the same log, or if released
-// programs match it. Call Reword only on text for people, never on an error that goes to another of our programs.
+// Reword replaces the frozen texts in a message with clearer ones, and leaves the rest as it is. A text is frozen if
+// released programs match it. Call Reword only on text for people, never on an error that goes to another of our
+// programs.
 func Reword(message string) string {
-	for _, r := range rewordings() {
+	for _, r := range rewordings {
 		if hasWordsOf(message, r.frozen) {
 			message = replace(message, r.frozen, r.shown)
 		}

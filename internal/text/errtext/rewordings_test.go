@@ -2,55 +2,30 @@ package errtext
 
 import (
 	"fmt"
-	"io/fs"
-	"os"
-	"regexp"
+	"slices"
 	"strings"
 	"testing"
+
+	"countersign.io/countersign/internal/testing/oldtext"
 )
 
-// frozenSource returns the code of the packages with frozen texts, in the form that the table uses: without comments,
-// with the parts of each string joined, and with %v for every verb and concatenated variable.
-func frozenSource(t *testing.T) string {
-	t.Helper()
-	var code []byte
-	root := os.DirFS("../../..")
-	for _, dir := range []string{
-		"store", "store/secretdb", "identity", "secret", "internal/state/anchor", "internal/protocol/errcode",
-		"internal/revocation",
-		"server/internal/effects",
-	} {
-		files, err := fs.Glob(root, dir+"/*.go")
-		if err != nil || len(files) == 0 {
-			t.Fatalf("got %d files in %s and the error %v, want its source", len(files), dir, err)
-		}
-		for _, name := range files {
-			raw, err := fs.ReadFile(root, name)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if !strings.HasSuffix(name, "_test.go") {
-				code = append(code, raw...)
-			}
-		}
+// The tests of oldtext's entries show that the product still makes these texts.
+func TestOnlyWhatReleasesMatchIsReworded(t *testing.T) {
+	matched := []oldtext.Text{
+		oldtext.ClusterWideCall, oldtext.UntrustedAuthority, oldtext.NoEntry, oldtext.JoinLapsed, oldtext.LeaseWaits,
+		oldtext.Managed,
 	}
-	code = regexp.MustCompile("\\s// .*|[\"`] ?\\+\\s*[\"`]").ReplaceAll(code, nil)
-	code = regexp.MustCompile(`" \+ \w+ \+ "`).ReplaceAll(code, []byte("%v"))
-	return regexp.MustCompile(`%[+.\d]*[a-zA-Z]`).ReplaceAllString(string(code), "%v")
-}
-
-func TestEveryRewordingHasItsSource(t *testing.T) {
-	source := frozenSource(t)
-	for _, r := range rewordings() {
-		if !strings.Contains(source, r.frozen) {
-			t.Errorf("the source has no message with %q: restore that text, or correct its rewording", r.frozen)
+	for _, r := range rewordings {
+		words := strings.ReplaceAll(r.frozen, "%v", "shop")
+		if !slices.ContainsFunc(matched, func(x oldtext.Text) bool { return strings.Contains(x.Words, words) }) {
+			t.Errorf("got a rewording of %q, want only texts of oldtext. Change this text where it is made", r.frozen)
 		}
 	}
 }
 
 // With -v, this test lists each frozen text with what is shown.
 func TestEveryRewordingIsShown(t *testing.T) {
-	for _, r := range rewordings() {
+	for _, r := range rewordings {
 		t.Logf("%s => %s", r.frozen, r.shown)
 		message, want := r.frozen, r.shown
 		for i := 1; strings.Contains(message, "%v"); i++ {
@@ -72,8 +47,10 @@ func TestEveryRewordingIsShown(t *testing.T) {
 }
 
 func TestRewordKeepsTheKindAndTheContext(t *testing.T) {
-	const line = `a.yaml: invalid input: invalid input: common name "a \" $1" has 70 bytes: want 1 to 64. Fix it`
-	const want = `a.yaml: invalid input: common name "a \" $1" must be 1 to 64 bytes long, not 70. Fix it`
+	const line = `a.yaml: invalid input: invalid input: it is managed by "a \" $1", which puts it back as it was: ` +
+		"change that instead. Fix it"
+	const want = `a.yaml: invalid input: this record is managed by "a \" $1". The next apply or sync will undo your ` +
+		"change, so edit the source instead. Fix it"
 	if got := OnePrefix(line); got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -84,7 +61,7 @@ func TestRewordLeavesOtherText(t *testing.T) {
 		"not found: secret shop/key",
 		`invalid input: the note "the join has lapsed" is too long`,
 		`invalid input: the note "the join has lapsed, and this text was cut sh...`,
-		"a has no room for another client: first run countersign acme account update $(id) --clients 2",
+		"it is managed by $(id), which puts it back as it was: change that instead",
 	} {
 		if got := Reword(message); got != message {
 			t.Errorf("got %q, want the unchanged message %q", got, message)

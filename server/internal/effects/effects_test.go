@@ -371,14 +371,14 @@ func TestStrict(t *testing.T) {
 		{4, rules, "-rule d", "", ""},
 		{4, rules, "-rule d", "rule other allow x y", ""},
 		{4, rules, "rule a allow * *", "", "allows more"},
-		{4, rules, "-rule d", "-rule e", "changed intention e meanwhile"},
-		{4, rules, "-rule a", "rule a deny * db", "changed intention a meanwhile"},
+		{4, rules, "-rule d", "-rule e", "changed intention e at the same time"},
+		{4, rules, "-rule a", "rule a deny * db", "changed intention a at the same time"},
 		{4, policies, "-policy s/k a", "", ""},
-		{4, policies, "-policy s/k a", "-policy / a", "meanwhile"},
-		{4, policies, "policy t/ b deny write", "policy t/ b deny read", "meanwhile"},
+		{4, policies, "-policy s/k a", "-policy / a", "same time"},
+		{4, policies, "policy t/ b deny write", "policy t/ b deny read", "same time"},
 		{4, "entry e a k8s:ns:a", "entry e a k8s:ns:a,k8s:sa:a", "", ""},
-		{4, "entry e a k8s:ns:a", "entry e a k8s:ns:a,k8s:sa:a", "entry e a k8s:ns:a,k8s:pod-name:a", "meanwhile"},
-		{3, rules, "-rule d", "", "until every member runs this version"},
+		{4, "entry e a k8s:ns:a", "entry e a k8s:ns:a,k8s:sa:a", "entry e a k8s:ns:a,k8s:pod-name:a", "same time"},
+		{3, rules, "-rule d", "", "needs feature level"},
 	} {
 		w := newWorld(t, row.level, strings.Split(row.stored, ";")...)
 		c := w.change(row.change)

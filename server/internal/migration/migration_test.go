@@ -324,7 +324,7 @@ func TestIgnoresUselessKeys(t *testing.T) {
 			s.Prepare()
 		}
 	})
-	wantError(t, w.rounds(), identity.ErrInvalid, "at most 256 each")
+	wantError(t, w.rounds(), identity.ErrInvalid, "256 keys of each kind")
 	w.trusts(w.spire.Active())
 }
 
@@ -437,13 +437,13 @@ func TestNoUpstream(t *testing.T) {
 		wantError(t, servertest.ErrOf(w.StartMigration(ctx, w.request())), identity.ErrPrecondition, "its own root")
 		// The upstream may also arrive while a start is talking to SPIRE.
 		wantError(t, w.put(ctx, &identity.Migration{Phase: identity.MigrationActive}), identity.ErrPrecondition,
-			"remove ca.upstream")
+			"Remove ca.upstream")
 		if w.State.Migration() != nil || w.spireHas(w.Active(identity.AuthorityJWT)) > 0 {
 			t.Errorf("%s: something has changed", name)
 		}
 
 		w = newWorld(t).start()
-		wantError(t, add(w), identity.ErrPrecondition, "remove ca.upstream")
+		wantError(t, add(w), identity.ErrPrecondition, "Remove ca.upstream")
 		if w.State.Must(roots(w)); len(w.State.Bundle().X509) != 1 {
 			t.Errorf("%s is in the bundle", name)
 		}
@@ -554,7 +554,7 @@ func TestAbort(t *testing.T) {
 	if err != nil || m.Phase != "aborted" || len(m.GivenKeys) != 2 || m.GivenKeys[0].State != "left" {
 		t.Fatal(m, err)
 	}
-	wantError(t, w.put(t.Context(), stale), identity.ErrPrecondition, "changed meanwhile")
+	wantError(t, w.put(t.Context(), stale), identity.ErrPrecondition, "changed the migration")
 	fresh := w.prepare(identity.AuthorityX509)
 	w.State.Must(w.rounds())
 	if w.trusts(); w.Lacks(&fresh) != "" || w.spireHas(fresh) != 0 {

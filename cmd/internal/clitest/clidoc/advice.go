@@ -20,13 +20,6 @@ import (
 // notVerbs follow the name of a group of commands in a sentence, or in the label of a signature or key.
 var notVerbs = []string{"and", "manages", "checkpoint", "fingerprint", "lasting", "message"}
 
-// frozenRefusals have the results of released Raft commands, whose words cannot change. They may lack a name.
-// Package errtext quotes them.
-var frozenRefusals = []string{
-	"store/acme.go", "store/acmeclients.go", "store/scopes.go", "internal/text/errtext/rewordings.go",
-	"internal/text/errtext/rewordings_secrets.go",
-}
-
 // CheckAdvice checks each call of the program in the strings of the product. Its command and flags must exist, and the
 // command must take its arguments. A sentence that only names a command must have a placeholder for each too.
 func CheckAdvice(t *testing.T, root *cobra.Command) {
@@ -61,9 +54,6 @@ func CheckAdvice(t *testing.T, root *cobra.Command) {
 				isExample := text.value[at[0]] == ' ' && lineBefore != "" && strings.TrimSpace(lineBefore) == ""
 				isSuggested := strings.HasSuffix(text.value[:at[0]+1], ": `")
 				fault := judgeCall(cmd, rest, line, text.pasted || isExample || isSuggested)
-				if fault != "" && slices.Contains(frozenRefusals, path) {
-					fault = judgeCall(cmd, rest, strings.Replace(line, cmd.Name(), cmd.Name()+" NAME", 1), false)
-				}
 				if fault != "" {
 					t.Errorf("%s: the advice %s%s does not run as printed: %s", path, root.Name(), line, fault)
 				}
