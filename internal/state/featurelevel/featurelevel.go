@@ -8,9 +8,9 @@
 //		return nil
 //	}
 //
-// Levels 1 to 6 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
+// Levels 1 to 7 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
 // levels, because a released member that supports the level would lack that behaviour. New replicated behaviour needs
-// level 7. docs/dev/EXTENDING.md has the steps.
+// level 8. docs/dev/EXTENDING.md has the steps.
 //
 // store.Level is the highest level that this version supports. The store declares the level of each command, record and
 // field in its own schema, and docs/dev/FORMATS.md lists them.
@@ -120,4 +120,10 @@ const (
 	UpstreamCrossCertificates = 7
 	// UpstreamRevokedKeys adds the keys that an upstream cluster has revoked as compromised to the same record.
 	UpstreamRevokedKeys = 7
+)
+
+// Level 8 is not released yet.
+const (
+	// LargeFederatedBundles lets the bundle of a federated trust domain have as many keys as that of a migration.
+	LargeFederatedBundles = 8
 )
