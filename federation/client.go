@@ -51,6 +51,7 @@ func NewClient(cfg ClientConfig) *Client {
 // Fetch gets the newest bundle from a relationship's endpoint. The relationship alone decides how the server is
 // authenticated, also after a redirect (SPIFFE Federation, section 5.2). https_web needs a Web PKI certificate for the
 // host. https_spiffe needs an SVID with exactly the endpoint's ID, verified by the newest stored bundle.
+// The result has no expired roots, unless all have expired.
 //
 // Errors wrap identity.ErrUnavailable, ErrInvalid for a bad response, or ErrUnauthenticated for a wrong server.
 func (c *Client) Fetch(ctx context.Context, f identity.Federation) (*identity.Bundle, error) {
@@ -74,7 +75,7 @@ func (c *Client) Fetch(ctx context.Context, f identity.Federation) (*identity.Bu
 		}
 		return nil, err
 	}
-	return Parse(td, raw)
+	return parseAt(td, raw, c.cfg.Now())
 }
 
 func (c *Client) get(ctx context.Context, from string, conf *tls.Config) ([]byte, error) {

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/state/bundlesize"
 )
 
 // MaxDocument bounds a bundle document, in bytes. Real ones are a few KiB.
@@ -82,7 +83,20 @@ func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]b
 // fault in a known part rejects the whole document, because a partial bundle is a different bundle. Its errors wrap
 // identity.ErrInvalid.
 func Parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
+	return parseAt(td, raw, time.Time{})
+}
+
+// parseAt is Parse without the roots that have expired at now, which then do not count towards the limits. If all have
+// expired, all stay. A bundle without roots would say that the partner has revoked them, and would hide the expiry from
+// "countersign check". The cause may also be this member's clock.
+func parseAt(td spiffeid.TrustDomain, raw []byte, now time.Time) (*identity.Bundle, error) {
 	b, err := parse(td, raw)
+	if err == nil {
+		if live, _, _ := identity.LiveRoots(b.X509, now); len(live) > 0 {
+			b.X509 = live
+		}
+		err = CheckBounds(b)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot read the SPIFFE bundle: %w", identity.ErrInvalid, err)
 	}
@@ -142,7 +156,7 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	}
 	slices.SortFunc(b.X509, bytes.Compare)
 	b.X509 = slices.CompactFunc(b.X509, bytes.Equal)
-	return b, CheckBounds(b)
+	return b, nil
 }
 
 // forOIDC reports whether there are keys, and all have a use of plain JOSE or none. The standard would have them
@@ -157,25 +171,15 @@ func forOIDC(keys []json.RawMessage) bool {
 }
 
 const (
-	maxKeys        = 4 * (identity.MaxFederatedX509 + identity.MaxFederatedJWT) // some may be of no use here
+	maxKeys        = 8 * bundlesize.MaxKeys // of all kinds; some may be expired, or of no use here
 	maxHintSeconds = 10 * 365 * 24 * 3600
 )
 
-// CheckBounds refuses a bundle that is too large for every agent to hold.
+// CheckBounds refuses a bundle that is too large for every agent to hold. A cluster below feature level 8 has lower
+// limits, which its store enforces.
 func CheckBounds(b *identity.Bundle) error {
-	size := 0
-	for _, der := range b.X509 {
-		size += len(der)
-	}
-	for kid, der := range b.JWT {
-		size += len(kid) + len(der)
-	}
-	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT ||
-		size > identity.MaxFederatedBytes {
-		return fmt.Errorf("the bundle is too large. It has %d X.509 authorities (limit %d), %d JWT authorities "+
-			"(limit %d) and %d bytes (limit %d)",
-			len(b.X509), identity.MaxFederatedX509, len(b.JWT), identity.MaxFederatedJWT,
-			size, identity.MaxFederatedBytes)
+	if size := bundlesize.Of(b.X509, b.JWT); size.Exceeds(bundlesize.Largest()) {
+		return fmt.Errorf("the bundle is too large. It has %v, and the limits are %v", size, bundlesize.Largest())
 	}
 	return nil
 }

@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/textfile/textfiletest"
+	"countersign.io/countersign/internal/state/bundlesize"
 )
 
 func TestDocumentRoundTrip(t *testing.T) {
@@ -167,7 +168,7 @@ func TestParse(t *testing.T) {
 
 func manyRoots(p *partner) []string {
 	var out []string
-	for range identity.MaxFederatedX509 + 1 {
+	for range bundlesize.MaxKeys + 1 {
 		c, _ := p.newRoot("")
 		out = append(out, x509Key(c.Raw))
 	}

@@ -26,7 +26,7 @@ type Invite struct {
 
 const (
 	invitePrefix = "csf1."
-	// MaxInvite bounds a token: the largest bundle in base64, plus the other fields.
+	// MaxInvite bounds a token: a bundle of identity.MaxFederatedBytes in base64, plus the other fields.
 	MaxInvite = 128 << 10
 )
 

@@ -397,11 +397,8 @@ func TestExamineRoots(t *testing.T) {
 		want  []string
 	}{
 		{[][]byte{fresh}, nil},
-		{[][]byte{old, fresh}, nil}, // it rotates
-		{
-			[][]byte{gone, fresh},
-			[]string{"notice trust domain other.org: the trust domain's bundle has 1 expired root"},
-		},
+		{[][]byte{old, fresh}, nil},  // it rotates
+		{[][]byte{gone, fresh}, nil}, // the next fetch drops the expired root
 		{[][]byte{gone, old}, []string{`warning trust domain other.org: the trust domain's last root expires at`}},
 		{[][]byte{gone}, []string{`error trust domain other.org: the trust domain's last root expired at`}},
 	} {

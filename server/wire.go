@@ -111,7 +111,7 @@ func (s *Server) makeServices() (err error) {
 	})
 	s.partners, err = partners.New(partners.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
-		Federation: c.Federation, Writes: writes,
+		Federation: c.Federation, Writes: writes, ClusterLevel: c.State.Level,
 	})
 	if err != nil {
 		return err

@@ -13,6 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/bundlesize"
 )
 
 type (
@@ -97,7 +98,28 @@ func (a *applier) putFederation(d *putFederationData) (any, error) {
 			f.Bundle = old.Bundle
 		}
 	}
-	return f, federationTable.save(a, f)
+	return f, a.saveFederation(f)
+}
+
+// saveFederation stores a relationship if all bundles together stay within their limit. Below level 8, the limits of a
+// single bundle and of the number of relationships ensure that.
+func (a *applier) saveFederation(f *identity.Federation) error {
+	all, err := federationTable.all(a.state)
+	if err != nil {
+		return err
+	}
+	total := bundlesize.Share(f)
+	for _, other := range all {
+		if other.TrustDomain != f.TrustDomain {
+			total += bundlesize.Share(other)
+		}
+	}
+	if a.level >= level8 && total > bundlesize.MaxTotal {
+		return fmt.Errorf("%w: there is no room for the bundle of %q. All federated bundles together would take %d "+
+			"bytes, and the limit is %d. Delete a federation that you no longer need",
+			identity.ErrExhausted, f.TrustDomain, total, bundlesize.MaxTotal)
+	}
+	return federationTable.save(a, f)
 }
 
 func (a *applier) deleteFederation(d *keyData) (any, error) {
@@ -139,7 +161,7 @@ func (a *applier) putFederatedBundle(d *putFederatedBundleData) (any, error) {
 	b.TakenAt, b.Pinned, b.Revision = a.now, false, a.index
 	now := *old
 	now.Bundle = b
-	return &now, federationTable.save(a, &now)
+	return &now, a.saveFederation(&now)
 }
 
 // Federations returns the relationships, by trust domain.
@@ -164,7 +186,7 @@ func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Fe
 	if f.Bundle != nil {
 		b := *f.Bundle
 		f.Bundle = &b
-		err = errors.Join(err, checkFederatedBundle(f.TrustDomain, f.Bundle))
+		err = errors.Join(err, checkFederatedBundle(f.TrustDomain, f.Bundle, w.store.Level()))
 	}
 	if err == nil {
 		err = w.needLevel(level2, putFederation)
@@ -187,7 +209,7 @@ func (w *Writer) DeleteFederation(ctx context.Context, trustDomain string) error
 // gone. It is idempotent.
 func (w *Writer) PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64,
 	b identity.FederatedBundle) error {
-	if err := checkFederatedBundle(trustDomain, &b); err != nil {
+	if err := checkFederatedBundle(trustDomain, &b, w.store.Level()); err != nil {
 		return err
 	}
 	return w.doAtLevel(ctx, putFederatedBundle, now,
@@ -195,39 +217,36 @@ func (w *Writer) PutFederatedBundle(ctx context.Context, now time.Time, trustDom
 }
 
 // checkFederatedBundle checks a bundle and sorts its authorities.
-func checkFederatedBundle(td string, b *identity.FederatedBundle) error {
+func checkFederatedBundle(td string, b *identity.FederatedBundle, level uint32) error {
 	var errs []error
 	bad := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("%w: bundle of %q: "+format, append([]any{identity.ErrInvalid, td}, args...)...))
 	}
-	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT {
-		bad("too many authorities (%d X.509 and %d JWT, the limits are %d and %d)",
-			len(b.X509), len(b.JWT), identity.MaxFederatedX509, identity.MaxFederatedJWT)
+	b.X509 = slices.SortedFunc(slices.Values(b.X509), bytes.Compare)
+	b.X509 = slices.CompactFunc(b.X509, bytes.Equal)
+	switch size := bundlesize.Of(b.X509, b.JWT); {
+	case size.Exceeds(bundlesize.Largest()):
+		bad("it is too large. It has %v, and the limits are %v", size, bundlesize.Largest())
 		return errors.Join(errs...)
+	case size.Exceeds(bundlesize.LimitAt(level)):
+		return needLevel(level, level8, fmt.Sprintf("the bundle of %q has %v. A bundle above the limits of %v",
+			td, size, bundlesize.LimitAt(level)))
 	}
 	if b.RefreshHint < 0 || b.RefreshHint > math.MaxInt64/2 {
 		bad("the refresh hint %v is out of range", b.RefreshHint)
 	}
-	b.X509 = slices.SortedFunc(slices.Values(b.X509), bytes.Compare)
-	b.X509 = slices.CompactFunc(b.X509, bytes.Equal)
-	size := 0
 	for i, der := range b.X509 {
-		size += len(der)
 		if err := checkCA(der); err != nil {
 			bad("X.509 authority %d: %v", i+1, err)
 		}
 	}
 	for kid, der := range b.JWT {
-		size += len(kid) + len(der)
 		if kid == "" || len(kid) > identity.MaxFederatedKeyID || !utf8.ValidString(kid) {
 			bad("invalid key ID of %d bytes (expected 1 to %d bytes of UTF-8)", len(kid), identity.MaxFederatedKeyID)
 		}
 		if err := checkPublicKey(der); err != nil {
 			bad("key %q: %v", kid, err)
 		}
-	}
-	if size > identity.MaxFederatedBytes {
-		bad("the bundle is too large (%d bytes, the limit is %d)", size, identity.MaxFederatedBytes)
 	}
 	return errors.Join(errs...)
 }

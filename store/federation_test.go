@@ -154,9 +154,6 @@ func TestFederationRefuses(t *testing.T) {
 		"a key without ID": func(f *identity.Federation) {
 			f.Bundle = &identity.FederatedBundle{JWT: map[string][]byte{"": publicKey(t)}}
 		},
-		"more roots than agents do": func(f *identity.Federation) {
-			f.Bundle = &identity.FederatedBundle{X509: make([][]byte, identity.MaxFederatedX509+1)}
-		},
 	} {
 		f := partnerFederation("partner.org")
 		change(&f)

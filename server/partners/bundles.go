@@ -72,7 +72,7 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	if err := s.checkDistinctAuthorities(f.TrustDomain, &next, wrongURL); err != nil {
 		return "", err
 	}
-	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !f.Bundle.SameKeys(&next) {
+	if f.Bundle != nil && f.Bundle.Sequence == next.Sequence && !sameLiveKeys(*f.Bundle, next, s.cfg.Now()) {
 		warning = fmt.Sprintf(
 			"the federated trust domain changed its bundle but not its sequence number (%d), so an older bundle "+
 				"could be mistaken for a newer one",
@@ -95,6 +95,13 @@ func (s *Service) StoreBundle(ctx context.Context, f identity.Federation,
 	s.cfg.Log.Info("federated bundle updated", "trust_domain", f.TrustDomain, "sequence", next.Sequence,
 		"x509_authorities", len(next.X509), "jwt_authorities", len(next.JWT))
 	return warning, nil
+}
+
+// sameLiveKeys ignores expired roots, because a fetch drops them although the partner has changed nothing.
+func sameLiveKeys(a, b identity.FederatedBundle, now time.Time) bool {
+	a.X509, _, _ = identity.LiveRoots(a.X509, now)
+	b.X509, _, _ = identity.LiveRoots(b.X509, now)
+	return a.SameKeys(&b)
 }
 
 // checkDistinctAuthorities refuses a partner's bundle that contains our authority, or that of another partner that

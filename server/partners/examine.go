@@ -8,8 +8,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/state/bundlesize"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
@@ -22,14 +22,10 @@ import (
 func (s *Service) examinePartnerRoots(x *checkup.Report, name string, roots [][]byte) {
 	where := place.Federation(name)
 	var last *x509.Certificate
-	gone := 0
 	for _, der := range roots {
 		c, err := x509.ParseCertificate(der)
 		if err != nil {
 			continue
-		}
-		if _, ended := checkup.Ending(c, x.Now); ended {
-			gone++
 		}
 		if last == nil || c.NotAfter.After(last.NotAfter) {
 			last = c
@@ -48,11 +44,6 @@ func (s *Service) examinePartnerRoots(x *checkup.Report, name string, roots [][]
 		finding.Add(x, checkup.Warning, where,
 			"the trust domain's last root "+what+". After that, none of its SVIDs is "+
 				"trusted", refresh)
-	case gone > 0:
-		finding.Add(x, checkup.Notice, where,
-			fmt.Sprintf("the trust domain's bundle has %s, which workloads do not receive",
-				prose.Count(gone, "expired root", "expired roots")),
-			"ask the trust domain's operators to remove expired roots from their bundle")
 	}
 }
 
@@ -67,6 +58,9 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	examineOwnBundle(x, s.cfg.State.Bundle())
+	if s.cfg.ClusterLevel != nil {
+		examineSizes(x, all, bundlesize.LimitAt(s.cfg.ClusterLevel()))
+	}
 	known, err := s.refreshStates(ctx)
 	if err != nil {
 		// This happens at each change of the leader. The check "members" reports a leader that is missing or silent.
@@ -102,26 +96,6 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 			finding.Add(x, checkup.Warning, where, "the trust domain's published bundle has a problem: "+st.Warning,
 				"contact the trust domain's operators")
 		}
-	}
-}
-
-// examineOwnBundle warns if a partner that runs Countersign would refuse the bundle, and so miss the next rotation.
-func examineOwnBundle(x *checkup.Report, b *identity.Bundle) {
-	size := 0
-	for _, der := range b.X509 {
-		size += len(der)
-	}
-	for kid, der := range b.JWT {
-		size += len(kid) + len(der)
-	}
-	if len(b.X509) > identity.MaxFederatedX509 || len(b.JWT) > identity.MaxFederatedJWT ||
-		size > identity.MaxFederatedBytes {
-		x.Add(checkup.Warning, "cluster", fmt.Sprintf("this cluster's bundle is too large (roots: %d, JWT keys: %d, "+
-			"bytes: %d). Federated trust domains that run Countersign accept at most %d roots, %d JWT keys and %d "+
-			"bytes, so they keep an earlier bundle", len(b.X509),
-			len(b.JWT), size, identity.MaxFederatedX509, identity.MaxFederatedJWT, identity.MaxFederatedBytes),
-			"before the next rotation, revoke retired authorities, or detach downstream clusters")
-		x.Command("countersign bundle status")
 	}
 }
 

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Federation is optional.
+// Config is what a Service needs. Only Federation and ClusterLevel are optional.
 type Config struct {
 	peers.Self
 	State      State
@@ -28,6 +28,8 @@ type Config struct {
 	Access     Access
 	Federation Settings
 	Writes     *write.Path
+	// ClusterLevel returns the cluster's feature level. Without it, no check warns of bundles near their limit.
+	ClusterLevel func() uint32
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.

@@ -14,6 +14,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/bundlesize"
 )
 
 // This file holds the On, With and After functions of the rows: what an audit record takes from a message.
@@ -249,8 +250,8 @@ func federationDetails(req any) audit.Details {
 	if r.EndpointId != "" {
 		d = append(d, audit.Detail{Key: "endpoint_id", Value: ShortText(r.EndpointId)})
 	}
-	if b := r.Bundle; b != nil && len(b.X509Authorities) <= identity.MaxFederatedX509 &&
-		len(b.JwtAuthorities) <= identity.MaxFederatedJWT {
+	if b := r.Bundle; b != nil && len(b.X509Authorities) <= bundlesize.MaxKeys &&
+		len(b.JwtAuthorities) <= bundlesize.MaxKeys {
 		pinned := identity.FederatedBundle{Sequence: b.Sequence, X509: b.X509Authorities, JWT: map[string][]byte{}}
 		for _, k := range b.JwtAuthorities {
 			pinned.JWT[k.GetKid()] = nil

@@ -91,7 +91,8 @@ var Kinds = []Kind{
 		"namespaces in the members' Kubernetes cluster that have the mesh label, although `mesh.enabled` is off"},
 	{"revocations", "countersign revocation list",
 		"downstream clusters that do not receive revocations from their upstream cluster"},
-	{"federation", "countersign federation list", "federated trust domains whose bundle cannot be fetched"},
+	{"federation", "countersign federation list",
+		"federated trust domains whose bundle cannot be fetched, or is near its size limit"},
 	{"providers", "countersign idp list", "identity providers whose keys cannot be fetched"},
 }
 

@@ -1,0 +1,60 @@
+package partners
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/bundlesize"
+	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/servertest"
+)
+
+func TestBundleNearItsLimit(t *testing.T) {
+	for _, row := range []struct {
+		level                uint32
+		roots, bytes, others int
+		advice               string // empty: no finding
+	}{
+		{7, 25, 0, 0, ""},
+		{7, 26, 0, 0, "upgrade all members"},
+		{8, 204, 0, 0, ""},
+		{8, 205, 0, 0, "ask the trust domain's operators"},
+		{8, 1, 110 << 10, 0, "ask the trust domain's operators"},
+		{8, 1, 60 << 10, 93, ""},
+		{8, 1, 60 << 10, 94, "all federated bundles share"},
+	} {
+		all := make([]identity.Federation, 1+row.others)
+		all[0].Bundle = &identity.FederatedBundle{X509: make([][]byte, row.roots)}
+		all[0].Bundle.X509[0] = make([]byte, row.bytes)
+		var x checkup.Report
+		examineSizes(&x, all, bundlesize.LimitAt(row.level))
+		var advice string
+		for _, f := range x.Findings {
+			advice += f.Todo
+		}
+		if !strings.HasPrefix(advice, row.advice) || (advice == "") != (row.advice == "") {
+			t.Errorf("%+v: got the findings %v, want the advice %q", row, x.Findings, row.advice)
+		}
+	}
+}
+
+func TestExpiryNeedsNoNewSequence(t *testing.T) {
+	for left, warns := range map[time.Duration]bool{-time.Hour: false, time.Hour: true} {
+		m := newest.Member(t).WithAuthorities()
+		s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
+		m.State.Must(err)
+		dropped, kept := servertest.RootUntil(t, m.Now.Add(left)), servertest.RootUntil(t, m.Now.Add(24*time.Hour))
+		f, err := m.State.PutFederation(t.Context(), m.Now, identity.Federation{
+			TrustDomain: "other.org", URL: "https://other.test/bundle", Profile: identity.ProfileWeb,
+			Bundle: &identity.FederatedBundle{Sequence: 1, X509: [][]byte{dropped, kept}},
+		}, false, 0)
+		m.State.Must(err)
+		warning, err := s.StoreBundle(t.Context(), f, &identity.Bundle{Sequence: 1, X509: [][]byte{kept}})
+		if err != nil || (warning != "") != warns {
+			t.Errorf("without a root that has %v left: got %q and %v, want a warning: %t", left, warning, err, warns)
+		}
+	}
+}
