@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
@@ -136,13 +137,16 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 		}
 		return ""
 	}
-	for _, rec := range s.cfg.Holders.Agents() {
+	agents := s.cfg.Holders.Agents()
+	superseded := x509pop.Superseded(agents)
+	for _, rec := range agents {
 		p, known := c.Parties[rec.ID]
 		switch {
 		case p.Connected && behind(p) == "":
 			g.pass()
 		case p.Connected:
 			g.waitAgent(p, rec.ID, "%s", behind(p))
+		case superseded[rec.ID]: // the gate waits for the machine's later record instead
 		case rec.Provider != "" && known && behind(p) == "":
 			// An instance that left with the bundle. In an autoscaling group one always has left within the last day.
 			g.pass()

@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
@@ -68,8 +69,10 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	instances := 0
-	for _, a := range s.cfg.Access.ActiveAgents() {
-		if a.Banned || c.Parties[a.ID].Connected {
+	agents := s.cfg.Access.ActiveAgents()
+	superseded := x509pop.Superseded(agents)
+	for _, a := range agents {
+		if a.Banned || c.Parties[a.ID].Connected || superseded[a.ID] {
 			continue
 		}
 		last := a.AttestedAt

@@ -3,7 +3,9 @@ package census
 import (
 	"testing"
 	"testing/synctest"
+	"time"
 
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/store/storetest"
@@ -24,4 +26,25 @@ func TestLaggingSiteIsNoAgent(t *testing.T) {
 			t.Errorf("the findings are %v, want one whose command works for a downstream cluster", x.Findings)
 		}
 	})
+}
+
+func TestSupersededAgentIsNotMissed(t *testing.T) {
+	r := newRotor(t, func(c *Config) {
+		state := c.State.(*storetest.State)
+		agents, err := access.New(access.Config{Self: c.Self, State: state})
+		state.Must(err)
+		c.Access = agents
+	})
+	for _, fingerprint := range []string{"bb", "aa"} {
+		a, err := node.X509PopAgent(r.TD, "", "db-1", fingerprint, r.Now)
+		r.State.Must(err)
+		_, err = r.State.PutAgent(t.Context(), a)
+		r.State.Must(err)
+		r.Now = r.Now.Add(time.Hour)
+		x := &checkup.Report{Now: r.Now}
+		r.srv.ExamineAgents(t.Context(), x)
+		if len(x.Findings) != 1 || x.Findings[0].Command != "countersign agent show "+a.ID {
+			t.Errorf("the findings are %v, want only one for the latest agent %s", x.Findings, a.ID)
+		}
+	}
 }

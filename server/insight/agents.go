@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -33,8 +34,13 @@ func (s *Service) ListLaggingAgents(ctx context.Context,
 		resp.Gaps = append(resp.Gaps, "member "+member+" did not answer, so its agents count as not connected")
 		away = "not connected to any member that answered"
 	}
-	for _, a := range s.cfg.Access.ActiveAgents() {
+	agents := s.cfg.Access.ActiveAgents()
+	superseded := x509pop.Superseded(agents)
+	for _, a := range agents {
 		p, because := census.Parties[a.ID], away
+		if superseded[a.ID] && !p.Connected {
+			continue
+		}
 		if resp.Total++; p.Connected {
 			if resp.Connected++; p.Sequence >= resp.BundleSequence {
 				continue

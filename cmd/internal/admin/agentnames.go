@@ -13,7 +13,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/protocol/x509pop"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // allowAgentNames lets every command that takes an agent's ID take its whole name too.
@@ -41,13 +44,18 @@ func wholeAgentNames(cmd *cobra.Command) nameKind {
 	search := func(ctx context.Context, conn *grpc.ClientConn, given, _ string) ([]string, string, error) {
 		agents, err := listForName(ctx, conn, given, shutsOut(cmd))
 		ids, settled := matchAgents(agents, given)
-		if silent := membersWithNames(agents); !settled && len(silent) > 0 {
-			advice := "If %q is one of those agents, give its ID instead"
+		earlier := supersededAgents(agents, given)
+		noteSuperseded(cmd, earlier)
+		if silent := membersWithNames(agents, given); !settled && len(silent) > 0 {
+			unknown, advice := "host names", "If %q is one of those agents, give its ID instead"
+			if len(earlier) > 0 {
+				unknown = "states"
+			}
 			if len(ids) > 0 {
 				advice = "If one of those agents is also named %q, repeat the command with that agent's ID"
 			}
-			warn(cmd, fmt.Sprintf("the host names of some agents are unknown, because %s did not answer. "+advice,
-				strings.Join(silent, " and "), given))
+			warn(cmd, fmt.Sprintf("the %s of some agents are unknown, because %s did not answer. "+advice,
+				unknown, strings.Join(silent, " and "), given))
 			if strict, _ := cmd.Flags().GetBool("strict"); strict && len(ids) > 0 { // it may be the wrong one
 				return nil, "", refusedByStrict(1)
 			}
@@ -85,7 +93,7 @@ func listForName(ctx context.Context, conn *grpc.ClientConn, given string, urgen
 	ids, settled := matchAgents(agents, given)
 	found := slices.ContainsFunc(agents, func(g *adminv1.Agent) bool { return !g.Banned && slices.Contains(ids, g.Id) })
 	left := longestAsk - time.Since(began)
-	if err != nil || settled || (urgent && found) || len(membersWithNames(agents)) == 0 || left <= 0 {
+	if err != nil || settled || (urgent && found) || len(membersWithNames(agents, given)) == 0 || left <= 0 {
 		return agents, err
 	}
 	return allAgents(callmeta.WithWaitLimit(ctx, left), conn, true)
@@ -103,10 +111,11 @@ func allAgents(ctx context.Context, conn *grpc.ClientConn, askMembers bool) (all
 	return all, nil
 }
 
-// membersWithNames returns the members that did not answer, and may know the name of an agent that has none here.
-func membersWithNames(agents []*adminv1.Agent) (silent []string) {
+// membersWithNames returns the members that did not answer, and may know the name of an agent that has none here,
+// or be connected to one that has the given name.
+func membersWithNames(agents []*adminv1.Agent, given string) (silent []string) {
 	for _, g := range agents {
-		if g.Name == "" {
+		if g.Name == "" || g.Name == given {
 			silent = append(silent, g.SilentMembers...)
 		}
 	}
@@ -116,8 +125,9 @@ func membersWithNames(agents []*adminv1.Agent) (silent []string) {
 
 // matchAgents returns the agents with a name, and whether no other member can know of a further one.
 func matchAgents(agents []*adminv1.Agent, given string) (ids []string, settled bool) {
+	earlier := supersededAgents(agents, given)
 	for _, g := range agents {
-		if g.Name == given || ownPart(g.Id) == given {
+		if (g.Name == given && !slices.Contains(earlier, g)) || ownPart(g.Id) == given {
 			ids = append(ids, g.Id)
 		}
 	}
@@ -126,8 +136,33 @@ func matchAgents(agents []*adminv1.Agent, given string) (ids []string, settled b
 	}
 	return ids, !slices.ContainsFunc(agents, func(g *adminv1.Agent) bool {
 		outOfTheWay := g.Banned && len(ids) > 0
-		return g.Name == "" && !g.Connected && !outOfTheWay
+		mayBeConnected := slices.Contains(earlier, g) && g.State != "away"
+		return (g.Name == "" || mayBeConnected) && !g.Connected && !outOfTheWay
 	})
+}
+
+// supersededAgents returns the agents with a name that are not known to be connected, and for which a later one has
+// attested with the same common name.
+func supersededAgents(agents []*adminv1.Agent, name string) []*adminv1.Agent {
+	named := slices.DeleteFunc(slices.Clone(agents), func(g *adminv1.Agent) bool { return g.Name != name })
+	records := make([]identity.Agent, len(named))
+	for i, g := range named {
+		records[i] = identity.Agent{ID: g.Id, Revision: g.Revision}
+		for _, s := range g.Selectors {
+			records[i].Selectors = append(records[i].Selectors, identity.Selector(s))
+		}
+	}
+	superseded := x509pop.Superseded(records)
+	return slices.DeleteFunc(named, func(g *adminv1.Agent) bool { return g.Connected || !superseded[g.Id] })
+}
+
+// noteSuperseded mentions the records that a change leaves out. Only a ban and its end cover them.
+func noteSuperseded(cmd *cobra.Command, earlier []*adminv1.Agent) {
+	if len(earlier) == 0 || earlier[0].Banned || cmd.Name() == "ban" || cmd.Name() == "show" {
+		return
+	}
+	cli.Messagef(cmd.ErrOrStderr(), "note: this command does not affect %s named %q. To see the IDs, run: "+
+		"`countersign agent list`", prose.Count(len(earlier), "earlier agent", "earlier agents"), earlier[0].Name)
 }
 
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.

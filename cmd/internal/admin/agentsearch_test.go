@@ -108,3 +108,27 @@ func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
 		})
 	}
 }
+
+func TestNameMeansTheRenewedCertificate(t *testing.T) {
+	certified := []string{"agent:x509-cn:db-1"}
+	for _, row := range []struct {
+		state     string
+		selectors []string
+		want      []string
+		settled   bool
+	}{
+		{"away", certified, []string{"new"}, true},
+		{"connected", certified, []string{"old", "new"}, true},
+		{"away", nil, []string{"old", "new"}, true},
+		{"unknown", certified, []string{"new"}, false},
+		{"", certified, []string{"new"}, false}, // the other members were not asked yet
+	} {
+		old := &adminv1.Agent{Id: "old", Name: "db-1", Revision: 1, Selectors: row.selectors}
+		old.State, old.Connected = row.state, row.state == "connected"
+		renewed := &adminv1.Agent{Id: "new", Name: "db-1", Revision: 2, Selectors: certified}
+		got, settled := matchAgents([]*adminv1.Agent{old, renewed}, "db-1")
+		if !slices.Equal(got, row.want) || settled != row.settled {
+			t.Errorf("beside %v: got %q (settled: %t), want %q (%t)", old, got, settled, row.want, row.settled)
+		}
+	}
+}

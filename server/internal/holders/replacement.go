@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/usage"
 )
@@ -55,8 +56,17 @@ func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now tim
 	for _, id := range sites {
 		all = append(all, r.judgeDownstream(id, parties[id]))
 	}
-	for _, a := range l.Agents() {
-		all = append(all, r.judgeParty(Holder{Kind: Agent, Name: a.ID}, parties[a.ID]))
+	agents := l.Agents()
+	superseded := x509pop.Superseded(agents)
+	for _, a := range agents {
+		s := r.judgeParty(Holder{Kind: Agent, Name: a.ID}, parties[a.ID])
+		if s.Stranded && superseded[a.ID] { // there is probably nothing to reconnect
+			s = Status{
+				Holder: s.Holder, State: CannotKnow,
+				Why: "not connected, and superseded by a later agent whose certificate has the same common name",
+			}
+		}
+		all = append(all, s)
 	}
 	return all
 }

@@ -59,7 +59,7 @@ func (x *Index) agents(name string) []string {
 }
 
 // In returns the names of the agents whose IDs occur in the texts, by ID. A name may be the agent's own word, so one
-// that another agent has too is left out.
+// that another agent has too is left out, unless the certificates of both have it, as after a renewal.
 func (x *Index) In(texts ...string) (names map[string]string) {
 	if x.state == nil {
 		return nil
@@ -73,7 +73,7 @@ func (x *Index) In(texts ...string) (names map[string]string) {
 			if !ok || nameOf(a) == "" {
 				continue
 			}
-			if same := x.agents(nameOf(a)); len(same) == 0 || len(same) == 1 && same[0] == a.ID {
+			if !x.sharesName(a) {
 				if names == nil {
 					names = map[string]string{}
 				}
@@ -82,4 +82,13 @@ func (x *Index) In(texts ...string) (names map[string]string) {
 		}
 	}
 	return names
+}
+
+// sharesName reports whether an agent of another machine has the name of a.
+func (x *Index) sharesName(a *identity.Agent) bool {
+	return slices.ContainsFunc(x.agents(nameOf(a)), func(id string) bool {
+		other, ok := x.state.Agent(id)
+		renewed := ok && a.CommonName() != "" && other.CommonName() == a.CommonName()
+		return id != a.ID && !renewed
+	})
 }

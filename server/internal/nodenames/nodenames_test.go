@@ -32,3 +32,17 @@ func TestIndex(t *testing.T) {
 		}
 	}
 }
+
+func TestRenewedCertificateKeepsTheName(t *testing.T) {
+	state := agents{}
+	for _, id := range []string{"spiffe://x/old", "spiffe://x/new"} {
+		state[id] = &identity.Agent{ID: id, Selectors: []identity.Selector{"agent:x509-cn:db-1"}}
+	}
+	if got := New(state).In("spiffe://x/new"); got["spiffe://x/new"] != "db-1" {
+		t.Errorf("got the names %v, want db-1", got)
+	}
+	state["spiffe://x/other"] = &identity.Agent{ID: "spiffe://x/other", Name: "db-1"}
+	if got := New(state).In("spiffe://x/new", "spiffe://x/other"); len(got) > 0 {
+		t.Errorf("got the names %v, want none while an agent without that certificate claims the name", got)
+	}
+}
