@@ -237,6 +237,7 @@ func (a *Agent) wire() {
 		Dial: cfg.Dial, Anchors: a.sessionAnchors, Own: a.own.Load, UntilFirstLoss: a.cache.UntilFirstLoss,
 		Compromised: &a.compromised, Hostname: cfg.Hostname, RevocationDigests: a.relay.RevocationDigests,
 		DescribeHistory: a.describeHistory, KernelLacks: cfg.KernelLacks, Clock: &a.clock,
+		HasCertificate: a.certificateProver() != nil,
 	}
 	if cfg.Pod != nil {
 		toMembers.PodToken = a.podToken

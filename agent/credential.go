@@ -39,7 +39,8 @@ func KubeToken(cluster string, read func() ([]byte, error)) Credential {
 	return FromProver(&node.KubeProver{Cluster: cluster, Read: read})
 }
 
-// X509Pop proves the node by a certificate (DER, leaf first) and its key. load is called at each attestation.
+// X509Pop proves the node by a certificate (DER, leaf first) and its key. load is called at each attestation, and
+// whenever "countersign check" runs. The calls may overlap.
 func X509Pop(load func() (chain [][]byte, key crypto.Signer, err error)) Credential {
 	return FromProver(&node.X509PopProver{Load: load})
 }

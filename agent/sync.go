@@ -3,6 +3,7 @@ package agent
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -29,6 +30,9 @@ type syncStream struct {
 	relay *relay.Link
 	wake  retry.Signal // there is something to send
 
+	loading     atomic.Bool                            // the node's certificate is being read
+	certificate atomic.Pointer[nodev1.NodeCertificate] // to be sent; nil: none
+
 	ackMu    sync.Mutex // guards what follows
 	acks     bool       // there is something to acknowledge
 	revision uint64     // of the last push
@@ -40,6 +44,10 @@ func (a *Agent) receive(s *syncStream) error {
 		m, err := s.Stream.Recv()
 		if err != nil {
 			return api.FromStatus(err)
+		}
+		if m.GetShowCertificate() != nil {
+			a.showCertificate(s)
+			continue
 		}
 		a.sawPush(m)
 		if s.relay.Handle(m) {
@@ -120,7 +128,7 @@ func (a *Agent) send(s *syncStream) error {
 				return s.sendFailed()
 			}
 		}
-		for _, m := range s.relay.Take() {
+		for _, m := range append(s.relay.Take(), s.takeCertificate()...) {
 			if err := s.Stream.Send(m); err != nil {
 				return s.sendFailed()
 			}

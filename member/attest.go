@@ -1,10 +1,17 @@
 package member
 
 import (
+	"bytes"
+	"crypto/sha256"
+	"fmt"
+	"slices"
+
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/keys/tpm"
+	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // nodeVerifiers returns a verifier for each kind of node attestation that the configuration turns on.
@@ -25,6 +32,26 @@ func nodeVerifiers(c *config.Server) ([]node.Verifier, error) {
 		all = append(all, v)
 	}
 	return all, nil
+}
+
+// rootsDigest lets members compare a file of roots, whatever its order and comments. It is empty without such a file.
+func rootsDigest(path string) string {
+	raw, err := input.Read(path)
+	if err != nil {
+		return ""
+	}
+	certs, _ := certfile.Parse(raw) // the check "certificates" reports a damaged file
+	if len(certs) == 0 {
+		return ""
+	}
+	var roots [][]byte
+	for _, c := range certs {
+		roots = append(roots, c.Raw)
+	}
+	slices.SortFunc(roots, bytes.Compare)
+	roots = slices.CompactFunc(roots, bytes.Equal)
+	sum := sha256.Sum256(bytes.Join(roots, nil))
+	return fmt.Sprintf("%s with the hash %x", prose.Count(len(roots), "root", "roots"), sum[:6])
 }
 
 // evidenceKinds returns the values of the label by which attestations are counted.

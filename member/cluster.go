@@ -225,6 +225,9 @@ func (m *member) info() []byte {
 	i.Now, i.Admins = m.hooks.now().UTC(), peers.AdminsHash(m.adminRoles())
 	i.MaxStaleness = int64(m.c.MaxStaleness / time.Second)
 	i.Settings = sharedSettings(m.c)
+	if m.serving.Load() != nil && m.machineRoots != "" { // it may still be written until serving is set
+		i.Settings["x509pop.ca_file"] = m.machineRoots
+	}
 	i.BackupRevision, i.BackupKeyInData = m.backedUp.Load(), new(sealkey.InFolder(m.c.Backup.Key, m.c.DataDir))
 	if m.serving.Load() != nil && m.backups != nil { // m.backups may still be written until serving is set
 		b := m.backups

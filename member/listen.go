@@ -35,6 +35,7 @@ func (m *member) listenSteps(ctx context.Context) []func() error {
 
 func (m *member) loadNodeVerifiers() (err error) {
 	m.nodeVerifiers, err = nodeVerifiers(m.c)
+	m.machineRoots = rootsDigest(m.c.X509Pop.CAFile)
 	return err
 }
 

@@ -126,6 +126,7 @@ type member struct {
 	pins             hsm.Guard // for the keys that are opened more than once
 	started          time.Time
 	nodeVerifiers    []node.Verifier
+	machineRoots     string                        // the rootsDigest of x509pop.ca_file at the start
 	serving          atomic.Pointer[server.Server] // set once there is one: health is asked for before
 	forming          atomic.Pointer[former]        // while it looks for its cluster
 	kekWait          atomic.Pointer[string]        // why it waits for its key-encryption key to start

@@ -45,6 +45,7 @@ import (
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
+	"countersign.io/countersign/server/internal/nodecerts"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/refused"
@@ -90,6 +91,7 @@ type Server struct {
 	copies     *copies.Service
 	gather     *gather.Service
 	refused    *refused.Tracker
+	nodeCerts  *nodecerts.Checker
 	transit    *transit.Service
 	databases  *databases.Service
 	home       *home.Service

@@ -21,6 +21,9 @@ type sharedSetting struct {
 	consequence string
 }
 
+// machineRootsSetting has a digest as its value. A member without one runs 0.6.0 or earlier, or lacks "x509pop".
+const machineRootsSetting = "x509pop.ca_file"
+
 var sharedSettings = []sharedSetting{
 	{"ca.upstream", checkup.Warning, "Which CA signs the next authority depends on which member is the leader"},
 	{"ca.key", checkup.Warning, "Every member needs the authority's key to renew its issuing certificate"},
@@ -31,6 +34,7 @@ var sharedSettings = []sharedSetting{
 	{"ca.jwt_algorithm", checkup.Warning, "The algorithm of the next JWT key depends on which member is the leader"},
 	{"audit.syslog", checkup.Warning, "A member without this setting sends no audit records to the collector"},
 	{"x509pop", checkup.Warning, "A member without this setting cannot attest machines by certificate"},
+	{machineRootsSetting, checkup.Warning, "Whether a machine can attest depends on which members it reaches"},
 	{"tpm", checkup.Warning, "A member without this setting cannot attest machines by TPM"},
 	{"drafts.wit", checkup.Warning, "A member without this setting issues no WIT-SVIDs"},
 	{"oidc.issuer", checkup.Notice, "OIDC consumers reject JWT-SVIDs that have a different issuer"},
@@ -53,7 +57,8 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 			continue
 		}
 		for _, id := range ids {
-			if value(id) != value(ids[model]) {
+			unknown := s.name == machineRootsSetting && value(id) == ""
+			if value(id) != value(ids[model]) && !unknown {
 				finding.Add(x, s.severity, place.Member(id),
 					fmt.Sprintf("the setting %s is %s on this member, but %s on %s. %s",
 						s.name, shown(id), shown(ids[model]), ids[model], s.consequence),

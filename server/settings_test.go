@@ -11,6 +11,7 @@ import (
 func TestExamineSettings(t *testing.T) {
 	type settings = map[string]string
 	syslog, disk := settings{"audit.syslog": "set"}, settings{"ca.upstream": "disk"}
+	roots := settings{machineRootsSetting: "one"}
 	for name, c := range map[string]struct {
 		a, b settings
 		want []string
@@ -21,6 +22,8 @@ func TestExamineSettings(t *testing.T) {
 		"an older version":     {syslog, nil, nil},
 		"another upstream":     {disk, settings{"ca.upstream": "vault"}, []string{"warning member b"}},
 		"a port on one member": {settings{"vault_api": "set"}, settings{}, []string{"notice member b"}},
+		"other machine roots":  {roots, settings{machineRootsSetting: "two"}, []string{"warning member b"}},
+		"unknown roots":        {roots, settings{}, nil},
 		"of a later version":   {settings{"unknown": "set"}, settings{}, nil},
 	} {
 		x := &checkup.Report{Infos: map[string]peers.MemberInfo{}}

@@ -1,7 +1,9 @@
 package server
 
 import (
+	"cmp"
 	"context"
+	"crypto/x509"
 	"strings"
 	"time"
 
@@ -44,6 +46,7 @@ import (
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
+	"countersign.io/countersign/server/internal/nodecerts"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/refused"
@@ -177,6 +180,9 @@ func (s *Server) makeServices() (err error) {
 			s.census.FollowRollback(ctx, agent, revision, sequence)
 		},
 	})
+	s.nodeCerts = &nodecerts.Checker{
+		MemberID: c.MemberID, Roots: s.machineRoots(), Ask: s.push.NodeCertificates, Agent: c.State.Agent,
+	}
 	var homeCluster, homeNamespace string
 	if h := c.Home; h.API != nil {
 		homeCluster = h.Cluster
@@ -356,6 +362,16 @@ func (s *Server) nodeVerifiers() (all []node.Verifier) {
 		}
 	}
 	return append(all, s.cfg.NodeVerifiers...)
+}
+
+// machineRoots returns the roots by which this member attests machines with certificates, or nil.
+func (s *Server) machineRoots() (roots *x509.CertPool) {
+	for _, v := range s.cfg.NodeVerifiers {
+		if pop, ok := v.(node.X509PopVerifier); ok {
+			roots = pop.Roots
+		}
+	}
+	return cmp.Or(s.cfg.X509PopRoots, roots)
 }
 
 // These aliases let one struct embed several services.

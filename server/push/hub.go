@@ -117,7 +117,7 @@ func (h *hub) OpenSession(c rpc.Caller, agentID, version string) (*Session, erro
 func (h *hub) openSession(c rpc.Caller, agentID string, hello *nodev1.Hello) (*Session, error) {
 	s := newSession(agentID, hello.Version)
 	s.caller, s.hostname, s.instance = c, identity.AgentName(hello.Hostname), rpc.ShortText(hello.Instance)
-	s.kernelLacks = hello.KernelLacks
+	s.kernelLacks, s.hasCertificate = hello.KernelLacks, hello.HasCertificate
 	s.greet(hello)
 	return h.addSession(s)
 }

@@ -31,6 +31,7 @@ type Session struct {
 	hostname         string     // as an agent reports it
 	instance         string     // of an agent's process; empty for an older one
 	kernelLacks      uint32     // see KernelLacks
+	hasCertificate   *bool      // as in Hello
 	caller           rpc.Caller // zero for a pod
 	provider         string     // the identity provider of its token; empty for an agent or a pod
 	// proven holds the pod's selectors on a Follow stream; nil on an agent's stream.
@@ -64,7 +65,8 @@ type Session struct {
 	ackedSeq  uint64
 	uses      uses
 	enforced  enforced
-	sent      []string // the trust domains whose bundles were sent last, sorted
+	sent      []string             // the trust domains whose bundles were sent last, sorted
+	question  *certificateQuestion // nil: none is open
 	doneClose sync.Once
 }
 
@@ -73,6 +75,7 @@ type mail struct {
 	bundles, members bool
 	revocations      bool
 	turn             bool // see taint.go
+	showCertificate  bool
 	changed, ended   map[uint64]struct{}
 }
 

@@ -145,6 +145,8 @@ func (s *Service) receiveLoop(stream *channel, sess *Session) error {
 			err = stream.handleReport(m.Report)
 		case *nodev1.SyncRequest_RevocationsAck:
 			err = s.handleRevocationsAck(sess, m.RevocationsAck)
+		case *nodev1.SyncRequest_Certificate:
+			sess.handleCertificate(m.Certificate)
 		default:
 			err = fmt.Errorf("%w: unexpected message type on a Sync stream after Hello. This is a bug in the calling "+
 				"program", identity.ErrInvalid)
@@ -285,6 +287,11 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 		if err := stream.Send(changedMessage(revision, chunk, nil)); err != nil {
 			return err
 		}
+	}
+	if m.showCertificate {
+		return stream.Send(&nodev1.SyncResponse{
+			Message: &nodev1.SyncResponse_ShowCertificate{ShowCertificate: &nodev1.ShowCertificate{}},
+		})
 	}
 	return nil
 }

@@ -62,6 +62,7 @@ type Config struct {
 	Version, KubeNode string   // sent to members, informational
 	Hostname          string   // likewise
 	KernelLacks       uint32   // likewise
+	HasCertificate    bool     // likewise
 	Log               *slog.Logger
 	Tracer            *trace.Tracer // nil: no traces
 	// Dial opens a connection to a member; nil: TCP.

@@ -65,7 +65,7 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 		hello.Token, open = token, nodev1.NewNodeClient(s.Conn).Follow
 	} else {
 		hello.CompromisedKeys, hello.Instance = l.cfg.Compromised.Hashes(), l.instance
-		hello.KernelLacks = l.cfg.KernelLacks
+		hello.KernelLacks, hello.HasCertificate = l.cfg.KernelLacks, new(l.cfg.HasCertificate)
 		if l.cfg.DescribeHistory != nil {
 			l.cfg.DescribeHistory(hello)
 		}

@@ -363,6 +363,7 @@ type SyncRequest struct {
 	//	*SyncRequest_RulesAck
 	//	*SyncRequest_Report
 	//	*SyncRequest_RevocationsAck
+	//	*SyncRequest_Certificate
 	Message       isSyncRequest_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -468,6 +469,15 @@ func (x *SyncRequest) GetRevocationsAck() *RevocationsAck {
 	return nil
 }
 
+func (x *SyncRequest) GetCertificate() *NodeCertificate {
+	if x != nil {
+		if x, ok := x.Message.(*SyncRequest_Certificate); ok {
+			return x.Certificate
+		}
+	}
+	return nil
+}
+
 type isSyncRequest_Message interface {
 	isSyncRequest_Message()
 }
@@ -501,6 +511,10 @@ type SyncRequest_RevocationsAck struct {
 	RevocationsAck *RevocationsAck `protobuf:"bytes,7,opt,name=revocations_ack,json=revocationsAck,proto3,oneof"` // only after a member's revocations
 }
 
+type SyncRequest_Certificate struct {
+	Certificate *NodeCertificate `protobuf:"bytes,8,opt,name=certificate,proto3,oneof"` // answers SyncResponse.show_certificate
+}
+
 func (*SyncRequest_Hello) isSyncRequest_Message() {}
 
 func (*SyncRequest_Watch) isSyncRequest_Message() {}
@@ -514,6 +528,8 @@ func (*SyncRequest_RulesAck) isSyncRequest_Message() {}
 func (*SyncRequest_Report) isSyncRequest_Message() {}
 
 func (*SyncRequest_RevocationsAck) isSyncRequest_Message() {}
+
+func (*SyncRequest_Certificate) isSyncRequest_Message() {}
 
 type Hello struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -532,12 +548,14 @@ type Hello struct {
 	ReadsStamps       bool     `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`                           // see revocation.Stamp; an agent of 0.4.0 does not
 	RevocationDigests []uint64 `protobuf:"fixed64,10,rep,packed,name=revocation_digests,json=revocationDigests,proto3" json:"revocation_digests,omitempty"` // of those that the agent has: see revocation.Set.Digests
 	// The newest position that the agent has taken from one message: see package epoch. Older agents leave these out.
-	SeenSequence  uint64 `protobuf:"varint,30,opt,name=seen_sequence,json=seenSequence,proto3" json:"seen_sequence,omitempty"`
-	SeenRevision  uint64 `protobuf:"varint,31,opt,name=seen_revision,json=seenRevision,proto3" json:"seen_revision,omitempty"`
-	HighestMark   uint64 `protobuf:"varint,32,opt,name=highest_mark,json=highestMark,proto3" json:"highest_mark,omitempty"` // of the revocations that it has
-	KernelLacks   uint32 `protobuf:"varint,50,opt,name=kernel_lacks,json=kernelLacks,proto3" json:"kernel_lacks,omitempty"` // what the mesh needs and the node's kernel does not have: see kernel.Features
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SeenSequence uint64 `protobuf:"varint,30,opt,name=seen_sequence,json=seenSequence,proto3" json:"seen_sequence,omitempty"`
+	SeenRevision uint64 `protobuf:"varint,31,opt,name=seen_revision,json=seenRevision,proto3" json:"seen_revision,omitempty"`
+	HighestMark  uint64 `protobuf:"varint,32,opt,name=highest_mark,json=highestMark,proto3" json:"highest_mark,omitempty"` // of the revocations that it has
+	KernelLacks  uint32 `protobuf:"varint,50,opt,name=kernel_lacks,json=kernelLacks,proto3" json:"kernel_lacks,omitempty"` // what the mesh needs and the node's kernel does not have: see kernel.Features
+	// Whether the agent would attest by a certificate (x509pop) next time. Agents up to 0.6.0 leave it out.
+	HasCertificate *bool `protobuf:"varint,51,opt,name=has_certificate,json=hasCertificate,proto3,oneof" json:"has_certificate,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Hello) Reset() {
@@ -675,6 +693,103 @@ func (x *Hello) GetKernelLacks() uint32 {
 	return 0
 }
 
+func (x *Hello) GetHasCertificate() bool {
+	if x != nil && x.HasCertificate != nil {
+		return *x.HasCertificate
+	}
+	return false
+}
+
+// ShowCertificate asks the agent to read its node's certificate now.
+type ShowCertificate struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShowCertificate) Reset() {
+	*x = ShowCertificate{}
+	mi := &file_api_node_v1_node_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShowCertificate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShowCertificate) ProtoMessage() {}
+
+func (x *ShowCertificate) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShowCertificate.ProtoReflect.Descriptor instead.
+func (*ShowCertificate) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{6}
+}
+
+// NodeCertificate is what the agent would attest with. It serves "countersign check", and grants nothing.
+type NodeCertificate struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Chain         [][]byte               `protobuf:"bytes,1,rep,name=chain,proto3" json:"chain,omitempty"` // DER, leaf first
+	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"` // why the certificate and its key cannot be loaded
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeCertificate) Reset() {
+	*x = NodeCertificate{}
+	mi := &file_api_node_v1_node_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeCertificate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeCertificate) ProtoMessage() {}
+
+func (x *NodeCertificate) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeCertificate.ProtoReflect.Descriptor instead.
+func (*NodeCertificate) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *NodeCertificate) GetChain() [][]byte {
+	if x != nil {
+		return x.Chain
+	}
+	return nil
+}
+
+func (x *NodeCertificate) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 // Watch tells which workloads the agent serves, so that the member can say which of them a change concerns. It
 // grants nothing: every issuance is decided anew on evidence.
 type Watch struct {
@@ -687,7 +802,7 @@ type Watch struct {
 
 func (x *Watch) Reset() {
 	*x = Watch{}
-	mi := &file_api_node_v1_node_proto_msgTypes[6]
+	mi := &file_api_node_v1_node_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -699,7 +814,7 @@ func (x *Watch) String() string {
 func (*Watch) ProtoMessage() {}
 
 func (x *Watch) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[6]
+	mi := &file_api_node_v1_node_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -712,7 +827,7 @@ func (x *Watch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Watch.ProtoReflect.Descriptor instead.
 func (*Watch) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{6}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Watch) GetSet() []*Watch_Workload {
@@ -747,7 +862,7 @@ type Ack struct {
 
 func (x *Ack) Reset() {
 	*x = Ack{}
-	mi := &file_api_node_v1_node_proto_msgTypes[7]
+	mi := &file_api_node_v1_node_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -759,7 +874,7 @@ func (x *Ack) String() string {
 func (*Ack) ProtoMessage() {}
 
 func (x *Ack) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[7]
+	mi := &file_api_node_v1_node_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -772,7 +887,7 @@ func (x *Ack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack.ProtoReflect.Descriptor instead.
 func (*Ack) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{7}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Ack) GetRevision() uint64 {
@@ -828,6 +943,7 @@ type SyncResponse struct {
 	//	*SyncResponse_Rules
 	//	*SyncResponse_Recorded
 	//	*SyncResponse_Revocations
+	//	*SyncResponse_ShowCertificate
 	Message       isSyncResponse_Message `protobuf_oneof:"message"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -835,7 +951,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_api_node_v1_node_proto_msgTypes[8]
+	mi := &file_api_node_v1_node_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -847,7 +963,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[8]
+	mi := &file_api_node_v1_node_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -860,7 +976,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{8}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SyncResponse) GetRevision() uint64 {
@@ -929,6 +1045,15 @@ func (x *SyncResponse) GetRevocations() *v11.Revocations {
 	return nil
 }
 
+func (x *SyncResponse) GetShowCertificate() *ShowCertificate {
+	if x != nil {
+		if x, ok := x.Message.(*SyncResponse_ShowCertificate); ok {
+			return x.ShowCertificate
+		}
+	}
+	return nil
+}
+
 type isSyncResponse_Message interface {
 	isSyncResponse_Message()
 }
@@ -954,6 +1079,10 @@ type SyncResponse_Revocations struct {
 	Revocations *v11.Revocations `protobuf:"bytes,6,opt,name=revocations,proto3,oneof"`
 }
 
+type SyncResponse_ShowCertificate struct {
+	ShowCertificate *ShowCertificate `protobuf:"bytes,7,opt,name=show_certificate,json=showCertificate,proto3,oneof"` // only after Hello.has_certificate, and not again before the answer
+}
+
 func (*SyncResponse_State) isSyncResponse_Message() {}
 
 func (*SyncResponse_Changed) isSyncResponse_Message() {}
@@ -963,6 +1092,8 @@ func (*SyncResponse_Rules) isSyncResponse_Message() {}
 func (*SyncResponse_Recorded) isSyncResponse_Message() {}
 
 func (*SyncResponse_Revocations) isSyncResponse_Message() {}
+
+func (*SyncResponse_ShowCertificate) isSyncResponse_Message() {}
 
 // State is full in each part that is set: bundles and members replace what the agent held.
 type State struct {
@@ -983,7 +1114,7 @@ type State struct {
 
 func (x *State) Reset() {
 	*x = State{}
-	mi := &file_api_node_v1_node_proto_msgTypes[9]
+	mi := &file_api_node_v1_node_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -995,7 +1126,7 @@ func (x *State) String() string {
 func (*State) ProtoMessage() {}
 
 func (x *State) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[9]
+	mi := &file_api_node_v1_node_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1008,7 +1139,7 @@ func (x *State) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use State.ProtoReflect.Descriptor instead.
 func (*State) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *State) GetBundles() *State_Bundles {
@@ -1085,7 +1216,7 @@ type Changed struct {
 
 func (x *Changed) Reset() {
 	*x = Changed{}
-	mi := &file_api_node_v1_node_proto_msgTypes[10]
+	mi := &file_api_node_v1_node_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1097,7 +1228,7 @@ func (x *Changed) String() string {
 func (*Changed) ProtoMessage() {}
 
 func (x *Changed) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[10]
+	mi := &file_api_node_v1_node_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1110,7 +1241,7 @@ func (x *Changed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changed.ProtoReflect.Descriptor instead.
 func (*Changed) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{10}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Changed) GetHandles() []uint64 {
@@ -1139,7 +1270,7 @@ type Proof struct {
 
 func (x *Proof) Reset() {
 	*x = Proof{}
-	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	mi := &file_api_node_v1_node_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1151,7 +1282,7 @@ func (x *Proof) String() string {
 func (*Proof) ProtoMessage() {}
 
 func (x *Proof) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	mi := &file_api_node_v1_node_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1164,7 +1295,7 @@ func (x *Proof) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Proof.ProtoReflect.Descriptor instead.
 func (*Proof) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Proof) GetLeaf() []byte {
@@ -1204,7 +1335,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	mi := &file_api_node_v1_node_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1347,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	mi := &file_api_node_v1_node_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1360,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{12}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Subscribe) GetSpiffeId() string {
@@ -1287,7 +1418,7 @@ type Rules struct {
 
 func (x *Rules) Reset() {
 	*x = Rules{}
-	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	mi := &file_api_node_v1_node_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1299,7 +1430,7 @@ func (x *Rules) String() string {
 func (*Rules) ProtoMessage() {}
 
 func (x *Rules) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	mi := &file_api_node_v1_node_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1312,7 +1443,7 @@ func (x *Rules) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rules.ProtoReflect.Descriptor instead.
 func (*Rules) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{13}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Rules) GetSpiffeId() string {
@@ -1396,7 +1527,7 @@ type RulesAck struct {
 
 func (x *RulesAck) Reset() {
 	*x = RulesAck{}
-	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	mi := &file_api_node_v1_node_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1539,7 @@ func (x *RulesAck) String() string {
 func (*RulesAck) ProtoMessage() {}
 
 func (x *RulesAck) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	mi := &file_api_node_v1_node_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1552,7 @@ func (x *RulesAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RulesAck.ProtoReflect.Descriptor instead.
 func (*RulesAck) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{14}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RulesAck) GetSpiffeId() string {
@@ -1451,7 +1582,7 @@ type RevocationsAck struct {
 
 func (x *RevocationsAck) Reset() {
 	*x = RevocationsAck{}
-	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	mi := &file_api_node_v1_node_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1594,7 @@ func (x *RevocationsAck) String() string {
 func (*RevocationsAck) ProtoMessage() {}
 
 func (x *RevocationsAck) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	mi := &file_api_node_v1_node_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1607,7 @@ func (x *RevocationsAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevocationsAck.ProtoReflect.Descriptor instead.
 func (*RevocationsAck) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{15}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RevocationsAck) GetRevision() uint64 {
@@ -1519,7 +1650,7 @@ type Report struct {
 
 func (x *Report) Reset() {
 	*x = Report{}
-	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	mi := &file_api_node_v1_node_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1531,7 +1662,7 @@ func (x *Report) String() string {
 func (*Report) ProtoMessage() {}
 
 func (x *Report) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	mi := &file_api_node_v1_node_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1544,7 +1675,7 @@ func (x *Report) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Report.ProtoReflect.Descriptor instead.
 func (*Report) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{16}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Report) GetId() string {
@@ -1579,7 +1710,7 @@ type Recorded struct {
 
 func (x *Recorded) Reset() {
 	*x = Recorded{}
-	mi := &file_api_node_v1_node_proto_msgTypes[17]
+	mi := &file_api_node_v1_node_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1591,7 +1722,7 @@ func (x *Recorded) String() string {
 func (*Recorded) ProtoMessage() {}
 
 func (x *Recorded) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[17]
+	mi := &file_api_node_v1_node_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1604,7 +1735,7 @@ func (x *Recorded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Recorded.ProtoReflect.Descriptor instead.
 func (*Recorded) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{17}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Recorded) GetId() string {
@@ -1650,7 +1781,7 @@ type AttestRequest_Begin struct {
 
 func (x *AttestRequest_Begin) Reset() {
 	*x = AttestRequest_Begin{}
-	mi := &file_api_node_v1_node_proto_msgTypes[18]
+	mi := &file_api_node_v1_node_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1662,7 +1793,7 @@ func (x *AttestRequest_Begin) String() string {
 func (*AttestRequest_Begin) ProtoMessage() {}
 
 func (x *AttestRequest_Begin) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[18]
+	mi := &file_api_node_v1_node_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +1940,7 @@ type AttestRequest_Evidence struct {
 
 func (x *AttestRequest_Evidence) Reset() {
 	*x = AttestRequest_Evidence{}
-	mi := &file_api_node_v1_node_proto_msgTypes[19]
+	mi := &file_api_node_v1_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1821,7 +1952,7 @@ func (x *AttestRequest_Evidence) String() string {
 func (*AttestRequest_Evidence) ProtoMessage() {}
 
 func (x *AttestRequest_Evidence) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[19]
+	mi := &file_api_node_v1_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1860,7 +1991,7 @@ type AttestRequest_X509Pop struct {
 
 func (x *AttestRequest_X509Pop) Reset() {
 	*x = AttestRequest_X509Pop{}
-	mi := &file_api_node_v1_node_proto_msgTypes[20]
+	mi := &file_api_node_v1_node_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1872,7 +2003,7 @@ func (x *AttestRequest_X509Pop) String() string {
 func (*AttestRequest_X509Pop) ProtoMessage() {}
 
 func (x *AttestRequest_X509Pop) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[20]
+	mi := &file_api_node_v1_node_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1910,7 +2041,7 @@ type AttestRequest_Lasting struct {
 
 func (x *AttestRequest_Lasting) Reset() {
 	*x = AttestRequest_Lasting{}
-	mi := &file_api_node_v1_node_proto_msgTypes[21]
+	mi := &file_api_node_v1_node_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1922,7 +2053,7 @@ func (x *AttestRequest_Lasting) String() string {
 func (*AttestRequest_Lasting) ProtoMessage() {}
 
 func (x *AttestRequest_Lasting) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[21]
+	mi := &file_api_node_v1_node_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1997,7 +2128,7 @@ type Watch_Workload struct {
 
 func (x *Watch_Workload) Reset() {
 	*x = Watch_Workload{}
-	mi := &file_api_node_v1_node_proto_msgTypes[22]
+	mi := &file_api_node_v1_node_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2009,7 +2140,7 @@ func (x *Watch_Workload) String() string {
 func (*Watch_Workload) ProtoMessage() {}
 
 func (x *Watch_Workload) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[22]
+	mi := &file_api_node_v1_node_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2022,7 +2153,7 @@ func (x *Watch_Workload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Watch_Workload.ProtoReflect.Descriptor instead.
 func (*Watch_Workload) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{6, 0}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{8, 0}
 }
 
 func (x *Watch_Workload) GetHandle() uint64 {
@@ -2056,7 +2187,7 @@ type Watch_EntryRef struct {
 
 func (x *Watch_EntryRef) Reset() {
 	*x = Watch_EntryRef{}
-	mi := &file_api_node_v1_node_proto_msgTypes[23]
+	mi := &file_api_node_v1_node_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2199,7 @@ func (x *Watch_EntryRef) String() string {
 func (*Watch_EntryRef) ProtoMessage() {}
 
 func (x *Watch_EntryRef) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[23]
+	mi := &file_api_node_v1_node_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2212,7 @@ func (x *Watch_EntryRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Watch_EntryRef.ProtoReflect.Descriptor instead.
 func (*Watch_EntryRef) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{6, 1}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{8, 1}
 }
 
 func (x *Watch_EntryRef) GetId() string {
@@ -2109,7 +2240,7 @@ type Ack_Use struct {
 
 func (x *Ack_Use) Reset() {
 	*x = Ack_Use{}
-	mi := &file_api_node_v1_node_proto_msgTypes[24]
+	mi := &file_api_node_v1_node_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2121,7 +2252,7 @@ func (x *Ack_Use) String() string {
 func (*Ack_Use) ProtoMessage() {}
 
 func (x *Ack_Use) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[24]
+	mi := &file_api_node_v1_node_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2134,7 +2265,7 @@ func (x *Ack_Use) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack_Use.ProtoReflect.Descriptor instead.
 func (*Ack_Use) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{7, 0}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9, 0}
 }
 
 func (x *Ack_Use) GetAuthority() string {
@@ -2173,7 +2304,7 @@ type State_Bundles struct {
 
 func (x *State_Bundles) Reset() {
 	*x = State_Bundles{}
-	mi := &file_api_node_v1_node_proto_msgTypes[25]
+	mi := &file_api_node_v1_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2185,7 +2316,7 @@ func (x *State_Bundles) String() string {
 func (*State_Bundles) ProtoMessage() {}
 
 func (x *State_Bundles) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[25]
+	mi := &file_api_node_v1_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2198,7 +2329,7 @@ func (x *State_Bundles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use State_Bundles.ProtoReflect.Descriptor instead.
 func (*State_Bundles) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9, 0}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11, 0}
 }
 
 func (x *State_Bundles) GetOwn() *v1.Bundle {
@@ -2240,7 +2371,7 @@ type State_Members struct {
 
 func (x *State_Members) Reset() {
 	*x = State_Members{}
-	mi := &file_api_node_v1_node_proto_msgTypes[26]
+	mi := &file_api_node_v1_node_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2252,7 +2383,7 @@ func (x *State_Members) String() string {
 func (*State_Members) ProtoMessage() {}
 
 func (x *State_Members) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[26]
+	mi := &file_api_node_v1_node_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2265,7 +2396,7 @@ func (x *State_Members) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use State_Members.ProtoReflect.Descriptor instead.
 func (*State_Members) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9, 1}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11, 1}
 }
 
 func (x *State_Members) GetAddresses() []string {
@@ -2339,7 +2470,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"keyRefused\x12)\n" +
 	"\x10keeps_connection\x18\a \x01(\bR\x0fkeepsConnection\x12\x16\n" +
 	"\x06agents\x18\b \x01(\rR\x06agents\x12'\n" +
-	"\x0frecord_revision\x18\t \x01(\x04R\x0erecordRevision\"\xb3\x03\n" +
+	"\x0frecord_revision\x18\t \x01(\x04R\x0erecordRevision\"\xfd\x03\n" +
 	"\vSyncRequest\x122\n" +
 	"\x05hello\x18\x01 \x01(\v2\x1a.countersign.node.v1.HelloH\x00R\x05hello\x122\n" +
 	"\x05watch\x18\x02 \x01(\v2\x1a.countersign.node.v1.WatchH\x00R\x05watch\x12,\n" +
@@ -2347,8 +2478,9 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\tsubscribe\x18\x04 \x01(\v2\x1e.countersign.node.v1.SubscribeH\x00R\tsubscribe\x12<\n" +
 	"\trules_ack\x18\x05 \x01(\v2\x1d.countersign.node.v1.RulesAckH\x00R\brulesAck\x125\n" +
 	"\x06report\x18\x06 \x01(\v2\x1b.countersign.node.v1.ReportH\x00R\x06report\x12N\n" +
-	"\x0frevocations_ack\x18\a \x01(\v2#.countersign.node.v1.RevocationsAckH\x00R\x0erevocationsAckB\t\n" +
-	"\amessage\"\x8b\x04\n" +
+	"\x0frevocations_ack\x18\a \x01(\v2#.countersign.node.v1.RevocationsAckH\x00R\x0erevocationsAck\x12H\n" +
+	"\vcertificate\x18\b \x01(\v2$.countersign.node.v1.NodeCertificateH\x00R\vcertificateB\t\n" +
+	"\amessage\"\xcd\x04\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1b\n" +
 	"\tkube_node\x18\x02 \x01(\tR\bkubeNode\x12\x14\n" +
@@ -2365,7 +2497,13 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\rseen_sequence\x18\x1e \x01(\x04R\fseenSequence\x12#\n" +
 	"\rseen_revision\x18\x1f \x01(\x04R\fseenRevision\x12!\n" +
 	"\fhighest_mark\x18  \x01(\x04R\vhighestMark\x12!\n" +
-	"\fkernel_lacks\x182 \x01(\rR\vkernelLacks\"\x8d\x02\n" +
+	"\fkernel_lacks\x182 \x01(\rR\vkernelLacks\x12,\n" +
+	"\x0fhas_certificate\x183 \x01(\bH\x00R\x0ehasCertificate\x88\x01\x01B\x12\n" +
+	"\x10_has_certificate\"\x11\n" +
+	"\x0fShowCertificate\"=\n" +
+	"\x0fNodeCertificate\x12\x14\n" +
+	"\x05chain\x18\x01 \x03(\fR\x05chain\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"\x8d\x02\n" +
 	"\x05Watch\x125\n" +
 	"\x03set\x18\x01 \x03(\v2#.countersign.node.v1.Watch.WorkloadR\x03set\x12\x14\n" +
 	"\x05unset\x18\x02 \x03(\x04R\x05unset\x1a\x7f\n" +
@@ -2387,7 +2525,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x03Use\x12\x1c\n" +
 	"\tauthority\x18\x01 \x01(\tR\tauthority\x12\x14\n" +
 	"\x05svids\x18\x02 \x01(\rR\x05svids\x120\n" +
-	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\x83\x03\n" +
+	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xd6\x03\n" +
 	"\fSyncResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\x122\n" +
@@ -2395,7 +2533,8 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\achanged\x18\x03 \x01(\v2\x1c.countersign.node.v1.ChangedH\x00R\achanged\x122\n" +
 	"\x05rules\x18\x04 \x01(\v2\x1a.countersign.node.v1.RulesH\x00R\x05rules\x12;\n" +
 	"\brecorded\x18\x05 \x01(\v2\x1d.countersign.node.v1.RecordedH\x00R\brecorded\x12D\n" +
-	"\vrevocations\x18\x06 \x01(\v2 .countersign.mesh.v1.RevocationsH\x00R\vrevocationsB\t\n" +
+	"\vrevocations\x18\x06 \x01(\v2 .countersign.mesh.v1.RevocationsH\x00R\vrevocations\x12Q\n" +
+	"\x10show_certificate\x18\a \x01(\v2$.countersign.node.v1.ShowCertificateH\x00R\x0fshowCertificateB\t\n" +
 	"\amessage\"\xe7\x04\n" +
 	"\x05State\x12<\n" +
 	"\abundles\x18\x01 \x01(\v2\".countersign.node.v1.State.BundlesR\abundles\x12<\n" +
@@ -2478,7 +2617,7 @@ func file_api_node_v1_node_proto_rawDescGZIP() []byte {
 	return file_api_node_v1_node_proto_rawDescData
 }
 
-var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_api_node_v1_node_proto_goTypes = []any{
 	(*AttestRequest)(nil),          // 0: countersign.node.v1.AttestRequest
 	(*AttestResponse)(nil),         // 1: countersign.node.v1.AttestResponse
@@ -2486,77 +2625,81 @@ var file_api_node_v1_node_proto_goTypes = []any{
 	(*AgentSVID)(nil),              // 3: countersign.node.v1.AgentSVID
 	(*SyncRequest)(nil),            // 4: countersign.node.v1.SyncRequest
 	(*Hello)(nil),                  // 5: countersign.node.v1.Hello
-	(*Watch)(nil),                  // 6: countersign.node.v1.Watch
-	(*Ack)(nil),                    // 7: countersign.node.v1.Ack
-	(*SyncResponse)(nil),           // 8: countersign.node.v1.SyncResponse
-	(*State)(nil),                  // 9: countersign.node.v1.State
-	(*Changed)(nil),                // 10: countersign.node.v1.Changed
-	(*Proof)(nil),                  // 11: countersign.node.v1.Proof
-	(*Subscribe)(nil),              // 12: countersign.node.v1.Subscribe
-	(*Rules)(nil),                  // 13: countersign.node.v1.Rules
-	(*RulesAck)(nil),               // 14: countersign.node.v1.RulesAck
-	(*RevocationsAck)(nil),         // 15: countersign.node.v1.RevocationsAck
-	(*Report)(nil),                 // 16: countersign.node.v1.Report
-	(*Recorded)(nil),               // 17: countersign.node.v1.Recorded
-	(*AttestRequest_Begin)(nil),    // 18: countersign.node.v1.AttestRequest.Begin
-	(*AttestRequest_Evidence)(nil), // 19: countersign.node.v1.AttestRequest.Evidence
-	(*AttestRequest_X509Pop)(nil),  // 20: countersign.node.v1.AttestRequest.X509Pop
-	(*AttestRequest_Lasting)(nil),  // 21: countersign.node.v1.AttestRequest.Lasting
-	(*Watch_Workload)(nil),         // 22: countersign.node.v1.Watch.Workload
-	(*Watch_EntryRef)(nil),         // 23: countersign.node.v1.Watch.EntryRef
-	(*Ack_Use)(nil),                // 24: countersign.node.v1.Ack.Use
-	(*State_Bundles)(nil),          // 25: countersign.node.v1.State.Bundles
-	(*State_Members)(nil),          // 26: countersign.node.v1.State.Members
-	(*v1.Bundle)(nil),              // 27: countersign.workload.v1.Bundle
-	(*timestamppb.Timestamp)(nil),  // 28: google.protobuf.Timestamp
-	(*v11.Revocations)(nil),        // 29: countersign.mesh.v1.Revocations
-	(*v11.Traffic)(nil),            // 30: countersign.mesh.v1.Traffic
+	(*ShowCertificate)(nil),        // 6: countersign.node.v1.ShowCertificate
+	(*NodeCertificate)(nil),        // 7: countersign.node.v1.NodeCertificate
+	(*Watch)(nil),                  // 8: countersign.node.v1.Watch
+	(*Ack)(nil),                    // 9: countersign.node.v1.Ack
+	(*SyncResponse)(nil),           // 10: countersign.node.v1.SyncResponse
+	(*State)(nil),                  // 11: countersign.node.v1.State
+	(*Changed)(nil),                // 12: countersign.node.v1.Changed
+	(*Proof)(nil),                  // 13: countersign.node.v1.Proof
+	(*Subscribe)(nil),              // 14: countersign.node.v1.Subscribe
+	(*Rules)(nil),                  // 15: countersign.node.v1.Rules
+	(*RulesAck)(nil),               // 16: countersign.node.v1.RulesAck
+	(*RevocationsAck)(nil),         // 17: countersign.node.v1.RevocationsAck
+	(*Report)(nil),                 // 18: countersign.node.v1.Report
+	(*Recorded)(nil),               // 19: countersign.node.v1.Recorded
+	(*AttestRequest_Begin)(nil),    // 20: countersign.node.v1.AttestRequest.Begin
+	(*AttestRequest_Evidence)(nil), // 21: countersign.node.v1.AttestRequest.Evidence
+	(*AttestRequest_X509Pop)(nil),  // 22: countersign.node.v1.AttestRequest.X509Pop
+	(*AttestRequest_Lasting)(nil),  // 23: countersign.node.v1.AttestRequest.Lasting
+	(*Watch_Workload)(nil),         // 24: countersign.node.v1.Watch.Workload
+	(*Watch_EntryRef)(nil),         // 25: countersign.node.v1.Watch.EntryRef
+	(*Ack_Use)(nil),                // 26: countersign.node.v1.Ack.Use
+	(*State_Bundles)(nil),          // 27: countersign.node.v1.State.Bundles
+	(*State_Members)(nil),          // 28: countersign.node.v1.State.Members
+	(*v1.Bundle)(nil),              // 29: countersign.workload.v1.Bundle
+	(*timestamppb.Timestamp)(nil),  // 30: google.protobuf.Timestamp
+	(*v11.Revocations)(nil),        // 31: countersign.mesh.v1.Revocations
+	(*v11.Traffic)(nil),            // 32: countersign.mesh.v1.Traffic
 }
 var file_api_node_v1_node_proto_depIdxs = []int32{
-	18, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
+	20, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
 	3,  // 1: countersign.node.v1.AttestResponse.svid:type_name -> countersign.node.v1.AgentSVID
-	27, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
+	29, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
 	5,  // 3: countersign.node.v1.SyncRequest.hello:type_name -> countersign.node.v1.Hello
-	6,  // 4: countersign.node.v1.SyncRequest.watch:type_name -> countersign.node.v1.Watch
-	7,  // 5: countersign.node.v1.SyncRequest.ack:type_name -> countersign.node.v1.Ack
-	12, // 6: countersign.node.v1.SyncRequest.subscribe:type_name -> countersign.node.v1.Subscribe
-	14, // 7: countersign.node.v1.SyncRequest.rules_ack:type_name -> countersign.node.v1.RulesAck
-	16, // 8: countersign.node.v1.SyncRequest.report:type_name -> countersign.node.v1.Report
-	15, // 9: countersign.node.v1.SyncRequest.revocations_ack:type_name -> countersign.node.v1.RevocationsAck
-	22, // 10: countersign.node.v1.Watch.set:type_name -> countersign.node.v1.Watch.Workload
-	24, // 11: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
-	28, // 12: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
-	9,  // 13: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
-	10, // 14: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
-	13, // 15: countersign.node.v1.SyncResponse.rules:type_name -> countersign.node.v1.Rules
-	17, // 16: countersign.node.v1.SyncResponse.recorded:type_name -> countersign.node.v1.Recorded
-	29, // 17: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
-	25, // 18: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
-	26, // 19: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
-	11, // 20: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
-	28, // 21: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
-	11, // 22: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
-	30, // 23: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
-	20, // 24: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
-	21, // 25: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
-	19, // 26: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
-	23, // 27: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
-	28, // 28: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
-	27, // 29: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
-	27, // 30: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
-	0,  // 31: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
-	2,  // 32: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
-	4,  // 33: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
-	4,  // 34: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
-	1,  // 35: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
-	3,  // 36: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
-	8,  // 37: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
-	8,  // 38: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
-	35, // [35:39] is the sub-list for method output_type
-	31, // [31:35] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	8,  // 4: countersign.node.v1.SyncRequest.watch:type_name -> countersign.node.v1.Watch
+	9,  // 5: countersign.node.v1.SyncRequest.ack:type_name -> countersign.node.v1.Ack
+	14, // 6: countersign.node.v1.SyncRequest.subscribe:type_name -> countersign.node.v1.Subscribe
+	16, // 7: countersign.node.v1.SyncRequest.rules_ack:type_name -> countersign.node.v1.RulesAck
+	18, // 8: countersign.node.v1.SyncRequest.report:type_name -> countersign.node.v1.Report
+	17, // 9: countersign.node.v1.SyncRequest.revocations_ack:type_name -> countersign.node.v1.RevocationsAck
+	7,  // 10: countersign.node.v1.SyncRequest.certificate:type_name -> countersign.node.v1.NodeCertificate
+	24, // 11: countersign.node.v1.Watch.set:type_name -> countersign.node.v1.Watch.Workload
+	26, // 12: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
+	30, // 13: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
+	11, // 14: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
+	12, // 15: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
+	15, // 16: countersign.node.v1.SyncResponse.rules:type_name -> countersign.node.v1.Rules
+	19, // 17: countersign.node.v1.SyncResponse.recorded:type_name -> countersign.node.v1.Recorded
+	31, // 18: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
+	6,  // 19: countersign.node.v1.SyncResponse.show_certificate:type_name -> countersign.node.v1.ShowCertificate
+	27, // 20: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
+	28, // 21: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
+	13, // 22: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
+	30, // 23: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
+	13, // 24: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
+	32, // 25: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
+	22, // 26: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
+	23, // 27: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
+	21, // 28: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
+	25, // 29: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
+	30, // 30: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
+	29, // 31: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
+	29, // 32: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
+	0,  // 33: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
+	2,  // 34: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
+	4,  // 35: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
+	4,  // 36: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
+	1,  // 37: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
+	3,  // 38: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
+	10, // 39: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
+	10, // 40: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
+	37, // [37:41] is the sub-list for method output_type
+	33, // [33:37] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_api_node_v1_node_proto_init() }
@@ -2580,22 +2723,25 @@ func file_api_node_v1_node_proto_init() {
 		(*SyncRequest_RulesAck)(nil),
 		(*SyncRequest_Report)(nil),
 		(*SyncRequest_RevocationsAck)(nil),
+		(*SyncRequest_Certificate)(nil),
 	}
-	file_api_node_v1_node_proto_msgTypes[8].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[5].OneofWrappers = []any{}
+	file_api_node_v1_node_proto_msgTypes[10].OneofWrappers = []any{
 		(*SyncResponse_State)(nil),
 		(*SyncResponse_Changed)(nil),
 		(*SyncResponse_Rules)(nil),
 		(*SyncResponse_Recorded)(nil),
 		(*SyncResponse_Revocations)(nil),
+		(*SyncResponse_ShowCertificate)(nil),
 	}
-	file_api_node_v1_node_proto_msgTypes[18].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[20].OneofWrappers = []any{
 		(*AttestRequest_Begin_JoinToken)(nil),
 		(*AttestRequest_Begin_KubeToken)(nil),
 		(*AttestRequest_Begin_X509Pop)(nil),
 		(*AttestRequest_Begin_Lasting)(nil),
 		(*AttestRequest_Begin_Other)(nil),
 	}
-	file_api_node_v1_node_proto_msgTypes[21].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[23].OneofWrappers = []any{
 		(*AttestRequest_Lasting_SpiffeId)(nil),
 		(*AttestRequest_Lasting_JoinToken)(nil),
 	}
@@ -2605,7 +2751,7 @@ func file_api_node_v1_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_node_v1_node_proto_rawDesc), len(file_api_node_v1_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -57,7 +57,9 @@ var Kinds = []Kind{
 	{"agents", "countersign agent list",
 		"agents that lack the current bundle, cannot apply updates, were cloned, or have been disconnected for ten " +
 			"minutes; changes that were lost when the cluster was restored from a backup or snapshot"},
-	{"attestation", "", "agents that keep failing node attestation, although their credentials are valid"},
+	{"attestation", "",
+		"agents that keep failing node attestation, although their credentials are valid; agents whose machine " +
+			"certificate would be rejected at their next attestation, or expires soon"},
 	{"entries", "countersign entry list", "entries that have no effect, and workloads that match too many entries"},
 	{"powers", "countersign entry list -o wide",
 		"admin entries and role bindings that are too broad, or that grant no role"},
