@@ -105,7 +105,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 			identity.ErrUnavailable, kind)
 	}
 	r.Old = active.ID
-	if last, ok := s.rotation(kind); kind == identity.AuthorityX509 || ok && !last.Ended() {
+	if kind == identity.AuthorityX509 || s.busy(kind) {
 		if err := s.checkUntainted(ctx); err != nil {
 			return nil, err
 		}
@@ -116,7 +116,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 			identity.ErrPrecondition, kind, active.ID, rpc.ShortText(req.Compromised),
 			kind, shellword.Quote(rpc.ShortText(req.Compromised)))
 	}
-	if old, ok := s.rotation(kind); ok && !old.Ended() {
+	if old, ok := s.rotation(kind); ok && !old.Ended() && (r.Compromised || !s.waitsForDate(&old)) {
 		if req.Compromised != "" && old.Phase == identity.RotationRevoke {
 			return s.supersede(ctx, old, r, req)
 		}
@@ -136,6 +136,11 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	}
 	if err := s.mayPrepare(kind); err != nil {
 		return nil, err
+	}
+	if !req.DryRun {
+		if err := s.takeOver(ctx, kind); err != nil {
+			return nil, err
+		}
 	}
 	now := s.cfg.Clock.TimeOnRecord(ctx)
 	r.StartedAt, r.PhaseAt = now, now
@@ -371,25 +376,7 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 	fresh, made := s.findAuthority(kind, r.New, "")
 	now := s.cfg.Clock.TimeOnRecord(ctx)
 	if r.New == "" || !made || fresh.State == identity.AuthorityPrepared {
-		// Drop the authority first, because the state allows only one of dropping and activating it. The leader ends a
-		// rotation whose authority is gone.
-		if !req.DryRun && made && r.New != "" {
-			if err := s.dropAuthority(ctx, fresh); err != nil {
-				return nil, fmt.Errorf("cannot remove the new authority (%w). If it became active in the meantime, "+
-					"run the rollback again", err)
-			}
-		}
-		back := r
-		back.Phase, back.PhaseAt, back.Why = identity.RotationRolledBack, now, why
-		out, err := s.submitRotation(ctx, back, r.Revision, req.DryRun)
-		if err == nil || s.cfg.ReadBarrier(ctx) != nil {
-			return out, err
-		}
-		if now, ok := s.rotation(kind); ok && now.StartedAt.Equal(r.StartedAt) &&
-			now.Phase == identity.RotationRolledBack {
-			return s.rotationToWire(ctx, now), nil
-		}
-		return out, err
+		return s.abandon(ctx, r, why, req.DryRun)
 	}
 	old, ok := s.findAuthority(kind, r.Old, "")
 	switch {

@@ -309,7 +309,7 @@ func (s *Service) examineKeyPlace(x *checkup.Report, where place.Place, a *ident
 	if a.Kind != identity.AuthorityX509 || s.cfg.Keys.X509Key == nil || a.KeyURI != "" {
 		return
 	}
-	if r, ok := s.rotation(a.Kind); ok && !r.Ended() {
+	if s.busy(a.Kind) {
 		return
 	}
 	finding.Add(x, checkup.Warning, where,

@@ -400,7 +400,7 @@ func TestRollback(t *testing.T) {
 						}
 					}
 				})
-				wantErr = "run the rollback again"
+				wantErr = "run the command again"
 			case "revoke", "revoke, half done":
 				want = identity.RotationRevoke
 			case "revoke, tainted":

@@ -28,7 +28,11 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 	if err := s.checkChangeable(ctx); err != nil {
 		return nil, err
 	}
-	if s.rotating(kind) && (len(states) == 0 || !s.isLeftOver(kind, req.Id)) {
+	blocked := s.rotating(kind) && !s.isLeftOver(kind, req.Id)
+	if len(states) == 0 { // the first step, which takes over a scheduled rotation
+		blocked = s.busy(kind)
+	}
+	if blocked {
 		return nil, fmt.Errorf("%w: authorities cannot be changed manually while a rotation of the %s authority is "+
 			"in progress. Wait for the rotation to finish, or undo it with: `countersign bundle rollback --kind %s`",
 			identity.ErrPrecondition, kind, kind)
@@ -131,7 +135,7 @@ func (s *Service) PrepareAuthority(ctx context.Context,
 		return nil, err
 	}
 	kind := identity.AuthorityKind(req.Kind)
-	if a, ok := s.findAuthority(kind, "", identity.AuthorityPrepared); ok {
+	if a, ok := s.findAuthority(kind, "", identity.AuthorityPrepared); ok && !s.rotating(kind) {
 		return nil, fmt.Errorf("%w: authority %s is already prepared. Activate or revoke it before you prepare another",
 			identity.ErrExists, a.ID)
 	}
@@ -146,6 +150,9 @@ func (s *Service) PrepareAuthority(ctx context.Context,
 	}
 	if req.DryRun {
 		return answer(&identity.Authority{Kind: kind}, identity.AuthorityPrepared, gate{}, true), nil
+	}
+	if err := s.takeOver(ctx, kind); err != nil {
+		return nil, err
 	}
 	a, err := s.prepareNew(ctx, kind, false)
 	if err != nil {

@@ -157,13 +157,21 @@ func rotationStatusCommand(a *admin) *cobra.Command {
 	return cmd
 }
 
-// runningKind returns the kind of the only rotation that is under way.
+// runningKind returns the kind of the only rotation that is under way. A scheduled rotation that waits for its date
+// counts only if there is no other.
 func runningKind(all *adminv1.RotationList) (string, error) {
-	var kinds []string
+	var kinds, scheduled []string
 	for _, r := range all.Rotations {
-		if r.Phase != string(identity.RotationDone) && r.Phase != string(identity.RotationRolledBack) {
+		switch {
+		case r.Phase == string(identity.RotationDone), r.Phase == string(identity.RotationRolledBack):
+		case r.NotBefore.AsTime().After(time.Now()):
+			scheduled = append(scheduled, r.Kind)
+		default:
 			kinds = append(kinds, r.Kind)
 		}
+	}
+	if len(kinds) == 0 {
+		kinds = scheduled
 	}
 	if len(kinds) == 0 {
 		return "", fmt.Errorf("%w: there is nothing to watch, because no rotation is in progress. "+

@@ -276,3 +276,14 @@ func TestPassedDeadline(t *testing.T) {
 		}
 	}
 }
+
+func TestRotationThatWaitsForItsDateIsWatchedLast(t *testing.T) {
+	date := timestamppb.New(time.Now().Add(time.Hour))
+	scheduled := &adminv1.Rotation{Kind: "jwt", Phase: "activate", NotBefore: date}
+	for phase, want := range map[string]string{"revoke": "x509", "done": "jwt"} {
+		all := []*adminv1.Rotation{scheduled, {Kind: "x509", Phase: phase}}
+		if got, err := runningKind(&adminv1.RotationList{Rotations: all}); got != want {
+			t.Errorf("with x509 in phase %s, got %q and %v, want %q", phase, got, err, want)
+		}
+	}
+}

@@ -1,0 +1,59 @@
+package authority
+
+import (
+	"context"
+	"fmt"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
+)
+
+// A scheduled rotation waits for its date during a third of every authority's life, so it must not block an operator.
+
+// waitsForDate reports whether a scheduled rotation is not due to activate its authority yet.
+func (s *Service) waitsForDate(r *identity.Rotation) bool {
+	return !r.Ended() && r.Phase != identity.RotationRevoke && s.cfg.Now().Before(r.NotBefore)
+}
+
+// busy reports whether a rotation of the kind is under way, and does more than wait for its date.
+func (s *Service) busy(kind identity.AuthorityKind) bool {
+	r, ok := s.rotation(kind)
+	return ok && !r.Ended() && !s.waitsForDate(&r)
+}
+
+// takeOver makes room for an operator's rotation, if a scheduled one only waits for its date. It discards the prepared
+// key, which may be months old, is in the backups since then, and was made with the settings of that time.
+//
+// A crash after this step leaves an ordinary rollback, after which the schedule begins again by itself.
+func (s *Service) takeOver(ctx context.Context, kind identity.AuthorityKind) error {
+	r, ok := s.rotation(kind)
+	if !ok || !s.waitsForDate(&r) {
+		return nil
+	}
+	_, err := s.abandon(ctx, r, "taken over by "+rpc.CallOf(ctx).Name(), false)
+	return err
+}
+
+// abandon ends a rotation whose new authority has not signed.
+func (s *Service) abandon(ctx context.Context, r identity.Rotation, why string, dry bool) (*adminv1.Rotation, error) {
+	// Drop the authority first, because the state allows only one of dropping and activating it. The leader ends a
+	// rotation whose authority is gone.
+	if fresh, made := s.findAuthority(r.Kind, r.New, ""); made && r.New != "" && !dry {
+		if err := s.dropAuthority(ctx, fresh); err != nil {
+			return nil, fmt.Errorf("cannot remove the new authority (%w). If it became active in the meantime, "+
+				"run the command again", err)
+		}
+	}
+	back := r
+	back.Phase, back.PhaseAt, back.Why = identity.RotationRolledBack, s.cfg.Clock.TimeOnRecord(ctx), why
+	out, err := s.submitRotation(ctx, back, r.Revision, dry)
+	if err == nil || s.cfg.ReadBarrier(ctx) != nil {
+		return out, err
+	}
+	now, ok := s.rotation(r.Kind)
+	if ok && now.StartedAt.Equal(r.StartedAt) && now.Phase == identity.RotationRolledBack {
+		return s.rotationToWire(ctx, now), nil
+	}
+	return out, err
+}
