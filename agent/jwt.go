@@ -2,6 +2,8 @@ package agent
 
 import (
 	"context"
+	"encoding/base64"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -39,6 +41,8 @@ type jwtAnswer struct {
 	err   error     // a member's refusal, instead
 	until time.Time // half-life of the first to expire; of a refusal, see RefusalTTL
 	ends  time.Time // when the first does
+	// keyIDs names the authorities that signed the tokens.
+	keyIDs []string
 	// unique says that a token has a jti. Its verifier may accept it only once, so only one caller may get it.
 	unique bool
 	// misdated says that clock.Misdated was true of a token when it arrived.
@@ -71,7 +75,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 		return nil, err
 	}
 	now := a.clock.Now()
-	if got, ok := a.jwts.Get(key); ok && now.Before(got.until) && !a.hasRevoked(got, now) {
+	if got, ok := a.jwts.Get(key); ok && now.Before(got.until) && a.stillAccepts(got, now) {
 		return got.svids, got.err
 	}
 	if err := a.tokenNeeded(wl.Key, &wl.Evidence); err != nil {
@@ -125,10 +129,30 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 func (a *Agent) heldJWTs(w *cache.Workload, key jwtKey) []identity.JWTSVID {
 	old, ok := a.jwts.Get(key)
 	if now, err := a.cache.EpochOf(w); !ok || err != nil || now != key.epoch || !a.clock.Now().Before(old.ends) ||
-		a.hasRevoked(old, a.clock.Now()) {
+		!a.stillAccepts(old, a.clock.Now()) {
 		return nil
 	}
 	return old.svids
+}
+
+// stillAccepts reports whether a cached response is not revoked, and its keys are still in the bundle. A key can leave
+// before its tokens expire, at a rotation's deadline or by a restore.
+func (a *Agent) stillAccepts(answer jwtAnswer, now time.Time) bool {
+	hasLeft := func(id string) bool { return !a.bundles.Load().JWT.HasJWTAuthority(id) }
+	return !slices.ContainsFunc(answer.keyIDs, hasLeft) && !a.hasRevoked(answer, now)
+}
+
+// keyIDOf returns the key ID in the header of a verified token. If that fails, it returns an ID that no bundle has.
+func keyIDOf(token string) string {
+	var header struct {
+		KeyID string `json:"kid"`
+	}
+	encoded, _, _ := strings.Cut(token, ".")
+	raw, err := base64.RawURLEncoding.DecodeString(encoded)
+	if err != nil || json.Unmarshal(raw, &header) != nil {
+		return ""
+	}
+	return header.KeyID
 }
 
 // checkAudience returns the audience sorted, without duplicates.
@@ -255,6 +279,7 @@ func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience 
 		out.svids = append(out.svids, identity.JWTSVID{
 			ID: got.ID, Token: s.Token, Hint: s.Hint, IssuedAt: api.TimeFromWire(s.IssuedAt), ExpiresAt: got.Expiry,
 		})
+		out.keyIDs = append(out.keyIDs, keyIDOf(s.Token))
 		out.facts = append(out.facts, revocation.OfClaims(got.ID, got.Claims))
 		if s.IssuedAt != nil && clock.Misdated(s.IssuedAt.AsTime().Add(-identity.Backdate), got.Expiry, now) {
 			out.misdated = true

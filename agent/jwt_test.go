@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"strings"
@@ -195,4 +196,40 @@ func TestJWTCacheIsBounded(t *testing.T) {
 	if n := a.jwts.Len(); n != maxJWTs {
 		t.Errorf("%d answers are cached", n)
 	}
+}
+
+func TestCachedJWTNeedsItsKeyInTheBundle(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.memoryMember("a")
+		c.grant("web", web())
+		a := run(t, c.config())
+		signer, next := c.ca, agenttest.NewCA()
+		fetch := func() string {
+			got, err := a.FetchJWT(t.Context(), caller("web"), []string{"db"}, spiffeid.ID{})
+			if err != nil {
+				return ""
+			}
+			return got[0].Token
+		}
+		publish := func(trusted ...*agenttest.CA) {
+			b := *c.bundle
+			b.Sequence, b.JWT = b.Sequence+1, map[string][]byte{}
+			for _, ca := range trusted {
+				b.JWT[ca.KeyID] = must(x509.MarshalPKIXPublicKey(ca.JWTKey.Public()))
+			}
+			c.locked(func() { c.bundle = &b })
+			c.push(c.state())
+			eventually(t, "the bundle arrives", func() bool { return a.Status().BundleSequence == b.Sequence })
+		}
+		first := fetch()
+		publish(signer, next)
+		if got := fetch(); got == "" || got != first {
+			t.Errorf("while the key is trusted, got %q, want the cached token", got)
+		}
+		publish(next) // the member still signs with the first key, so the renewal fails
+		if got := fetch(); got != "" {
+			t.Errorf("after the key has left, got a token of key %s, want an error", keyIDOf(got))
+		}
+	})
 }
