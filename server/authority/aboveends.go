@@ -10,6 +10,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/holders"
 )
 
 // This file handles upstream certificates that are about to expire, and roots that the upstream has withdrawn.
@@ -31,9 +34,28 @@ func firstAbove(a *identity.Authority) *x509.Certificate {
 	return first
 }
 
-// nearsEnd reports whether a third of a certificate's life is left, or less.
-func nearsEnd(c *x509.Certificate, now time.Time) bool {
-	return c != nil && c.NotAfter.Sub(now) < min(c.NotAfter.Sub(c.NotBefore)/3, mostNotice)
+// nearsEnd reports whether an upstream's certificate should have been replaced by now. A company gets a third of the
+// lifetime to do so. An upstream cluster's schedule takes until the last sixth, so its own threshold applies.
+func (s *Service) nearsEnd(c *x509.Certificate, now time.Time) bool {
+	if c == nil {
+		return false
+	}
+	life := c.NotAfter.Sub(c.NotBefore)
+	notice := life / 3
+	if s.belowCluster() {
+		notice = time.Duration(checkup.LifeWarn * float64(life))
+	}
+	return c.NotAfter.Sub(now) < min(notice, mostNotice)
+}
+
+// belowCluster reports whether the upstream is a Countersign cluster.
+func (s *Service) belowCluster() bool { return holders.HasUpstreamCluster(s.cfg.State.Foreign()) }
+
+// chainHasAged reports whether a certificate above the authority has come near its end since the authority was signed.
+// The upstream may have renewed that certificate long ago, which only a new authority shows.
+func (s *Service) chainHasAged(a *identity.Authority, now time.Time) bool {
+	c := firstAbove(a)
+	return s.nearsEnd(c, now) && !s.nearsEnd(c, clock.Later(a.NotBefore, a.PreparedAt))
 }
 
 // renewalAdvice tells an operator what to do about an expiring or expired certificate above the active x509 authority.
@@ -41,7 +63,7 @@ func (s *Service) renewalAdvice(a *identity.Authority, now time.Time) string {
 	const hurry = "`countersign bundle rotate --kind x509`"
 	for _, next := range s.cfg.State.Authorities() {
 		if next.Kind == a.Kind && next.State == identity.AuthorityPrepared && whyUnusable(&next, now) == "" &&
-			!nearsEnd(firstAbove(&next), now) {
+			!s.nearsEnd(firstAbove(&next), now) {
 			see := "countersign authority list"
 			if s.rotating(a.Kind) {
 				see = "countersign bundle status"
@@ -51,6 +73,9 @@ func (s *Service) renewalAdvice(a *identity.Authority, now time.Time) string {
 		}
 	}
 	switch {
+	case s.belowCluster():
+		return "find out why the upstream cluster has not replaced that certificate. This cluster then follows " +
+			"automatically. In the upstream cluster, run: `countersign check`"
 	case whyUnusable(a, now) != "":
 		return fmt.Sprintf("renew that certificate at %s. No SVIDs can be issued until you do. The leader then gets "+
 			"a new authority within a minute", a.Upstream)

@@ -72,17 +72,10 @@ func (s *Service) examineInstalledRoots(x *checkup.Report) {
 		ends, due := a.NotAfter.UTC().Format(time.RFC3339), scheduledActivation(&a)
 		switch {
 		case a.State == identity.AuthorityActive && s.schedules(a.Kind):
-			severity := checkup.Notice
-			if due.Sub(x.Now) < life/warnBefore {
-				severity = checkup.Warning
-			}
-			finding.Add(x, severity, where, fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
+			finding.Add(x, checkup.Notice, where, fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
 				due.UTC().Format(time.RFC3339), who, ends), todo)
 		case !a.RetiredAt.IsZero() && !x.Now.Before(due):
 			finding.Add(x, checkup.Notice, where, "this root was replaced. "+who+ends, todo)
 		}
 	}
 }
-
-// warnBefore divides a root's lifetime into the time for which the check warns of its scheduled replacement.
-const warnBefore = 12

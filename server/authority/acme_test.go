@@ -86,7 +86,7 @@ func TestCheckAnnouncesANewRootToACMEHosts(t *testing.T) {
 	}{
 		"a young root":       {true, false, false, 0.4, ""},
 		"its successor":      {true, false, false, 0.6, "notice a scheduled rotation replaces this root at"},
-		"shortly before":     {true, false, false, 0.8, "warning a scheduled rotation replaces this root at"},
+		"shortly before":     {true, false, false, 0.8, "notice a scheduled rotation replaces this root at"},
 		"no client":          {false, false, false, 0.8, ""},
 		"no schedule":        {true, true, false, 0.8, ""},
 		"replaced, and ends": {true, true, true, 0.9, "notice this root was replaced"},

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 )
@@ -144,7 +145,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		if a.State == identity.AuthorityActive {
 			active[a.Kind] = true
 			s.examineKeyPlace(x, where, &a)
-			if c := firstAbove(&a); nearsEnd(c, x.Now) && !s.reportedAsRoot(x, &a, c) {
+			if c := firstAbove(&a); s.nearsEnd(c, x.Now) && !s.reportedAsRoot(x, &a, c) {
 				severity, left := checkup.Warning, c.NotAfter.Sub(x.Now)
 				if left < lastHours {
 					severity = checkup.Error
@@ -240,14 +241,18 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		if !ok || r.Ended() {
 			continue
 		}
-		where, age := place.General(string(kind)+" rotation"), x.Now.Sub(r.PhaseAt)
+		where, age := place.General(string(kind)+" rotation"), x.Now.Sub(clock.Later(r.PhaseAt, r.NotBefore))
 		if problem := s.rotations.problemOf(kind); problem != "" {
 			finding.Add(x, checkup.Warning, where, "the rotation is stuck: "+problem,
 				"fix the cause of this error. The rotation then continues automatically")
 			finding.SetCause(x, cause.Origin, where.String())
 			continue
 		}
-		if !asked {
+		usual := rotationTime
+		if r.Phase == identity.RotationRevoke && !r.Taint { // a downstream cluster renews its SVIDs at their own pace
+			usual += s.cfg.Gates.usualWait(kind)
+		}
+		if !asked || age < usual {
 			continue
 		}
 		w := s.rotationToWire(ctx, r)
@@ -257,7 +262,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 				who = append(who, p.Name)
 			}
 		}
-		if len(who) == 0 || age < rotationTime {
+		if len(who) == 0 {
 			continue
 		}
 		slices.Sort(who)

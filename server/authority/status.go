@@ -142,7 +142,7 @@ func (s *Service) Degraded() []string {
 			continue
 		}
 		c := firstAbove(&a)
-		reported := nearsEnd(c, now)
+		reported := s.nearsEnd(c, now)
 		if reported {
 			out = append(out, endOfAbove(c, now)+". To fix this, "+s.renewalAdvice(&a, now))
 		}

@@ -280,9 +280,10 @@ func halfLife(a *identity.Authority) time.Time {
 }
 
 // due reports whether the active authority is to be replaced: at half its life, or at once if it can sign nothing, or
-// is given up.
+// is given up, or its chain nears its end.
 func (u *upstreamLoop) due(active *identity.Authority, now time.Time) bool {
-	return u.givenUp(active) || whyUnusable(active, now) != "" || !now.Before(halfLife(active))
+	return u.givenUp(active) || whyUnusable(active, now) != "" || !now.Before(halfLife(active)) ||
+		u.chainHasAged(active, now)
 }
 
 // givenUp reports whether an authority belongs to another upstream, or to a root that the upstream has withdrawn.
