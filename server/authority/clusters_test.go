@@ -244,3 +244,33 @@ func TestOtherClustersDoNotStopAStrictTaint(t *testing.T) {
 	wantTodos(true, 0)
 	wantTodos(false, 2)
 }
+
+// companyReports delivers the roots of a company's CA.
+func (s *site) companyReports(roots ...[]byte) {
+	s.loop.receive(&identity.Above{Foreign: identity.Foreign{X509: roots}}, nil)
+	s.run(time.Second)
+}
+
+func TestReplacedRootCountsUntilItLeavesTheBundles(t *testing.T) {
+	const below = "spiffe://example.org/below"
+	s := newSite(t)
+	s.below()
+	s.State.Must(s.srv.downstreams.open(below))
+	report := func(uses ...string) {
+		s.srv.downstreams.setReport(below,
+			clusterBelow{at: s.Now, sequence: s.State.Bundle().Sequence, reportsUse: true, uses: uses})
+	}
+	s.taintNow(x509Kind)
+	second := s.Active(x509Kind)
+	s.up.Rotate(t)
+	s.companyReports(s.up.Root.Raw)
+	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
+	report()
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	s.wantWarning("while the bundle has the old root", "taint --now "+second.ID)
+	s.State.Must(s.srv.revoke(t.Context(), &second))
+	report(second.ID)
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	report()
+	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
+}

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/rpc"
@@ -91,18 +92,21 @@ func (d *downstreams) parties(authorities []string) []usage.Party {
 }
 
 // endedTogether returns the ID and, if that X.509 authority was tainted, the IDs of all other tainted ones. A taint has
-// not reached a downstream cluster that is still below any of them.
+// not reached a downstream cluster that is still below any of them. Nor has it reached one that is below a revoked
+// authority with the same root, because that keeps the root in the downstream cluster's own bundle.
 func (s *Service) endedTogether(id string) []string {
-	var tainted []string
+	old, ok := s.findAuthority(identity.AuthorityX509, id, "")
+	if id == "" || !ok || old.TaintedAt.IsZero() {
+		return []string{id}
+	}
+	var ended []string
 	for _, a := range s.cfg.State.Authorities() {
-		if a.Kind == identity.AuthorityX509 && !a.TaintedAt.IsZero() {
-			tainted = append(tainted, a.ID)
+		keepsRoot := a.State == identity.AuthorityRevoked && rootcert.In(old.Anchor(), a.Anchor())
+		if a.Kind == identity.AuthorityX509 && (!a.TaintedAt.IsZero() || keepsRoot) {
+			ended = append(ended, a.ID)
 		}
 	}
-	if slices.Contains(tainted, id) {
-		return tainted
-	}
-	return []string{id}
+	return ended
 }
 
 // stop makes the streams end.

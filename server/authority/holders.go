@@ -40,11 +40,23 @@ func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replaceme
 		r.Sequence = s.cfg.State.Bundle().Sequence
 	}
 	if active, ok := s.findAuthority(old.Kind, "", identity.AuthorityActive); ok && len(old.Roots) > 0 {
-		r.RootStays = rootcert.In(old.Anchor(), s.upstreamBundle().X509...) ||
-			(active.ID != old.ID && rootcert.In(old.Anchor(), active.Anchor()))
+		r.RootWithdrawn = !rootcert.In(old.Anchor(), s.upstreamBundle().X509...)
+		r.RootKeeper = s.rootKeeper(old)
+		r.RootStays = !r.RootWithdrawn || r.RootKeeper != nil
 		r.NewParent = parentOf(active) != parentOf(old)
 	}
 	return r
+}
+
+// rootKeeper returns an authority that keeps old's root in the bundle after old is revoked, or nil.
+func (s *Service) rootKeeper(old *identity.Authority) *identity.Authority {
+	for _, a := range s.cfg.State.Authorities() {
+		leavesToo := a.State == identity.AuthorityTainted && old.State != identity.AuthorityRevoked
+		if a.ID != old.ID && a.State.Vouched() && !leavesToo && rootcert.In(old.Anchor(), a.Anchor()) {
+			return &a
+		}
+	}
+	return nil
 }
 
 // successorOf returns the authority that began to sign when old stopped, or else the active one.

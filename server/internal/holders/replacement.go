@@ -27,6 +27,10 @@ type Replacement struct {
 	Sequence uint64
 	// RootStays says that Old is below an upstream's root which stays trusted after Old is revoked.
 	RootStays bool
+	// RootWithdrawn says that the upstream no longer publishes that root.
+	RootWithdrawn bool
+	// RootKeeper is another authority below that root, which keeps even a withdrawn root in the bundle; nil: none does.
+	RootKeeper *identity.Authority
 	// NewParent says that the upstream signed the active authority with another key than it signed Old with.
 	NewParent bool
 	// CrossSigned says that members present cross-certificates from earlier roots to the root of New.
@@ -38,6 +42,18 @@ type Replacement struct {
 // keepsRoot reports whether both authorities are below the same root of an upstream.
 func (r *Replacement) keepsRoot() bool {
 	return len(r.Old.Roots) > 0 && (r.New == nil || rootcert.In(r.Old.Anchor(), r.New.Anchor()))
+}
+
+// rootRemedy says how to take the root of a stolen authority out of the bundle.
+func (r *Replacement) rootRemedy() string {
+	switch {
+	case !r.RootWithdrawn || r.RootKeeper == nil:
+		return "replace the upstream's root, and remove the old one from the upstream's roots (docs/UPSTREAM.md)"
+	case r.RootKeeper.State == identity.AuthorityActive:
+		return "switch to the upstream's new root: `countersign bundle rotate --taint`"
+	}
+	return "revoke the authority that keeps the old root in the bundle: `countersign authority taint --now " +
+		r.RootKeeper.ID + "`"
 }
 
 // changesCertificate reports whether holders need another root certificate, which may only extend the one they have.
@@ -116,9 +132,9 @@ func (r *Replacement) judgeDownstream(id string, p usage.Party) Status {
 		}
 	case r.Tainted && r.RootStays:
 		s.State, s.Stranded, s.KeepsRoot = NotYet, true, true
-		s.Why = "the root does not change, so that cluster's proxies accept the old authority's certificates until " +
+		s.Why = "the root stays trusted, so that cluster's proxies accept the old authority's certificates until " +
 			r.Old.NotAfter.UTC().Format(time.RFC3339)
-		const replaceRoot = "the key is stolen, replace the upstream's root (docs/UPSTREAM.md)"
+		replaceRoot := "the key is stolen, " + r.rootRemedy()
 		if s.Todo == "" {
 			s.Todo, s.FollowUp = "if "+replaceRoot, true
 		} else {
@@ -191,8 +207,11 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 	s := Status{Holder: h, State: CannotKnow}
 	onlyWeb := l.Endpoints[identity.ProfileSPIFFE] == ""
 	switch {
+	case r.keepsRoot() && r.Tainted && r.RootWithdrawn && !r.RootStays:
+		s.Why = "it accepts the old authority until it has a bundle without that authority's root"
+		s.Todo = "where the root was copied by hand, replace it"
 	case r.keepsRoot() && r.Tainted:
-		s.State, s.Todo = NotYet, "if the key is stolen, replace the upstream's root (docs/UPSTREAM.md)"
+		s.State, s.Todo = NotYet, "if the key is stolen, "+r.rootRemedy()
 		s.Why = "the root does not change, so the old authority's certificates are accepted there until " +
 			r.Old.NotAfter.UTC().Format(time.RFC3339)
 	case r.keepsRoot() && (h.Kind == Pin || !r.changesCertificate()): // a CA pin names only the key
@@ -216,6 +235,10 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 	if h.Kind == Partner && r.Tainted && r.Old.Kind == identity.AuthorityX509 && !r.keepsRoot() {
 		s.Todo += ". They must also restart their proxies and servers, because connections opened under the old root " +
 			"stay open"
+	}
+	if r.Tainted && r.RootStays && !r.keepsRoot() {
+		s.Why += ". The bundle still has the old root too, so the old authority's certificates are accepted there"
+		s.Todo += ". If the key is stolen, " + r.rootRemedy()
 	}
 	return s
 }

@@ -38,7 +38,7 @@ func (r *Replacement) judgeUpstream(h Holder, p usage.Party) Status {
 	switch {
 	case !r.Tainted:
 		return Status{Holder: h, State: HasIt, Why: "it signs the new authority, so it needs no update"}
-	case !r.RootStays:
+	case r.RootWithdrawn:
 		return Status{Holder: h, State: HasIt, Why: "its bundle does not have the old authority's root"}
 	case r.NewParent:
 		return Status{
