@@ -235,6 +235,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		s.examineLostRoot(x)
 		defer s.examineHolders(ctx, x) // last, because they may be many
 		s.examinePins(x)
+		s.examinePinChanges(x)
 	}
 	for _, kind := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		r, ok := s.rotation(kind)

@@ -78,22 +78,30 @@ func (s *Gates) judgeHolders(ctx context.Context, r *holders.Replacement) []hold
 	return append(s.cfg.Holders.Silent(r), s.cfg.Holders.Reporting(r, parties, s.cfg.Now())...)
 }
 
+// newAuthorityOf returns the authority that a rotation activates, or nil if that does not exist yet.
+func (s *Service) newAuthorityOf(r *identity.Rotation) (fresh *identity.Authority) {
+	if r.New != "" {
+		fresh, _ = s.findAuthority(r.Kind, r.New, "")
+	} else if r.Kind == identity.AuthorityX509 && s.cfg.Upstream != nil { // a renewal may have prepared it
+		fresh, _ = s.findAuthority(r.Kind, "", identity.AuthorityPrepared)
+	}
+	return fresh
+}
+
 // holdersOfRotation reports on a rotation, which need not have begun.
 func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation, dry bool) []*adminv1.TrustHolder {
 	old, ok := s.findAuthority(r.Kind, r.Old, "")
 	if !ok || r.Phase == identity.RotationRolledBack {
 		return nil
 	}
-	var fresh *identity.Authority
-	if r.New != "" {
-		fresh, _ = s.findAuthority(r.Kind, r.New, "")
-	}
+	fresh := s.newAuthorityOf(r)
 	change := s.replacement(old, fresh)
 	change.Tainted, change.Compromised = change.Tainted || r.Taint, r.Compromised
 	if old.State == identity.AuthorityActive && !r.Compromised {
 		change.Wait = cmp.Or(r.AckDeadline, math.MaxInt64)
 	}
 	all := countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed)
+	all = append(all, s.pinChanges(old, fresh)...)
 	for _, a := range s.alsoRevoked(r) {
 		all = append(all, holders.Status{
 			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet,

@@ -171,13 +171,18 @@ func (s *Service) ActivateAuthority(ctx context.Context,
 		return nil, err
 	}
 	g := s.cfg.Gates.ackGate(ctx, a)
+	old, _ := s.findAuthority(a.Kind, "", identity.AuthorityActive)
+	out := answer(a, identity.AuthorityActive, gate{}, false)
 	if req.DryRun {
-		return s.previewStep(ctx, req, a, identity.AuthorityActive, g)
+		out, err = s.previewStep(ctx, req, a, identity.AuthorityActive, g)
+	} else if err = s.checkGate(ctx, req, a, g); err == nil {
+		err = s.activate(ctx, a, false)
 	}
-	if err := s.checkGate(ctx, req, a, g); err != nil {
+	if err != nil {
 		return nil, err
 	}
-	return answer(a, identity.AuthorityActive, gate{}, false), s.activate(ctx, a, false)
+	out.Holders = holdersToWire(s.pinChanges(old, a), req.DryRun)
+	return out, nil
 }
 
 // TaintAuthority makes agents replace all SVIDs of a retired authority. If that is compromised, the leader

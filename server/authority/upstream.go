@@ -356,6 +356,10 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 	u.made = nil
 	u.cfg.Log.Info("created an authority signed by the upstream CA",
 		"upstream", u.up.String(), "authority", a.ID, "state", a.State, "not_after", a.NotAfter)
+	if u.endsPin(active, &a) {
+		u.cfg.Log.Warn("the root is about to change; once the new authority signs, agents need the new ca_pin to start",
+			"old_pin", pinOf(active.Anchor()), "new_pin", pinOf(a.Anchor()))
+	}
 	return nil
 }
 
@@ -375,7 +379,8 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 	root := prepared.Anchor()
 	since, seen := u.since[string(root)]
 	at, _ := u.cfg.Clock.EventTime("prepared "+prepared.ID, prepared.PreparedAt, now)
-	if !at.IsZero() && (!seen || at.Before(since)) {
+	// If the CA pin ends, the wait is also the operator's notice, so it counts even for a root that is long known.
+	if !at.IsZero() && (!seen || at.Before(since) || u.endsPin(active, prepared)) {
 		since, seen = at, true // the root has been in the bundle at least since the authority was prepared
 	}
 	left := u.settle() - now.Sub(since)

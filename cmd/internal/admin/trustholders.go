@@ -80,12 +80,16 @@ func adviceRows(label, message string) (rows [][]string) {
 	return rows
 }
 
-// printHolders prints the holders before and after the progress of a rotation with a taint.
+// printHolders prints the holders before and after the progress of a rotation. Without a taint, it prints only the CA
+// pins that stop working.
 func printHolders(w io.Writer, r *adminv1.Rotation) {
-	if !r.GetTaint() {
-		return
+	var shown []*adminv1.TrustHolder
+	for _, h := range r.GetHolders() {
+		if r.Taint || h.Kind == "agents with the pin" {
+			shown = append(shown, h)
+		}
 	}
-	for _, row := range holderRows(r.Holders) {
+	for _, row := range holderRows(shown) {
 		cli.Linef(w, "%s", strings.Join(row, " "))
 	}
 }
