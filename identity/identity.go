@@ -382,6 +382,8 @@ type Above struct {
 	Ending        []Ending // its authorities that sign no longer
 	Unconstrained bool     // the upstream omits the name constraint that earlier versions of Countersign added
 	Compromised   [][]byte // SHA-256 of each public key that it has revoked as compromised
+	// JWTPublishAhead is how long the clients that poll an upstream cluster's bundle need to fetch a new JWT key.
+	JWTPublishAhead time.Duration
 }
 
 // Below is a downstream cluster's report to its upstream.

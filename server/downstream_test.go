@@ -500,3 +500,17 @@ func TestDownstreamStreamsAreBounded(t *testing.T) {
 		}
 	}
 }
+
+func TestDownstreamLearnsHowLongAKeyMustBePublished(t *testing.T) {
+	t.Parallel()
+	for _, want := range []time.Duration{0, time.Hour} {
+		w := newUpperCluster(t, func(c *Config) {
+			c.Authority.PublishAhead = func(identity.AuthorityKind) time.Duration { return want }
+		})
+		w.downstreamEntry(t, "/below")
+		b, err := w.below(t, "/below").stream.Recv()
+		if got := b.GetJwtPublishAheadMs(); err != nil || got != want.Milliseconds() {
+			t.Errorf("got %d ms and the error %v, want %v", got, err, want)
+		}
+	}
+}

@@ -207,6 +207,7 @@ func (c *Countersign) convertBundle(w *workloadv1.Bundle) (*identity.Above, erro
 		Ending: b.Ending, Unconstrained: w.GetUnconstrained(), Compromised: w.GetCompromisedKeys(),
 	}
 	f.CrossChains = w.GetCrossChains()
+	f.JWTPublishAhead = time.Duration(w.GetJwtPublishAheadMs()) * time.Millisecond
 	for kid, key := range b.JWT {
 		f.JWT = append(f.JWT, identity.JWTKey{ID: kid, PublicKey: key})
 	}

@@ -107,7 +107,17 @@ func (s *Service) upstreamParty(authority string) []usage.Party {
 			p.Sequence = 0
 		}
 	}
+	if at := s.upstream.publishedAt(authority); !at.IsZero() && above.JWTPublishAhead > 0 {
+		p.Until = at.Add(above.JWTPublishAhead)
+	}
 	return []usage.Party{p}
+}
+
+// knownEarlier reports whether a key of the upstream's bundle is not news, because the state has it or because this is
+// the first contact. The state's copy omits our own keys, so a new leader begins the wait for those again.
+func (s *Service) knownEarlier(id string) bool {
+	stored := s.upstreamBundle().JWT
+	return len(stored) == 0 || slices.ContainsFunc(stored, func(k identity.JWTKey) bool { return k.ID == id })
 }
 
 // acknowledge records when all parties have the upstream's latest bundle. It reports whether any party is still
@@ -133,8 +143,8 @@ func (u *upstreamLoop) acknowledge(ctx context.Context) (waits bool) {
 	return false
 }
 
-// publishing reports whether this cluster's own partners and ACME hosts still need time to fetch a new root. They also
-// verify the upstream's workloads.
+// publishing reports whether this cluster's own partners and ACME hosts still need time to fetch a new root or JWT
+// key. They also verify the upstream's workloads.
 func (u *upstreamLoop) publishing(now time.Time) bool {
 	active, ok := u.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if !ok {
@@ -147,7 +157,11 @@ func (u *upstreamLoop) publishing(now time.Time) bool {
 			return true
 		}
 	}
-	return false
+	needed, _ = u.cfg.Gates.fetchTime(identity.AuthorityJWT, false)
+	return slices.ContainsFunc(u.upstreamBundle().JWT, func(k identity.JWTKey) bool {
+		since := u.upstream.publishedAt(k.ID)
+		return !since.After(now) && now.Sub(since) < needed
+	})
 }
 
 // followEnd begins a rotation when the authority above that signed ours ends. followTaint handles a taint.

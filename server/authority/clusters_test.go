@@ -274,3 +274,43 @@ func TestReplacedRootCountsUntilItLeavesTheBundles(t *testing.T) {
 	report()
 	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
 }
+
+func TestJWTRotationWaitsForTheUpstreamsPartners(t *testing.T) {
+	const jwt, ahead = identity.AuthorityJWT, 15 * time.Minute
+	for compromised, wait := range map[bool]time.Duration{false: ahead, true: ackSettle} {
+		s := newSite(t)
+		s.State.Must(s.srv.EnsureAuthorities(t.Context()))
+		s.publish()
+		old := s.Active(jwt).ID
+		s.begin(jwt, func(r *identity.Rotation) { r.Compromised = compromised })
+		s.led(jwt)
+		published := s.Now.Add(time.Hour)
+		s.Now = published
+		s.publish()
+		s.loop.latest.JWTPublishAhead = ahead
+		for _, after := range []time.Duration{0, wait - time.Second, wait} {
+			s.Now = published.Add(after)
+			s.led(jwt)
+			if got, want := s.Active(jwt).ID != old, after == wait; got != want {
+				t.Errorf("compromised %t, after %v: the new key signs = %t, want %t", compromised, after, got, want)
+			}
+		}
+	}
+}
+
+func TestSiteAcknowledgesAJWTKeyAfterItsOwnConsumers(t *testing.T) {
+	s := newSite(t)
+	s.withHolders().Settings = holders.Settings{OIDCIssuer: "issuer", OIDCFetchTime: 10 * time.Second}
+	s.publish()
+	_, key := servertest.NewKey(t)
+	next := *s.loop.latest
+	next.Sequence++
+	next.JWT = append(next.JWT, identity.JWTKey{ID: "next", PublicKey: key})
+	s.loop.receive(&next, nil)
+	for _, want := range []bool{false, true} {
+		s.run(9 * time.Second)
+		if got := s.loop.acked == next.Sequence; got != want {
+			t.Errorf("acknowledged = %t, want %t", got, want)
+		}
+	}
+}

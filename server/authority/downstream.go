@@ -252,6 +252,8 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 			out := api.BundleToWire(b)
 			out.CrossChains = cross
 			out.Unconstrained = free
+			ahead, _ := s.cfg.Gates.fetchTime(identity.AuthorityJWT, false) // a new key always causes a new bundle
+			out.JwtPublishAheadMs = ahead.Milliseconds()
 			out.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
 			if err := stream.Send(out); err != nil {
 				return err

@@ -193,6 +193,10 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 	if at := since.Add(s.cfg.Settle); now.Before(at) {
 		g.wait(at, "settling", "workloads need time to load the new bundle")
 	}
+	if fetched := c.Parties[holders.UpstreamParty].Until; !fetched.IsZero() && !r.Compromised {
+		g.after(clock.Sooner(fetched, prepared.Add(defaultAckDeadline)), now, holders.UpstreamParty,
+			"the upstream cluster's federated trust domains and OIDC consumers need time to fetch the new key")
+	}
 	if s.cfg.SPIRELacks != nil {
 		if why := s.cfg.SPIRELacks(a); why != "" { // no ordinary deadline ends this wait: every call would fail
 			g.waitMember("spire", "%s", why)

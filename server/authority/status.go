@@ -46,12 +46,36 @@ type upstreamHealth struct {
 	followFailedAt, signFailedAt time.Time // when the errors began
 
 	bundle *identity.Above // the upstream's last; nil: none has arrived
+	// keySince holds when this leader first saw each JWT key of that bundle, by ID. It is zero for a key known earlier.
+	keySince map[string]time.Time
 }
 
 func (h *upstreamHealth) setBundle(b *identity.Above) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.bundle = b
+}
+
+// noteKeys records when the upstream's JWT keys appeared.
+func (h *upstreamHealth) noteKeys(keys []identity.JWTKey, knownEarlier func(id string) bool, now time.Time) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	since := make(map[string]time.Time, len(keys))
+	for _, k := range keys {
+		at, seen := h.keySince[k.ID]
+		if !seen && !knownEarlier(k.ID) {
+			at = now
+		}
+		since[k.ID] = at
+	}
+	h.keySince = since
+}
+
+// publishedAt returns when a JWT key appeared in the upstream's bundle; zero: it is not there, or was known earlier.
+func (h *upstreamHealth) publishedAt(id string) time.Time {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.keySince[id]
 }
 
 // lastBundle returns the upstream's last bundle, or nil, and whether the leader still follows the upstream.

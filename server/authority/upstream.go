@@ -163,6 +163,7 @@ func (u *upstreamLoop) receive(f *identity.Above, err error) {
 	if err != nil || f == nil {
 		return
 	}
+	u.upstream.noteKeys(f.JWT, u.knownEarlier, u.cfg.Now())
 	u.upstream.setBundle(f)
 	lost := u.belowLostRoots(f)
 	u.mu.Lock()

@@ -768,9 +768,12 @@ type Bundle struct {
 	SpireJwtAuthorities  []*JWTKey `protobuf:"bytes,10,rep,name=spire_jwt_authorities,json=spireJwtAuthorities,proto3" json:"spire_jwt_authorities,omitempty"`
 	// Only on the stream to a cluster below: for each root, the cross-certificates that lead to it from earlier roots, as
 	// concatenated DER. The first certificate has the key of that root.
-	CrossChains   [][]byte `protobuf:"bytes,11,rep,name=cross_chains,json=crossChains,proto3" json:"cross_chains,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CrossChains [][]byte `protobuf:"bytes,11,rep,name=cross_chains,json=crossChains,proto3" json:"cross_chains,omitempty"`
+	// Only on the stream to a cluster below: how long a new JWT key must be in this bundle before it signs, so that
+	// federated trust domains and OIDC consumers have fetched it.
+	JwtPublishAheadMs int64 `protobuf:"varint,12,opt,name=jwt_publish_ahead_ms,json=jwtPublishAheadMs,proto3" json:"jwt_publish_ahead_ms,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Bundle) Reset() {
@@ -878,6 +881,13 @@ func (x *Bundle) GetCrossChains() [][]byte {
 		return x.CrossChains
 	}
 	return nil
+}
+
+func (x *Bundle) GetJwtPublishAheadMs() int64 {
+	if x != nil {
+		return x.JwtPublishAheadMs
+	}
+	return 0
 }
 
 type JWTKey struct {
@@ -1430,7 +1440,7 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x04hint\x18\x05 \x01(\tR\x04hint\x127\n" +
 	"\tissued_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\bissuedAt\x129\n" +
 	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xfe\x04\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xaf\x05\n" +
 	"\x06Bundle\x12!\n" +
 	"\ftrust_domain\x18\x01 \x01(\tR\vtrustDomain\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x120\n" +
@@ -1443,7 +1453,8 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x16spire_x509_authorities\x18\t \x03(\fR\x14spireX509Authorities\x12S\n" +
 	"\x15spire_jwt_authorities\x18\n" +
 	" \x03(\v2\x1f.countersign.workload.v1.JWTKeyR\x13spireJwtAuthorities\x12!\n" +
-	"\fcross_chains\x18\v \x03(\fR\vcrossChains\x1aO\n" +
+	"\fcross_chains\x18\v \x03(\fR\vcrossChains\x12/\n" +
+	"\x14jwt_publish_ahead_ms\x18\f \x01(\x03R\x11jwtPublishAheadMs\x1aO\n" +
 	"\x06Ending\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\atainted\x18\x02 \x01(\bR\atainted\x12\x1b\n" +

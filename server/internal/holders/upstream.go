@@ -12,7 +12,8 @@ import (
 // publishes our keys. It takes no revocation or taint from us, because a downstream cluster must have no power over it.
 
 // UpstreamParty names the upstream cluster in a census, in a gate and for --ignore. Its Sequence in a census is that of
-// our bundle if it has exactly our current JWT keys, and otherwise 0.
+// our bundle if it has exactly our current JWT keys, and otherwise 0. Its Until is when the clients that poll the
+// upstream's bundle have the key.
 const UpstreamParty = "ca.upstream"
 
 // HasUpstreamCluster reports whether the upstream is a Countersign cluster. No other upstream publishes JWT keys or
