@@ -84,3 +84,11 @@ func (r *Rotation) Check() error {
 // LastResort reports whether a deadline of the rotation counts for members too: the old authority is compromised, or
 // about to expire. Otherwise the rotation skips a member only if Ignore names it.
 func (r *Rotation) LastResort() bool { return r.Compromised || !r.NotBefore.IsZero() }
+
+// LeftRoot records that the cluster left a root of its upstream CA after a compromise. It needs feature level 8.
+type LeftRoot struct {
+	Pin string `json:"pin"` // the root's CA pin, which names its public key
+	// Allowed says that an admin has let the root return. That covers only the taints up to Revision.
+	Allowed  bool   `json:"allowed,omitempty"`
+	Revision uint64 `json:"revision,omitempty"`
+}

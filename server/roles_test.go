@@ -64,7 +64,7 @@ func roleOfRPC() map[string]identity.AdminRole {
 			Preview/CreateEntry Preview/UpdateEntry Preview/DeleteEntry Mint/MintX509 Mint/MintJWT`,
 		identity.AdminSecurity: `Admin/AddKubeCluster Admin/DeleteKubeCluster Admin/RotateSeal Admin/RewrapSeal Admin/DropSeal Admin/RemoveMember Admin/SaveBackup BackupReceipts/ConfirmBackup
 			Preview/AddKubeCluster Preview/DeleteKubeCluster Preview/RemoveMember Preview/RotateSeal Preview/DropSeal
-			Federation/CreateFederation Federation/UpdateFederation Federation/DeleteFederation Trust/Rotate Trust/ChangeRotation Trust/Rollback Trust/PrepareAuthority Trust/ActivateAuthority Trust/TaintAuthority Trust/RevokeAuthority
+			Federation/CreateFederation Federation/UpdateFederation Federation/DeleteFederation Trust/Rotate Trust/ChangeRotation Trust/Rollback Trust/AllowRoot Trust/PrepareAuthority Trust/ActivateAuthority Trust/TaintAuthority Trust/RevokeAuthority
 			Databases/AddDatabase Databases/ResumeDatabase Databases/DeleteDatabase Providers/AddProvider Providers/DeleteProvider
 			Providers/PreviewAddProvider Providers/PreviewDeleteProvider
 			Roles/PutRoleBinding Roles/DeleteRoleBinding Scopes/CreateScope Scopes/UpdateScope Scopes/DeleteScope

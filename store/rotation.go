@@ -53,3 +53,13 @@ func (w *Writer) PutRotation(ctx context.Context, now time.Time, r identity.Rota
 	}
 	return propose[identity.Rotation](ctx, w, putRotation, now, putRotationData{Rotation: r, IfRevision: ifRevision})
 }
+
+// LeftRoots returns the upstream's roots that the cluster has left after a compromise.
+func (s *Store) LeftRoots() []identity.LeftRoot { return leftRootTable.readAll(s) }
+
+// PutLeftRoot creates a record if its Revision is zero (or returns ErrExists), and otherwise replaces the record that
+// has this revision (or returns ErrPrecondition).
+func (w *Writer) PutLeftRoot(ctx context.Context, r identity.LeftRoot) error {
+	_, err := leftRootTable.proposePut(ctx, w, r, r.Revision != 0, r.Revision)
+	return err
+}

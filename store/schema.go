@@ -54,6 +54,9 @@ const (
 	kindTombstone
 	kindRenewedToken
 	kindStranded
+
+	// From level 8 on.
+	kindLeftRoot
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -71,6 +74,7 @@ var tables = []anyTable{
 	&tombstoneTable,
 	&renewedTokenTable,
 	&strandedTable,
+	&leftRootTable,
 }
 
 var entryTable = table[entryRecord]{
@@ -193,6 +197,15 @@ var rotationTable = table[identity.Rotation]{
 	sample:    `{"kind":"x509","phase":"prepare"}`,
 	check:     (*identity.Rotation).Check,
 	revision:  func(r *identity.Rotation) uint64 { return r.Revision },
+	notify:    func(c *identity.Change, _ string) { c.Rotation = true },
+}
+
+var leftRootTable = table[identity.LeftRoot]{
+	tableInfo: tableInfo{kind: kindLeftRoot, bucket: "left_roots", level: level8},
+	name:      "left_root",
+	key:       func(r *identity.LeftRoot) string { return r.Pin },
+	sample:    `{"pin":"sha256:00","allowed":true}`,
+	stamp:     func(r *identity.LeftRoot) *uint64 { return &r.Revision },
 	notify:    func(c *identity.Change, _ string) { c.Rotation = true },
 }
 

@@ -213,6 +213,22 @@ func (o older) RoleBindings() []identity.RoleBinding {
 	return nil
 }
 
+func (o older) LeftRoots() []identity.LeftRoot {
+	if has, ok := o.given.(interface{ LeftRoots() []identity.LeftRoot }); ok {
+		return has.LeftRoots()
+	}
+	return nil
+}
+
+func (o older) PutLeftRoot(ctx context.Context, r identity.LeftRoot) error {
+	if has, ok := o.given.(interface {
+		PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
+	}); ok {
+		return has.PutLeftRoot(ctx, r)
+	}
+	return errors.ErrUnsupported
+}
+
 func (o older) Rotations() []identity.Rotation {
 	if has, ok := o.given.(interface{ Rotations() []identity.Rotation }); ok {
 		return has.Rotations()

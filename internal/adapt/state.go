@@ -35,6 +35,8 @@ type State interface {
 	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
 	Foreign() []identity.Foreign
 	History() epoch.History
+	LeftRoots() []identity.LeftRoot
+	PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
 	Level() uint32
 	Members() []identity.Member
 	Provider(name string) (*identity.Provider, bool)

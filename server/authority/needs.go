@@ -1,6 +1,8 @@
 package authority
 
 import (
+	"context"
+
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
 )
@@ -18,6 +20,8 @@ type fullState interface {
 
 type addedState interface {
 	ACMEAccounts() []identity.ACMEAccount
+	LeftRoots() []identity.LeftRoot
+	PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
 }
 
 func resolve(cfg Config) needs {

@@ -130,6 +130,7 @@ func (s *Service) LeadRotations(ctx context.Context) {
 			s.rotations.setProblem(kind, problem)
 			wait = min(wait, next)
 		}
+		errs = append(errs, s.recordLeftRoots(ctx))
 		return wait, errors.Join(errs...)
 	})
 }

@@ -2,6 +2,7 @@ package authority
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -137,12 +138,17 @@ func (u *upstreamLoop) follow(ctx context.Context) {
 		u.nextKeys = keys
 		u.mu.Unlock()
 		u.WakeUpstream()
-		err := u.up.Follow(ctx, keys, func(f *identity.Above, err error) {
-			if err == nil {
+		// A rejected root ends the attempt, so that a later one finds out whether an admin has allowed that root.
+		attempt, reject := context.WithCancelCause(ctx)
+		defer reject(nil)
+		err := u.up.Follow(attempt, keys, func(f *identity.Above, err error) {
+			if rejection := u.receiveAccepted(f, err); rejection != nil {
+				reject(rejection)
+			} else if err == nil {
 				healthy()
 			}
-			u.receive(f, err)
 		})
+		err = cmp.Or(context.Cause(attempt), err)
 		if err == nil {
 			err = errors.New("this member unexpectedly stopped receiving root certificate updates from the upstream CA")
 		}
@@ -329,6 +335,12 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 		u.made = nil
 		return errUpstreamRevoked
 	}
+	accepted, rejection := u.acceptedRoots(a.Roots)
+	if !contains(accepted, a.Anchor()) {
+		u.made = nil
+		return rejection
+	}
+	a.Roots = accepted // the bundle may fall back on this list
 	// an upstream member's version or configuration adds the constraint, so retrying would not help
 	if free && u.constrained(&a) {
 		u.constrains, u.made = active.ID, nil

@@ -388,6 +388,11 @@ var calls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminSecurity, doors: evenIfTainted(),
 		Action: "admin.change_rotation", Mode: AuditChange, On: kindOn, With: rotateDetails,
 	},
+	adminv1.Trust_AllowRoot_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminSecurity,
+		Action: "admin.allow_root", Mode: AuditChange, With: rotateDetails,
+		On: func(req any) []string { return []string{req.(*adminv1.AllowRootRequest).Pin} },
+	},
 	adminv1.Trust_Rollback_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminSecurity,
 		Action: "admin.rollback_rotation", Mode: AuditChange, On: kindOn, With: rotateDetails,

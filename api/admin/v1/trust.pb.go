@@ -845,6 +845,110 @@ func (x *AuthorityResponse) GetHolders() []*TrustHolder {
 	return nil
 }
 
+type AllowRootRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Pin           string                 `protobuf:"bytes,1,opt,name=pin,proto3" json:"pin,omitempty"` // the root's CA pin
+	DryRun        bool                   `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AllowRootRequest) Reset() {
+	*x = AllowRootRequest{}
+	mi := &file_api_admin_v1_trust_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AllowRootRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AllowRootRequest) ProtoMessage() {}
+
+func (x *AllowRootRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_trust_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AllowRootRequest.ProtoReflect.Descriptor instead.
+func (*AllowRootRequest) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *AllowRootRequest) GetPin() string {
+	if x != nil {
+		return x.Pin
+	}
+	return ""
+}
+
+func (x *AllowRootRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type AllowRootResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Pin           string                 `protobuf:"bytes,1,opt,name=pin,proto3" json:"pin,omitempty"`
+	DryRun        bool                   `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AllowRootResponse) Reset() {
+	*x = AllowRootResponse{}
+	mi := &file_api_admin_v1_trust_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AllowRootResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AllowRootResponse) ProtoMessage() {}
+
+func (x *AllowRootResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_trust_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AllowRootResponse.ProtoReflect.Descriptor instead.
+func (*AllowRootResponse) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_trust_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *AllowRootResponse) GetPin() string {
+	if x != nil {
+		return x.Pin
+	}
+	return ""
+}
+
+func (x *AllowRootResponse) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
 type Gate_Waiting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // SPIFFE ID, a member's name, or what a time is waited for
@@ -856,7 +960,7 @@ type Gate_Waiting struct {
 
 func (x *Gate_Waiting) Reset() {
 	*x = Gate_Waiting{}
-	mi := &file_api_admin_v1_trust_proto_msgTypes[10]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -868,7 +972,7 @@ func (x *Gate_Waiting) String() string {
 func (*Gate_Waiting) ProtoMessage() {}
 
 func (x *Gate_Waiting) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_trust_proto_msgTypes[10]
+	mi := &file_api_admin_v1_trust_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -983,7 +1087,13 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x04gate\x18\x04 \x01(\v2\x1a.countersign.admin.v1.GateR\x04gate\x12\x17\n" +
 	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12\x18\n" +
 	"\arefusal\x18\x06 \x01(\tR\arefusal\x12;\n" +
-	"\aholders\x18\a \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders2\xce\x06\n" +
+	"\aholders\x18\a \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders\"=\n" +
+	"\x10AllowRootRequest\x12\x10\n" +
+	"\x03pin\x18\x01 \x01(\tR\x03pin\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\">\n" +
+	"\x11AllowRootResponse\x12\x10\n" +
+	"\x03pin\x18\x01 \x01(\tR\x03pin\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun2\xac\a\n" +
 	"\x05Trust\x12M\n" +
 	"\x06Rotate\x12#.countersign.admin.v1.RotateRequest\x1a\x1e.countersign.admin.v1.Rotation\x12X\n" +
 	"\vGetRotation\x12%.countersign.admin.v1.RotationRequest\x1a\".countersign.admin.v1.RotationList\x12X\n" +
@@ -993,7 +1103,8 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x10PrepareAuthority\x12&.countersign.admin.v1.AuthorityRequest\x1a'.countersign.admin.v1.AuthorityResponse\x12d\n" +
 	"\x11ActivateAuthority\x12&.countersign.admin.v1.AuthorityRequest\x1a'.countersign.admin.v1.AuthorityResponse\x12a\n" +
 	"\x0eTaintAuthority\x12&.countersign.admin.v1.AuthorityRequest\x1a'.countersign.admin.v1.AuthorityResponse\x12b\n" +
-	"\x0fRevokeAuthority\x12&.countersign.admin.v1.AuthorityRequest\x1a'.countersign.admin.v1.AuthorityResponseB1Z/countersign.io/countersign/api/admin/v1;adminv1b\x06proto3"
+	"\x0fRevokeAuthority\x12&.countersign.admin.v1.AuthorityRequest\x1a'.countersign.admin.v1.AuthorityResponse\x12\\\n" +
+	"\tAllowRoot\x12&.countersign.admin.v1.AllowRootRequest\x1a'.countersign.admin.v1.AllowRootResponseB1Z/countersign.io/countersign/api/admin/v1;adminv1b\x06proto3"
 
 var (
 	file_api_admin_v1_trust_proto_rawDescOnce sync.Once
@@ -1007,7 +1118,7 @@ func file_api_admin_v1_trust_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_trust_proto_rawDescData
 }
 
-var file_api_admin_v1_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_api_admin_v1_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_api_admin_v1_trust_proto_goTypes = []any{
 	(*RotateRequest)(nil),         // 0: countersign.admin.v1.RotateRequest
 	(*RotationRequest)(nil),       // 1: countersign.admin.v1.RotationRequest
@@ -1019,27 +1130,29 @@ var file_api_admin_v1_trust_proto_goTypes = []any{
 	(*Gate)(nil),                  // 7: countersign.admin.v1.Gate
 	(*AuthorityRequest)(nil),      // 8: countersign.admin.v1.AuthorityRequest
 	(*AuthorityResponse)(nil),     // 9: countersign.admin.v1.AuthorityResponse
-	(*Gate_Waiting)(nil),          // 10: countersign.admin.v1.Gate.Waiting
-	(*durationpb.Duration)(nil),   // 11: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(*AllowRootRequest)(nil),      // 10: countersign.admin.v1.AllowRootRequest
+	(*AllowRootResponse)(nil),     // 11: countersign.admin.v1.AllowRootResponse
+	(*Gate_Waiting)(nil),          // 12: countersign.admin.v1.Gate.Waiting
+	(*durationpb.Duration)(nil),   // 13: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
 }
 var file_api_admin_v1_trust_proto_depIdxs = []int32{
-	11, // 0: countersign.admin.v1.RotateRequest.ack_deadline:type_name -> google.protobuf.Duration
-	11, // 1: countersign.admin.v1.RotateRequest.use_deadline:type_name -> google.protobuf.Duration
+	13, // 0: countersign.admin.v1.RotateRequest.ack_deadline:type_name -> google.protobuf.Duration
+	13, // 1: countersign.admin.v1.RotateRequest.use_deadline:type_name -> google.protobuf.Duration
 	5,  // 2: countersign.admin.v1.RotationList.rotations:type_name -> countersign.admin.v1.Rotation
-	11, // 3: countersign.admin.v1.ChangeRotationRequest.ack_deadline:type_name -> google.protobuf.Duration
-	11, // 4: countersign.admin.v1.ChangeRotationRequest.use_deadline:type_name -> google.protobuf.Duration
-	12, // 5: countersign.admin.v1.Rotation.started_at:type_name -> google.protobuf.Timestamp
-	12, // 6: countersign.admin.v1.Rotation.phase_at:type_name -> google.protobuf.Timestamp
-	12, // 7: countersign.admin.v1.Rotation.not_before:type_name -> google.protobuf.Timestamp
-	12, // 8: countersign.admin.v1.Rotation.deadline:type_name -> google.protobuf.Timestamp
+	13, // 3: countersign.admin.v1.ChangeRotationRequest.ack_deadline:type_name -> google.protobuf.Duration
+	13, // 4: countersign.admin.v1.ChangeRotationRequest.use_deadline:type_name -> google.protobuf.Duration
+	14, // 5: countersign.admin.v1.Rotation.started_at:type_name -> google.protobuf.Timestamp
+	14, // 6: countersign.admin.v1.Rotation.phase_at:type_name -> google.protobuf.Timestamp
+	14, // 7: countersign.admin.v1.Rotation.not_before:type_name -> google.protobuf.Timestamp
+	14, // 8: countersign.admin.v1.Rotation.deadline:type_name -> google.protobuf.Timestamp
 	7,  // 9: countersign.admin.v1.Rotation.gate:type_name -> countersign.admin.v1.Gate
 	6,  // 10: countersign.admin.v1.Rotation.holders:type_name -> countersign.admin.v1.TrustHolder
-	10, // 11: countersign.admin.v1.Gate.waiting:type_name -> countersign.admin.v1.Gate.Waiting
-	11, // 12: countersign.admin.v1.AuthorityRequest.use_deadline:type_name -> google.protobuf.Duration
+	12, // 11: countersign.admin.v1.Gate.waiting:type_name -> countersign.admin.v1.Gate.Waiting
+	13, // 12: countersign.admin.v1.AuthorityRequest.use_deadline:type_name -> google.protobuf.Duration
 	7,  // 13: countersign.admin.v1.AuthorityResponse.gate:type_name -> countersign.admin.v1.Gate
 	6,  // 14: countersign.admin.v1.AuthorityResponse.holders:type_name -> countersign.admin.v1.TrustHolder
-	12, // 15: countersign.admin.v1.Gate.Waiting.until:type_name -> google.protobuf.Timestamp
+	14, // 15: countersign.admin.v1.Gate.Waiting.until:type_name -> google.protobuf.Timestamp
 	0,  // 16: countersign.admin.v1.Trust.Rotate:input_type -> countersign.admin.v1.RotateRequest
 	1,  // 17: countersign.admin.v1.Trust.GetRotation:input_type -> countersign.admin.v1.RotationRequest
 	1,  // 18: countersign.admin.v1.Trust.WatchRotation:input_type -> countersign.admin.v1.RotationRequest
@@ -1049,17 +1162,19 @@ var file_api_admin_v1_trust_proto_depIdxs = []int32{
 	8,  // 22: countersign.admin.v1.Trust.ActivateAuthority:input_type -> countersign.admin.v1.AuthorityRequest
 	8,  // 23: countersign.admin.v1.Trust.TaintAuthority:input_type -> countersign.admin.v1.AuthorityRequest
 	8,  // 24: countersign.admin.v1.Trust.RevokeAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	5,  // 25: countersign.admin.v1.Trust.Rotate:output_type -> countersign.admin.v1.Rotation
-	2,  // 26: countersign.admin.v1.Trust.GetRotation:output_type -> countersign.admin.v1.RotationList
-	5,  // 27: countersign.admin.v1.Trust.WatchRotation:output_type -> countersign.admin.v1.Rotation
-	5,  // 28: countersign.admin.v1.Trust.ChangeRotation:output_type -> countersign.admin.v1.Rotation
-	5,  // 29: countersign.admin.v1.Trust.Rollback:output_type -> countersign.admin.v1.Rotation
-	9,  // 30: countersign.admin.v1.Trust.PrepareAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	9,  // 31: countersign.admin.v1.Trust.ActivateAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	9,  // 32: countersign.admin.v1.Trust.TaintAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	9,  // 33: countersign.admin.v1.Trust.RevokeAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	25, // [25:34] is the sub-list for method output_type
-	16, // [16:25] is the sub-list for method input_type
+	10, // 25: countersign.admin.v1.Trust.AllowRoot:input_type -> countersign.admin.v1.AllowRootRequest
+	5,  // 26: countersign.admin.v1.Trust.Rotate:output_type -> countersign.admin.v1.Rotation
+	2,  // 27: countersign.admin.v1.Trust.GetRotation:output_type -> countersign.admin.v1.RotationList
+	5,  // 28: countersign.admin.v1.Trust.WatchRotation:output_type -> countersign.admin.v1.Rotation
+	5,  // 29: countersign.admin.v1.Trust.ChangeRotation:output_type -> countersign.admin.v1.Rotation
+	5,  // 30: countersign.admin.v1.Trust.Rollback:output_type -> countersign.admin.v1.Rotation
+	9,  // 31: countersign.admin.v1.Trust.PrepareAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 32: countersign.admin.v1.Trust.ActivateAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 33: countersign.admin.v1.Trust.TaintAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 34: countersign.admin.v1.Trust.RevokeAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	11, // 35: countersign.admin.v1.Trust.AllowRoot:output_type -> countersign.admin.v1.AllowRootResponse
+	26, // [26:36] is the sub-list for method output_type
+	16, // [16:26] is the sub-list for method input_type
 	16, // [16:16] is the sub-list for extension type_name
 	16, // [16:16] is the sub-list for extension extendee
 	0,  // [0:16] is the sub-list for field type_name
@@ -1076,7 +1191,7 @@ func file_api_admin_v1_trust_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_trust_proto_rawDesc), len(file_api_admin_v1_trust_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

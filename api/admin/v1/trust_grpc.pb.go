@@ -30,6 +30,7 @@ const (
 	Trust_ActivateAuthority_FullMethodName = "/countersign.admin.v1.Trust/ActivateAuthority"
 	Trust_TaintAuthority_FullMethodName    = "/countersign.admin.v1.Trust/TaintAuthority"
 	Trust_RevokeAuthority_FullMethodName   = "/countersign.admin.v1.Trust/RevokeAuthority"
+	Trust_AllowRoot_FullMethodName         = "/countersign.admin.v1.Trust/AllowRoot"
 )
 
 // TrustClient is the client API for Trust service.
@@ -51,6 +52,8 @@ type TrustClient interface {
 	ActivateAuthority(ctx context.Context, in *AuthorityRequest, opts ...grpc.CallOption) (*AuthorityResponse, error)
 	TaintAuthority(ctx context.Context, in *AuthorityRequest, opts ...grpc.CallOption) (*AuthorityResponse, error)
 	RevokeAuthority(ctx context.Context, in *AuthorityRequest, opts ...grpc.CallOption) (*AuthorityResponse, error)
+	// AllowRoot lets the upstream CA bring back a root that the cluster has left after a compromise.
+	AllowRoot(ctx context.Context, in *AllowRootRequest, opts ...grpc.CallOption) (*AllowRootResponse, error)
 }
 
 type trustClient struct {
@@ -160,6 +163,16 @@ func (c *trustClient) RevokeAuthority(ctx context.Context, in *AuthorityRequest,
 	return out, nil
 }
 
+func (c *trustClient) AllowRoot(ctx context.Context, in *AllowRootRequest, opts ...grpc.CallOption) (*AllowRootResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AllowRootResponse)
+	err := c.cc.Invoke(ctx, Trust_AllowRoot_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TrustServer is the server API for Trust service.
 // All implementations must embed UnimplementedTrustServer
 // for forward compatibility.
@@ -179,6 +192,8 @@ type TrustServer interface {
 	ActivateAuthority(context.Context, *AuthorityRequest) (*AuthorityResponse, error)
 	TaintAuthority(context.Context, *AuthorityRequest) (*AuthorityResponse, error)
 	RevokeAuthority(context.Context, *AuthorityRequest) (*AuthorityResponse, error)
+	// AllowRoot lets the upstream CA bring back a root that the cluster has left after a compromise.
+	AllowRoot(context.Context, *AllowRootRequest) (*AllowRootResponse, error)
 	mustEmbedUnimplementedTrustServer()
 }
 
@@ -215,6 +230,9 @@ func (UnimplementedTrustServer) TaintAuthority(context.Context, *AuthorityReques
 }
 func (UnimplementedTrustServer) RevokeAuthority(context.Context, *AuthorityRequest) (*AuthorityResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RevokeAuthority not implemented")
+}
+func (UnimplementedTrustServer) AllowRoot(context.Context, *AllowRootRequest) (*AllowRootResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AllowRoot not implemented")
 }
 func (UnimplementedTrustServer) mustEmbedUnimplementedTrustServer() {}
 func (UnimplementedTrustServer) testEmbeddedByValue()               {}
@@ -392,6 +410,24 @@ func _Trust_RevokeAuthority_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Trust_AllowRoot_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AllowRootRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TrustServer).AllowRoot(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Trust_AllowRoot_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TrustServer).AllowRoot(ctx, req.(*AllowRootRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Trust_ServiceDesc is the grpc.ServiceDesc for Trust service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -430,6 +466,10 @@ var Trust_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RevokeAuthority",
 			Handler:    _Trust_RevokeAuthority_Handler,
+		},
+		{
+			MethodName: "AllowRoot",
+			Handler:    _Trust_AllowRoot_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -25,7 +25,7 @@ import (
 // ownReports are the commands whose standard output says what they did.
 var ownReports = []string{
 	"authority taint", "bundle activate", "bundle change", "bundle prepare", "bundle revoke", "bundle rollback",
-	"bundle rotate", "bundle set", "bundle taint", "jwt mint", "seal drop",
+	"bundle rotate", "bundle set", "bundle taint", "jwt mint", "seal drop", "bundle allow-root",
 }
 
 func TestPromiseOfConfirmations(t *testing.T) {

@@ -31,7 +31,7 @@ var strictChanges = map[judge][]string{
 	byNewMember: {"database add", "database update"},
 	byCommand: {
 		"authority taint", "bundle activate", "bundle change", "bundle prepare", "bundle revoke", "bundle rollback",
-		"bundle rotate", "bundle set", "bundle taint", "federation create", "federation update",
+		"bundle rotate", "bundle set", "bundle taint", "federation create", "federation update", "bundle allow-root",
 	},
 }
 

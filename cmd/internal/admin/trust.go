@@ -52,6 +52,7 @@ func trustCommands(a *admin) []*cobra.Command {
 		taintCommand(a, "bundle"),
 		stepCommand(a, "revoke", "Remove an old authority from the bundle, once no valid SVID depends on it", "[ID]",
 			func(c adminv1.TrustClient) step { return c.RevokeAuthority }),
+		allowRootCommand(a),
 	}
 }
 
@@ -69,6 +70,8 @@ func rotateCommand(a *admin) *cobra.Command {
 
 The rotation continues after this command exits. countersign bundle rollback undoes it until the old authority is
 revoked. Existing SVIDs are renewed at half of their lifetime as usual, or immediately with --taint.
+
+If a scheduled rotation is waiting for its date, this command replaces it, and discards its prepared key.
 
 The rotation waits for a stopped agent until the agent returns or a deadline passes (--ack-deadline, --use-deadline).
 To skip the agent, name it with --ignore, here or in countersign bundle change.

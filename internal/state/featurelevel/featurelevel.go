@@ -126,4 +126,6 @@ const (
 const (
 	// LargeFederatedBundles lets the bundle of a federated trust domain have as many keys as that of a migration.
 	LargeFederatedBundles = 8
+	// LeftRoots adds the record of the upstream's roots that the cluster has left after a compromise.
+	LeftRoots = 8
 )

@@ -42,7 +42,8 @@ var Kinds = []Kind{
 		"damaged, expired or soon expiring certificates on a member's ports and in its files"},
 	{"rotation", "countersign bundle status",
 		"a rotation that is stuck, has waited for half an hour, or needs you to install a root; clients that " +
-			"may still trust a tainted key; a CA pin that will stop working"},
+			"may still trust a tainted key; a CA pin that will stop working; " +
+			"a member with outdated files of the upstream CA"},
 	{"migration", "countersign migrate spire status", "an unfinished migration from SPIRE"},
 	{"seal", "countersign seal status",
 		"keys that are still encrypted with an old data key, and members that could not decrypt their keyring " +
