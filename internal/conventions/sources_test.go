@@ -3,6 +3,8 @@
 package conventions
 
 import (
+	"errors"
+	"flag"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -19,8 +21,12 @@ import (
 const module = "countersign.io/countersign"
 
 // TestMain runs the tests in the repository's root, so that they read and report paths from there.
+//
+// It also turns off the log of opened files, without which "go test" caches no result. That log starts too late to
+// record the change of directory, so "go test" would watch the wrong files and repeat an old success.
 func TestMain(m *testing.M) {
-	if err := os.Chdir("../.."); err != nil {
+	flag.Parse()
+	if err := errors.Join(os.Chdir("../.."), flag.Set("test.testlogfile", "")); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
