@@ -109,6 +109,8 @@ func testVouch(t *testing.T, stops bool) {
 		{"three before", 3, 0, 0, true},
 		{"the one before, whose certificate has ended", 1, 0, 2 * time.Hour, true},
 		{"three before, whose certificate has ended", 3, 0, 2 * time.Hour, true},
+		{"two before, when the root in between has expired", 2, 0, 50 * time.Hour, true},
+		{"three before, when both roots in between have expired", 3, 0, 74 * time.Hour, true},
 		{"three before, after five rotations", 5, 2, 0, true},
 		{"four before", 4, 0, 0, false},
 		{"four before, after five rotations", 5, 1, 0, false},

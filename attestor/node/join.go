@@ -210,7 +210,9 @@ const maxShown = 16
 
 // PinnedRoots returns the CA certificates, among those that a member presents, that a pin makes trustworthy: those with
 // the pinned key, and those that a trusted key signed and that are valid at now. A pin names a key, so a client that
-// pinned one root can verify its successors even after that root's certificate has expired.
+// pinned one root can verify its successors even after that root's certificate has expired. The way to them
+// may also lead through expired cross-certificates. On the default schedule, the first of those expires after 18
+// months, when the pin has been through only two of its three rotations.
 //
 // Anyone can make another certificate for the pinned key. That gains nothing, because the leaf must be signed by that
 // key or by a key that it certified.
@@ -224,13 +226,22 @@ func PinnedRoots(shown []*x509.Certificate, pin string, now time.Time) []*x509.C
 	}
 	for i := 0; i < len(trusted); i++ { // the loop appends to trusted
 		for _, c := range shown {
-			if c.IsCA && !c.Equal(trusted[i]) && !slices.ContainsFunc(trusted, c.Equal) && !now.Before(c.NotBefore) &&
-				!now.After(c.NotAfter) && c.CheckSignatureFrom(trusted[i]) == nil {
+			counts := !now.Before(c.NotBefore) && (!now.After(c.NotAfter) || (isOwnRoot(c) && isOwnRoot(trusted[i])))
+			if c.IsCA && counts && !slices.ContainsFunc(trusted, c.Equal) && c.CheckSignatureFrom(trusted[i]) == nil {
 				trusted = append(trusted, c)
 			}
 		}
 	}
 	return trusted
+}
+
+// isOwnRoot reports whether a CA certificate has the form of a cluster's own root, or of a cross-certificate for one.
+//
+// Only a link between two such certificates outlasts its expiry, because the client already trusts the older of the
+// keys without a time limit. Any other CA must expire, or a stolen key could pose as a member for ever. A member's
+// issuer and a downstream cluster's authority have a path length, and a company's CA has another organization.
+func isOwnRoot(c *x509.Certificate) bool {
+	return c.MaxPathLen < 0 && len(c.URIs) == 1 && slices.Equal(c.Subject.Organization, []string{identity.Organization})
 }
 
 // CheckPin reports whether the string has the form that Pin makes.

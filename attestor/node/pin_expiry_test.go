@@ -1,0 +1,69 @@
+package node
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"net/url"
+	"slices"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+func TestPinFollowsOnlyRootsPastTheirExpiry(t *testing.T) {
+	now := time.Now()
+	type ca struct {
+		cert *x509.Certificate
+		key  ed25519.PrivateKey
+	}
+	sign := func(parent *ca, name, organization string, pathLength int, expiresIn time.Duration) *ca {
+		public, key, err := ed25519.GenerateKey(rand.Reader)
+		if err != nil {
+			t.Fatal(err)
+		}
+		template := &x509.Certificate{
+			Subject:   pkix.Name{CommonName: name, Organization: []string{organization}},
+			URIs:      []*url.URL{{Scheme: "spiffe", Host: "example.org"}},
+			NotBefore: now.Add(expiresIn - 2*time.Hour), NotAfter: now.Add(expiresIn),
+			BasicConstraintsValid: true, IsCA: true, MaxPathLen: pathLength, MaxPathLenZero: pathLength == 0,
+		}
+		if parent == nil {
+			parent = &ca{template, key}
+		}
+		der, err := x509.CreateCertificate(rand.Reader, template, parent.cert, public, parent.key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		cert, err := x509.ParseCertificate(der)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return &ca{cert, key}
+	}
+	const ours, unlimited = identity.Organization, -1
+	for name, c := range map[string]struct {
+		pinned     string // the root's organization
+		pathLength int
+		expiresIn  time.Duration
+		want       bool
+	}{
+		"an expired cross-certificate":              {ours, unlimited, -time.Hour, true},
+		"a cross-certificate that is not valid yet": {ours, unlimited, 3 * time.Hour, false},
+		"an expired issuer":                         {ours, 0, -time.Hour, false},
+		"an expired downstream authority":           {ours, 1, -time.Hour, false},
+		"a valid authority below a company":         {"Example", unlimited, time.Hour, true},
+		"an expired authority below a company":      {"Example", unlimited, -time.Hour, false},
+	} {
+		root := sign(nil, "root", c.pinned, unlimited, -time.Hour)
+		link := sign(root, "link", ours, c.pathLength, c.expiresIn)
+		last := sign(link, "last", ours, unlimited, time.Hour)
+		shown := []*x509.Certificate{last.cert, link.cert, root.cert}
+		trusted := PinnedRoots(shown, Pin(root.cert.RawSubjectPublicKeyInfo), now)
+		if got := slices.Contains(trusted, last.cert); got != c.want {
+			t.Errorf("the pin leads through %s: %t, want %t", name, got, c.want)
+		}
+	}
+}
