@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -41,11 +42,17 @@ func allowAgentNames(root *cobra.Command, a *admin) {
 
 // wholeAgentNames are the names that agent list shows, and the IDs without the part that all share.
 func wholeAgentNames(cmd *cobra.Command) nameKind {
+	return agentNamesWithEarlier(cmd, func(earlier []*adminv1.Agent) { noteSuperseded(cmd, earlier) })
+}
+
+// agentNamesWithEarlier is wholeAgentNames, but passes the superseded agents of a name to found, the latest first.
+func agentNamesWithEarlier(cmd *cobra.Command, found func(earlier []*adminv1.Agent)) nameKind {
 	search := func(ctx context.Context, conn *grpc.ClientConn, given, _ string) ([]string, string, error) {
 		agents, err := listForName(ctx, conn, given, shutsOut(cmd))
 		ids, settled := matchAgents(agents, given)
 		earlier := supersededAgents(agents, given)
-		noteSuperseded(cmd, earlier)
+		slices.SortFunc(earlier, func(a, b *adminv1.Agent) int { return cmp.Compare(b.Revision, a.Revision) })
+		found(earlier)
 		if silent := membersWithNames(agents, given); !settled && len(silent) > 0 {
 			unknown, advice := "host names", "If %q is one of those agents, give its ID instead"
 			if len(earlier) > 0 {
@@ -156,13 +163,18 @@ func supersededAgents(agents []*adminv1.Agent, name string) []*adminv1.Agent {
 	return slices.DeleteFunc(named, func(g *adminv1.Agent) bool { return g.Connected || !superseded[g.Id] })
 }
 
-// noteSuperseded mentions the records that a change leaves out. Only a ban and its end cover them.
+// noteSuperseded mentions the records that a change leaves out. A ban and its end cover them.
 func noteSuperseded(cmd *cobra.Command, earlier []*adminv1.Agent) {
 	if len(earlier) == 0 || earlier[0].Banned || cmd.Name() == "ban" || cmd.Name() == "show" {
 		return
 	}
-	cli.Messagef(cmd.ErrOrStderr(), "note: this command does not affect %s named %q. To see the IDs, run: "+
-		"`countersign agent list`", prose.Count(len(earlier), "earlier agent", "earlier agents"), earlier[0].Name)
+	advice := "To see the IDs, run: `countersign agent list`"
+	if cmd.Name() == "evict" {
+		advice = "If the machine is gone for good, repeat the command for each, or rotations will wait for the " +
+			"machine. " + advice
+	}
+	cli.Messagef(cmd.ErrOrStderr(), "note: this command does not affect %s named %q. %s",
+		prose.Count(len(earlier), "earlier agent", "earlier agents"), earlier[0].Name, advice)
 }
 
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.

@@ -64,15 +64,24 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 		if req.Id = typed.ID(req.Id); f.Changed("block") {
 			req.Block = durationpb.New(*block)
 		}
-		if req.Agent, err = a.agentNamed(cmd, req.Agent); err != nil {
+		var earlier []*adminv1.Agent
+		if req.Agent, earlier, err = a.agentNamed(cmd, req.Agent); err != nil {
 			return err
 		}
-		var made *adminv1.Revocation
-		if err := a.callRevocations(cmd, func(ctx context.Context, c adminv1.RevocationsClient) (err error) {
-			made, err = c.CreateRevocation(ctx, req)
+		made, err := a.createRevocation(cmd, req)
+		if err != nil {
 			return err
-		}); err != nil {
-			return err
+		}
+		// An attacker can go on renewing an agent SVID that was stolen before the machine got a new certificate, so a
+		// name must also cover the agents that it meant earlier.
+		for _, g := range earlier {
+			req.Agent = g.Id
+			if _, err := a.createRevocation(cmd, req); err != nil {
+				return fmt.Errorf("agent %s was revoked, but not all earlier agents with its name were, so repeat "+
+					"the command: %w", made.Name, err)
+			}
+			made.Warnings = append(made.Warnings, fmt.Sprintf("an earlier agent with this name was revoked too. To "+
+				"see its report, run: `countersign revocation show %s`", shellword.Quote(g.Id)))
 		}
 		a.confirm("Created the revocation of %s", made.Name)
 		if made.Report != nil { // the member has waited for an absent one already
@@ -91,19 +100,29 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 	return cmd
 }
 
-// agentNamed returns the ID of the agent with a name, or else the name.
-func (a *admin) agentNamed(cmd *cobra.Command, name string) (string, error) {
-	k := wholeAgentNames(cmd)
+func (a *admin) createRevocation(cmd *cobra.Command,
+	req *adminv1.CreateRevocationRequest) (r *adminv1.Revocation, err error) {
+	err = a.callRevocations(cmd, func(ctx context.Context, c adminv1.RevocationsClient) (err error) {
+		r, err = c.CreateRevocation(ctx, req)
+		return err
+	})
+	return r, err
+}
+
+// agentNamed returns the ID of the agent with a name, or else the name. It also returns the agents that this one
+// supersedes, the latest first.
+func (a *admin) agentNamed(cmd *cobra.Command, name string) (id string, earlier []*adminv1.Agent, _ error) {
+	k := agentNamesWithEarlier(cmd, func(found []*adminv1.Agent) { earlier = found })
 	if name == "" || k.whole(name) {
-		return name, nil
+		return name, nil, nil
 	}
 	switch ids, err := k.find(cmd, a, name); {
 	case err != nil || len(ids) == 0:
-		return name, err
+		return name, nil, err
 	case len(ids) > 1:
-		return "", k.ambiguous(name, ids, nil)
+		return "", nil, k.ambiguous(name, ids, nil)
 	default:
-		return ids[0], nil
+		return ids[0], earlier, nil
 	}
 }
 
@@ -115,7 +134,8 @@ func (a *admin) getRevocation(cmd *cobra.Command, name string) (r *adminv1.Revoc
 	return r, err
 }
 
-// withRevocation calls f with a name. If there is no such revocation, it tries the agent of that name.
+// withRevocation calls f with a name. If there is no such revocation, it tries the agents of that name, the
+// latest first. A revoked agent attests again, and so has a new ID at once if its certificate was renewed meanwhile.
 func (a *admin) withRevocation(cmd *cobra.Command, name string, f func(name string) error) error {
 	if strings.Contains(name, "://") {
 		return f(typed.ID(name))
@@ -124,9 +144,15 @@ func (a *admin) withRevocation(cmd *cobra.Command, name string, f func(name stri
 	if cli.ExitCode(err) != cli.ExitCode(identity.ErrNotFound) {
 		return err
 	}
-	if id, findErr := a.agentNamed(cmd, name); findErr == nil && id != name {
-		return f(id)
+	id, earlier, findErr := a.agentNamed(cmd, name)
+	if findErr != nil || id == name {
+		return err
 	}
+	err = f(id)
+	for len(earlier) > 0 && cli.ExitCode(err) == cli.ExitCode(identity.ErrNotFound) {
+		err, earlier = f(earlier[0].Id), earlier[1:]
+	}
+	noteSuperseded(cmd, earlier)
 	return err
 }
 
