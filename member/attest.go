@@ -8,10 +8,12 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checkup"
 )
 
 // nodeVerifiers returns a verifier for each kind of node attestation that the configuration turns on.
@@ -52,6 +54,19 @@ func rootsDigest(path string) string {
 	roots = slices.CompactFunc(roots, bytes.Equal)
 	sum := sha256.Sum256(bytes.Join(roots, nil))
 	return fmt.Sprintf("%s with the hash %x", prose.Count(len(roots), "root", "roots"), sum[:6])
+}
+
+// examineMachineRoots compares two results of rootsDigest. Agents are judged by the loaded roots, so a replaced file
+// would otherwise go unnoticed until the member restarts, perhaps in a power failure that also reboots the machines.
+func examineMachineRoots(x *checkup.Report, member, loaded, onDisk string) {
+	if onDisk == loaded {
+		return
+	}
+	addFinding(x, checkup.Warning, place.Member(member),
+		"the roots in x509pop.ca_file have changed since this member started. It still attests machines by the "+
+			"earlier roots, so this check cannot tell whether they could attest after the member's next restart",
+		"make sure that the file has every root that your machines still use. Then restart the members one at a "+
+			"time, and check again")
 }
 
 // evidenceKinds returns the values of the label by which attestations are counted.

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -30,5 +31,15 @@ func TestRootsDigest(t *testing.T) {
 	}
 	if got := rootsDigest(""); got != "" {
 		t.Errorf("without a file the digest is %q, want none", got)
+	}
+}
+
+func TestChangedMachineRootsAreReported(t *testing.T) {
+	for onDisk, want := range map[string]int{"loaded": 0, "replaced": 1, "": 1} {
+		var x checkup.Report
+		examineMachineRoots(&x, "ca-1", "loaded", onDisk)
+		if len(x.Findings) != want {
+			t.Errorf("with the roots %q on disk, the findings are %v, want %d", onDisk, x.Findings, want)
+		}
 	}
 }

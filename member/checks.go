@@ -54,10 +54,13 @@ func (m *member) checks() []checkup.Check {
 		ofCluster("mesh-off", func(ctx context.Context, x *checkup.Report) {
 			examineMeshLabels(ctx, x, &m.c.Kubernetes, m.home.Namespaces)
 		}),
-		ofMember("certificates", ofFiles(func(x *memberfiles.Report) {
-			m.examineListeners(x, files)
-			files.ExamineCertificates(x)
-		})),
+		ofMember("certificates", func(ctx context.Context, x *checkup.Report) {
+			ofFiles(func(x *memberfiles.Report) {
+				m.examineListeners(x, files)
+				files.ExamineCertificates(x)
+			})(ctx, x)
+			examineMachineRoots(x, m.c.Name, m.machineRoots, rootsDigest(m.c.X509Pop.CAFile))
+		}),
 		ofMember("kek-here", ofFiles(files.ExamineKeyDisks)),
 		ofMember("files", ofFiles(files.ExaminePermissions)),
 	}
