@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/holders"
@@ -121,6 +122,16 @@ func (s *Service) UpstreamEnds() time.Time {
 		}
 	}
 	return time.Time{}
+}
+
+// rootWithdrawn reports whether a company's CA has withdrawn the root of an authority since that was prepared. Such an
+// authority must never sign, because its root was a mistake, came from a member with old files, or was stolen. Roots
+// that were stored before the authority prove nothing, since a signature can arrive ahead of its root. followLoss does
+// the same below an upstream cluster.
+func (s *Service) rootWithdrawn(prepared *identity.Authority) bool {
+	above := s.upstreamBundle()
+	return len(prepared.Roots) > 0 && above.Revision > prepared.Revision && !s.belowCluster() &&
+		!rootcert.In(prepared.Anchor(), above.X509...)
 }
 
 // givenUpWait is how long a root must stay withdrawn before the leader revokes the retired authorities under it. The

@@ -68,6 +68,44 @@ func TestRootReturnsOnlyWithoutACompromise(t *testing.T) {
 	}
 }
 
+func TestPreparedAuthorityLeavesWithItsRoot(t *testing.T) {
+	emergency := func(s *site) { s.begin(x509Kind, func(r *identity.Rotation) { r.Taint, r.Compromised = true, true }) }
+	for name, before := range map[string]func(*site){
+		"a renewal":                  func(*site) {},
+		"an emergency that begins":   emergency,
+		"an emergency that chose it": func(s *site) { emergency(s); s.led(x509Kind) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, _ := newCompany(t)
+			s.replaceRoot()
+			withdrawn := s.up.Root.Raw
+			before(s)
+			s.replaceRoot()
+			s.run(20 * time.Second)
+			if contains(s.State.Bundle().X509, withdrawn) {
+				t.Error("the bundle has the withdrawn root, want it gone")
+			}
+			if r, _ := s.srv.rotation(x509Kind); r.Phase == identity.RotationRolledBack {
+				t.Error("the rotation was rolled back, want it to continue")
+			}
+			s.Now = s.Now.Add(10 * time.Minute)
+			s.run(10 * time.Second)
+			if got, want := pinOf(s.x509By(identity.AuthorityActive).Anchor()), pinOf(s.up.Root.Raw); got != want {
+				t.Errorf("the root %s signs, want %s", got, want)
+			}
+		})
+	}
+}
+
+func TestSignatureMayArriveBeforeItsRoot(t *testing.T) {
+	s, _ := newCompany(t)
+	s.up.Rotate(t)
+	s.taintNow(x509Kind)
+	if got, want := pinOf(s.x509By(identity.AuthorityActive).Anchor()), pinOf(s.up.Root.Raw); got != want {
+		t.Errorf("the root %s signs, want %s", got, want)
+	}
+}
+
 func TestAllowedRootReturnsUntilTheNextCompromise(t *testing.T) {
 	s, old := newCompany(t)
 	ctx, trust := s.operator()

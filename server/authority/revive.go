@@ -106,17 +106,20 @@ func (s *Service) wentBack(r *identity.Rotation, old *identity.Authority) bool {
 	return s.cfg.Clock.SinceObserved("back to "+old.ID, r.PhaseAt) >= rollbackGrace
 }
 
-// usablePrepared returns a prepared authority that can sign. It drops unusable ones if the time is known.
+// usablePrepared returns a prepared authority that can sign. It drops those under a withdrawn root, and unusable ones
+// if the time is known.
 func (s *Service) usablePrepared(ctx context.Context, kind identity.AuthorityKind) (*identity.Authority, bool, error) {
 	for _, a := range s.cfg.State.Authorities() {
 		if a.Kind != kind || a.State != identity.AuthorityPrepared {
 			continue
 		}
-		if whyUnusable(&a, s.cfg.Now()) == "" {
-			return &a, true, nil
-		}
-		if now, err := s.cfg.Clock.KnownTime(ctx); err != nil || whyUnusable(&a, now) == "" {
-			continue
+		if !s.rootWithdrawn(&a) {
+			if whyUnusable(&a, s.cfg.Now()) == "" {
+				return &a, true, nil
+			}
+			if now, err := s.cfg.Clock.KnownTime(ctx); err != nil || whyUnusable(&a, now) == "" {
+				continue
+			}
 		}
 		if err := s.dropAuthority(ctx, &a); err != nil {
 			return nil, false, err

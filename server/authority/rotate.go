@@ -395,6 +395,9 @@ func (s *Service) rotateActivate(ctx context.Context, r identity.Rotation) error
 	switch {
 	case !ok, fresh.State == identity.AuthorityRevoked:
 		return s.enterPhase(ctx, r, identity.RotationRolledBack) // an operator dropped it, or it expired unused
+	case fresh.State == identity.AuthorityPrepared && s.rootWithdrawn(fresh):
+		r.New = ""
+		return s.enterPhase(ctx, r, identity.RotationPrepare) // that phase replaces it
 	case fresh.State == identity.AuthorityPrepared:
 		if ok, err := s.mayActivate(ctx, &r, fresh); !ok || err != nil {
 			return err

@@ -389,6 +389,9 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 	if r, ok := u.rotation(identity.AuthorityX509); ok && !r.Ended() && r.Phase != identity.RotationRevoke {
 		return upstreamPoll, nil // LeadRotations activates it
 	}
+	if u.rootWithdrawn(prepared) {
+		return upstreamRetryFirst, u.dropAuthority(ctx, prepared)
+	}
 	root := prepared.Anchor()
 	since, seen := u.since[string(root)]
 	at, _ := u.cfg.Clock.EventTime("prepared "+prepared.ID, prepared.PreparedAt, now)
