@@ -168,12 +168,19 @@ func (s *Service) examineUpstreamFiles(ctx context.Context, x *checkup.Report) {
 	}
 	const todo = "give every member the current files of ca.upstream.disk. No restart is needed"
 	current := s.upstreamBundle().X509
-	isCurrent := func(root []byte) bool { return rootcert.KeyIn(root, current...) }
 	if _, err := s.acceptedRoots(roots); err != nil {
 		finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID), err.Error(), todo)
-	} else if len(current) > 0 && !slices.ContainsFunc(roots, isCurrent) {
+	} else if len(current) > 0 && !slices.Equal(livePins(roots, x.Now), livePins(current, x.Now)) {
 		finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID),
-			"this member's ca.upstream has another root than the leader's. If this member becomes the leader, the "+
-				"cluster changes its root and its CA pin", todo)
+			"this member's ca.upstream has other roots than the leader's, so one of the two has outdated files. A "+
+				"change of leader would change the trusted roots, and possibly the CA pin", todo)
 	}
+}
+
+// livePins returns the sorted pins of the unexpired roots.
+func livePins(roots [][]byte, now time.Time) (pins []string) {
+	for _, root := range liveOr(roots, nil, now) {
+		pins = append(pins, pinOf(root))
+	}
+	return merged(pins, nil)
 }

@@ -155,8 +155,12 @@ func TestCheckNamesAMemberWithOldFiles(t *testing.T) {
 	old.Name = "disk:ca.pem"
 	s.srv.cfg.Upstream = old // the leader's loop keeps its own
 	s.wantWarning("with the leader's files", "")
+	old.Old = [][]byte{servertest.RootUntil(t, s.Now.Add(-time.Hour))}
+	s.wantWarning("with an expired root too", "")
+	s.companyReports(s.root.Raw, servertest.NewUpstream(t).Root.Raw)
+	s.wantWarning("while the leader has both roots", "other roots than the leader's")
 	s.replaceRoot()
-	s.wantWarning("after a routine change", "another root than the leader's")
+	s.wantWarning("after a routine change", "other roots than the leader's")
 	s.taintNow(x509Kind)
 	s.wantWarning("after a compromise", pinOf(old.Root.Raw))
 }
