@@ -57,8 +57,8 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 				"not trust new authorities",
 			behind[id], want)
 		if !strings.HasPrefix(id, s.cfg.TrustDomain.IDString()+"/"+identity.ReservedPath+"/") {
-			finding.Add(x, checkup.Warning, place.Downstream(id), what, "in the downstream cluster, run: `countersign "+
-				"check`")
+			finding.Add(x, s.downstreamSeverity(behind[id]), place.Downstream(id), what,
+				"in the downstream cluster, run: `countersign check`")
 			x.Command("countersign bundle status")
 			continue
 		}
@@ -114,4 +114,16 @@ func (s *Service) laggards(ctx context.Context) (map[string]uint64, Result) {
 		}
 	}
 	return out, c
+}
+
+// downstreamSeverity judges a downstream cluster that has acknowledged only that sequence. Such a cluster first gives
+// its partners and ACME hosts the time to fetch a new key, so it is overdue only once the key signs. A rotation that
+// waits too long for it has a warning of its own.
+func (s *Service) downstreamSeverity(acknowledged uint64) string {
+	for _, a := range s.cfg.State.Authorities() {
+		if a.State == identity.AuthorityActive && acknowledged < max(1, a.Sequence) {
+			return checkup.Warning
+		}
+	}
+	return checkup.Notice
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/store/storetest"
@@ -26,6 +27,22 @@ func TestLaggingSiteIsNoAgent(t *testing.T) {
 			t.Errorf("the findings are %v, want one whose command works for a downstream cluster", x.Findings)
 		}
 	})
+}
+
+func TestDownstreamClusterIsOverdueOnceTheKeySigns(t *testing.T) {
+	r := newRotor(t, func(*Config) {})
+	acknowledged := r.State.Bundle().Sequence
+	next := r.Active(identity.AuthorityJWT)
+	next.ID, next.State = "next", identity.AuthorityPrepared
+	_, err := r.State.PrepareAuthority(t.Context(), r.Now, next)
+	r.State.Must(err)
+	if got := r.srv.downstreamSeverity(acknowledged); got != checkup.Notice {
+		t.Errorf("while the key is prepared, the severity is %q, want a notice", got)
+	}
+	r.State.Must(r.State.ActivateAuthority(t.Context(), r.Now, next.Kind, next.ID, false))
+	if got := r.srv.downstreamSeverity(acknowledged); got != checkup.Warning {
+		t.Errorf("once the key signs, the severity is %q, want a warning", got)
+	}
 }
 
 func TestSupersededAgentIsNotMissed(t *testing.T) {
