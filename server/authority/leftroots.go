@@ -58,7 +58,8 @@ func (s *Service) rejectedPins() (pins []string) {
 	}
 	inUse = append(inUse, active.Anchor())
 	for _, a := range s.cfg.State.Authorities() {
-		if len(a.Roots) == 0 || a.TaintedAt.IsZero() || rootcert.KeyIn(a.Anchor(), inUse...) {
+		dangerous := !a.TaintedAt.IsZero() && s.cfg.Now().Before(a.NotAfter)
+		if len(a.Roots) == 0 || !dangerous || rootcert.KeyIn(a.Anchor(), inUse...) {
 			continue
 		}
 		if pin := pinOf(a.Anchor()); a.Revision > s.leftRoot(pin).Revision {

@@ -68,6 +68,16 @@ func TestRootReturnsOnlyWithoutACompromise(t *testing.T) {
 	}
 }
 
+func TestExpiredTaintDoesNotCountAgainstARoot(t *testing.T) {
+	s, old := newCompany(t)
+	first := s.Active(x509Kind)
+	s.Now = s.Now.Add(time.Hour)
+	s.taintNow(x509Kind)
+	s.Now = first.NotAfter
+	s.switchRoot()
+	s.wantReturn(old, true)
+}
+
 func TestPreparedAuthorityLeavesWithItsRoot(t *testing.T) {
 	emergency := func(s *site) { s.begin(x509Kind, func(r *identity.Rotation) { r.Taint, r.Compromised = true, true }) }
 	for name, before := range map[string]func(*site){
