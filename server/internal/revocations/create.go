@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
@@ -310,6 +311,13 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 	case kind == ofAgent && !blocks:
 		report.Warn(warning.AccessRemains, "the agent can attest again, and so can an attacker who has its machine "+
 			"or its persistent key. If either is compromised, run: `countersign agent ban %s`", r.ID)
+	case kind == ofAgent && node.KindOf(idOf(r)) == node.KindX509Pop:
+		// No block can avoid this, so the warning does not stop --strict.
+		report.Warnings = append(report.Warnings, effects.Warning{
+			Kind: effects.Caution, Name: warning.AccessRemains, Inherited: true,
+			Text: "the block does not cover a renewed certificate, which gives the machine a new agent ID. To keep " +
+				"the machine out, run: `countersign agent ban " + r.ID + "`",
+		})
 	case kind == ofPerson && !blocks:
 		report.Warn(warning.AccessRemains, "the person can log in again, and so can an attacker who has their "+
 			"account at the identity provider. If the account is compromised, add --block and lock the account")
