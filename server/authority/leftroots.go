@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -157,17 +158,23 @@ func (s *Service) examineUpstreamFiles(ctx context.Context, x *checkup.Report) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, upstreamFilesTime)
 	defer cancel()
+	const todo = "give every member the current files of ca.upstream.disk. No restart is needed"
 	var roots [][]byte
-	err := s.cfg.Upstream.Follow(ctx, nil, func(above *identity.Above, _ error) {
+	var unusable error
+	err := s.cfg.Upstream.Follow(ctx, nil, func(above *identity.Above, err error) {
 		if above != nil {
 			roots = above.X509
 		}
+		unusable = err
 		cancel()
 	})
-	if err != nil || len(roots) == 0 { // there is nothing to compare
+	if err = cmp.Or(unusable, err); err != nil && len(s.UpstreamTroubles()) == 0 { // a leader reports it already
+		finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID),
+			"this member cannot use its files to renew the authority: "+err.Error(), todo)
+	}
+	if len(roots) == 0 { // there is nothing to compare
 		return
 	}
-	const todo = "give every member the current files of ca.upstream.disk. No restart is needed"
 	current := s.upstreamBundle().X509
 	if _, err := s.acceptedRoots(roots); err != nil {
 		finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID), err.Error(), todo)

@@ -165,6 +165,9 @@ func TestCheckNamesAMemberWithOldFiles(t *testing.T) {
 	old.Name = "disk:ca.pem"
 	s.srv.cfg.Upstream = old // the leader's loop keeps its own
 	s.wantWarning("with the leader's files", "")
+	old.Down = errors.New("the key does not match")
+	s.wantWarning("with half of the new files", "the key does not match")
+	old.Down = nil
 	old.Old = [][]byte{servertest.RootUntil(t, s.Now.Add(-time.Hour))}
 	s.wantWarning("with an expired root too", "")
 	s.companyReports(s.root.Raw, servertest.NewUpstream(t).Root.Raw)
