@@ -181,11 +181,25 @@ func (w *world) publicKey(key *ecdsa.PrivateKey) []byte {
 
 // newCertificate returns a root if there is no issuer.
 func (w *world) newCertificate(name string, issuer *tls.Certificate) *tls.Certificate {
-	const year = 365 * 24 * time.Hour
-	key, template := w.newKey(), &x509.Certificate{
-		Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-year), NotAfter: time.Now().Add(year),
-		IsCA: issuer == nil, BasicConstraintsValid: true,
+	template := newTemplate(name, time.Now().Add(-year), time.Now().Add(10*year))
+	template.IsCA = issuer == nil
+	return w.sign(template, w.newKey(), issuer)
+}
+
+func newTemplate(name string, from, until time.Time) *x509.Certificate {
+	return &x509.Certificate{
+		Subject: pkix.Name{CommonName: name}, NotBefore: from, NotAfter: until, BasicConstraintsValid: true,
 	}
+}
+
+func newCATemplate(name string, from, until time.Time) *x509.Certificate {
+	template := newTemplate(name, from, until)
+	template.IsCA, template.KeyUsage = true, x509.KeyUsageCertSign
+	return template
+}
+
+// sign returns a self-signed certificate if there is no issuer.
+func (w *world) sign(template *x509.Certificate, key *ecdsa.PrivateKey, issuer *tls.Certificate) *tls.Certificate {
 	if issuer == nil {
 		issuer = &tls.Certificate{Leaf: template, PrivateKey: key}
 	}

@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/sha256"
@@ -9,6 +10,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -28,6 +30,7 @@ type node struct {
 	*cluster
 	name, ip, dir string
 	certificate   *tls.Certificate
+	renewed       atomic.Pointer[tls.Certificate] // replaces certificate; the agent reads it out of turn
 	token         evidence.Token
 	pin           string // if set, the agent has it in place of the published roots
 	id            string // of its agent; a new token changes it
@@ -142,7 +145,8 @@ func (n *node) start() {
 		c.Pin, c.KeyFile = token.Pin, filepath.Join(n.dir, "agent.key")
 	} else {
 		c.Credential = agent.X509Pop(func() ([][]byte, crypto.Signer, error) {
-			return n.certificate.Certificate, n.certificate.PrivateKey.(crypto.Signer), nil
+			onDisk := cmp.Or(n.renewed.Load(), n.certificate)
+			return onDisk.Certificate, onDisk.PrivateKey.(crypto.Signer), nil
 		})
 		c.Roots = func() (roots [][]byte, _ error) {
 			w.inside(func() { roots = n.bundle.X509Authorities })

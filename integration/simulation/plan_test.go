@@ -24,6 +24,7 @@ type plan struct {
 	Rounds        [][]step
 	Directed      string        // the schedule of directed that comes before the rounds, if any
 	Break         *historyBreak // if set, it runs in place of all else
+	Years         *yearsPlan    // likewise
 }
 
 // The themes that need something to be installed or probed.

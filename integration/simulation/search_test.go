@@ -38,6 +38,7 @@ var (
 type result struct {
 	Invariant, Failure string
 	Stalled            string         // the goroutines that kept virtual time from passing
+	Violations         []string       // of a run that continues after the first; see years.expect
 	Round              int            // the last one that began, from 1
 	Events             []string       // what happened, with its time
 	Seen               map[string]int // what was exercised, and how often
@@ -164,12 +165,14 @@ func runPlan(t *testing.T, dir string) {
 	go func() { exit(result{Stalled: awaitStall(&seconds)}) }()
 	synctest.Test(t, func(*testing.T) {
 		time.Sleep(time.Until(epoch))
+		w := newWorld(p, dir, exit)
+		w.pulse = time.NewTicker(time.Second)
 		go func() {
-			for range time.Tick(time.Second) {
+			for range w.pulse.C {
 				seconds.Add(1)
 			}
 		}()
-		newWorld(p, dir, exit).run()
+		w.run()
 	})
 }
 

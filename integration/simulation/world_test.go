@@ -34,6 +34,8 @@ type world struct {
 	exit func(result)
 	rand *rand.Rand
 	net  *simnet.Network
+	// pulse shows awaitStall that virtual time passes.
+	pulse *time.Ticker
 
 	model              *model
 	home, partner      *cluster // partner may be nil
@@ -84,6 +86,10 @@ func (w *world) run() {
 	if w.plan.Break != nil {
 		w.runBreak(*w.plan.Break)
 		w.exit(result{})
+	}
+	if w.plan.Years != nil {
+		w.runYears()
+		w.exit(result{Seen: w.seen})
 	}
 	w.install()
 	if line := w.firstWarning.Load(); line != nil {
@@ -179,6 +185,13 @@ func (w *world) inside(f func()) {
 
 func (w *world) spawn(f func())        { go w.inside(f) }
 func (w *world) sleep(d time.Duration) { w.outside(func() { time.Sleep(d) }) }
+
+// skipTo lets a long time pass. That is cheap only while no member or agent runs.
+func (w *world) skipTo(t time.Time) {
+	w.pulse.Stop()
+	w.sleep(time.Until(t))
+	w.pulse.Reset(time.Second)
+}
 
 // freeze returns when every goroutine waits, so that no file is being written. Only the goroutine of run may call it.
 func (w *world) freeze() { w.outside(synctest.Wait) }
