@@ -226,7 +226,7 @@ func PinnedRoots(shown []*x509.Certificate, pin string, now time.Time) []*x509.C
 	}
 	for i := 0; i < len(trusted); i++ { // the loop appends to trusted
 		for _, c := range shown {
-			counts := !now.Before(c.NotBefore) && (!now.After(c.NotAfter) || (isOwnRoot(c) && isOwnRoot(trusted[i])))
+			counts := !now.Before(c.NotBefore) && (!now.After(c.NotAfter) || isCrossCertificate(c))
 			if c.IsCA && counts && !slices.ContainsFunc(trusted, c.Equal) && c.CheckSignatureFrom(trusted[i]) == nil {
 				trusted = append(trusted, c)
 			}
@@ -235,13 +235,18 @@ func PinnedRoots(shown []*x509.Certificate, pin string, now time.Time) []*x509.C
 	return trusted
 }
 
-// isOwnRoot reports whether a CA certificate has the form of a cluster's own root, or of a cross-certificate for one.
+// isCrossCertificate reports whether a CA certificate has the form of a link between two of a cluster's own roots.
 //
-// Only a link between two such certificates outlasts its expiry, because the client already trusts the older of the
-// keys without a time limit. Any other CA must expire, or a stolen key could pose as a member for ever. A member's
-// issuer and a downstream cluster's authority have a path length, and a company's CA has another organization.
-func isOwnRoot(c *x509.Certificate) bool {
-	return c.MaxPathLen < 0 && len(c.URIs) == 1 && slices.Equal(c.Subject.Organization, []string{identity.Organization})
+// Only such a link outlasts its expiry, because the client already trusts the older of the keys without a time limit.
+// Any other CA must expire, or a stolen key could pose as a member for ever. A member's issuer and a downstream
+// cluster's authority have a path length, and a company's CA has another organization.
+//
+// The signer's organization must come from the link itself, which the signer has signed. The certificate that is shown
+// for the pinned key proves nothing, because an attacker can make one with any name.
+func isCrossCertificate(c *x509.Certificate) bool {
+	ours := []string{identity.Organization}
+	return c.MaxPathLen < 0 && len(c.URIs) == 1 &&
+		slices.Equal(c.Subject.Organization, ours) && slices.Equal(c.Issuer.Organization, ours)
 }
 
 // CheckPin reports whether the string has the form that Pin makes.

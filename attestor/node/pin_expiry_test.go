@@ -65,5 +65,19 @@ func TestPinFollowsOnlyRootsPastTheirExpiry(t *testing.T) {
 		if got := slices.Contains(trusted, last.cert); got != c.want {
 			t.Errorf("the pin leads through %s: %t, want %t", name, got, c.want)
 		}
+		// Anyone can make a certificate for the pinned key that looks like a cluster's own root.
+		attacker := sign(nil, "attacker", ours, unlimited, time.Hour)
+		der, err := x509.CreateCertificate(rand.Reader, attacker.cert, attacker.cert, root.cert.PublicKey, attacker.key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		forged, err := x509.ParseCertificate(der)
+		if err != nil {
+			t.Fatal(err)
+		}
+		trusted = PinnedRoots(append(shown, forged), Pin(root.cert.RawSubjectPublicKeyInfo), now)
+		if got := slices.Contains(trusted, last.cert); got != c.want {
+			t.Errorf("with a forged root, the pin leads through %s: %t, want %t", name, got, c.want)
+		}
 	}
 }
