@@ -49,8 +49,8 @@ func (y *years) rotateNow() error {
 		}
 		y.settle()
 		for _, a := range before.Authorities {
-			if a.Id == c.activeID(a.Kind) {
-				return fmt.Errorf("%s signs with %s authority %s, want a new one", c.intact().name, a.Kind, a.Id)
+			if active := c.activeID(a.Kind); active == a.Id || active == "" {
+				return fmt.Errorf("%s signs with %s authority %q, want a new one", c.intact().name, a.Kind, active)
 			}
 		}
 	}

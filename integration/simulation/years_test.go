@@ -64,6 +64,11 @@ func TestTwoYears(t *testing.T) {
 			if r.Seen["dates"] != len(calendar) {
 				t.Errorf("the run ended before its last date: %s: %s%s", r.Invariant, r.Failure, r.Stalled)
 			}
+			for _, what := range []string{"rounds of calls", "checks"} {
+				if r.Seen[what] < r.Seen["dates"] {
+					t.Errorf("the run made %d %s, want at least as many as it has dates", r.Seen[what], what)
+				}
+			}
 			if t.Failed() {
 				t.Logf("what happened:\n%s", strings.Join(r.Events, "\n"))
 			}
