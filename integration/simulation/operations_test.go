@@ -202,6 +202,8 @@ var notGenerated = map[string]string{
 	adminv1.Migrations_StartMigration_FullMethodName:  needsSPIRE,
 	adminv1.Migrations_FinishMigration_FullMethodName: needsSPIRE,
 	adminv1.Migrations_AbortMigration_FullMethodName:  needsSPIRE,
+
+	adminv1.Trust_AllowRoot_FullMethodName: "it needs a company's root, which random schedules do not have",
 }
 
 // admin makes one operation, on the socket of one member.
