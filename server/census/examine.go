@@ -24,6 +24,8 @@ const (
 	ackTime = 5 * time.Second
 	// absentTime is how long an agent may be away: nodes restart.
 	absentTime = 10 * time.Minute
+	// theftTime is how long after the revocation of a tainted authority a downstream cluster must not lag at all.
+	theftTime = 24 * time.Hour
 )
 
 // ExamineAgents reports agents that lack the current bundle, are ahead of the cluster, run several times, or are
@@ -57,7 +59,7 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 				"not trust new authorities",
 			behind[id], want)
 		if !strings.HasPrefix(id, s.cfg.TrustDomain.IDString()+"/"+identity.ReservedPath+"/") {
-			finding.Add(x, s.downstreamSeverity(behind[id]), place.Downstream(id), what,
+			finding.Add(x, s.downstreamSeverity(behind[id], x.Now), place.Downstream(id), what,
 				"in the downstream cluster, run: `countersign check`")
 			x.Command("countersign bundle status")
 			continue
@@ -119,9 +121,14 @@ func (s *Service) laggards(ctx context.Context) (map[string]uint64, Result) {
 // downstreamSeverity judges a downstream cluster that has acknowledged only that sequence. Such a cluster first gives
 // its partners and ACME hosts the time to fetch a new key, so it is overdue only once the key signs. A rotation that
 // waits too long for it has a warning of its own.
-func (s *Service) downstreamSeverity(acknowledged uint64) string {
+//
+// Nothing waits for the removal of a stolen key, and the sequence of that removal is not on record. A cluster that lags
+// soon after it may therefore still have clients that accept the key.
+func (s *Service) downstreamSeverity(acknowledged uint64, now time.Time) string {
 	for _, a := range s.cfg.State.Authorities() {
-		if a.State == identity.AuthorityActive && acknowledged < max(1, a.Sequence) {
+		lacksSigner := a.State == identity.AuthorityActive && acknowledged < max(1, a.Sequence)
+		recentTheft := !a.TaintedAt.IsZero() && now.Before(a.RevokedAt.Add(theftTime))
+		if lacksSigner || recentTheft {
 			return checkup.Warning
 		}
 	}

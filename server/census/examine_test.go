@@ -36,11 +36,11 @@ func TestDownstreamClusterIsOverdueOnceTheKeySigns(t *testing.T) {
 	next.ID, next.State = "next", identity.AuthorityPrepared
 	_, err := r.State.PrepareAuthority(t.Context(), r.Now, next)
 	r.State.Must(err)
-	if got := r.srv.downstreamSeverity(acknowledged); got != checkup.Notice {
+	if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != checkup.Notice {
 		t.Errorf("while the key is prepared, the severity is %q, want a notice", got)
 	}
 	r.State.Must(r.State.ActivateAuthority(t.Context(), r.Now, next.Kind, next.ID, false))
-	if got := r.srv.downstreamSeverity(acknowledged); got != checkup.Warning {
+	if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != checkup.Warning {
 		t.Errorf("once the key signs, the severity is %q, want a warning", got)
 	}
 }
@@ -62,6 +62,29 @@ func TestSupersededAgentIsNotMissed(t *testing.T) {
 		r.srv.ExamineAgents(t.Context(), x)
 		if len(x.Findings) != 1 || x.Findings[0].Command != "countersign agent show "+a.ID {
 			t.Errorf("the findings are %v, want only one for the latest agent %s", x.Findings, a.ID)
+		}
+	}
+}
+
+func TestDownstreamClusterIsOverdueAfterATheft(t *testing.T) {
+	for tainted, want := range map[bool]string{false: checkup.Notice, true: checkup.Warning} {
+		r := newRotor(t, func(*Config) {})
+		old := r.Active(identity.AuthorityJWT)
+		next := old
+		next.ID, next.State = "next", identity.AuthorityPrepared
+		_, err := r.State.PrepareAuthority(t.Context(), r.Now, next)
+		r.State.Must(err)
+		r.State.Must(r.State.ActivateAuthority(t.Context(), r.Now, next.Kind, next.ID, false))
+		acknowledged := r.State.Bundle().Sequence
+		if tainted {
+			r.State.Must(r.State.TaintAuthority(t.Context(), r.Now, old.Kind, old.ID, 0, false))
+		}
+		r.State.Must(r.State.RevokeAuthority(t.Context(), r.Now, old.Kind, old.ID))
+		if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != want {
+			t.Errorf("after the revocation (tainted: %t), the severity is %q, want %q", tainted, got, want)
+		}
+		if got := r.srv.downstreamSeverity(acknowledged, r.Now.Add(theftTime)); got != checkup.Notice {
+			t.Errorf("a day later (tainted: %t), the severity is %q, want a notice", tainted, got)
 		}
 	}
 }
