@@ -58,10 +58,19 @@ func (renewedMachines) GetRevocation(_ context.Context, req *adminv1.RevocationR
 	return &adminv1.Revocation{Name: req.Name}, nil
 }
 
+type emptyPreview struct {
+	adminv1.UnimplementedPreviewServer
+}
+
+func (emptyPreview) Try(context.Context, *adminv1.TryRequest) (*adminv1.PreviewResponse, error) {
+	return &adminv1.PreviewResponse{}, nil
+}
+
 func TestNameOfMachineWithEarlierAgents(t *testing.T) {
 	m, s, socket := renewedMachines{changed: make(chan string, 5)}, grpc.NewServer(), filepath.Join(t.TempDir(), "s")
 	adminv1.RegisterAdminServer(s, m)
 	adminv1.RegisterRevocationsServer(s, m)
+	adminv1.RegisterPreviewServer(s, emptyPreview{})
 	l, err := net.Listen("unix", socket)
 	if err != nil {
 		t.Fatal(err)
@@ -80,6 +89,8 @@ func TestNameOfMachineWithEarlierAgents(t *testing.T) {
 		"revocation show db":                  {nil, 0, byCertificate + "2"},
 		"revocation show web":                 {nil, cli.ExitNotFound, "no such revocation"},
 		"agent evict db":                      {[]string{"3"}, 0, "rotations will wait"},
+
+		"revocation create --agent db --dry-run": {nil, 0, "earlier agent " + byCertificate + "1"},
 	} {
 		code, out, errOut := runAlone(t, strings.Fields(line))
 		var changed []string

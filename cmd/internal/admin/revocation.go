@@ -60,11 +60,11 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 		"also block new SVIDs for this long (at most 30d); replaces an earlier block, and 0 lifts it")
 	f.BoolVar(&req.Force, "force", false, "revoke a serial number that is not in any audit log (needs the role "+
 		"security)")
+	var earlier []*adminv1.Agent
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if req.Id = typed.ID(req.Id); f.Changed("block") {
 			req.Block = durationpb.New(*block)
 		}
-		var earlier []*adminv1.Agent
 		if req.Agent, earlier, err = a.agentNamed(cmd, req.Agent); err != nil {
 			return err
 		}
@@ -97,6 +97,13 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 		}
 		return a.printRevocation(cmd, made)
 	}
+	// A dry run ends at the first revocation, so the member's preview lacks the others.
+	a.addDryRun(cmd, func(_ *cobra.Command, _ []string, res *adminv1.PreviewResponse) {
+		for _, g := range earlier {
+			loss := "the same would apply to the earlier agent " + g.Id + ", which has the same name"
+			res.Effects, res.Losses = append(res.Effects, loss), append(res.Losses, loss)
+		}
+	})
 	return cmd
 }
 
