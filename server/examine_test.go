@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -26,8 +27,15 @@ import (
 // examined is a world whose members' health the test sets.
 type examined struct {
 	*world
-	health []peers.MemberHealth
-	err    error
+	healthMu sync.Mutex // the leader's background tasks read the health too
+	health   []peers.MemberHealth
+	err      error
+}
+
+func (x *examined) setHealth(health []peers.MemberHealth, err error) {
+	x.healthMu.Lock()
+	defer x.healthMu.Unlock()
+	x.health, x.err = health, err
 }
 
 // madeAt returns the time that the members report in a health.
@@ -86,6 +94,8 @@ func newExamined(t *testing.T, edits ...func(*Config)) *examined {
 	x := &examined{}
 	x.world = newWorld(t, append(edits, func(c *Config) {
 		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
+			x.healthMu.Lock()
+			defer x.healthMu.Unlock()
 			return asOf(time.Now(), x.health), x.err
 		}
 	})...).start(t)
@@ -117,7 +127,7 @@ func threeSay(edit func(*peers.MemberHealth, *peers.MemberInfo)) []peers.MemberH
 
 func TestExamineFindsNothing(t *testing.T) {
 	x := newExamined(t)
-	x.health = threeSay(nil)
+	x.setHealth(threeSay(nil), nil)
 	if got := x.examine(t); len(got) != 0 {
 		t.Errorf("found %q", got)
 	}
@@ -192,7 +202,7 @@ func TestExamine(t *testing.T) {
 			[]string{"warning admins member m3: admin.ids"},
 		},
 	} {
-		x.health = row.health
+		x.setHealth(row.health, nil)
 		got := x.examine(t)
 		for _, want := range row.want {
 			if !slices.ContainsFunc(got, func(s string) bool { return strings.HasPrefix(s, want) }) {
@@ -204,12 +214,12 @@ func TestExamine(t *testing.T) {
 		}
 	}
 	none := func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.BackupEvery = 0 }
-	x.health = []peers.MemberHealth{memberSays("m1", none), memberSays("m2", none), memberSays("m3", none)}
+	x.setHealth([]peers.MemberHealth{memberSays("m1", none), memberSays("m2", none), memberSays("m3", none)}, nil)
 	if got := x.examine(t); len(got) != 1 ||
 		!strings.HasPrefix(got[0], "notice backups cluster: no member has scheduled backups") {
 		t.Errorf("found %q", got)
 	}
-	x.health, x.err = nil, fmt.Errorf("%w: nobody answers", identity.ErrUnavailable)
+	x.setHealth(nil, fmt.Errorf("%w: nobody answers", identity.ErrUnavailable))
 	if got := x.examine(t); len(got) != 1 ||
 		!strings.HasPrefix(got[0], "error members cluster: cannot get the status of the members") {
 		t.Errorf("found %q", got)
@@ -236,7 +246,7 @@ func TestExamineAuthorities(t *testing.T) {
 		trust.State, c.State = storeOf(c), trust
 		c.Sealing.TermOf = func(sealed []byte) (uint32, bool) { return 1, strings.HasPrefix(string(sealed), "sealed") }
 	})
-	x.health = threeSay(nil)
+	x.setHealth(threeSay(nil), nil)
 	if got := x.examine(t); len(got) != 0 {
 		t.Fatalf("found %q", got)
 	}
@@ -279,7 +289,7 @@ func TestExamineAuthorities(t *testing.T) {
 func TestExamineAgents(t *testing.T) {
 	t.Parallel()
 	x := newExamined(t)
-	x.health = threeSay(nil)
+	x.setHealth(threeSay(nil), nil)
 	a, _ := x.agent(t, "slow", "")
 	s, err := x.srv.push.OpenSession(rpc.Caller{}, a.ID, "test")
 	if err != nil {
@@ -295,10 +305,10 @@ func TestExamineAgents(t *testing.T) {
 
 func TestExamineTellsNotTooMuch(t *testing.T) {
 	x := newExamined(t)
-	x.health = []peers.MemberHealth{memberSays("m1", nil)}
+	x.setHealth([]peers.MemberHealth{memberSays("m1", nil)}, nil)
 	for i := range 40 {
-		x.health = append(x.health, memberSays(fmt.Sprintf("n%02d", i),
-			func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 1 << 30 }))
+		x.setHealth(append(x.health, memberSays(fmt.Sprintf("n%02d", i),
+			func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 1 << 30 })), nil)
 	}
 	got := x.examine(t)
 	if len(got) != checkup.MaxFindings+1 || !strings.Contains(got[len(got)-1], "20 similar findings") {
@@ -309,7 +319,7 @@ func TestExamineTellsNotTooMuch(t *testing.T) {
 // A long-absent agent is reported, unless a member that might serve it does not answer.
 func TestExamineAbsentAgents(t *testing.T) {
 	x := newExamined(t)
-	x.health = threeSay(nil)
+	x.setHealth(threeSay(nil), nil)
 	gone, _ := x.agent(t, "gone", "")
 	banned, _ := x.agent(t, "banned", "")
 	if err := x.state.BanAgent(servertest.Context(t), banned.ID); err != nil {
@@ -319,7 +329,7 @@ func TestExamineAbsentAgents(t *testing.T) {
 		t.Errorf("one that has just been attested: %q", got)
 	}
 	x.ahead.Store(int64(30 * time.Minute))
-	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} })
+	x.setHealth(threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Now = time.Time{} }), nil)
 	absent := func() (n int) {
 		for _, f := range x.examine(t) {
 			if strings.Contains(f, "connected to any member") {

@@ -37,25 +37,25 @@ func TestKubeStates(t *testing.T) {
 		}
 		return slices.Delete(got, i, i+1)
 	}
-	x.health = threeSay(nil)
+	x.setHealth(threeSay(nil), nil)
 	if got := troubles(); len(got) != 0 || len(list().Problems)+len(list().Warnings) != 0 {
 		t.Errorf("of one that is well: %q, %v", got, list())
 	}
-	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
+	x.setHealth(threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 		i.Kube = []peers.KubeTrouble{
 			{Cluster: "c1", What: "reading kubeconfig: it is not there"}, {Cluster: "gone", What: "x"},
 		}
-	})
+	}), nil)
 	const why = "m3: reading kubeconfig: it is not there"
 	if got := troubles(); len(got) != 1 ||
 		got[0] != "warning kube-clusters kube cluster c1: the cluster's pods get no new SVIDs from "+why ||
 		!slices.Equal(list().Problems, []string{why}) {
 		t.Errorf("where one cannot: %q, %v", got, list())
 	}
-	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
+	x.setHealth(threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) {
 		i.Kube = []peers.KubeTrouble{{Cluster: "c1", What: "its pods are not watched", Partly: true}}
 		i.Home = []string{"the bundle is not published: no right"}
-	})
+	}), nil)
 	if got := troubles(); len(got) != 2 ||
 		got[0] != "warning kube-clusters kube cluster c1: m3: its pods are not watched" ||
 		got[1] != "warning kube-home member m3: the bundle is not published: no right" {
@@ -64,7 +64,7 @@ func TestKubeStates(t *testing.T) {
 	if st := list(); len(st.Problems) != 0 || !slices.Equal(st.Warnings, []string{"m3: its pods are not watched"}) {
 		t.Errorf("%v", st)
 	}
-	x.health = threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Sidecars = true })
+	x.setHealth(threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Sidecars = true }), nil)
 	if got := troubles(); len(got) != 1 ||
 		!strings.HasPrefix(got[0], "notice kube-clusters pods with a sidecar: these pods use no node agent") {
 		t.Errorf("where another member serves a sidecar: %q", got)
@@ -77,7 +77,7 @@ func TestKubeStates(t *testing.T) {
 	if _, err := x.state.PutKubeCluster(t.Context(), k, false); err != nil {
 		t.Fatal(err)
 	}
-	x.health = []peers.MemberHealth{memberSays("m1", nil)}
+	x.setHealth([]peers.MemberHealth{memberSays("m1", nil)}, nil)
 	servertest.Eventually(t, "check names the kubeconfig that is not there", func() bool {
 		return slices.ContainsFunc(x.examine(t), func(s string) bool {
 			return strings.HasPrefix(s,

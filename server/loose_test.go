@@ -162,7 +162,7 @@ func TestLooseEntriesGoOn(t *testing.T) {
 // Each entry from before is an error with the command that replaces it.
 func TestExamineFindsLooseEntries(t *testing.T) {
 	x := newExamined(t)
-	x.health = threeSay(nil)
+	x.setHealth(threeSay(nil), nil)
 	a, _ := x.agent(t, "one", "")
 	x.registerCluster(t)
 	x.stored(t, identity.Entry{

@@ -14,7 +14,7 @@ import (
 // No entry's selectors include the other half's, so only the workload shows that all of them match it.
 func TestExamineFindsEntriesThatOverlapPartly(t *testing.T) {
 	x := newExamined(t)
-	x.health = threeSay(nil)
+	x.setHealth(threeSay(nil), nil)
 	create := func(i int) string {
 		return x.createEntry(t, &adminv1.Entry{
 			Selectors: []string{"agent:kind:join_token", []string{"unix:uid:1", "unix:gid:1"}[i%2]},
