@@ -52,7 +52,8 @@ func (y *years) watchCalls() {
 	watch := y.watch
 	y.spawn(func() {
 		for ; y.watch == watch; y.sleep(2 * time.Second) {
-			if err := y.tryCalls(); y.watch == watch {
+			err := y.tryCalls()
+			if y.watch == watch {
 				y.expect(callsSucceed, err)
 				y.seen["rounds of calls"]++
 			}
