@@ -64,8 +64,10 @@ func releaseBefore(commit string) string {
 	switch commit {
 	case harness.FifthCommit:
 		return harness.FourthCommit
-	case harness.LastCommit:
+	case harness.SixthCommit:
 		return harness.FifthCommit
+	case harness.LastCommit:
+		return harness.SixthCommit
 	}
 	return harness.LastCommit
 }

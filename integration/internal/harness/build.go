@@ -36,10 +36,13 @@ const FourthCommit = "1db91e07"
 // FifthCommit is release 0.5.0. Its level is 6.
 const FifthCommit = "6bdd17a5"
 
-// LastCommit is the newest release, 0.6.0, and LastLevel is its level. The working tree may have the same level.
+// SixthCommit is release 0.6.0. Its level is 7.
+const SixthCommit = "c4a58e27"
+
+// LastCommit is the newest release, 0.7.0, and LastLevel is its level. The working tree may have the same level.
 const (
-	LastCommit = "c4a58e27"
-	LastLevel  = 7
+	LastCommit = "43fe5269"
+	LastLevel  = 8
 )
 
 var errNotInClone = errors.New("the commit is not in this clone (a shallow one, or no git)")

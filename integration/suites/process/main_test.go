@@ -10,6 +10,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	builds := harness.Releases(harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit, harness.LastCommit)
+	builds := harness.Releases(harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit, harness.SixthCommit,
+		harness.LastCommit)
 	harness.MainWith(m, builds, "prometheus", "apt:softhsm2")
 }

@@ -90,7 +90,7 @@ func awaitPartnerKeys(w *harness.World, a *cluster.Agent, servers int) {
 // stays at 0.6.0.
 func TestPartnerGrowsUnderAnOldAgent(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildRelease(t, harness.LastCommit)
+	old := harness.BuildRelease(t, harness.SixthCommit)
 	var published atomic.Value
 	published.Store(spireBundle(t, 8))
 	partner := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
@@ -136,7 +136,7 @@ func TestPartnerGrowsUnderAnOldAgent(t *testing.T) {
 // TestCertificateOfAnOldAgent has check admit that it cannot judge an agent of 0.6.0, and judge it after its upgrade.
 func TestCertificateOfAnOldAgent(t *testing.T) {
 	t.Parallel()
-	old, pki := harness.BuildRelease(t, harness.LastCommit), servertest.NewUpstream(t)
+	old, pki := harness.BuildRelease(t, harness.SixthCommit), servertest.NewUpstream(t)
 	key, _ := servertest.NewKey(t)
 	leaf, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{
 		Subject:   pkix.Name{CommonName: "db-1"},
