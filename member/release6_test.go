@@ -19,10 +19,20 @@ func release6Time() time.Time { return time.Date(2027, 1, 1, 13, 15, 0, 0, time.
 // wantRelease6 checks the sample's records, including the database's setting that level 7 has added.
 func (m *member) wantRelease6(t *testing.T, wantEntries int, revoked ...string) {
 	t.Helper()
+	m.wantSampleRecords(t, wantEntries, revoked,
+		map[string]string{"app/password": "sample", "database/shop": `"act_as_group":true`})
+	if n := len(m.store.Databases()); n != 1 {
+		t.Errorf("%d databases, want 1", n)
+	}
+}
+
+// wantSampleRecords checks the number of entries, the revoked paths, and a part of each secret's value.
+func (m *member) wantSampleRecords(t *testing.T, wantEntries int, revoked []string, secrets map[string]string) {
+	t.Helper()
 	until(t, "the cluster has the newest level", func() bool { return m.store.Level() == store.Level })
 	entries, _ := m.store.Entries("", 10)
-	if len(entries) != wantEntries || len(m.store.Databases()) != 1 {
-		t.Errorf("%d entries and %d databases, want %d and 1", len(entries), len(m.store.Databases()), wantEntries)
+	if len(entries) != wantEntries {
+		t.Errorf("%d entries, want %d", len(entries), wantEntries)
 	}
 	for _, path := range revoked {
 		if r, ok := m.store.Revocation(m.td.IDString() + path); !ok || r.Deleted {
@@ -30,7 +40,7 @@ func (m *member) wantRelease6(t *testing.T, wantEntries int, revoked ...string) 
 		}
 	}
 	envelope := secret.Envelope{TrustDomain: m.td, Unwrap: m.data.Keyring.Open}
-	for name, want := range map[string]string{"app/password": "sample", "database/shop": `"act_as_group":true`} {
+	for name, want := range secrets {
 		sealed, err := m.store.SealedSecret(name, 0)
 		if err != nil {
 			t.Fatal(err)

@@ -13,9 +13,9 @@ func TestLevel6Stays(t *testing.T) { sameAsBefore(t, "level6", 6) }
 
 // A member of 0.5.0 stops at a command or a kind of record that it does not know, and a replay cannot notice one that
 // was added. The sample has every command of that release.
-func TestLevel6GainsNothing(t *testing.T) { gainsNothing(t, "level6", 6) }
+func TestLevel6GainsNothing(t *testing.T) { gainsNothing(t, "level6", 6, kindStranded) }
 
-func gainsNothing(t *testing.T, sample string, level uint32) {
+func gainsNothing(t *testing.T, sample string, level uint32, lastKind kind) {
 	released := map[string]bool{}
 	log, _ := writtenLog(t, sample)
 	for _, e := range log {
@@ -27,7 +27,7 @@ func gainsNothing(t *testing.T, sample string, level uint32) {
 		}
 	}
 	for _, tb := range tables {
-		if info := tb.info(); info.level <= level && info.kind > kindStranded {
+		if info := tb.info(); info.level <= level && info.kind > lastKind {
 			t.Errorf("the new table %s has level %d, want level %d or higher", info.bucket, info.level, level+1)
 		}
 	}

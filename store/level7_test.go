@@ -8,4 +8,4 @@ import "testing"
 func TestLevel7Stays(t *testing.T) { sameAsBefore(t, "level7", 7) }
 
 // Level 7 has added only fields, so a member of 0.6.0 knows the same commands and tables as one of 0.5.0.
-func TestLevel7GainsNothing(t *testing.T) { gainsNothing(t, "level7", 7) }
+func TestLevel7GainsNothing(t *testing.T) { gainsNothing(t, "level7", 7, kindStranded) }

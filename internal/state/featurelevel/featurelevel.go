@@ -8,9 +8,9 @@
 //		return nil
 //	}
 //
-// Levels 1 to 7 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
+// Levels 1 to 8 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
 // levels, because a released member that supports the level would lack that behaviour. New replicated behaviour needs
-// level 8. docs/dev/EXTENDING.md has the steps.
+// level 9. docs/dev/EXTENDING.md has the steps.
 //
 // store.Level is the highest level that this version supports. The store declares the level of each command, record and
 // field in its own schema, and docs/dev/FORMATS.md lists them.
@@ -122,7 +122,7 @@ const (
 	UpstreamRevokedKeys = 7
 )
 
-// Level 8 is not released yet.
+// Level 8 came with release 0.7.0.
 const (
 	// LargeFederatedBundles lets the bundle of a federated trust domain have as many keys as that of a migration.
 	LargeFederatedBundles = 8
