@@ -7,7 +7,7 @@
 //	PROGRAM ARGS [< FILE]           run a program, with FILE as its standard input
 //	exit CODE PROGRAM ARGS          run a program that must exit with CODE
 //	rehearse CODE PROGRAM ARGS      likewise, after a --dry-run with the same code and stderr, but no confirmation
-//	interrupt TEXT CODE PROGRAM...  likewise, interrupted once its stderr has TEXT
+//	interrupt TEXT CODE PROGRAM...  likewise, interrupted once its stderr has TEXT, which must appear
 //	eventually REGEXP PROGRAM ARGS  repeat a program until it succeeds and its stdout matches
 //	eventually REGEXP exit CODE ... likewise, until it exits with CODE and its stderr matches
 //	formats PROGRAM ARGS            check -o table, yaml and json; stdout is the JSON afterwards

@@ -3,6 +3,7 @@ package clitest
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -142,17 +143,32 @@ func (s *shell) rehearse(args []string) {
 	s.finish(done, code)
 }
 
-// interrupt ends a program in this process as Ctrl-C does, once it writes the text to stderr.
+// interrupt ends a program once it writes the text to stderr. A program in this process ends as it does on Ctrl-C.
 func (s *shell) interrupt(args []string) {
 	code, err := strconv.Atoi(args[1])
 	s.ts.Check(err)
 	s.exportVariables()
-	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
+
+	r, err := runUntil(s.t.Context(), args[0], s.programs[args[2]], args[3:])
+	s.ts.Check(err)
+	s.finish(r, code)
+}
+
+// runUntil cancels a program when its stderr has the text. It fails if the program ends for any other reason, because
+// the timeout gives the same exit code and output as the interruption does.
+func runUntil(ctx context.Context, text string, program Program, args []string) (result, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	var stdout strings.Builder
-	stderr := &trigger{text: args[0], fire: cancel}
-	got := s.programs[args[2]](ctx, args[3:], strings.NewReader(""), &stdout, stderr)
-	s.finish(result{got, stdout.String(), stderr.seen}, code)
+	stderr := &trigger{text: text, fire: cancel}
+	code := program(ctx, args, strings.NewReader(""), &stdout, stderr)
+
+	if !errors.Is(ctx.Err(), context.Canceled) {
+		return result{}, fmt.Errorf("the program was never interrupted, because it did not write %q to stderr "+
+			"within %v. It exited with code %d, and wrote: %s", text, timeout, code, stderr.seen)
+	}
+	return result{code, stdout.String(), stderr.seen}, nil
 }
 
 type trigger struct {
