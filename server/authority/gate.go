@@ -136,8 +136,9 @@ func (g *gate) toWire() *adminv1.Gate {
 	return out
 }
 
-// bundleGate waits for the parties that lack the bundle with this sequence.
-func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate {
+// bundleGate waits for the parties that lack the bundle with this sequence. For a disconnected agent, it is enough to
+// hold the root that a renewal keeps.
+func (s *Gates) bundleGate(c census.Result, sequence uint64, root holders.KeptRoot, now time.Time) gate {
 	g := gate{at: now}
 	g.members(c, func(r census.Report) string {
 		if r.Sequence < sequence {
@@ -166,8 +167,8 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, now time.Time) gate
 		case p.Connected:
 			g.waitAgent(p, rec.ID, "%s", behind(p))
 		case superseded[rec.ID]: // the gate waits for the machine's later record instead
-		case rec.Provider != "" && known && behind(p) == "":
-			// An instance that left with the bundle. In an autoscaling group one always has left within the last day.
+		case known && behind(p) == "", root.HeldBy(rec, p):
+			// The machine left with all that it needs. In a large fleet, one has always left within the last day.
 			g.pass()
 		case s.agentExpired(c, rec, p, now):
 			g.timed = true
@@ -200,7 +201,7 @@ func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
 func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identity.Rotation) gate {
 	now := s.cfg.Now()
 	c := s.cfg.Census.Take(ctx, a.Kind, a.ID)
-	g := s.bundleGate(c, a.Sequence, now).of(r) // settling follows those who count
+	g := s.bundleGate(c, a.Sequence, s.cfg.Holders.KeptRoot(a), now).of(r) // settling follows those who count
 	prepared, watched := s.cfg.Clock.EventTime("prepared "+a.ID, a.PreparedAt, now)
 	if _, ok := s.cfg.Holders.Upstream(); ok && a.Kind == identity.AuthorityJWT { // it signs an X.509 authority itself
 		g.upstream(c.Parties[holders.UpstreamParty], a.Sequence, prepared.Add(defaultAckDeadline))

@@ -3,6 +3,7 @@ package authority
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -12,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/push"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -56,9 +58,14 @@ func TestAckGate(t *testing.T) {
 		{"not connected", func(r *rotor, _ *identity.Authority) {
 			r.Node("a")
 		}, []string{id("a") + "=is not connected to any member"}},
-		{"gone a moment ago", func(r *rotor, _ *identity.Authority) {
+		{"left with the bundle", func(r *rotor, _ *identity.Authority) {
 			s := r.connect(r.Node("a"))
 			r.says(s)
+			r.push.RemoveSession(s)
+		}, nil},
+		{"left with the previous bundle", func(r *rotor, a *identity.Authority) {
+			s := r.connect(r.Node("a"))
+			r.State.Must(r.push.HandleAck(s, &nodev1.Ack{BundleSequence: a.Sequence - 1, Tells: true}))
 			r.push.RemoveSession(s)
 		}, []string{id("a") + "=not been connected to any member since"}},
 		{"a cloud instance that left with the bundle", func(r *rotor, _ *identity.Authority) {
@@ -201,9 +208,8 @@ func TestAgentsThatMoveLetTheGateSettle(t *testing.T) {
 			if stays {
 				k = 0
 			}
-			if r.push.RemoveSession(sessions[k]); i%3 == 0 {
-				sessions[k] = r.connect(agents[k]) // its new stream has acknowledged nothing yet
-			}
+			r.push.RemoveSession(sessions[k])
+			sessions[k] = r.connect(agents[k]) // its new stream has acknowledged nothing yet
 			if open() {
 				t.Fatal("the gate is open while an agent is missed")
 			}
@@ -233,11 +239,13 @@ func TestAckGateSettles(t *testing.T) {
 	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
 	r.Now = r.Now.Add(ackSettle - time.Millisecond)
 	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
-	r.push.RemoveSession(s) // gone again: it begins anew
+	r.push.RemoveSession(s) // it leaves with the bundle, so the time runs on
+	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
+	r.push.RemoveSession(r.connect(r.Node("later"))) // this one leaves without it, so the time begins anew
 	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a),
-		"spiffe://example.org/countersign/agent/join/late=not been connected")
+		"spiffe://example.org/countersign/agent/join/later=not been connected")
 	r.Now = r.Now.Add(ackSettle)
-	s = r.connect(identity.Agent{ID: "spiffe://example.org/countersign/agent/join/late"})
+	s = r.connect(identity.Agent{ID: "spiffe://example.org/countersign/agent/join/later"})
 	r.says(s)
 	waitsFor(t, r.srv.cfg.Gates.ackGate(t.Context(), &a), "settling=")
 	r.Now = r.Now.Add(ackSettle)
@@ -246,6 +254,38 @@ func TestAckGateSettles(t *testing.T) {
 	if g := r.srv.cfg.Gates.ackGate(t.Context(), &a); g.open() {
 		t.Error("what was acknowledged in the future counts")
 	}
+}
+
+// An agent that is switched off misses a JWT key. It delays the next X.509 authority only if that has another root.
+func TestRenewalSkipsAnOfflineAgent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, _ := newUpperWorld(t)
+		w.withHolders()
+		w.start(t)
+		off := w.Node("off")
+		s := w.connect(off)
+		w.says(s)
+		w.push.RemoveSession(s)
+		waiters := func(a *identity.Authority) gate {
+			return w.srv.cfg.Gates.ackGate(t.Context(), a).ignoring([]string{"settling"})
+		}
+
+		key, err := w.srv.prepareNew(t.Context(), jwtKind, false)
+		w.State.Must(err)
+		waitsFor(t, waiters(&key), off.ID+"=not been connected")
+
+		renewal := w.Active(x509Kind)
+		renewal.State, renewal.Sequence = identity.AuthorityPrepared, key.Sequence
+		waitsFor(t, waiters(&renewal))
+
+		moved := renewal
+		moved.Roots = [][]byte{servertest.RootUntil(t, time.Now().Add(time.Hour))}
+		waitsFor(t, waiters(&moved), off.ID+"=not been connected")
+
+		synctest.Wait()
+		w.Other("m2", func(s *memberv1.ReportResponse_Self) { s.BundleSequence-- })
+		waitsFor(t, waiters(&renewal), "m2=does not have the new bundle")
+	})
 }
 
 func used(id string, svids uint32, until time.Time) *nodev1.Ack_Use {

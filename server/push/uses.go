@@ -5,9 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
-
-	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/usage"
 )
@@ -29,15 +26,12 @@ type uses struct {
 // departure is what a member remembers of an agent whose last stream has ended.
 type departure struct {
 	at       time.Time
-	sequence uint64 // the bundle that a cloud instance had acknowledged; 0 for other agents
+	sequence uint64 // the bundle that it had acknowledged
 }
 
 func (s *Session) departure(now time.Time) departure {
-	d := departure{at: now}
-	if id, err := spiffeid.FromString(s.agentID); err == nil && node.IsCloud(node.KindOf(id)) {
-		_, d.sequence = s.acked()
-	}
-	return d
+	_, sequence := s.acked()
+	return departure{at: now, sequence: sequence}
 }
 
 // Parties lists the agents that this member knows of, connected or not. It lists each connected process of an agent.
