@@ -2,13 +2,13 @@ package server
 
 import "countersign.io/countersign/server/internal/holders"
 
-// newHolders needs the services access and partners.
+// newHolders needs the services access, clock and partners.
 func (s *Server) newHolders() *holders.List {
 	c := &s.cfg
 	l := &holders.List{
 		Settings: c.Authority.Holders, TrustDomain: c.TrustDomain.Name(), Agents: s.access.ActiveAgents,
 		Entries: c.State, Records: c.State, Endpoints: map[string]string{}, PartnerFetchTime: s.partners.PublishAhead,
-		Foreign: c.State.Foreign,
+		Foreign: c.State.Foreign, StartedAt: s.clock.StartedAt,
 	}
 	for _, e := range c.Federation.Endpoints {
 		l.Endpoints[e.Profile] = e.URL

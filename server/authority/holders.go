@@ -190,7 +190,7 @@ func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
 			}
 			reported[h.Holder] = true
 			severity := checkup.Notice
-			if recent || (h.State == holders.NotYet && !h.KeepsRoot) {
+			if (recent && !h.Presumed) || (h.State == holders.NotYet && !h.KeepsRoot) {
 				severity = checkup.Warning
 			}
 			progress := "the members cannot confirm that it was replaced here"

@@ -87,6 +87,52 @@ func TestCheckNamesStrandedHolders(t *testing.T) {
 	}
 }
 
+func TestCheckBlamesOnlyHoldersFromBeforeTheTaint(t *testing.T) {
+	for when, want := range map[string]string{
+		"before": "warning: partner partner.org, warning: partner (any other reader of url), " +
+			"warning: ACME account shop, warning: agent",
+		"during": "notice: partner (any other reader of url), warning: agent",
+		"after":  "notice: partner (any other reader of url)",
+	} {
+		r := newRotor(t)
+		l := r.withHolders()
+		l.PartnerFetchTime = func() time.Duration { return time.Hour }
+		addHolders := func(phase string) {
+			if phase != when {
+				return
+			}
+			r.Now = r.Now.Add(time.Second)
+			started := r.Now
+			l.Endpoints = map[string]string{identity.ProfileSPIFFE: "url"}
+			l.StartedAt = func() time.Time { return started }
+			_, err := r.State.PutFederation(t.Context(), r.Now, identity.Federation{
+				TrustDomain: "partner.org", URL: "https://partner.test", Profile: identity.ProfileWeb,
+			}, false, 0)
+			r.State.Must(err)
+			r.account(time.Hour, true)
+			r.Node("off")
+		}
+
+		addHolders("before")
+		old := r.toRevokeQuietly()
+		r.State.Must(r.State.TaintAuthority(t.Context(), r.Now, x509Kind, old.ID, time.Second, true))
+		addHolders("during")
+		r.State.Must(r.State.RevokeAuthority(t.Context(), r.Now, x509Kind, old.ID))
+		addHolders("after")
+
+		x := &checkup.Report{Now: r.Now}
+		r.srv.examineHolders(t.Context(), x)
+		var found []string
+		for _, f := range x.Findings {
+			where, _, _ := strings.Cut(f.Where, " spiffe://")
+			found = append(found, f.Severity+": "+where)
+		}
+		if got := strings.Join(found, ", "); got != want {
+			t.Errorf("holders from %s the rotation: found %q, want %q", when, got, want)
+		}
+	}
+}
+
 func TestDryRunNamesWhoIsCutOff(t *testing.T) {
 	r := newRotor(t)
 	r.withHolders()

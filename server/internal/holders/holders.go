@@ -41,7 +41,9 @@ type Holder struct {
 	// FetchTime is how long it needs to fetch a new key; 0: it does not poll.
 	FetchTime time.Duration
 
-	revision uint64 // of a joined cluster's registration
+	revision uint64    // of a joined cluster's registration
+	since    time.Time // when the federation was created, or the account's oldest client joined; zero: unknown
+	unlisted bool      // it stands for the readers of the bundle endpoint that have no record
 }
 
 // State says whether a change has reached a holder. The values appear in the admin API.
@@ -61,6 +63,8 @@ type Status struct {
 	Why, Todo string
 	// Stranded says that it may not follow without an operator.
 	Stranded bool
+	// Presumed says that nothing shows that such a holder existed at the time of the change.
+	Presumed bool
 	// KeepsRoot says that it accepts the old authority until that expires, unless an upstream's root is replaced.
 	KeepsRoot bool
 	// FollowUp says that Todo only completes the change afterwards, and is no reason to refuse the change.
@@ -101,6 +105,8 @@ type List struct {
 	// Endpoints holds the URL of our bundle endpoint for each profile that is served.
 	Endpoints        map[string]string
 	PartnerFetchTime func() time.Duration // required with Records
+	// StartedAt returns when this member began to serve Endpoints; nil: it always has.
+	StartedAt func() time.Time
 }
 
 // Downstreams returns the IDs of the downstream clusters, and whether it has left one out because its entry expired.
@@ -138,7 +144,12 @@ func (l *List) Outside(kind identity.AuthorityKind) []Holder {
 		for _, a := range l.Accounts() {
 			if len(a.Clients) > 0 {
 				period := acmetimer.Period(max(a.TTL, a.LongestTTL)) + timerSlack
-				all = append(all, Holder{Kind: ACME, Name: a.Name, FetchTime: cmp.Or(l.ACMEFetchTime, period)})
+				oldest := slices.MinFunc(a.Clients, func(x, y identity.ACMEClient) int {
+					return x.JoinedAt.Compare(y.JoinedAt)
+				})
+				all = append(all, Holder{
+					Kind: ACME, Name: a.Name, FetchTime: cmp.Or(l.ACMEFetchTime, period), since: oldest.JoinedAt,
+				})
 			}
 		}
 	}
@@ -155,10 +166,12 @@ func (l *List) Outside(kind identity.AuthorityKind) []Holder {
 func (l *List) partners() (all []Holder) {
 	fetchTime := l.PartnerFetchTime()
 	for _, f := range l.Records.Federations() {
-		all = append(all, Holder{Kind: Partner, Name: f.TrustDomain, FetchTime: fetchTime})
+		all = append(all, Holder{Kind: Partner, Name: f.TrustDomain, FetchTime: fetchTime, since: f.CreatedAt})
 	}
 	if url := cmp.Or(l.Endpoints[identity.ProfileSPIFFE], l.Endpoints[identity.ProfileWeb]); url != "" {
-		all = append(all, Holder{Kind: Partner, Name: "(any other reader of " + url + ")", FetchTime: fetchTime})
+		all = append(all, Holder{
+			Kind: Partner, Name: "(any other reader of " + url + ")", FetchTime: fetchTime, unlisted: true,
+		})
 	}
 	return all
 }

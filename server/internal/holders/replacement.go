@@ -77,6 +77,9 @@ func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now tim
 	superseded := x509pop.Superseded(agents)
 	for _, a := range agents {
 		s := r.judgeParty(Holder{Kind: Agent, Name: a.ID}, parties[a.ID])
+		if s.Stranded && !r.RootStays && happenedBefore(r.Old.RevokedAt, a.AttestedAt) { // it got the bundle then
+			s = Status{Holder: s.Holder, State: HasIt}
+		}
 		if s.Stranded && superseded[a.ID] { // there is probably nothing to reconnect
 			s = Status{
 				Holder: s.Holder, State: CannotKnow,
@@ -219,6 +222,9 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 		s.State, s.Why = HasIt, "the root does not change"
 	case h.Kind == Pin:
 		return r.judgePin(h)
+	case happenedBefore(r.Old.RevokedAt, h.since) && !r.RootStays:
+		s.Why = "it was added after the old authority was revoked"
+		return s
 	case h.Kind == Partner && len(l.Endpoints) == 0:
 		s.Why, s.Stranded = "this member serves no bundle endpoint", true
 		s.Todo = "once the new authority exists, and again after the old one is revoked, send that trust domain's " +
@@ -226,9 +232,15 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 	case r.Old.Kind == identity.AuthorityJWT, h.Kind == Partner && onlyWeb: // it does not need the old key to fetch
 		s.Why = fmt.Sprintf("expected to fetch the new keys within %v", h.FetchTime)
 		s.Todo = "where the keys were copied by hand or are cached for longer, refresh them"
-	case r.Tainted && r.Wait < h.FetchTime:
+	case r.Tainted && r.Wait < h.FetchTime && !happenedBefore(r.Old.TaintedAt, h.since):
 		s.Why = "it may keep trusting the tainted root, reject new SVIDs, and be unable to fetch the new root"
 		s.Todo, s.Stranded = "once the new authority signs, "+l.cure(h), true
+		// Nothing records since when there is a bundle endpoint, but opening one takes a restart.
+		if h.unlisted && l.StartedAt != nil && happenedBefore(r.Old.TaintedAt, l.StartedAt()) {
+			s.Presumed = true
+			s.Why = "if there was such a reader before " + r.Old.TaintedAt.UTC().Format(time.RFC3339) + ", " + s.Why
+			s.Todo = "only if there was, " + l.cure(h)
+		}
 	default:
 		s.Why = fmt.Sprintf("expected to fetch the new root within %v", h.FetchTime)
 		s.Todo = "only if fetching fails, " + l.cure(h)
@@ -243,6 +255,9 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 	}
 	return s
 }
+
+// happenedBefore reports whether an event has happened, and did so before t.
+func happenedBefore(event, t time.Time) bool { return !event.IsZero() && event.Before(t) }
 
 // cure says how a partner or an ACME host gets the new root without relying on the old one.
 func (l *List) cure(h Holder) string {
