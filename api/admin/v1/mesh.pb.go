@@ -9,6 +9,7 @@ package adminv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -26,7 +27,7 @@ type ListMeshRequest struct {
 	Cluster   string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`      // empty: every kube cluster with a kubeconfig
 	Namespace string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`  // empty: all; otherwise it is listed even if it is not in the mesh
 	Callbacks bool                   `protobuf:"varint,3,opt,name=callbacks,proto3" json:"callbacks,omitempty"` // fill in MeshNamespace.callbacks, which takes requests to the API server
-	Outdated  bool                   `protobuf:"varint,4,opt,name=outdated,proto3" json:"outdated,omitempty"`   // fill in MeshWorkload.outdated, which takes a request to every member
+	Outdated  bool                   `protobuf:"varint,4,opt,name=outdated,proto3" json:"outdated,omitempty"`   // say who is too old for revocations or MeshEgress, which takes requests to every member
 	// Further namespaces that are listed even if they are not in the mesh. Members up to 0.6.0 ignore them.
 	Include       []string `protobuf:"bytes,5,rep,name=include,proto3" json:"include,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -160,7 +161,9 @@ type MeshNamespace struct {
 	Callbacks []*MeshCallback        `protobuf:"bytes,6,rep,name=callbacks,proto3" json:"callbacks,omitempty"`
 	Exempt    bool                   `protobuf:"varint,7,opt,name=exempt,proto3" json:"exempt,omitempty"` // its pods never get a proxy, because the mesh depends on them
 	// The Jobs and CronJobs that have no pod now, each as its last pod was. A member knows only those that it saw run.
-	Finished      []*MeshWorkload `protobuf:"bytes,8,rep,name=finished,proto3" json:"finished,omitempty"`
+	Finished      []*MeshWorkload        `protobuf:"bytes,8,rep,name=finished,proto3" json:"finished,omitempty"`
+	JobsSince     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=jobs_since,json=jobsSince,proto3" json:"jobs_since,omitempty"` // Jobs that ended earlier may be missing from finished
+	Egress        *MeshEgress            `protobuf:"bytes,10,opt,name=egress,proto3" json:"egress,omitempty"`                       // absent: the member runs 0.7.0 or earlier
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -251,6 +254,81 @@ func (x *MeshNamespace) GetFinished() []*MeshWorkload {
 	return nil
 }
 
+func (x *MeshNamespace) GetJobsSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.JobsSince
+	}
+	return nil
+}
+
+func (x *MeshNamespace) GetEgress() *MeshEgress {
+	if x != nil {
+		return x.Egress
+	}
+	return nil
+}
+
+// MeshEgress describes the label countersign.io/egress.
+type MeshEgress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Label         string                 `protobuf:"bytes,1,opt,name=label,proto3" json:"label,omitempty"`                             // its value; empty: none
+	OldMembers    []string               `protobuf:"bytes,2,rep,name=old_members,json=oldMembers,proto3" json:"old_members,omitempty"` // that ignore it
+	Silent        []string               `protobuf:"bytes,3,rep,name=silent,proto3" json:"silent,omitempty"`                           // the members and agents that did not say whether they know it, in words
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MeshEgress) Reset() {
+	*x = MeshEgress{}
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MeshEgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MeshEgress) ProtoMessage() {}
+
+func (x *MeshEgress) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MeshEgress.ProtoReflect.Descriptor instead.
+func (*MeshEgress) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *MeshEgress) GetLabel() string {
+	if x != nil {
+		return x.Label
+	}
+	return ""
+}
+
+func (x *MeshEgress) GetOldMembers() []string {
+	if x != nil {
+		return x.OldMembers
+	}
+	return nil
+}
+
+func (x *MeshEgress) GetSilent() []string {
+	if x != nil {
+		return x.Silent
+	}
+	return nil
+}
+
 // MeshCallback is a port that the API server calls without mutual TLS, and that strict mode would close.
 type MeshCallback struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -264,7 +342,7 @@ type MeshCallback struct {
 
 func (x *MeshCallback) Reset() {
 	*x = MeshCallback{}
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[3]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -276,7 +354,7 @@ func (x *MeshCallback) String() string {
 func (*MeshCallback) ProtoMessage() {}
 
 func (x *MeshCallback) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[3]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -289,7 +367,7 @@ func (x *MeshCallback) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeshCallback.ProtoReflect.Descriptor instead.
 func (*MeshCallback) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{3}
+	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *MeshCallback) GetPurpose() string {
@@ -322,28 +400,35 @@ func (x *MeshCallback) GetPort() uint32 {
 
 // MeshWorkload is the unfinished pods of one owner, such as a Deployment, or a pod without one.
 type MeshWorkload struct {
-	state         protoimpl.MessageState   `protogen:"open.v1"`
-	Name          string                   `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Ids           []string                 `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"` // that its pods are entitled to
-	Pods          uint32                   `protobuf:"varint,3,opt,name=pods,proto3" json:"pods,omitempty"`
-	Unmeshed      []*MeshWorkload_Unmeshed `protobuf:"bytes,4,rep,name=unmeshed,proto3" json:"unmeshed,omitempty"`
-	SkipInbound   []uint32                 `protobuf:"varint,5,rep,packed,name=skip_inbound,json=skipInbound,proto3" json:"skip_inbound,omitempty"`
-	SkipOutbound  []uint32                 `protobuf:"varint,6,rep,packed,name=skip_outbound,json=skipOutbound,proto3" json:"skip_outbound,omitempty"`
-	Outside       []string                 `protobuf:"bytes,7,rep,name=outside,proto3" json:"outside,omitempty"`                                                                                    // what its annotation lets it reach in strict mode
-	Permissive    []uint32                 `protobuf:"varint,8,rep,packed,name=permissive,proto3" json:"permissive,omitempty"`                                                                      // the ports that are permissive in every pod with a proxy
-	Ports         []uint32                 `protobuf:"varint,9,rep,packed,name=ports,proto3" json:"ports,omitempty"`                                                                                // that its containers declare, or that its Services lead to
-	Unready       []*MeshWorkload_Unmeshed `protobuf:"bytes,10,rep,name=unready,proto3" json:"unready,omitempty"`                                                                                   // pods whose proxy has no identity, or is not ready for another reason
-	Ineffective   map[string]string        `protobuf:"bytes,11,rep,name=ineffective,proto3" json:"ineffective,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the items of outside that open nothing, and why
-	Outdated      []*MeshWorkload_Unmeshed `protobuf:"bytes,12,rep,name=outdated,proto3" json:"outdated,omitempty"`                                                                                 // pods whose proxy enforces no revocations
-	Joining       uint32                   `protobuf:"varint,13,opt,name=joining,proto3" json:"joining,omitempty"`                                                                                  // pods without a proxy that get one when they are replaced
-	OutsideHosts  []string                 `protobuf:"bytes,20,rep,name=outside_hosts,json=outsideHosts,proto3" json:"outside_hosts,omitempty"`                                                     // like outside, for the annotation that lists host names
+	state        protoimpl.MessageState   `protogen:"open.v1"`
+	Name         string                   `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Ids          []string                 `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"` // that its pods are entitled to
+	Pods         uint32                   `protobuf:"varint,3,opt,name=pods,proto3" json:"pods,omitempty"`
+	Unmeshed     []*MeshWorkload_Unmeshed `protobuf:"bytes,4,rep,name=unmeshed,proto3" json:"unmeshed,omitempty"`
+	SkipInbound  []uint32                 `protobuf:"varint,5,rep,packed,name=skip_inbound,json=skipInbound,proto3" json:"skip_inbound,omitempty"`
+	SkipOutbound []uint32                 `protobuf:"varint,6,rep,packed,name=skip_outbound,json=skipOutbound,proto3" json:"skip_outbound,omitempty"`
+	Outside      []string                 `protobuf:"bytes,7,rep,name=outside,proto3" json:"outside,omitempty"`                                                                                    // what its annotation lets it reach in strict mode
+	Permissive   []uint32                 `protobuf:"varint,8,rep,packed,name=permissive,proto3" json:"permissive,omitempty"`                                                                      // the ports that are permissive in every pod with a proxy
+	Ports        []uint32                 `protobuf:"varint,9,rep,packed,name=ports,proto3" json:"ports,omitempty"`                                                                                // that its containers declare, or that its Services lead to
+	Unready      []*MeshWorkload_Unmeshed `protobuf:"bytes,10,rep,name=unready,proto3" json:"unready,omitempty"`                                                                                   // pods whose proxy has no identity, or is not ready for another reason
+	Ineffective  map[string]string        `protobuf:"bytes,11,rep,name=ineffective,proto3" json:"ineffective,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the items of outside that open nothing, and why
+	Outdated     []*MeshWorkload_Unmeshed `protobuf:"bytes,12,rep,name=outdated,proto3" json:"outdated,omitempty"`                                                                                 // pods whose proxy enforces no revocations
+	Joining      uint32                   `protobuf:"varint,13,opt,name=joining,proto3" json:"joining,omitempty"`                                                                                  // pods without a proxy that get one when they are replaced
+	OutsideHosts []string                 `protobuf:"bytes,20,rep,name=outside_hosts,json=outsideHosts,proto3" json:"outside_hosts,omitempty"`                                                     // like outside, for the annotation that lists host names
+	// Members up to 0.7.0 set none of the following.
+	IgnoresEgress []*MeshWorkload_Unmeshed `protobuf:"bytes,21,rep,name=ignores_egress,json=ignoresEgress,proto3" json:"ignores_egress,omitempty"`  // pods whose proxy or agent is too old for the label countersign.io/egress
+	OtherMesh     []*MeshWorkload_Unmeshed `protobuf:"bytes,22,rep,name=other_mesh,json=otherMesh,proto3" json:"other_mesh,omitempty"`              // pods that have another mesh's proxy and do not opt out; reason is its name
+	EgressDiffers bool                     `protobuf:"varint,23,opt,name=egress_differs,json=egressDiffers,proto3" json:"egress_differs,omitempty"` // outside, outside_hosts or skip_outbound do not hold for every proxy
+	Job           bool                     `protobuf:"varint,24,opt,name=job,proto3" json:"job,omitempty"`
+	RolledOutAt   *timestamppb.Timestamp   `protobuf:"bytes,25,opt,name=rolled_out_at,json=rolledOutAt,proto3" json:"rolled_out_at,omitempty"` // an estimate of when its earlier pods were gone
+	FinishedAt    *timestamppb.Timestamp   `protobuf:"bytes,26,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`      // in MeshNamespace.finished
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MeshWorkload) Reset() {
 	*x = MeshWorkload{}
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[4]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -355,7 +440,7 @@ func (x *MeshWorkload) String() string {
 func (*MeshWorkload) ProtoMessage() {}
 
 func (x *MeshWorkload) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[4]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -368,7 +453,7 @@ func (x *MeshWorkload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeshWorkload.ProtoReflect.Descriptor instead.
 func (*MeshWorkload) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{4}
+	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *MeshWorkload) GetName() string {
@@ -469,6 +554,48 @@ func (x *MeshWorkload) GetOutsideHosts() []string {
 	return nil
 }
 
+func (x *MeshWorkload) GetIgnoresEgress() []*MeshWorkload_Unmeshed {
+	if x != nil {
+		return x.IgnoresEgress
+	}
+	return nil
+}
+
+func (x *MeshWorkload) GetOtherMesh() []*MeshWorkload_Unmeshed {
+	if x != nil {
+		return x.OtherMesh
+	}
+	return nil
+}
+
+func (x *MeshWorkload) GetEgressDiffers() bool {
+	if x != nil {
+		return x.EgressDiffers
+	}
+	return false
+}
+
+func (x *MeshWorkload) GetJob() bool {
+	if x != nil {
+		return x.Job
+	}
+	return false
+}
+
+func (x *MeshWorkload) GetRolledOutAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RolledOutAt
+	}
+	return nil
+}
+
+func (x *MeshWorkload) GetFinishedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.FinishedAt
+	}
+	return nil
+}
+
 type MeshService struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -484,7 +611,7 @@ type MeshService struct {
 
 func (x *MeshService) Reset() {
 	*x = MeshService{}
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -496,7 +623,7 @@ func (x *MeshService) String() string {
 func (*MeshService) ProtoMessage() {}
 
 func (x *MeshService) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -509,7 +636,7 @@ func (x *MeshService) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeshService.ProtoReflect.Descriptor instead.
 func (*MeshService) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{5}
+	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *MeshService) GetName() string {
@@ -565,14 +692,15 @@ type MeshWorkload_Unmeshed struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"` // why these pods have no proxy or no working one, and what to do
 	Count         uint32                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
-	Pods          []string               `protobuf:"bytes,3,rep,name=pods,proto3" json:"pods,omitempty"` // the first few
+	Pods          []string               `protobuf:"bytes,3,rep,name=pods,proto3" json:"pods,omitempty"`                          // the first few
+	OptedOut      bool                   `protobuf:"varint,4,opt,name=opted_out,json=optedOut,proto3" json:"opted_out,omitempty"` // in unmeshed: the pods have no proxy on purpose
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MeshWorkload_Unmeshed) Reset() {
 	*x = MeshWorkload_Unmeshed{}
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -584,7 +712,7 @@ func (x *MeshWorkload_Unmeshed) String() string {
 func (*MeshWorkload_Unmeshed) ProtoMessage() {}
 
 func (x *MeshWorkload_Unmeshed) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_admin_v1_mesh_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -597,7 +725,7 @@ func (x *MeshWorkload_Unmeshed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MeshWorkload_Unmeshed.ProtoReflect.Descriptor instead.
 func (*MeshWorkload_Unmeshed) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{4, 1}
+	return file_api_admin_v1_mesh_proto_rawDescGZIP(), []int{5, 1}
 }
 
 func (x *MeshWorkload_Unmeshed) GetReason() string {
@@ -621,11 +749,18 @@ func (x *MeshWorkload_Unmeshed) GetPods() []string {
 	return nil
 }
 
+func (x *MeshWorkload_Unmeshed) GetOptedOut() bool {
+	if x != nil {
+		return x.OptedOut
+	}
+	return false
+}
+
 var File_api_admin_v1_mesh_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/admin/v1/mesh.proto\x12\x14countersign.admin.v1\"\x9d\x01\n" +
+	"\x17api/admin/v1/mesh.proto\x12\x14countersign.admin.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9d\x01\n" +
 	"\x0fListMeshRequest\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x1c\n" +
@@ -634,7 +769,7 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\ainclude\x18\x05 \x03(\tR\ainclude\"i\n" +
 	"\x10ListMeshResponse\x12A\n" +
 	"\tnamespace\x18\x01 \x01(\v2#.countersign.admin.v1.MeshNamespaceR\tnamespace\x12\x12\n" +
-	"\x04gaps\x18\x02 \x03(\tR\x04gaps\"\xee\x02\n" +
+	"\x04gaps\x18\x02 \x03(\tR\x04gaps\"\xe3\x03\n" +
 	"\rMeshNamespace\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -643,12 +778,22 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\bservices\x18\x05 \x03(\v2!.countersign.admin.v1.MeshServiceR\bservices\x12@\n" +
 	"\tcallbacks\x18\x06 \x03(\v2\".countersign.admin.v1.MeshCallbackR\tcallbacks\x12\x16\n" +
 	"\x06exempt\x18\a \x01(\bR\x06exempt\x12>\n" +
-	"\bfinished\x18\b \x03(\v2\".countersign.admin.v1.MeshWorkloadR\bfinished\"r\n" +
+	"\bfinished\x18\b \x03(\v2\".countersign.admin.v1.MeshWorkloadR\bfinished\x129\n" +
+	"\n" +
+	"jobs_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\tjobsSince\x128\n" +
+	"\x06egress\x18\n" +
+	" \x01(\v2 .countersign.admin.v1.MeshEgressR\x06egress\"[\n" +
+	"\n" +
+	"MeshEgress\x12\x14\n" +
+	"\x05label\x18\x01 \x01(\tR\x05label\x12\x1f\n" +
+	"\vold_members\x18\x02 \x03(\tR\n" +
+	"oldMembers\x12\x16\n" +
+	"\x06silent\x18\x03 \x03(\tR\x06silent\"r\n" +
 	"\fMeshCallback\x12\x18\n" +
 	"\apurpose\x18\x01 \x01(\tR\apurpose\x12\x18\n" +
 	"\aservice\x18\x02 \x01(\tR\aservice\x12\x1a\n" +
 	"\bworkload\x18\x03 \x01(\tR\bworkload\x12\x12\n" +
-	"\x04port\x18\x04 \x01(\rR\x04port\"\xdd\x05\n" +
+	"\x04port\x18\x04 \x01(\rR\x04port\"\xd0\b\n" +
 	"\fMeshWorkload\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\x12\n" +
@@ -666,14 +811,23 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\vineffective\x18\v \x03(\v23.countersign.admin.v1.MeshWorkload.IneffectiveEntryR\vineffective\x12G\n" +
 	"\boutdated\x18\f \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\boutdated\x12\x18\n" +
 	"\ajoining\x18\r \x01(\rR\ajoining\x12#\n" +
-	"\routside_hosts\x18\x14 \x03(\tR\foutsideHosts\x1a>\n" +
+	"\routside_hosts\x18\x14 \x03(\tR\foutsideHosts\x12R\n" +
+	"\x0eignores_egress\x18\x15 \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\rignoresEgress\x12J\n" +
+	"\n" +
+	"other_mesh\x18\x16 \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\totherMesh\x12%\n" +
+	"\x0eegress_differs\x18\x17 \x01(\bR\regressDiffers\x12\x10\n" +
+	"\x03job\x18\x18 \x01(\bR\x03job\x12>\n" +
+	"\rrolled_out_at\x18\x19 \x01(\v2\x1a.google.protobuf.TimestampR\vrolledOutAt\x12;\n" +
+	"\vfinished_at\x18\x1a \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"finishedAt\x1a>\n" +
 	"\x10IneffectiveEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aL\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1ai\n" +
 	"\bUnmeshed\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x12\n" +
-	"\x04pods\x18\x03 \x03(\tR\x04pods\"\xc2\x01\n" +
+	"\x04pods\x18\x03 \x03(\tR\x04pods\x12\x1b\n" +
+	"\topted_out\x18\x04 \x01(\bR\boptedOut\"\xc2\x01\n" +
 	"\vMeshService\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tworkloads\x18\x02 \x03(\tR\tworkloads\x12\x12\n" +
@@ -697,34 +851,42 @@ func file_api_admin_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_mesh_proto_rawDescData
 }
 
-var file_api_admin_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_api_admin_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_api_admin_v1_mesh_proto_goTypes = []any{
 	(*ListMeshRequest)(nil),       // 0: countersign.admin.v1.ListMeshRequest
 	(*ListMeshResponse)(nil),      // 1: countersign.admin.v1.ListMeshResponse
 	(*MeshNamespace)(nil),         // 2: countersign.admin.v1.MeshNamespace
-	(*MeshCallback)(nil),          // 3: countersign.admin.v1.MeshCallback
-	(*MeshWorkload)(nil),          // 4: countersign.admin.v1.MeshWorkload
-	(*MeshService)(nil),           // 5: countersign.admin.v1.MeshService
-	nil,                           // 6: countersign.admin.v1.MeshWorkload.IneffectiveEntry
-	(*MeshWorkload_Unmeshed)(nil), // 7: countersign.admin.v1.MeshWorkload.Unmeshed
+	(*MeshEgress)(nil),            // 3: countersign.admin.v1.MeshEgress
+	(*MeshCallback)(nil),          // 4: countersign.admin.v1.MeshCallback
+	(*MeshWorkload)(nil),          // 5: countersign.admin.v1.MeshWorkload
+	(*MeshService)(nil),           // 6: countersign.admin.v1.MeshService
+	nil,                           // 7: countersign.admin.v1.MeshWorkload.IneffectiveEntry
+	(*MeshWorkload_Unmeshed)(nil), // 8: countersign.admin.v1.MeshWorkload.Unmeshed
+	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
 }
 var file_api_admin_v1_mesh_proto_depIdxs = []int32{
 	2,  // 0: countersign.admin.v1.ListMeshResponse.namespace:type_name -> countersign.admin.v1.MeshNamespace
-	4,  // 1: countersign.admin.v1.MeshNamespace.workloads:type_name -> countersign.admin.v1.MeshWorkload
-	5,  // 2: countersign.admin.v1.MeshNamespace.services:type_name -> countersign.admin.v1.MeshService
-	3,  // 3: countersign.admin.v1.MeshNamespace.callbacks:type_name -> countersign.admin.v1.MeshCallback
-	4,  // 4: countersign.admin.v1.MeshNamespace.finished:type_name -> countersign.admin.v1.MeshWorkload
-	7,  // 5: countersign.admin.v1.MeshWorkload.unmeshed:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
-	7,  // 6: countersign.admin.v1.MeshWorkload.unready:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
-	6,  // 7: countersign.admin.v1.MeshWorkload.ineffective:type_name -> countersign.admin.v1.MeshWorkload.IneffectiveEntry
-	7,  // 8: countersign.admin.v1.MeshWorkload.outdated:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
-	0,  // 9: countersign.admin.v1.Mesh.ListMesh:input_type -> countersign.admin.v1.ListMeshRequest
-	1,  // 10: countersign.admin.v1.Mesh.ListMesh:output_type -> countersign.admin.v1.ListMeshResponse
-	10, // [10:11] is the sub-list for method output_type
-	9,  // [9:10] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	5,  // 1: countersign.admin.v1.MeshNamespace.workloads:type_name -> countersign.admin.v1.MeshWorkload
+	6,  // 2: countersign.admin.v1.MeshNamespace.services:type_name -> countersign.admin.v1.MeshService
+	4,  // 3: countersign.admin.v1.MeshNamespace.callbacks:type_name -> countersign.admin.v1.MeshCallback
+	5,  // 4: countersign.admin.v1.MeshNamespace.finished:type_name -> countersign.admin.v1.MeshWorkload
+	9,  // 5: countersign.admin.v1.MeshNamespace.jobs_since:type_name -> google.protobuf.Timestamp
+	3,  // 6: countersign.admin.v1.MeshNamespace.egress:type_name -> countersign.admin.v1.MeshEgress
+	8,  // 7: countersign.admin.v1.MeshWorkload.unmeshed:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
+	8,  // 8: countersign.admin.v1.MeshWorkload.unready:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
+	7,  // 9: countersign.admin.v1.MeshWorkload.ineffective:type_name -> countersign.admin.v1.MeshWorkload.IneffectiveEntry
+	8,  // 10: countersign.admin.v1.MeshWorkload.outdated:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
+	8,  // 11: countersign.admin.v1.MeshWorkload.ignores_egress:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
+	8,  // 12: countersign.admin.v1.MeshWorkload.other_mesh:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
+	9,  // 13: countersign.admin.v1.MeshWorkload.rolled_out_at:type_name -> google.protobuf.Timestamp
+	9,  // 14: countersign.admin.v1.MeshWorkload.finished_at:type_name -> google.protobuf.Timestamp
+	0,  // 15: countersign.admin.v1.Mesh.ListMesh:input_type -> countersign.admin.v1.ListMeshRequest
+	1,  // 16: countersign.admin.v1.Mesh.ListMesh:output_type -> countersign.admin.v1.ListMeshResponse
+	16, // [16:17] is the sub-list for method output_type
+	15, // [15:16] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_mesh_proto_init() }
@@ -738,7 +900,7 @@ func file_api_admin_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_mesh_proto_rawDesc), len(file_api_admin_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -621,9 +621,11 @@ type Namespace struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Strict bool                   `protobuf:"varint,1,opt,name=strict,proto3" json:"strict,omitempty"`
 	// Prefixes that cover every address of a pod or a Service that the member has seen. Any other is outside the mesh.
-	Ranges        []string `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Ranges []string `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// With strict: pods decide as if they listed every destination outside the mesh. Members up to 0.7.0 never set it.
+	PermissiveEgress bool `protobuf:"varint,3,opt,name=permissive_egress,json=permissiveEgress,proto3" json:"permissive_egress,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Namespace) Reset() {
@@ -668,6 +670,13 @@ func (x *Namespace) GetRanges() []string {
 		return x.Ranges
 	}
 	return nil
+}
+
+func (x *Namespace) GetPermissiveEgress() bool {
+	if x != nil {
+		return x.PermissiveEgress
+	}
+	return false
 }
 
 var File_api_mesh_v1_directory_proto protoreflect.FileDescriptor
@@ -725,10 +734,11 @@ const file_api_mesh_v1_directory_proto_rawDesc = "" +
 	"\x06Source\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04mesh\x18\x02 \x01(\bR\x04mesh\x12\x10\n" +
-	"\x03ids\x18\x03 \x03(\tR\x03ids\";\n" +
+	"\x03ids\x18\x03 \x03(\tR\x03ids\"h\n" +
 	"\tNamespace\x12\x16\n" +
 	"\x06strict\x18\x01 \x01(\bR\x06strict\x12\x16\n" +
-	"\x06ranges\x18\x02 \x03(\tR\x06ranges2e\n" +
+	"\x06ranges\x18\x02 \x03(\tR\x06ranges\x12+\n" +
+	"\x11permissive_egress\x18\x03 \x01(\bR\x10permissiveEgress2e\n" +
 	"\tDirectory\x12X\n" +
 	"\aResolve\x12#.countersign.mesh.v1.ResolveRequest\x1a$.countersign.mesh.v1.ResolveResponse(\x010\x01B/Z-countersign.io/countersign/api/mesh/v1;meshv1b\x06proto3"
 

@@ -463,6 +463,51 @@ func (x *Revoked) GetBundleSequence() uint64 {
 	return 0
 }
 
+// EgressSupport is egress.Agent. Agents up to 0.7.0 send none.
+type EgressSupport struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	OldPods       []string               `protobuf:"bytes,1,rep,name=old_pods,json=oldPods,proto3" json:"old_pods,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EgressSupport) Reset() {
+	*x = EgressSupport{}
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EgressSupport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EgressSupport) ProtoMessage() {}
+
+func (x *EgressSupport) ProtoReflect() protoreflect.Message {
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EgressSupport.ProtoReflect.Descriptor instead.
+func (*EgressSupport) Descriptor() ([]byte, []int) {
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *EgressSupport) GetOldPods() []string {
+	if x != nil {
+		return x.OldPods
+	}
+	return nil
+}
+
 type ReportRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// reporter is random for each proxy process, and sequence counts its reports from 1. A report that got no answer
@@ -477,7 +522,7 @@ type ReportRequest struct {
 
 func (x *ReportRequest) Reset() {
 	*x = ReportRequest{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -489,7 +534,7 @@ func (x *ReportRequest) String() string {
 func (*ReportRequest) ProtoMessage() {}
 
 func (x *ReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -502,7 +547,7 @@ func (x *ReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
 func (*ReportRequest) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReportRequest) GetReporter() string {
@@ -541,7 +586,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -553,7 +598,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -566,7 +611,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{6}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
 }
 
 // Intention is identity.Intention.
@@ -590,7 +635,7 @@ type Intention struct {
 
 func (x *Intention) Reset() {
 	*x = Intention{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -602,7 +647,7 @@ func (x *Intention) String() string {
 func (*Intention) ProtoMessage() {}
 
 func (x *Intention) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -615,7 +660,7 @@ func (x *Intention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Intention.ProtoReflect.Descriptor instead.
 func (*Intention) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Intention) GetId() string {
@@ -713,7 +758,7 @@ type HTTPMatch struct {
 
 func (x *HTTPMatch) Reset() {
 	*x = HTTPMatch{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -725,7 +770,7 @@ func (x *HTTPMatch) String() string {
 func (*HTTPMatch) ProtoMessage() {}
 
 func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -738,7 +783,7 @@ func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HTTPMatch.ProtoReflect.Descriptor instead.
 func (*HTTPMatch) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{8}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *HTTPMatch) GetMethod() string {
@@ -772,7 +817,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -784,7 +829,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -797,7 +842,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{9}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Header) GetName() string {
@@ -846,7 +891,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -858,7 +903,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -871,7 +916,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{10}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Traffic) GetKind() string {
@@ -1033,7 +1078,7 @@ type Revocation_Upstream struct {
 
 func (x *Revocation_Upstream) Reset() {
 	*x = Revocation_Upstream{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1045,7 +1090,7 @@ func (x *Revocation_Upstream) String() string {
 func (*Revocation_Upstream) ProtoMessage() {}
 
 func (x *Revocation_Upstream) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1138,7 +1183,9 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\x06spares\x18\x04 \x01(\x06R\x06spares\"D\n" +
 	"\aRevoked\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\tR\x03ids\x12'\n" +
-	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"\x93\x01\n" +
+	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"*\n" +
+	"\rEgressSupport\x12\x19\n" +
+	"\bold_pods\x18\x01 \x03(\tR\aoldPods\"\x93\x01\n" +
 	"\rReportRequest\x12\x1a\n" +
 	"\breporter\x18\x01 \x01(\tR\breporter\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x126\n" +
@@ -1210,45 +1257,46 @@ func file_api_mesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_api_mesh_v1_mesh_proto_rawDescData
 }
 
-var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_api_mesh_v1_mesh_proto_goTypes = []any{
 	(*WatchRulesRequest)(nil),     // 0: countersign.mesh.v1.WatchRulesRequest
 	(*RuleSet)(nil),               // 1: countersign.mesh.v1.RuleSet
 	(*Revocations)(nil),           // 2: countersign.mesh.v1.Revocations
 	(*Revocation)(nil),            // 3: countersign.mesh.v1.Revocation
 	(*Revoked)(nil),               // 4: countersign.mesh.v1.Revoked
-	(*ReportRequest)(nil),         // 5: countersign.mesh.v1.ReportRequest
-	(*ReportResponse)(nil),        // 6: countersign.mesh.v1.ReportResponse
-	(*Intention)(nil),             // 7: countersign.mesh.v1.Intention
-	(*HTTPMatch)(nil),             // 8: countersign.mesh.v1.HTTPMatch
-	(*Header)(nil),                // 9: countersign.mesh.v1.Header
-	(*Traffic)(nil),               // 10: countersign.mesh.v1.Traffic
-	(*Revocation_Upstream)(nil),   // 11: countersign.mesh.v1.Revocation.Upstream
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(*EgressSupport)(nil),         // 5: countersign.mesh.v1.EgressSupport
+	(*ReportRequest)(nil),         // 6: countersign.mesh.v1.ReportRequest
+	(*ReportResponse)(nil),        // 7: countersign.mesh.v1.ReportResponse
+	(*Intention)(nil),             // 8: countersign.mesh.v1.Intention
+	(*HTTPMatch)(nil),             // 9: countersign.mesh.v1.HTTPMatch
+	(*Header)(nil),                // 10: countersign.mesh.v1.Header
+	(*Traffic)(nil),               // 11: countersign.mesh.v1.Traffic
+	(*Revocation_Upstream)(nil),   // 12: countersign.mesh.v1.Revocation.Upstream
+	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
 }
 var file_api_mesh_v1_mesh_proto_depIdxs = []int32{
-	7,  // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
-	12, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
+	8,  // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
+	13, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
 	4,  // 2: countersign.mesh.v1.RuleSet.revoked:type_name -> countersign.mesh.v1.Revoked
 	2,  // 3: countersign.mesh.v1.RuleSet.revocations:type_name -> countersign.mesh.v1.Revocations
 	3,  // 4: countersign.mesh.v1.Revocations.records:type_name -> countersign.mesh.v1.Revocation
-	12, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
-	12, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
-	12, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
-	12, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	12, // 9: countersign.mesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	11, // 10: countersign.mesh.v1.Revocation.upstream:type_name -> countersign.mesh.v1.Revocation.Upstream
-	10, // 11: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
-	8,  // 12: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
-	12, // 13: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
-	12, // 14: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
-	9,  // 15: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
-	12, // 16: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
-	12, // 17: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
+	13, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
+	13, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
+	13, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
+	13, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	13, // 9: countersign.mesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	12, // 10: countersign.mesh.v1.Revocation.upstream:type_name -> countersign.mesh.v1.Revocation.Upstream
+	11, // 11: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
+	9,  // 12: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
+	13, // 13: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
+	13, // 14: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
+	10, // 15: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
+	13, // 16: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
+	13, // 17: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
 	0,  // 18: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
-	5,  // 19: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
+	6,  // 19: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
 	1,  // 20: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
-	6,  // 21: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
+	7,  // 21: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
 	20, // [20:22] is the sub-list for method output_type
 	18, // [18:20] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
@@ -1267,7 +1315,7 @@ func file_api_mesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_mesh_v1_mesh_proto_rawDesc), len(file_api_mesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

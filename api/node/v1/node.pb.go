@@ -1595,6 +1595,7 @@ type RevocationsAck struct {
 	Proxies          uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                                            // that take revocations
 	OldProxies       []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`                     // the SPIFFE IDs of those that do not; at the most 64
 	StamplessProxies uint32                 `protobuf:"varint,20,opt,name=stampless_proxies,json=stamplessProxies,proto3" json:"stampless_proxies,omitempty"` // how many of proxies read no stamps
+	Egress           *v11.EgressSupport     `protobuf:"bytes,21,opt,name=egress,proto3" json:"egress,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -1655,6 +1656,13 @@ func (x *RevocationsAck) GetStamplessProxies() uint32 {
 		return x.StamplessProxies
 	}
 	return 0
+}
+
+func (x *RevocationsAck) GetEgress() *v11.EgressSupport {
+	if x != nil {
+		return x.Egress
+	}
+	return nil
 }
 
 // Report is traffic to one destination. An agent waits for the answer before it sends the next.
@@ -2607,13 +2615,14 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	" \x01(\fR\x04part\"C\n" +
 	"\bRulesAck\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"\x94\x01\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\xd0\x01\n" +
 	"\x0eRevocationsAck\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x03 \x03(\tR\n" +
 	"oldProxies\x12+\n" +
-	"\x11stampless_proxies\x18\x14 \x01(\rR\x10stamplessProxies\"\x84\x01\n" +
+	"\x11stampless_proxies\x18\x14 \x01(\rR\x10stamplessProxies\x12:\n" +
+	"\x06egress\x18\x15 \x01(\v2\".countersign.mesh.v1.EgressSupportR\x06egress\"\x84\x01\n" +
 	"\x06Report\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x126\n" +
@@ -2674,7 +2683,8 @@ var file_api_node_v1_node_proto_goTypes = []any{
 	(*v1.Bundle)(nil),              // 29: countersign.workload.v1.Bundle
 	(*timestamppb.Timestamp)(nil),  // 30: google.protobuf.Timestamp
 	(*v11.Revocations)(nil),        // 31: countersign.mesh.v1.Revocations
-	(*v11.Traffic)(nil),            // 32: countersign.mesh.v1.Traffic
+	(*v11.EgressSupport)(nil),      // 32: countersign.mesh.v1.EgressSupport
+	(*v11.Traffic)(nil),            // 33: countersign.mesh.v1.Traffic
 }
 var file_api_node_v1_node_proto_depIdxs = []int32{
 	20, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
@@ -2701,28 +2711,29 @@ var file_api_node_v1_node_proto_depIdxs = []int32{
 	28, // 21: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
 	13, // 22: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
 	30, // 23: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
-	13, // 24: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
-	32, // 25: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
-	22, // 26: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
-	23, // 27: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
-	21, // 28: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
-	25, // 29: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
-	30, // 30: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
-	29, // 31: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
-	29, // 32: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
-	0,  // 33: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
-	2,  // 34: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
-	4,  // 35: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
-	4,  // 36: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
-	1,  // 37: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
-	3,  // 38: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
-	10, // 39: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
-	10, // 40: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
-	37, // [37:41] is the sub-list for method output_type
-	33, // [33:37] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	32, // 24: countersign.node.v1.RevocationsAck.egress:type_name -> countersign.mesh.v1.EgressSupport
+	13, // 25: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
+	33, // 26: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
+	22, // 27: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
+	23, // 28: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
+	21, // 29: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
+	25, // 30: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
+	30, // 31: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
+	29, // 32: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
+	29, // 33: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
+	0,  // 34: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
+	2,  // 35: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
+	4,  // 36: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
+	4,  // 37: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
+	1,  // 38: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
+	3,  // 39: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
+	10, // 40: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
+	10, // 41: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
+	38, // [38:42] is the sub-list for method output_type
+	34, // [34:38] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_api_node_v1_node_proto_init() }
