@@ -52,7 +52,7 @@ func (p *Proxy) serveDialled(s *socket) {
 		return
 	}
 	<-p.starting.Done()
-	answer, err := p.ask(to, nil, p.cfg.Limits.DialTimeout)
+	answer, err := p.askForCall(to, p.cfg.Limits.DialTimeout)
 	if err != nil {
 		answer, err = p.askLonger(to, s)
 	}
@@ -99,6 +99,22 @@ func (p *Proxy) ask(to netip.AddrPort, after *Destination, wait time.Duration) (
 	ctx, cancel := context.WithTimeout(p.life, wait)
 	defer cancel()
 	return p.cfg.Mesh.Directory.Dialled(ctx, to, after)
+}
+
+// rangeKnower is an optional part of a Directory.
+type rangeKnower interface {
+	// IsBeyond reports whether the address lies beyond the cluster's ranges. Unless egress is restricted, Dialled MUST
+	// answer about such an address even if its context has ended.
+	IsBeyond(netip.Addr) bool
+}
+
+// askForCall is ask while a program waits. With permissive egress, a call beyond the cluster's ranges needs no answer,
+// so it takes only what is cached. A directory that hangs then cannot delay it.
+func (p *Proxy) askForCall(to netip.AddrPort, wait time.Duration) (*Destination, error) {
+	if d, ok := p.cfg.Mesh.Directory.(rangeKnower); ok && p.state.Load().permissiveEgress && d.IsBeyond(to.Addr()) {
+		wait = 0
+	}
+	return p.ask(to, nil, wait)
 }
 
 // askLonger gives up early if the program does.

@@ -40,7 +40,7 @@ type host struct {
 	// hasAddress means that the pod lists the name, and that the proxy itself has resolved it to the connection's
 	// address. That holds for the life of the connection, so a change in DNS closes nothing.
 	hasAddress bool
-	// elsewhere means that strict mode would have sent this connection of a permissive pod to another address.
+	// elsewhere means that restricted egress would have sent this connection to another address.
 	elsewhere bool
 }
 
@@ -106,8 +106,10 @@ func (c *conn) matchesExactHost() bool {
 }
 
 // findHost reports whether the address is a recent one of an exact name, and notes that name.
-func (c *conn) findHost() bool {
-	ctx, cancel := context.WithTimeout(c.p.life, findWait)
+func (c *conn) findHost() bool { return c.findHostWithin(findWait) }
+
+func (c *conn) findHostWithin(wait time.Duration) bool {
+	ctx, cancel := context.WithTimeout(c.p.life, wait)
 	defer cancel()
 	return c.outside().setResolved(c.p.hosts.Find(ctx, c.outside().to))
 }
@@ -279,39 +281,5 @@ func (c *conn) passPermissively() {
 			o.host.Store(&host{name: targets[0].outside().host.Load().name})
 			c.passOutside()
 		}
-	}
-}
-
-// passAndLearnHost connects a permissive pod to the address that the program dialled. Either side may speak first, and
-// only the record waits for the name.
-func (c *conn) passAndLearnHost() {
-	d, _ := c.p.admit(c)
-	if d.Verdict == intention.Denied {
-		c.refuse(d)
-		return
-	}
-	server := c.connectOutside()
-	c.p.outbound.Go(func() {
-		name := ""
-		if server != nil {
-			t, peer := &tunnel{conn: c}, counted{server, c.row}
-			go t.run(c.client, peer, nil)
-			name = c.readServerName()
-			go t.run(peer, c.client, nil)
-		}
-		c.learnHost(name)
-		c.record(identity.TrafficConnection, nil, d, c.shadow(c.p.state.Load(), nil, c.p.cfg.Now()))
-	})
-}
-
-// learnHost notes what strict mode would make of a connection with this server name, which may be empty.
-func (c *conn) learnHost(name string) {
-	o := c.outside()
-	if c.p.hosts.Lists(name, o.to.Port()) {
-		targets, _ := c.hostTargets(name)
-		here := len(targets) > 0 && targets[0].outside().to == o.to
-		o.host.Store(&host{name: name, hasAddress: here, elsewhere: len(targets) > 0 && !here})
-	} else if !c.findHostAgain() && name != "" {
-		o.host.Store(&host{name: name})
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/mesh"
 )
@@ -80,6 +81,12 @@ type OutsideService struct {
 
 // SetStrict sets the mode of the pod's namespace. Until the first call the proxy is strict and not ready. When
 // SetStrict returns, the plaintext connections that the mode forbids are closed.
-func (p *Proxy) SetStrict(strict bool) {
-	p.change(func(s *state) { s.hasMode, s.permissive = true, !strict })
+func (p *Proxy) SetStrict(strict bool) { p.SetMode(egress.Mode{Strict: strict}) }
+
+// SetMode is SetStrict for both labels of the namespace. They change in one step, so that a namespace that gets both at
+// once loses no connection to the outside. It is for Countersign's own commands.
+func (p *Proxy) SetMode(m egress.Mode) {
+	p.change(func(s *state) {
+		s.hasMode, s.permissive, s.permissiveEgress = true, !m.Strict, m.Strict && m.PermissiveEgress
+	})
 }

@@ -59,12 +59,12 @@ func (c *conn) decidePlain(s *state, now time.Time) intention.Decision {
 	case !s.hasIdentity(now): // the answer's rules count no longer than the SVID
 		return refusal(reasonNoIdentity)
 	}
-	return c.decideOutside(s, (*intention.Set).Decide, now)
+	return c.decideEgress(s, (*intention.Set).Decide, now, s.permissiveEgress)
 }
 
-// shadowOutside returns the refusal that strict mode would bring, or else the decision of a shadow rule.
+// shadowOutside returns the refusal that restricted egress would bring, or else the decision of a shadow rule.
 func (c *conn) shadowOutside(s *state, now time.Time) intention.Decision {
-	if s.permissive {
+	if !s.restrictsEgress() {
 		d, h := c.decideOutside(s, (*intention.Set).Decide, now), c.outside().host.Load()
 		redirected := d.Reason == reasonOutside && h != nil && h.elsewhere
 		if d.Verdict == intention.Denied && !redirected {
@@ -77,9 +77,16 @@ func (c *conn) shadowOutside(s *state, now time.Time) intention.Decision {
 	return intention.Decision{}
 }
 
-// decideOutside returns the decision of a strict pod.
+// decideOutside returns the decision of a strict pod whose egress is restricted.
 func (c *conn) decideOutside(s *state, by func(*intention.Set, intention.Query, time.Time) intention.Decision,
 	now time.Time) intention.Decision {
+	return c.decideEgress(s, by, now, false)
+}
+
+// decideEgress returns the decision of a strict pod. With listsAll, it decides as if the pod's annotation were "*". So
+// a deny still wins, and a destination in the mesh never gets plaintext.
+func (c *conn) decideEgress(s *state, by func(*intention.Set, intention.Query, time.Time) intention.Decision,
+	now time.Time, listsAll bool) intention.Decision {
 	o := c.outside()
 	answer := o.answer.Load()
 	if answer.Kind != KindOutside && answer.Kind != KindMixed {
@@ -113,7 +120,7 @@ func (c *conn) decideOutside(s *state, by func(*intention.Set, intention.Query, 
 		}
 		services = append(services, service.Service)
 	}
-	listed := annotated(o.to.Port(), services...) || o.to.Port() == dnsPort
+	listed := listsAll || annotated(o.to.Port(), services...) || o.to.Port() == dnsPort
 	// What the pod may reach by a cluster IP it may reach by the endpoint. Anybody can list an endpoint, so a deny
 	// closes it only if it is the Service's own pod.
 	for _, port := range slices.Sorted(maps.Keys(answer.EndpointOf)) {
@@ -178,17 +185,25 @@ func (o *outside) hint() string {
 		"name, add NAME:%d to %s instead", o.to, mesh.AnnotationOutside, o.to.Port(), mesh.AnnotationOutsideHosts)
 }
 
-// serveOutside decides by the address if it can, and only otherwise looks at the program's first bytes.
+// serveOutside decides by the address if it can, and only otherwise waits for the program's first bytes.
 func (c *conn) serveOutside() {
+	s := c.p.state.Load()
+	followsHosts := c.followsHosts(s)
 	switch {
-	case !c.needsHost() || c.findHost():
+	case !followsHosts && !s.restrictsEgress() && c.mayHaveHost():
+		c.passAndLearnHost()
+	case !followsHosts || c.findHost():
 		c.passOutside()
-	case c.p.state.Load().permissive:
+	case !c.p.state.Load().restrictsEgress():
 		c.passPermissively()
 	default:
 		c.passByServerName()
 	}
 }
+
+// followsHosts reports whether the listed names decide where the connection goes. With permissive egress they do not,
+// because the connection would have to wait for a member.
+func (c *conn) followsHosts(s *state) bool { return !s.permissiveEgress && c.needsHost() }
 
 func (c *conn) passOutside() {
 	d, shadow := c.p.admit(c)
@@ -227,7 +242,7 @@ func (c *conn) askAgain() {
 	o := c.outside()
 	o.asking.Lock()
 	defer o.asking.Unlock()
-	if answer, err := c.p.ask(o.to, nil, newerAnswerWait); err == nil && o.answer.Swap(answer) != answer {
+	if answer, err := c.p.askForCall(o.to, newerAnswerWait); err == nil && o.answer.Swap(answer) != answer {
 		c.reviewNow()
 	}
 }

@@ -95,7 +95,7 @@ func (p *Proxy) runPredial(d *predial) error {
 		return nil
 	}
 	<-p.starting.Done()
-	answer, err := p.ask(d.to, nil, min(predialAnswerWait, limits.DialTimeout))
+	answer, err := p.askForCall(d.to, min(predialAnswerWait, limits.DialTimeout))
 	if errors.Is(err, errcode.ErrJoinLapsed) { // serveDialled would get no answer either
 		p.refuseUnanswered(nil, d.to, err)
 		return syscall.ECONNREFUSED
@@ -107,7 +107,7 @@ func (p *Proxy) runPredial(d *predial) error {
 	if !c.chooseTransport(d.to, answer) {
 		return syscall.ECONNREFUSED
 	}
-	if c.needsHost() && !c.findHost() && !p.state.Load().permissive {
+	if c.followsHosts(p.state.Load()) && !c.findHost() && p.state.Load().restrictsEgress() {
 		return nil // the program's first bytes may still name a host
 	}
 	s, now := p.state.Load(), p.cfg.Now()
@@ -134,7 +134,15 @@ func (p *Proxy) runPredial(d *predial) error {
 	if failure == nil {
 		return nil
 	}
-	c.record(identity.TrafficConnection, nil, decision, c.shadow(s, nil, now))
+	record := func() { c.record(identity.TrafficConnection, nil, decision, c.shadow(s, nil, now)) }
+	if s.permissiveEgress && c.needsHost() { // A listed host that is down must not look like an unlisted address.
+		go func() {
+			c.learnListedHost("")
+			record()
+		}()
+	} else {
+		record()
+	}
 	if c.plain != nil {
 		c.outsideFailed(err)
 	} else {

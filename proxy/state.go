@@ -13,6 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -38,7 +39,7 @@ const (
 	reasonLateHello    = "the mesh's handshake came after the program's greeting"
 	reasonNoAnswer     = "the directory gave no answer about the address"
 	reasonUnreachable  = "the directory refuses the address"
-	reasonOutside      = "the destination is outside the mesh, and neither a rule nor the annotation allows it"
+	reasonOutside      = egress.ReasonNotListed
 	reasonOutsideRules = "the rules about the destination are too many or unreadable"
 	reasonNotOutside   = "the destination is no longer outside the mesh"
 )
@@ -59,7 +60,11 @@ type state struct {
 	rulesEnd deadline
 
 	hasMode, permissive bool // see SetStrict
+	permissiveEgress    bool // see SetMode; never together with permissive
 }
+
+// restrictsEgress reports whether a call to the outside needs an annotation or an intention.
+func (s *state) restrictsEgress() bool { return !s.permissive && !s.permissiveEgress }
 
 // deadline is a time on the wall clock, with a limit on the monotonic clock. The one that comes first counts, so a
 // suspend does not extend it, and a clock that is set back does not extend it beyond the SVID's whole lifetime.

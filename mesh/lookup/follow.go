@@ -156,11 +156,18 @@ func (c *Cache[T]) isNews(key mesh.Key, a *meshv1.Answer, settling bool) bool {
 	if e.current = !a.GetStale(); a.GetStale() && e.answer != nil {
 		return false
 	}
-	if e.held = nil; settling && wantsTLS(e.answer) && !wantsTLS(a) {
+	e.held = nil
+	if settling && weakens(e.answer, a) {
 		e.held = a
 		return false
 	}
 	return !proto.Equal(a, e.answer)
+}
+
+// weakens reports whether the next answer allows plaintext that the cached one rules out.
+func weakens(cached, next *meshv1.Answer) bool {
+	opensEgress := next.GetNamespace().GetPermissiveEgress() && !cached.GetNamespace().GetPermissiveEgress()
+	return wantsTLS(cached) && (!wantsTLS(next) || opensEgress)
 }
 
 // wantsTLS reports whether an answer rules out plaintext.

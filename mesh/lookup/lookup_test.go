@@ -407,3 +407,18 @@ func TestHitIsFree(t *testing.T) {
 		}
 	})
 }
+
+func TestALaggingMemberDoesNotOpenEgress(t *testing.T) {
+	of := func(strict, permissiveEgress bool) *meshv1.Answer {
+		ns := &meshv1.Namespace{Strict: strict, PermissiveEgress: permissiveEgress}
+		return &meshv1.Answer{About: &meshv1.Answer_Namespace{Namespace: ns}}
+	}
+	weakestFirst := []*meshv1.Answer{of(false, false), of(true, true), of(true, false)}
+	for i, cached := range weakestFirst {
+		for j, next := range weakestFirst {
+			if got := weakens(cached, next); got != (j < i) {
+				t.Errorf("after %v, %v is held back: %t, want %t", cached, next, got, j < i)
+			}
+		}
+	}
+}

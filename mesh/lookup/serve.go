@@ -232,6 +232,7 @@ func fit(a *meshv1.Answer) *meshv1.Answer {
 	case a.GetNamespace() != nil:
 		a.About = &meshv1.Answer_Namespace{Namespace: &meshv1.Namespace{
 			Strict: a.GetNamespace().GetStrict(), Ranges: []string{"0.0.0.0/0", "::/0"},
+			PermissiveEgress: a.GetNamespace().GetPermissiveEgress(),
 		}}
 	default:
 		a.About = &meshv1.Answer_Destination{Destination: &meshv1.Destination{

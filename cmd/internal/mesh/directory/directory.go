@@ -16,11 +16,13 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
@@ -46,10 +48,10 @@ type Client struct {
 	Outside      []mesh.Outside
 	OutsideHosts []mesh.OutsideHost
 
-	strict atomic.Bool
-	cache  *lookup.Cache[*answer]
-	ranges atomic.Pointer[ranges] // nil until the namespace's answer has come
-	beyond *proxy.Destination     // of all addresses beyond the ranges
+	restricted atomic.Bool // see egress.Mode
+	cache      *lookup.Cache[*answer]
+	ranges     atomic.Pointer[ranges] // nil until the namespace's answer has come
+	beyond     *proxy.Destination     // of all addresses beyond the ranges
 }
 
 // New takes the source of the trust domain, which is known before the first answer comes.
@@ -142,7 +144,8 @@ func (r ranges) cover(a netip.Addr) bool {
 	return len(r) == 0 || found || i > 0 && r[i-1].Contains(a)
 }
 
-func (d *Client) isBeyond(a netip.Addr) bool {
+// IsBeyond reports whether the address lies beyond the ranges of the cluster's pods and Services.
+func (d *Client) IsBeyond(a netip.Addr) bool {
 	r := d.ranges.Load()
 	return r != nil && !r.cover(a)
 }
@@ -150,11 +153,11 @@ func (d *Client) isBeyond(a netip.Addr) bool {
 // needsAnswer reports whether the pod may reach an address beyond the ranges only as the endpoint of a Service, or by
 // a host name. No other connection to such an address depends on the directory.
 //
-// A name must not open a node, and the ranges do not cover nodes. A permissive pod asks for that reason too, so that
-// its records say what strict mode would do.
+// A name must not open a node, and the ranges do not cover nodes. A pod whose egress is not restricted asks for
+// that reason too, so that its records say what the restriction would do.
 func (d *Client) needsAnswer(to netip.AddrPort) bool {
 	const dnsPort = 53
-	return (d.strict.Load() || d.listsHost(to.Port())) && to.Port() != dnsPort &&
+	return (d.restricted.Load() || d.listsHost(to.Port())) && to.Port() != dnsPort &&
 		!slices.ContainsFunc(d.Outside, func(o mesh.Outside) bool { return o.Matches(to, nil) })
 }
 
@@ -178,12 +181,12 @@ func (d *Client) endpoint(ctx context.Context, to netip.AddrPort) *proxy.Destina
 
 func (d *Client) Dialled(ctx context.Context, to netip.AddrPort,
 	after *proxy.Destination) (*proxy.Destination, error) {
-	if d.isBeyond(to.Addr()) && after == nil && d.needsAnswer(to) {
+	if d.IsBeyond(to.Addr()) && after == nil && d.needsAnswer(to) {
 		// Hosts often have new addresses, so a strict pod waits. Its calls then outlast the agent's restart.
-		if !d.strict.Load() || !d.listsHost(to.Port()) {
+		if !d.restricted.Load() || !d.listsHost(to.Port()) {
 			return d.endpoint(ctx, to), nil
 		}
-	} else if d.isBeyond(to.Addr()) && after != d.beyond {
+	} else if d.IsBeyond(to.Addr()) && after != d.beyond {
 		return d.beyond, nil
 	}
 	a, err := d.cache.Get(ctx, mesh.Key{Dialled: to}, func(a *answer) bool { return a.to != after })
@@ -194,7 +197,7 @@ func (d *Client) Dialled(ctx context.Context, to netip.AddrPort,
 }
 
 func (d *Client) Source(ctx context.Context, from netip.Addr) (name string, inMesh bool, err error) {
-	if d.isBeyond(from) {
+	if d.IsBeyond(from) {
 		return "", false, nil
 	}
 	a, err := d.cache.Get(ctx, mesh.Key{Source: from}, nil)
@@ -206,7 +209,7 @@ func (d *Client) Source(ctx context.Context, from netip.Addr) (name string, inMe
 
 // AwaitSource returns the name of the pod that has an address, once there is one, or "" when ctx ends.
 func (d *Client) AwaitSource(ctx context.Context, from netip.Addr) string {
-	if d.isBeyond(from) {
+	if d.IsBeyond(from) {
 		return ""
 	}
 	a, err := d.cache.Get(ctx, mesh.Key{Source: from}, func(a *answer) bool { return a.from.GetName() != "" })
@@ -225,7 +228,7 @@ func (d *Client) SourceIDs(from netip.Addr) []string {
 }
 
 func (d *Client) Watch(to netip.AddrPort, changed func()) (stop func()) {
-	if d.isBeyond(to.Addr()) && !d.needsAnswer(to) {
+	if d.IsBeyond(to.Addr()) && !d.needsAnswer(to) {
 		return func() {}
 	}
 	return d.cache.Watch(mesh.Key{Dialled: to}, changed)
@@ -253,22 +256,24 @@ func (d *Client) WatchExport(name string, changed func()) (stop func()) {
 // KnowsExport reports whether there is an answer about an export, even a refusal.
 func (d *Client) KnowsExport(name string) bool { return d.cache.Answer(mesh.Key{Export: name}) != nil }
 
-// FollowNamespace takes the ranges, and passes the mode to setStrict, at every change until ctx ends.
+// FollowNamespace takes the ranges, and passes the mode to setMode, at every change until ctx ends.
 //
 // It waits for the cache's notification and not in Get, because Get gives up while a join has lapsed. If this loop ever
 // ended early, the proxy would go on accepting plaintext after its namespace has become strict.
-func (d *Client) FollowNamespace(ctx context.Context, namespace string, setStrict func(bool)) {
+func (d *Client) FollowNamespace(ctx context.Context, namespace string, setMode func(egress.Mode)) {
 	key, changed := mesh.Key{Namespace: namespace}, retry.NewSignal()
 	defer d.cache.Watch(key, changed.Notify)()
-	for hasMode := false; ; {
+	var last *egress.Mode
+	for {
 		if a := d.cache.Answer(key); a != nil {
 			ns := a.GetNamespace()
 			d.ranges.Store(new(parseRanges(ns.GetRanges())))
-			strict := ns == nil || ns.GetStrict()
-			if was := d.strict.Swap(strict); !hasMode || was != strict {
-				setStrict(strict)
+			mode := modeOf(ns)
+			d.restricted.Store(mode.Restricted())
+			if last == nil || *last != mode {
+				setMode(mode)
 			}
-			hasMode = true
+			last = &mode
 		}
 		select {
 		case <-changed:
@@ -276,6 +281,11 @@ func (d *Client) FollowNamespace(ctx context.Context, namespace string, setStric
 			return
 		}
 	}
+}
+
+// modeOf fails closed for whatever the answer lacks.
+func modeOf(ns *meshv1.Namespace) egress.Mode {
+	return egress.Mode{Strict: ns == nil || ns.GetStrict(), PermissiveEgress: ns.GetPermissiveEgress()}
 }
 
 // JoinLapsed reports whether the members have lost their access to this joined Kubernetes cluster.
@@ -302,6 +312,7 @@ func (d *Client) Run(ctx context.Context, c *feed.Client, log *slog.Logger, mayA
 		if !c.Await(ctx, mayAsk) {
 			return ctx.Err()
 		}
+		ctx = metadata.AppendToOutgoingContext(ctx, egress.Header, "true")
 		return d.cache.Follow(ctx, meshv1.NewDirectoryClient(c.Conn))
 	}, d.noteAgentAway)
 }

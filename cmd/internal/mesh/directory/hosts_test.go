@@ -28,7 +28,7 @@ func TestOnlyAMemberCallsAnAddressExternal(t *testing.T) {
 			d := New(func() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") })
 			d.OutsideHosts = []mesh.OutsideHost{{Name: "db.example.com", Port: 443}}
 			d.ranges.Store(new(parseRanges([]string{"10.0.0.0/16"})))
-			d.strict.Store(c.strict)
+			d.restricted.Store(c.strict)
 			agent := &fakeAgent{responses: make(chan *meshv1.ResolveResponse, 1)}
 			go d.cache.Follow(t.Context(), agent)
 			time.AfterFunc(c.delay, func() {

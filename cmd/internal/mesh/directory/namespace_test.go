@@ -2,6 +2,7 @@ package directory
 
 import (
 	"context"
+	"net/netip"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 )
@@ -47,7 +49,7 @@ func TestNamespaceIsFollowedAfterALapse(t *testing.T) {
 				d := New(func() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") })
 				agent := &fakeAgent{responses: make(chan *meshv1.ResolveResponse)}
 				var modes []bool
-				go d.FollowNamespace(t.Context(), "bakery", func(strict bool) { modes = append(modes, strict) })
+				go d.FollowNamespace(t.Context(), "bakery", func(m egress.Mode) { modes = append(modes, m.Strict) })
 				go func() { _ = d.cache.Follow(t.Context(), agent) }()
 				synctest.Wait()
 				label := func(strict bool, ranges ...string) {
@@ -93,4 +95,40 @@ func TestALapseOutlastsTheAgentsRestart(t *testing.T) {
 			t.Errorf("after the problem %q, the join has lapsed: %t, want %t", before, got, want)
 		}
 	}
+}
+
+func TestEgressFollowsTheLabel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := New(func() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") })
+		d.OutsideHosts = []mesh.OutsideHost{{Name: "db.example.com", Port: 443}}
+		agent := &fakeAgent{responses: make(chan *meshv1.ResolveResponse)}
+		var mode egress.Mode
+		go d.FollowNamespace(t.Context(), "bakery", func(m egress.Mode) { mode = m })
+		go d.cache.Follow(t.Context(), agent)
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		synctest.Wait()
+
+		ranges := []string{"10.0.0.0/16"}
+		for _, c := range []struct {
+			answer     *meshv1.Namespace
+			restricted bool
+		}{
+			{&meshv1.Namespace{Strict: true, Ranges: ranges}, true},
+			{&meshv1.Namespace{Strict: true, Ranges: ranges, PermissiveEgress: true}, false},
+			{nil, true},
+		} {
+			agent.responses <- &meshv1.ResolveResponse{Answers: []*meshv1.Answer{{
+				Key: mesh.Key{Namespace: "bakery"}.String(), About: &meshv1.Answer_Namespace{Namespace: c.answer},
+			}}}
+			time.Sleep(time.Minute)
+			synctest.Wait()
+			if !mode.Strict || mode.Restricted() != c.restricted {
+				t.Errorf("%v gives the mode %+v, want strict, and restricted: %t", c.answer, mode, c.restricted)
+			}
+			if _, err := d.Dialled(ended, netip.MustParseAddrPort("192.0.2.1:443"), nil); (err != nil) != c.restricted {
+				t.Errorf("%v and a silent agent give the error %v, want one: %t", c.answer, err, c.restricted)
+			}
+		}
+	})
 }

@@ -51,7 +51,12 @@ func (s *simulation) judgeOutside(f *identity.Flow) (Finding, bool) {
 	q := intention.Query{From: from, To: out.To, Port: f.Port, Request: &intention.Request{}} // as if not HTTP
 	var doubt string
 	out.Before, doubt = whenStrict(s.outside.before.Decide(q, s.now), f)
-	out.After, out.Why = whenStrict(s.outside.after.Decide(q, s.now), f)
+	after := s.outside.after.Decide(q, s.now)
+	out.After, out.Why = whenStrict(after, f)
+	if f.ShadowDenied && !f.Denied && out.Before.Rule == "" && after.Rule != nil && after.Verdict == intention.Denied {
+		// With permissive egress, a strict pod makes the call although nothing lists it, and the deny would end that.
+		out.Before.Verdict = intention.Allowed.String()
+	}
 	switch {
 	case out.Why != "":
 	case doubt != "":

@@ -33,6 +33,7 @@ func TestPlainConnections(t *testing.T) {
 		{"", "allow", flow{ShadowDenied: true}, whyMode},
 		{"", "allow", flow{}, "unchanged"}, // the annotation allows it
 		{"", "deny", flow{}, whyMode},
+		{"", "deny", flow{ShadowDenied: true}, whyMode}, // permissive egress allows it
 		{"allow", "", flow{Port: 53, Rule: "allow"}, "unchanged"},
 		{"allow", "", flow{Rule: "allow"}, whyAnnotation},
 		{"deny", "", flow{Denied: true, Rule: "deny"}, whyAnnotation},

@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/mesh/directory"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/health"
@@ -182,11 +183,12 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 		return nil
 	})
 	g.Go(func() error {
-		p.directory.FollowNamespace(watching, p.namespace, func(strict bool) {
-			s.proxy.SetStrict(strict)
-			p.network.setMode(watching, strict, s.log)
+		p.directory.FollowNamespace(watching, p.namespace, func(mode egress.Mode) {
+			s.proxy.SetMode(mode)
+			p.network.setMode(watching, mode.Strict, s.log) // Nested containers would bypass a deny.
 			p.hasMode.Store(true)
-			s.log.Info("the proxy received its namespace's mode", "strict", strict)
+			s.log.Info("the proxy received its namespace's mode", "strict", mode.Strict,
+				"restricted_egress", mode.Restricted())
 		})
 		return nil
 	})
