@@ -41,6 +41,8 @@ type revocations struct {
 	old     map[string]int // how many proxies take no revocations, by their ID
 
 	stampless int // how many of proxies read no stamps
+
+	oldMeshPods map[string]int // see CountOldMeshProxy
 }
 
 func (v *revocations) set() *revocation.Set {
@@ -126,7 +128,7 @@ func (k *Link) ackRevocations() {
 	k.post(slot{kind: "revocations"}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
 		RevocationsAck: &nodev1.RevocationsAck{
 			Revision: *k.enforces, Proxies: v.proxies, OldProxies: old[:min(len(old), delta.MaxOldProxies)],
-			StamplessProxies: uint32(v.stampless),
+			StamplessProxies: uint32(v.stampless), Egress: v.egressSupport(),
 		},
 	}})
 }

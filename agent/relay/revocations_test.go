@@ -114,3 +114,17 @@ func TestMembersHearOfProxies(t *testing.T) {
 		}
 	})
 }
+
+func TestMembersHearOfOldMeshProxies(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		gone := r.CountOldMeshProxy("uid")
+		r.revoke(true)
+		if got := r.sent().GetRevocationsAck().GetEgress(); !slices.Equal(got.GetOldPods(), []string{"uid"}) {
+			t.Errorf("the report is %v, want the old proxy's pod", got)
+		}
+		gone()
+		if got := r.sent().GetRevocationsAck().GetEgress(); got == nil || len(got.OldPods) > 0 {
+			t.Errorf("after the proxy has gone, the report is %v, want an empty one", got)
+		}
+	})
+}

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/mesh"
 )
 
@@ -47,7 +48,7 @@ func (v *view) answer(key mesh.Key) *meshv1.Answer {
 		a.About = &meshv1.Answer_Source{Source: from}
 	default:
 		if ns := v.namespaces[key.Namespace]; ns != nil && ns.known {
-			about := &meshv1.Namespace{Strict: ns.strict()}
+			about := &meshv1.Namespace{Strict: ns.strict(), PermissiveEgress: egress.IsPermissive(ns.egress)}
 			for prefix := range v.ranges {
 				about.Ranges = append(about.Ranges, prefix.String())
 			}

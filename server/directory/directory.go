@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checkup"
@@ -49,6 +50,8 @@ type Config struct {
 	// Enforcements must return all members' agents that take no revocations or have such proxies, and the members that
 	// did not answer.
 	Enforcements func(context.Context) (outdated []usage.Enforcement, silent []string)
+	// EgressSupport must ask all members who knows the namespace label countersign.io/egress.
+	EgressSupport func(context.Context) egress.Support
 	// Members are asked how calls to imports have ended.
 	Members peers.Asked
 	// FetchExports returns the checked catalog of a partner's kube cluster once its version is not have. It may instead

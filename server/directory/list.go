@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/internal/mesh/imports"
@@ -59,7 +60,11 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 		views = append(views, l.view)
 	}
 	var outdated map[string]enforcements
+	support := func() *egressSupport { return nil }
 	if req.GetOutdated() {
+		support = sync.OnceValue(func() *egressSupport { return s.askEgressSupport(stream.Context()) })
+		go support() // A member that is down then delays the answer only once.
+
 		var gaps []string
 		// These gaps come alone, because they have no bearing on strict mode.
 		if outdated, gaps = s.askEnforcements(stream.Context()); len(gaps) > 0 {
@@ -98,6 +103,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 			resp.Namespace.Callbacks = v.describeCallbacks(name, callbacks)
 			resp.Gaps = append(resp.Gaps, gaps...)
 			v.markOutdated(resp.Namespace, outdated[v.cluster])
+			v.markEgressSupport(resp.Namespace, support())
 			markImports(resp.Namespace, broken)
 			if err := stream.Send(resp); err != nil {
 				return err
@@ -164,7 +170,10 @@ func (v *view) describe(name string) *adminv1.ListMeshResponse {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	ns := cmp.Or(v.namespaces[name], &namespace{})
-	out := &adminv1.MeshNamespace{Cluster: v.cluster, Name: name, Label: ns.label, Exempt: exempt}
+	out := &adminv1.MeshNamespace{
+		Cluster: v.cluster, Name: name, Label: ns.label, Exempt: exempt,
+		Egress: &adminv1.MeshEgress{Label: ns.egress}, JobsSince: api.TimeToWire(v.jobsSince(ns)),
+	}
 	byWorkload := map[string][]*pod{}
 	for _, p := range ns.pods {
 		byWorkload[p.workload] = append(byWorkload[p.workload], p)
@@ -195,11 +204,14 @@ func firstOf[T cmp.Ordered](list []T, n int) []T {
 
 func (v *view) describeWorkload(ns *namespace, pods []*pod) *adminv1.MeshWorkload {
 	w := &adminv1.MeshWorkload{Name: pods[0].workload, Pods: uint32(len(pods)), Ineffective: map[string]string{}}
-	unmeshed, unready := map[string][]string{}, map[string][]string{}
+	unmeshed, unready, otherMesh := map[string][]string{}, map[string][]string{}, map[string][]string{}
 	exempt := slices.Contains(v.exemptNamespaces(), pods[0].namespace)
 	meshed, permissive := 0, map[uint16]int{}
 	for _, p := range pods {
 		w.Ports = firstOf(append(w.Ports, p.servedPorts()...), maxExceptions)
+		if p.otherMesh != "" && (p.proxy != nil || !p.optedOut) {
+			otherMesh[p.otherMesh] = append(otherMesh[p.otherMesh], p.name)
+		}
 		if p.proxy == nil {
 			why := p.whyUnmeshed(ns.label)
 			if exempt {
@@ -247,7 +259,14 @@ func (v *view) describeWorkload(ns *namespace, pods []*pod) *adminv1.MeshWorkloa
 	w.Ids, w.Outside = firstOf(w.Ids, maxCell), firstOf(w.Outside, maxExceptions)
 	w.OutsideHosts = firstOf(w.OutsideHosts, maxExceptions)
 	w.SkipInbound, w.SkipOutbound = firstOf(w.SkipInbound, maxExceptions), firstOf(w.SkipOutbound, maxExceptions)
-	w.Unmeshed, w.Unready = byReason(unmeshed), byReason(unready)
+	w.Unmeshed, w.Unready, w.OtherMesh = byReason(unmeshed), byReason(unready), byReason(otherMesh)
+	for _, u := range w.Unmeshed {
+		u.OptedOut = u.Reason == optsOut
+	}
+
+	newest := slices.MaxFunc(pods, func(a, b *pod) int { return cmp.Compare(a.rolledOut, b.rolledOut) })
+	w.Job, w.EgressDiffers = newest.job, egressDiffers(pods)
+	w.RolledOutAt = api.TimeToWire(time.Unix(newest.rolledOut, 0))
 	return w
 }
 
@@ -326,15 +345,18 @@ func (v *view) describeCallbacks(namespace string, all []kube.Callback) (out []*
 	return out[:min(len(out), maxRows)]
 }
 
+const optsOut = "the pod opts out with the annotation " + mesh.AnnotationInject + ". Remove the annotation to join " +
+	"the mesh"
+
 func (p *pod) whyUnmeshed(label string) string {
+	const accept = ". To leave the pod unprotected, give it the annotation " + mesh.AnnotationInject + `: "false"`
 	switch {
-	case p.hostNetwork:
-		return "the pod uses the host's network (hostNetwork), which the mesh does not support"
-	case p.windows:
-		return "the pod runs on Windows, and the proxy needs Linux"
 	case p.optedOut:
-		return "the pod opts out with the annotation " + mesh.AnnotationInject + ". Remove the annotation to join " +
-			"the mesh"
+		return optsOut
+	case p.hostNetwork:
+		return "the pod uses the host's network (hostNetwork), which the mesh does not support" + accept
+	case p.windows:
+		return "the pod runs on Windows, and the proxy needs Linux" + accept
 	case label == "":
 		return "the namespace is not labelled. Add the label " + mesh.Label + "=" + mesh.Permissive + ", then " +
 			"restart the pod"

@@ -21,6 +21,7 @@ import (
 	"k8s.io/apimachinery/pkg/util/validation"
 
 	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/mesh/othermesh"
 	"countersign.io/countersign/mesh"
 )
 
@@ -62,7 +63,9 @@ type podSpec struct {
 
 	terminating, unready, hostNetwork, windows, optedOut, gateway, stateful, job bool
 
-	lacksProxy bool // it runs without one, although the webhook would add one
+	lacksProxy bool   // it runs without one, although the webhook would add one
+	otherMesh  string // whose proxy it has
+	rolledOut  int64  // see rolledOutAt
 }
 
 // proxyState is what the kubelet reports of a pod's proxy.
@@ -125,8 +128,10 @@ func trimPod(p *corev1.Pod) podSpec {
 	if owner := metav1.GetControllerOfNoCopy(p); owner != nil {
 		out.stateful, out.job = owner.Kind == "StatefulSet", owner.Kind == "Job"
 	}
+	out.rolledOut = rolledOutAt(p, out.job)
 	for _, containers := range [][]corev1.Container{p.Spec.Containers, p.Spec.InitContainers} {
 		for i := range containers {
+			out.otherMesh = cmp.Or(out.otherMesh, othermesh.Of(containers[i].Name))
 			for _, port := range containers[i].Ports {
 				if isTCP(port.Protocol) {
 					out.ports = append(out.ports, namedPort{port.Name, uint16(port.ContainerPort)})

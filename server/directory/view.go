@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"slices"
 	"sync"
+	"time"
 
 	corev1 "k8s.io/api/core/v1"
 	discoveryv1 "k8s.io/api/discovery/v1"
@@ -16,6 +17,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
@@ -50,18 +52,21 @@ type view struct {
 	watched    map[topic]map[mesh.Key]*watched
 	imports    map[*service]struct{}
 	sources    map[imports.Source]source
+	podsSince  time.Time // when the pods were first listed
 }
 
 // namespace exists as long as anything is in it, because the watch of namespaces may be ahead or behind.
 type namespace struct {
 	known    bool // the Namespace object exists
 	label    string
+	egress   string // the value of egress.Label
 	pods     map[string]*pod
 	services map[string]*service
 	slices   map[string]*slice
 	slicesOf map[string][]*slice   // by the Service's name
 	exports  map[*service]struct{} // those of services that export another
-	jobs     []pod                 // see rememberJob; the one that ended last comes last
+	jobs     []finishedJob         // see rememberJob; the one that ended last comes last
+	forgot   time.Time             // when the last Job ended that jobs had no room for
 }
 
 type pod struct {
@@ -108,7 +113,7 @@ func (v *view) Put(o metav1.Object) {
 		s := trimSlice(o)
 		v.edit(o.Namespace, func(ns *namespace) { v.setSlice(ns, o.Namespace, o.Name, s) })
 	case *corev1.Namespace:
-		v.edit(o.Name, func(ns *namespace) { v.setLabel(ns, o.Name, true, o.Labels[mesh.Label]) })
+		v.edit(o.Name, func(ns *namespace) { v.setLabels(ns, o.Name, true, o.Labels) })
 	}
 }
 
@@ -122,7 +127,7 @@ func (v *view) Drop(o metav1.Object) {
 	case *discoveryv1.EndpointSlice:
 		v.edit(o.Namespace, func(ns *namespace) { v.setSlice(ns, o.Namespace, o.Name, nil) })
 	case *corev1.Namespace:
-		v.edit(o.Name, func(ns *namespace) { v.setLabel(ns, o.Name, false, "") })
+		v.edit(o.Name, func(ns *namespace) { v.setLabels(ns, o.Name, false, nil) })
 	}
 }
 
@@ -140,10 +145,13 @@ func (v *view) Listed(resource string, names map[types.NamespacedName]struct{}) 
 			dropUnlisted(ns.slices, in, names, func(name string) { v.setSlice(ns, in, name, nil) })
 		case kube.Namespaces:
 			if _, ok := names[types.NamespacedName{Name: in}]; !ok {
-				v.setLabel(ns, in, false, "")
+				v.setLabels(ns, in, false, nil)
 			}
 		}
 		v.tidy(in, ns)
+	}
+	if resource == kube.Pods && !v.listed[resource] {
+		v.podsSince = v.cfg.Now()
 	}
 	if !v.listed[resource] {
 		// The fault is that of an earlier try. Left standing, it would make the very first answers stale.
@@ -252,10 +260,10 @@ func (v *view) tidy(name string, ns *namespace) {
 	}
 }
 
-func (v *view) setLabel(ns *namespace, name string, known bool, label string) {
-	wasKnown, wasStrict := ns.known, ns.strict()
-	ns.known, ns.label = known, label
-	if wasKnown != known || wasStrict != ns.strict() {
+func (v *view) setLabels(ns *namespace, name string, known bool, labels map[string]string) {
+	wasKnown, wasStrict, wasEgress := ns.known, ns.strict(), ns.egress
+	ns.known, ns.label, ns.egress = known, labels[mesh.Label], labels[egress.Label]
+	if wasKnown != known || wasStrict != ns.strict() || wasEgress != ns.egress {
 		v.wake(topic{namespace: name})
 		for _, s := range ns.services {
 			v.wakeService(s.Service)
@@ -287,7 +295,7 @@ func (v *view) setPod(ns *namespace, name string, p *pod) {
 	}
 	if p == nil {
 		if old != nil {
-			ns.rememberJob(old)
+			ns.rememberJob(old, v.cfg.Now())
 		}
 		return
 	}

@@ -15,6 +15,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
@@ -240,15 +241,35 @@ func (s *Service) handleRevocationsAck(sess *Session, m *nodev1.RevocationsAck) 
 			"This is probably a bug in the agent",
 			identity.ErrInvalid, delta.MaxOldProxies)
 	}
+	support, err := readEgressSupport(m)
+	if err != nil {
+		return err
+	}
+
 	revision := min(m.GetRevision(), s.cfg.State.Revision())
 	sess.mu.Lock()
 	sess.enforced = enforced{
 		revision: revision, proxies: m.GetProxies(), oldProxies: m.GetOldProxies(),
-		stampless: min(m.GetStamplessProxies(), m.GetProxies()),
+		stampless: min(m.GetStamplessProxies(), m.GetProxies()), egress: support,
 	}
 	sess.mu.Unlock()
 	s.revocations.acked.Notify()
 	return nil
+}
+
+// readEgressSupport returns nil for an agent that is too old to report it.
+func readEgressSupport(m *nodev1.RevocationsAck) (*egress.Agent, error) {
+	if m.GetEgress() == nil {
+		return nil, nil
+	}
+
+	pods := m.GetEgress().GetOldPods()
+	tooLong := func(uid string) bool { return len(uid) > egress.MaxUIDBytes }
+	if len(pods) > egress.MaxOldPods || slices.ContainsFunc(pods, tooLong) {
+		return nil, fmt.Errorf("%w: the agent sent a malformed list of pods (expected at most %d UIDs). This is "+
+			"probably a bug in the agent", identity.ErrInvalid, egress.MaxOldPods)
+	}
+	return &egress.Agent{OldPods: pods}, nil
 }
 
 // enforced is an agent's last RevocationsAck.
@@ -257,6 +278,7 @@ type enforced struct {
 	proxies    uint32
 	oldProxies []string
 	stampless  uint32
+	egress     *egress.Agent
 }
 
 func (s *Session) enforcement(revision uint64) usage.Enforcement {
@@ -266,6 +288,7 @@ func (s *Session) enforcement(revision uint64) usage.Enforcement {
 		Agent: s.agentID, Has: s.enforced.revision >= revision, TooOld: !s.takesRevocations,
 		Proxies: s.enforced.proxies, OldProxies: s.enforced.oldProxies,
 		Stampless: s.takesRevocations && !s.readsStamps, StamplessProxies: s.enforced.stampless,
+		Egress: s.enforced.egress,
 	}
 }
 

@@ -19,6 +19,8 @@ const (
 	enforceTime = 2 * time.Second
 	// namedChunk is how many old proxies end a message.
 	namedChunk = 500
+	// anyRevision asks about the agents and no particular revocation. 0 would ask another question.
+	anyRevision = 1
 )
 
 // Enforcers asks every member which agents and proxies have the revocation with this revision.
@@ -32,7 +34,6 @@ func (s *Service) Enforcers(ctx context.Context, revision uint64) usage.Enforcer
 // Enforcements asks every member which of its connected agents and their proxies take no revocations at all. It also
 // returns the members that did not answer.
 func (s *Service) Enforcements(ctx context.Context) (outdated []usage.Enforcement, silent []string) {
-	const anyRevision = 1 // 0 would ask another question
 	agents, silent := s.askEnforcers(ctx, anyRevision)
 	for _, id := range slices.Sorted(maps.Keys(agents)) {
 		if a := agents[id]; a.GetTooOld() || len(a.GetOldProxies()) > 0 {
@@ -44,20 +45,11 @@ func (s *Service) Enforcements(ctx context.Context) (outdated []usage.Enforcemen
 
 func (s *Service) askEnforcers(ctx context.Context,
 	revision uint64) (map[string]*memberv1.DeliveriesResponse_Agent, []string) {
-	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
-	defer cancel()
 	agents := map[string]*memberv1.DeliveriesResponse_Agent{} // nil: away
 	for _, a := range s.cfg.ActiveAgents() {
 		agents[a.ID] = nil
 	}
-	silent := peers.Question[memberv1.DeliveriesResponse]{
-		Own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
-			return s.sendEnforcement(ctx, revision, send)
-		},
-		Other: func(c *grpc.ClientConn, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
-			return memberv1.NewRulesClient(c).Deliveries(ctx, &memberv1.DeliveriesRequest{Revocation: revision})
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, part *memberv1.DeliveriesResponse) {
+	silent := s.askAboutAgents(ctx, revision, func(_ string, part *memberv1.DeliveriesResponse) {
 		for _, a := range part.Agents {
 			if !agents[a.Id].GetHas() { // an agent that has just moved is known to two members
 				agents[a.Id] = a
@@ -65,6 +57,21 @@ func (s *Service) askEnforcers(ctx context.Context,
 		}
 	})
 	return agents, silent
+}
+
+// askAboutAgents passes on what each member says of its connected agents, and returns the members that did not answer.
+func (s *Service) askAboutAgents(ctx context.Context, revision uint64,
+	take func(member string, part *memberv1.DeliveriesResponse)) (silent []string) {
+	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
+	defer cancel()
+	return peers.Question[memberv1.DeliveriesResponse]{
+		Own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
+			return s.sendEnforcement(ctx, revision, send)
+		},
+		Other: func(c *grpc.ClientConn, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
+			return memberv1.NewRulesClient(c).Deliveries(ctx, &memberv1.DeliveriesRequest{Revocation: revision})
+		},
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, take)
 }
 
 func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out usage.Enforcers) {
@@ -120,19 +127,20 @@ func (s *Service) sendEnforcement(ctx context.Context, revision uint64,
 	send func(*memberv1.DeliveriesResponse) error) error {
 	ctx, cancel := peers.WithinDeadline(ctx, enforceTime)
 	defer cancel()
-	part, named := &memberv1.DeliveriesResponse{}, 0
+	part, named := &memberv1.DeliveriesResponse{KnowsEgressLabel: true}, 0
 	for _, e := range s.cfg.Enforcement(ctx, revision) {
 		if len(part.Agents) >= agentChunk || named >= namedChunk {
 			if err := send(part); err != nil {
 				return err
 			}
-			part, named = &memberv1.DeliveriesResponse{}, 0
+			part, named = &memberv1.DeliveriesResponse{KnowsEgressLabel: true}, 0
 		}
+		support := egressToWire(e.Egress)
 		part.Agents = append(part.Agents, &memberv1.DeliveriesResponse_Agent{
 			Id: e.Agent, Has: e.Has, Connected: true, TooOld: e.TooOld, Proxies: e.Proxies, OldProxies: e.OldProxies,
-			Stampless: e.Stampless, StamplessProxies: e.StamplessProxies,
+			Stampless: e.Stampless, StamplessProxies: e.StamplessProxies, Egress: support,
 		})
-		named += len(e.OldProxies)
+		named += len(e.OldProxies) + len(support.GetOldPods())
 	}
 	return send(part)
 }

@@ -1,5 +1,7 @@
 package usage
 
+import "countersign.io/countersign/internal/mesh/egress"
+
 // Enforcers says who refuses the SVIDs of a revocation, and who does not yet.
 type Enforcers struct {
 	Agents, Proxies int       // that have it; a pod without an agent counts as an agent
@@ -33,4 +35,6 @@ type Enforcement struct {
 
 	Stampless        bool   // it is of 0.4.0
 	StamplessProxies uint32 // how many of Proxies are
+
+	Egress *egress.Agent // nil: it has not reported, or is too old to
 }

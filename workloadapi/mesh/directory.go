@@ -10,10 +10,12 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
@@ -53,6 +55,11 @@ type Answers interface {
 	lookup.Explainer
 	// Overfull reports whether some watched keys get no answer, because there are too many.
 	Overfull() bool
+}
+
+// oldProxyCounter is an optional part of Answers. *relay.Relay describes the method.
+type oldProxyCounter interface {
+	CountOldMeshProxy(pod string) (gone func())
 }
 
 type directory struct {
@@ -169,6 +176,11 @@ func (r *resolver) run() error {
 	}
 	defer r.relieve()
 	defer r.leave(r)
+
+	counter, counts := r.answers.(oldProxyCounter)
+	if counts && len(metadata.ValueFromIncomingContext(r.ctx, egress.Header)) == 0 {
+		defer counter.CountOldMeshProxy(r.pod)()
+	}
 	return lookup.Serve(r, r, lookup.MaxPodKeys)
 }
 

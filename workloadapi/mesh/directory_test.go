@@ -19,6 +19,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
@@ -38,6 +39,7 @@ type podNode struct {
 	watched sync.WaitGroup
 	room    atomic.Int64  // for further keys
 	release chan struct{} // if set, giving up a key waits for it
+	oldPods sync.Map
 }
 
 func newPodNode(t *testing.T) *podNode {
@@ -171,4 +173,21 @@ func TestFullNodeDropsOnlyOnePod(t *testing.T) {
 	close(n.release)
 	_ = modest.Send(&meshv1.ResolveRequest{Watch: []string{"namespace/another"}}) // Recv has the reason
 	must(modest.Recv())
+}
+
+func (n *podNode) CountOldMeshProxy(pod string) func() {
+	n.oldPods.Store(pod, true)
+	return func() { n.oldPods.Delete(pod) }
+}
+
+func TestProxiesWithoutTheEgressHeaderAreOld(t *testing.T) {
+	n := newPodNode(t)
+	must(n.ask("old", 1))
+	n.ctx = metadata.AppendToOutgoingContext(n.ctx, egress.Header, "true")
+	must(n.ask("new", 1))
+	for pod, want := range map[string]bool{"old": true, "new": false} {
+		if _, got := n.oldPods.Load(pod); got != want {
+			t.Errorf("the pod %s counts as old: %t, want %t", pod, got, want)
+		}
+	}
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/internal/protocol/errcode"
@@ -27,6 +28,16 @@ type directory struct {
 	// pause follows each stream. patience is how long a member may have a problem. It grows because all members have
 	// one while the API server is away, and each new stream asks about all keys.
 	pause, patience retry.Backoff
+}
+
+// reportingDirectory also tells the members which of its clients are old proxies.
+type reportingDirectory struct {
+	*directory
+	relay *relay.Relay
+}
+
+func (d reportingDirectory) CountOldMeshProxy(pod string) (gone func()) {
+	return d.relay.CountOldMeshProxy(pod)
 }
 
 func newDirectory(log *slog.Logger) *directory {

@@ -111,7 +111,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	sds := envoy.RegisterSDSWith(api, o.Log, envoy.SDSOptions{FederatedROOTCA: c.SDSFederatedROOTCA})
 	authz := envoy.RegisterAuthz(api, completeRelay(a.Relay()), o.Log)
 	directory := newDirectory(o.Log)
-	mesh.RegisterDirectory(api, directory)
+	mesh.RegisterDirectory(api, reportingDirectory{directory, a.Relay()})
 	healthPort, err := net.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("cannot listen on the health address %s (%w). Stop the process that uses the port, or "+

@@ -1,0 +1,97 @@
+package directory
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"countersign.io/countersign/internal/mesh/egress"
+	"countersign.io/countersign/mesh"
+)
+
+func TestEgressLabelReachesProxies(t *testing.T) {
+	w := newWorld(t, namespaceOf("shop", mesh.Strict))
+	for _, value := range []string{mesh.Permissive, "permisive", mesh.Permissive, ""} {
+		woken, ns := w.watch("namespace/shop"), namespaceOf("shop", mesh.Strict)
+		ns.Labels[egress.Label] = value
+		w.Put(ns)
+		got := w.Answer(w.key("namespace/shop")).GetNamespace()
+		if want := value == mesh.Permissive; !woken() || !got.Strict || got.PermissiveEgress != want {
+			t.Errorf("the label %q gives %v, want a new strict answer with permissive egress: %t", value, got, want)
+		}
+	}
+}
+
+func TestWhoIgnoresTheEgressLabel(t *testing.T) {
+	on := func(node string) podEdit { return func(p *corev1.Pod) { p.Spec.NodeName = node } }
+	w := newWorld(t, podOf("web-0", "", on("a")), podOf("web-1", "", on("a")), podOf("web-2", "", on("b")),
+		podOf("web-3", "", on("c")), podOf("web-4", "", on("b"), plain))
+	s := &Service{cfg: *w.cfg}
+	s.cfg.State = agentsByName{s.cfg.State}
+	s.cfg.EgressSupport = func(context.Context) egress.Support {
+		return egress.Support{SilentMembers: []string{"m2"}, Agents: map[string]*egress.Agent{
+			"main/a": {OldPods: []string{"shop/web-0"}}, "main/b": nil, "far/a": nil,
+		}}
+	}
+
+	n := w.describe("shop").Namespace
+	w.markEgressSupport(n, s.askEgressSupport(t.Context()))
+	var old []string
+	for _, workload := range n.Workloads {
+		for _, u := range workload.IgnoresEgress {
+			old = append(old, u.Pods...)
+		}
+	}
+	if got, want := fmt.Sprint(old, n.Egress.Silent), "[web-0 web-2] [member m2 the agent on c]"; got != want {
+		t.Errorf("the old pods and the silent parts are %s, want %s", got, want)
+	}
+}
+
+func TestOptOutsAndOtherMeshesAreListed(t *testing.T) {
+	istio := func(p *corev1.Pod) { p.Spec.Containers[0].Name = "istio-proxy" }
+	optOut := func(p *corev1.Pod) { p.Annotations = map[string]string{mesh.AnnotationInject: "false"} }
+	w := newWorld(t, podOf("a", "", istio), podOf("b", "", istio, plain, optOut), podOf("c", "", plain))
+	for _, l := range w.describe("shop").Namespace.Workloads {
+		optedOut := len(l.Unmeshed) > 0 && l.Unmeshed[0].OptedOut
+		if (len(l.OtherMesh) > 0) != (l.Name == "a") || optedOut != (l.Name == "b") {
+			t.Errorf("got %v, want another mesh only for a, and an opt-out only for b", l)
+		}
+	}
+}
+
+func TestRolloutsAndJobsAreDated(t *testing.T) {
+	old := podOf("web-0", "", ownedBy("StatefulSet", "web"))
+	w := newWorld(t, old)
+	start := w.now
+	w.now = start.Add(time.Hour)
+	w.Put(podOf("web-1", "", ownedBy("StatefulSet", "web"), func(p *corev1.Pod) {
+		settings := mesh.Pod{Port: mesh.DefaultPort, Outside: []mesh.Outside{{Port: 443}}}
+		p.Spec.InitContainers[0].Args[1] = mesh.PodFlag + settings.Encode()
+		p.Spec.TerminationGracePeriodSeconds = new(int64(60))
+		p.Status.Conditions = []corev1.PodCondition{{Type: corev1.PodReady, LastTransitionTime: metav1.NewTime(w.now)}}
+	}))
+	if !w.describe("shop").Namespace.Workloads[0].EgressDiffers {
+		t.Error("the pods list different destinations, but the workload does not say so")
+	}
+
+	w.Drop(old)
+	w.runToEnd(podOf("cron-1", "", ownedBy("Job", "cron")))
+	n, want := w.describe("shop").Namespace, w.now.Add(time.Minute+rolloutSlack)
+	if web := n.Workloads[0]; web.EgressDiffers || !web.RolledOutAt.AsTime().Equal(want) {
+		t.Errorf("the workload is %v, want it rolled out at %v", web, want)
+	}
+	if !n.JobsSince.AsTime().Equal(start) || !n.Finished[0].FinishedAt.AsTime().Equal(w.now) {
+		t.Errorf("the Jobs since %v are %v, want those since %v, ended at %v", n.JobsSince, n.Finished, start, w.now)
+	}
+
+	for i := range maxJobs {
+		w.runToEnd(podOf("once-1", "", ownedBy("Job", fmt.Sprint("once-", i))))
+	}
+	if got := w.describe("shop").Namespace.JobsSince.AsTime(); !got.Equal(w.now) {
+		t.Errorf("after one was forgotten, Jobs are known since %v, want %v", got, w.now)
+	}
+}
