@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/internal/mesh/egress"
+	"countersign.io/countersign/internal/mesh/othermesh"
 	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
 )
@@ -33,6 +35,9 @@ func (in *injection) readAnnotations() *mesh.Pod {
 		in.refuse("label %s: %.70q has no effect on a pod, so remove it. The label belongs on a namespace, with the "+
 			"value %s or %s. %s",
 			mesh.Label, value, mesh.Permissive, mesh.Strict, optOut)
+	}
+	if annotations[egress.Label] != "" || labels[egress.Label] != "" {
+		in.warn("%s has no effect on a pod. Set it as a label of the namespace", egress.Label)
 	}
 	for _, name := range podAnnotations {
 		if _, ok := labels[name]; ok {
@@ -143,6 +148,17 @@ func (in *injection) check(settings *mesh.Pod) {
 		if v.Name != mesh.Volume && v.CSI.Driver == driver && v.CSI.Attributes[mesh.VolumeAttribute] == "true" {
 			in.refuse("volume %.63s has the attribute %s, which is reserved for the proxy. Remove the attribute",
 				v.Name, mesh.VolumeAttribute)
+		}
+	}
+}
+
+// warnOfOtherMesh does not refuse the pod, because a container's name is only a sign of another mesh.
+func (in *injection) warnOfOtherMesh() {
+	for _, c := range in.programs {
+		if other := othermesh.Of(c.Name); other != "" {
+			in.warn("the pod also has %s's proxy, so its calls may fail. Turn off %[1]s's injection, or give the pod "+
+				"the annotation %s: \"false\"", other, mesh.AnnotationInject)
+			return
 		}
 	}
 }

@@ -164,6 +164,7 @@ func Pod(data []byte, s Settings) (Result, error) {
 	} else if settings := in.readAnnotations(); settings != nil {
 		settings.MetricsReaders = s.MetricsReaders
 		in.check(settings)
+		in.warnOfOtherMesh()
 		in.checkOutside(settings, s.Cluster)
 		in.rewriteHandlers(settings, hooks, s.HookKey)
 		in.addProxy(settings, s)

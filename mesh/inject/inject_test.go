@@ -369,3 +369,20 @@ func FuzzPod(f *testing.F) {
 		}
 	})
 }
+
+func TestWarningsOfOtherMeshesAndTheEgressLabel(t *testing.T) {
+	for pod, want := range map[string]string{
+		`spec: {containers: [{name: web}, {name: linkerd-proxy}]}`:                   "Linkerd's proxy",
+		`spec: {containers: [{name: web}], initContainers: [{name: istio-proxy}]}`:   "Istio's proxy",
+		`spec: {containers: [{name: consul-dataplane}, {name: consul-dataplane-b}]}`: "Consul's proxy",
+		`spec: {containers: [{name: envoy}]}`:                                        "",
+
+		`{metadata: {labels: {countersign.io/egress: permissive}}, spec: {containers: [{name: web}]}}`: "no effect",
+	} {
+		r, err := Pod(fromYAML(t, pod), Settings{Image: "proxy"})
+		got := strings.Join(r.Warnings, "; ")
+		if err != nil || r.Spec == nil || len(r.Warnings) != min(1, len(want)) || !strings.Contains(got, want) {
+			t.Errorf("%s has the warnings %q (%v), want a proxy and %q", pod, got, err, want)
+		}
+	}
+}
