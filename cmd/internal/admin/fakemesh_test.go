@@ -27,6 +27,7 @@ func (fakeMesh) ListMesh(r *adminv1.ListMeshRequest, s grpc.ServerStreamingServe
 		app := &adminv1.MeshWorkload{Name: "app", Ids: []string{"spiffe://example.org/" + name}, Pods: 1}
 		if err := s.Send(&adminv1.ListMeshResponse{Namespace: &adminv1.MeshNamespace{
 			Cluster: "prod", Name: name, Label: mesh.Permissive, Workloads: []*adminv1.MeshWorkload{app},
+			Egress: &adminv1.MeshEgress{},
 		}}); err != nil {
 			return err
 		}

@@ -53,7 +53,7 @@ func shadowText(f *identity.Flow) string {
 		return ""
 	}
 	if f.ShadowRule == "" && f.Kind == identity.TrafficOutside {
-		return "Denied in strict mode"
+		return "Denied if egress is restricted"
 	}
 	return auditwords.Verdict(f.ShadowDenied, f.ShadowRule, "")
 }

@@ -1,6 +1,7 @@
 package status
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,11 +10,10 @@ import (
 
 	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
 )
 
-// This file has the advice about pods and their plaintext callers. Following it must not break a call that works. So
+// This file judges pods and their plaintext callers. Following the advice must not break a call that works. So
 // whatever moves a call from plaintext to mutual TLS also adds the rule for that call to Namespace.First.
 
 func (n *Namespace) addFirst(command string) {
@@ -108,26 +108,40 @@ func (x *index) allowNamespace(n *Namespace, namespace string) {
 	}
 }
 
-// podObstacles has one for each reason why pods of a workload have no proxy, or none that works.
-func (x *index) podObstacles(n *Namespace) (out []Obstacle) {
+// podFindings has one for each reason why pods of a workload have no proxy, or none that works. For pods that opt out,
+// it adds a note instead.
+func (x *index) podFindings(n *Namespace) (out []finding) {
+	missing := proxyMissing
+	if n.Mode == mesh.Strict {
+		missing = proxyMissingInStrict
+	}
+
 	for _, w := range n.Workloads {
-		describe := func(u Unmeshed, fault string) Obstacle {
-			return Obstacle{Do: u.Reason, What: fmt.Sprintf("%s/%s has %s %s (%s)", n.Name, w.Name,
-				prose.Count(u.Count, "pod", "pods"), fault, strings.Join(firstFew(u.Pods), ", "))}
-		}
+		name := n.Name + "/" + w.Name
+		isMixed := func(s Service) bool { return s.Meshed > 0 && slices.Contains(s.Workloads, w.Name) }
 		for _, u := range w.Unready {
-			out = append(out, describe(u, "whose proxy has no identity or is not ready"))
+			out = append(out, faultyPods{name, proxyUnready, u})
 		}
 		for _, u := range w.Unmeshed {
-			o := describe(u, "without the proxy")
-			if n.Mode == mesh.Strict {
-				o.Do += ". Strict mode applies as soon as a pod has the proxy, so first allow its callers with an " +
-					"intention or a permissive port, and allow its destinations outside the mesh"
+			switch {
+			case !u.OptedOut:
+				out = append(out, faultyPods{name, missing, u})
+			case slices.ContainsFunc(n.Services, isMixed):
+				out = append(out, faultyPods{name, optedOutBesideProxies, u})
+			default:
+				n.Notes = append(n.Notes, noteOfOptOut(name, u))
+				continue
 			}
-			out = append(out, o)
-		}
-		if len(w.Unmeshed) > 0 {
 			x.allowJoining(n, n.Name, w.Name)
+		}
+	}
+	return out
+}
+
+func otherMeshFindings(n *Namespace) (out []finding) {
+	for _, w := range n.listed.Workloads {
+		for _, u := range w.OtherMesh {
+			out = append(out, faultyPods{n.Name + "/" + w.Name, hasOtherMesh, newUnmeshed(u)})
 		}
 	}
 	return out
@@ -137,15 +151,8 @@ func (h holder) acceptsPlaintext(port uint32) bool {
 	return slices.Contains(h.Permissive, port) || slices.Contains(h.SkipInbound, port)
 }
 
-// portNeed is a port that must stay permissive, because its callers cannot join the mesh.
-type portNeed struct {
-	what, workload string
-	port           uint32 // 0: not recorded
-	known          bool   // workload is one workload's name, and not that of several with one ID
-}
-
-// plainObstacles has one for each caller that can join the mesh, and one for each port that others call.
-func (x *index) plainObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
+// plainFindings has one for each caller that can join the mesh, and one for each port that others call.
+func (x *index) plainFindings(n *Namespace, calls []*Call) (out []finding) {
 	type target struct {
 		id   string
 		port uint16
@@ -160,103 +167,88 @@ func (x *index) plainObstacles(n *Namespace, calls []*Call) (out []Obstacle) {
 				order = append(order, c)
 			}
 			strangers[at] = append(strangers[at], c.From)
-		} else if o := x.callerObstacle(n, c); !slices.Contains(out[max(0, len(out)-1):], o) {
-			out = append(out, o) // once, even if the call was both accepted and refused
-		}
-	}
-	var needs []portNeed
-	for _, c := range order {
-		what := fmt.Sprintf("port %s of %s is called in plaintext from %s", portText(c.Port), c.To,
-			strings.Join(firstFew(slices.Compact(strangers[target{c.ToID, c.Port}])), ", "))
-		need := portNeed{what: what, workload: c.To, port: uint32(c.Port)}
-		if servers := slices.DeleteFunc(x.servers(n, c.ToID, c.Port), func(h holder) bool {
-			return h.acceptsPlaintext(need.port)
-		}); len(servers) == 1 {
-			need.workload, need.known = n.Name+"/"+servers[0].Name, true
-		}
-		needs = append(needs, need)
-	}
-	return append(out, x.portObstacles(n, append(callbackNeeds(n), needs...))...)
-}
-
-// callbackNeeds has one for each port that the API server calls, however many webhooks it serves.
-func callbackNeeds(n *Namespace) (needs []portNeed) {
-	purposes := map[portNeed][]string{}
-	for _, c := range n.callbacks {
-		if c.Workload != "" {
-			need := portNeed{workload: n.Name + "/" + c.Workload, port: c.Port, known: true}
-			purposes[need] = append(purposes[need], c.Purpose)
-		}
-	}
-	for need := range purposes {
-		need.what = fmt.Sprintf("the API server has no proxy, and calls port %d of %s for %s", need.port, need.workload,
-			strings.Join(firstFew(purposes[need]), ", "))
-		needs = append(needs, need)
-	}
-	slices.SortFunc(needs, func(a, b portNeed) int { return strings.Compare(a.what, b.what) })
-	return needs
-}
-
-// portObstacles gives all obstacles of one workload the same annotation, because it replaces the one that is there.
-func (x *index) portObstacles(n *Namespace, needs []portNeed) (out []Obstacle) {
-	ports := map[string][]uint32{}
-	for _, need := range needs {
-		if need.port != 0 {
-			ports[need.workload] = append(ports[need.workload], need.port)
-		}
-	}
-	for _, need := range needs {
-		o := Obstacle{What: need.what, Do: "if anyone may call the port, keep it permissive by "}
-		list := slices.Clone(ports[need.workload])
-		if need.known {
-			o.Do += "setting this annotation in the pod template of " + need.workload
-			list = append(list, x.workload(n.Cluster, need.workload).GetPermissive()...)
 		} else {
-			o.Do += "adding it to the annotation of each workload among " + need.workload + " that serves it"
+			out = append(out, plainCaller{c, namespace, x.judgeCaller(n, c)})
 		}
-		slices.Sort(list)
-		if need.port != 0 {
-			o.Paste = fmt.Sprintf("%s: %q", mesh.AnnotationPermissive, portsText(slices.Compact(list)))
+	}
+
+	ports := callbackPorts(n)
+	for _, c := range order {
+		port := plainPort{
+			to: c.To, workload: c.To, port: uint32(c.Port), callers: slices.Compact(strangers[target{c.ToID, c.Port}]),
 		}
-		out = append(out, o)
+		servers := slices.DeleteFunc(x.servers(n, c.ToID, c.Port), func(h holder) bool {
+			return h.acceptsPlaintext(port.port)
+		})
+		if len(servers) == 1 {
+			port.workload, port.known = n.Name+"/"+servers[0].Name, true
+		}
+		ports = append(ports, port)
+	}
+	return append(out, x.portFindings(n, ports)...)
+}
+
+// callbackPorts has one for each port that the API server calls, however many webhooks it serves.
+func callbackPorts(n *Namespace) (ports []plainPort) {
+	for _, c := range n.listed.Callbacks {
+		if c.Workload == "" {
+			continue
+		}
+		workload := n.Name + "/" + c.Workload
+		i := slices.IndexFunc(ports, func(p plainPort) bool { return p.workload == workload && p.port == c.Port })
+		if i < 0 {
+			i, ports = len(ports), append(ports, plainPort{workload: workload, port: c.Port, known: true})
+		}
+		ports[i].purposes = append(ports[i].purposes, c.Purpose)
+	}
+	slices.SortFunc(ports, func(a, b plainPort) int {
+		return cmp.Or(cmp.Compare(a.port, b.port), cmp.Compare(a.workload, b.workload))
+	})
+	return ports
+}
+
+// portFindings gives all findings of one workload the same annotation, because it replaces the one that is there.
+func (x *index) portFindings(n *Namespace, ports []plainPort) (out []finding) {
+	needed := map[string][]uint32{}
+	for _, p := range ports {
+		if p.port != 0 {
+			needed[p.workload] = append(needed[p.workload], p.port)
+		}
+	}
+
+	for _, p := range ports {
+		list := needed[p.workload]
+		if p.known {
+			list = slices.Concat(list, x.workload(n.Cluster, p.workload).GetPermissive())
+		}
+		p.ports = slices.Compact(slices.Sorted(slices.Values(list)))
+		out = append(out, p)
 	}
 	return out
 }
 
-// callerObstacle says how a pod's plaintext call can join the mesh.
-func (x *index) callerObstacle(n *Namespace, c *Call) Obstacle {
-	o := Obstacle{What: fmt.Sprintf("%s calls %s on port %s in plaintext", c.From, c.To, portText(c.Port))}
+// judgeCaller says why a pod calls in plaintext, and adds the intentions that it needs to join the mesh.
+func (x *index) judgeCaller(n *Namespace, c *Call) plainCause {
 	namespace, name, _ := strings.Cut(c.From, "/")
 	home, w := x.namespaces[place{n.Cluster, namespace}], x.callers.Workload(n.Cluster, c.From)
 	if home == nil { // It may be Countersign's own namespace, or make calls that this admin cannot see.
-		o.Do = "the caller's namespace was deleted or is outside your scope, or the member needs an upgrade. If the " +
-			"namespace exists, ask its admin to follow \"countersign mesh status\" for it, or add the port to the " +
-			"destination's annotation " + mesh.AnnotationPermissive + ". Once the plaintext calls have ended, " +
-			"exclude them with a shorter --since"
-		return o
+		return callerHidden
 	}
+
 	x.allowCaller(n, route{peer: c.From, to: c.ToID, port: c.Port})
 	switch {
 	case home.Label == "":
-		o.Do = "add the port to the destination's annotation " + mesh.AnnotationPermissive + ". Or create intentions " +
-			"for the calls from and to the caller's namespace, turn the mesh on there, and restart its pods"
 		x.allowNamespace(n, namespace)
-		o.Paste = labelCommand(namespace, mesh.Permissive)
+		return callerUnlabelled
 	case allMeshed(w) && len(w.SkipOutbound) > 0:
-		o.Do = "allow the call with an intention, and remove the port from the caller's annotation " +
-			mesh.AnnotationSkipOutbound
+		return callerSkipsPort
 	case allMeshed(w):
-		o.Do = "the caller already has the proxy. Allow the call with an intention, and make the caller use the " +
-			"Service's DNS name instead of a node port or load balancer. If these calls only happened during a " +
-			"rollout, restart the caller, and exclude them with a shorter --since"
-	case w == nil, x.callers.IsFinished(n.Cluster, c.From) && w.Joining > 0:
-		o.Do = "the caller has no pod now. If it is a Job, allow the call with an intention, and wait for its next " +
-			"run, which gets the proxy. If it will not run again, exclude its calls with a shorter --since"
-		x.allowJoining(n, namespace, name)
-	default:
-		o.Do = "allow the call with an intention, and add the proxy to the caller's pods. If the caller must stay " +
-			"outside the mesh, add the port to the destination's annotation " + mesh.AnnotationPermissive
-		x.allowJoining(n, namespace, name)
+		return callerGoesAround
 	}
-	return o
+
+	x.allowJoining(n, namespace, name)
+	if w == nil || (x.callers.IsFinished(n.Cluster, c.From) && w.Joining > 0) {
+		return callerHasNoPod
+	}
+	return callerLacksProxy
 }

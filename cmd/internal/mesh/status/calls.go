@@ -73,6 +73,7 @@ func rowOf(f *identity.Flow) row {
 // addUp merges the records into rows. It marks a denial that the same call has outlived.
 func addUp(traffic []identity.Traffic) map[row]*sum {
 	sums, passed := map[row]*sum{}, map[route]span{}
+	byRule, unruled := map[route]span{}, map[route]span{}
 	for _, t := range traffic {
 		byRules := t.Reason == intention.ReasonDenied || t.Reason == intention.ReasonNoRule
 		if t.Kind == identity.TrafficCut && !byRules && t.Peer == "" {
@@ -85,13 +86,22 @@ func addUp(traffic []identity.Traffic) map[row]*sum {
 			}}
 		}
 		sums[r].add(&t)
-		if at := routeOf(&t.Flow); !r.denied && !r.strictDenies {
+
+		at, allowed := routeOf(&t.Flow), !r.denied && !r.strictDenies
+		if allowed {
 			passed[at] = passed[at].with(&t)
+		}
+		if allowed && t.Rule != "" {
+			byRule[at] = byRule[at].with(&t)
+		}
+		if t.Rule == "" && t.ShadowRule == "" {
+			unruled[at] = unruled[at].with(&t)
 		}
 	}
 	for r, s := range sums {
 		// Pods or headers may differ, so a call that is allowed and denied by turns must not pass for settled.
 		p := passed[r.route]
+		s.passed, s.passedByRule, s.unruled = p, byRule[r.route].last.After(s.last), unruled[r.route].last
 		if (r.denied || r.strictDenies) && (p.first.After(s.last) || p.last.Sub(s.last) > settleTime) {
 			s.Settled = allowedSince
 		}
@@ -118,6 +128,9 @@ func (s *sum) add(t *identity.Traffic) {
 	rule := t.Rule
 	if s.StrictDenies {
 		rule = t.ShadowRule
+	}
+	if rule != "" && t.Last.After(s.ruled) {
+		s.ruled = t.Last
 	}
 	if i, found := slices.BinarySearch(s.Rules, rule); rule != "" && !found {
 		s.Rules = slices.Insert(s.Rules, i, rule)
@@ -164,7 +177,7 @@ func (x *index) addCall(n *Namespace, r row, c Call) {
 	switch {
 	case r.outside:
 		c.From, c.FromID, c.To = x.name(r.to), r.to, r.peer
-		c.Settled = cmp.Or(c.Settled, x.settledOutside(n, &c))
+		c.Settled = x.settledOutside(n, &c)
 		n.Outside = append(n.Outside, &c)
 		return
 	case r.peer != "":

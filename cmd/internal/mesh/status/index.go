@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
@@ -18,6 +19,7 @@ type place struct{ cluster, namespace string }
 type holder struct {
 	place
 	*adminv1.MeshWorkload
+	finished bool // it is a Job that has no pod now
 }
 
 // index finds the workloads behind the names of the records.
@@ -32,12 +34,14 @@ type index struct {
 	rules      ruleSets
 	now        time.Time
 	hosts      hostCalls
+
+	windowStart time.Time // of the records that were asked for
 }
 
-func newIndex(all []*adminv1.MeshNamespace) *index {
+func newIndex(all []*adminv1.MeshNamespace, windowStart time.Time) *index {
 	x := &index{
 		namespaces: map[place]*adminv1.MeshNamespace{}, holders: map[string][]holder{}, names: map[string]string{},
-		callers: callers.NewIndex(all),
+		callers: callers.NewIndex(all), windowStart: windowStart,
 	}
 	for _, n := range all {
 		at := place{n.Cluster, n.Name}
@@ -45,13 +49,21 @@ func newIndex(all []*adminv1.MeshNamespace) *index {
 			continue
 		}
 		x.namespaces[at] = n
-		for _, w := range n.Workloads {
+		for i, w := range slices.Concat(n.Workloads, n.Finished) {
+			if !x.ranInWindow(w) {
+				continue
+			}
 			for _, id := range slices.Compact(slices.Sorted(slices.Values(w.Ids))) {
-				x.holders[id] = append(x.holders[id], holder{at, w})
+				x.holders[id] = append(x.holders[id], holder{at, w, i >= len(n.Workloads)})
 			}
 		}
 	}
 	return x
+}
+
+// ranInWindow is false only for a Job that is known to have ended before the records begin.
+func (x *index) ranInWindow(w *adminv1.MeshWorkload) bool {
+	return w.FinishedAt == nil || !api.TimeFromWire(w.FinishedAt).Before(x.windowStart)
 }
 
 // noteProxies relies on records having IDs only of ends with a proxy.
@@ -157,7 +169,7 @@ func (x *index) holdersIn(n *Namespace, id string) []holder {
 
 // servers returns the holders of the ID that a call to the port may have reached: those known to serve it, else all.
 func (x *index) servers(n *Namespace, id string, port uint16) []holder {
-	all := x.holdersIn(n, id)
+	all := slices.DeleteFunc(x.holdersIn(n, id), func(h holder) bool { return h.finished })
 	known := slices.DeleteFunc(slices.Clone(all), func(h holder) bool {
 		return !slices.Contains(slices.Concat(h.Ports, h.Permissive, h.SkipInbound), uint32(port))
 	})

@@ -13,18 +13,23 @@ import (
 // This file reports the plaintext calls whose next connection uses mutual TLS.
 
 // ruleSets holds the current intentions. The wide ones allow the whole trust domain, and are meant to be deleted.
-type ruleSets struct{ all, wide, narrow *intention.Set }
+type ruleSets struct {
+	all, wide, narrow *intention.Set
+	byID              map[string]*identity.Intention
+}
 
 func newRuleSets(all []*identity.Intention) ruleSets {
 	var wide, narrow []*identity.Intention
+	byID := map[string]*identity.Intention{}
 	for _, r := range all {
+		byID[r.ID] = r
 		if r.Action == identity.Allow && r.From == identity.PatternsOf(string(r.To))[0] {
 			wide = append(wide, r)
 		} else {
 			narrow = append(narrow, r)
 		}
 	}
-	return ruleSets{intention.NewSet(all), intention.NewSet(wide), intention.NewSet(narrow)}
+	return ruleSets{intention.NewSet(all), intention.NewSet(wide), intention.NewSet(narrow), byID}
 }
 
 // needsOf returns the needs with either end in the namespace, because strict mode at either end closes the connection.
@@ -41,17 +46,11 @@ func (x *index) needsOf(n *Namespace) (out []callers.Need) {
 	return out
 }
 
-// needObstacles has one for each call that is neither allowed nor denied.
-func (x *index) needObstacles(n *Namespace) (out []Obstacle) {
+// needFindings has one for each call that is neither allowed nor denied.
+func (x *index) needFindings(n *Namespace) (out []finding) {
 	for _, need := range x.needsOf(n) {
 		if need.IsMissing(x.rules.all, x.now) {
-			out = append(out, Obstacle{
-				What: fmt.Sprintf("%s called %s on port %d in plaintext, and no intention allows its next connection "+
-					"with mutual TLS", need.Caller, x.name(need.To), need.Port),
-				Do: "the caller was recognized only by its address, so check that it should have access. Then " +
-					"allow the call, or use --deny instead",
-				Paste: need.Command(),
-			})
+			out = append(out, missingIntention{need.Caller, x.name(need.To), need.Command(), need.Port})
 		}
 	}
 	return out
@@ -77,12 +76,7 @@ func (x *index) needDoubts(n *Namespace) []string {
 			names = append(names, need.Caller)
 		}
 	}
-	if len(names) == 0 {
-		return nil
-	}
-	return []string{"the member does not know the SPIFFE ID of " + distinct(names) + ", whose next call with mutual " +
-		"TLS needs an intention. For a Job, create the intention and wait for its next run. If the caller is gone " +
-		"for good, exclude its calls with a shorter --since"}
+	return about(names, doubtOfUnknownIDs)
 }
 
 // needNotes names the callers that only a wide intention allows, and that "intention generate" does not allow either.
@@ -98,11 +92,7 @@ func (x *index) needNotes(n *Namespace) []string {
 			names = append(names, fmt.Sprintf("%s (to %s, port %d)", need.Caller, x.name(need.To), need.Port))
 		}
 	}
-	if len(names) == 0 {
-		return nil
-	}
-	return []string{"before you delete the intention that allows the whole trust domain, allow or deny these " +
-		"plaintext callers, which \"countersign intention generate\" only suggests: " + distinct(names)}
+	return about(names, noteOfWideIntention)
 }
 
 // leftovers names the callers whose pools may hold a plain connection from the time when only some of the destination's
@@ -114,13 +104,5 @@ func (x *index) leftovers(n *Namespace) []string {
 			names = append(names, need.Caller)
 		}
 	}
-	if len(names) == 0 {
-		return nil
-	}
-	return []string{distinct(names) + " may still hold plaintext connections from the rollout, which strict mode " +
-		"closes. Restart these callers first, unless you have done so since the rollout"}
-}
-
-func distinct(names []string) string {
-	return strings.Join(slices.Compact(slices.Sorted(slices.Values(names))), ", ")
+	return about(names, noteOfLeftovers)
 }

@@ -1,5 +1,8 @@
 // Package status makes the page of countersign mesh status. It joins what the members know of the namespaces with
-// the recorded traffic, and says what stands in the way of strict mode. It is pure.
+// the recorded traffic, and says what stands in the way of strict mode and of restricted egress. It is pure.
+//
+// steps.go gives the verdicts from the findings of advice.go, needs.go and outside.go. words.go, remarks.go and
+// table.go word them.
 package status
 
 import (
@@ -12,17 +15,21 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
 )
 
 // Help explains the page.
-const Help = `Show for each namespace in the mesh which pods have the proxy, who calls whom, what was denied, what is
-still plaintext, and whether it is ready for strict mode. Denials show at once, and other calls within two minutes.
+const Help = `Show for each namespace in the mesh which pods have the proxy, who calls whom, what was denied, and what
+is still plaintext. Denials show at once, and other calls within two minutes.
 COUNT is connections, unless it says requests. A * stands for several values that were counted together.
 
-The verdict is based on recorded traffic. Set --since to include your least frequent job, or only the time since a fix.
-With -o json or yaml the verdict is off, ready, blocked, unknown or strict. The exit code does not depend on it.`
+There is one verdict for requiring mutual TLS (strict mode), and one for restricting egress. Both are based on recorded
+traffic. Set --since to include your least frequent job, or only the time since a fix.
+With -o json or yaml, steps.mutual_tls.verdict and steps.egress.verdict are off, ready, blocked, unknown or done.
+The namespace's own verdict is for both steps at once, and is off, ready, blocked, unknown or strict.
+The exit code does not depend on a verdict.`
 
 // Input is what the members have answered.
 type Input struct {
@@ -56,6 +63,26 @@ const (
 	Unknown = "unknown"
 )
 
+// Done is the verdict about a step that has been taken.
+const Done = "done"
+
+// Restricted is the egress of a strict namespace that does not have the label for permissive egress.
+const Restricted = "restricted"
+
+// Steps has the two steps by which a namespace is locked down.
+type Steps struct {
+	MutualTLS Step `json:"mutual_tls"` // strict mode with permissive egress
+	Egress    Step `json:"egress"`     // restricting egress as well
+}
+
+// Step says whether a step can be taken.
+type Step struct {
+	Verdict   string     `json:"verdict"`             // Off, Ready, Blocked, Unknown or Done
+	Obstacles []Obstacle `json:"obstacles,omitempty"` // with Done: what is denied or not protected
+	Doubts    []string   `json:"doubts,omitempty"`
+	Command   string     `json:"command,omitempty"` // takes the step, if it is ready and the next one
+}
+
 // Namespace is the part of the page about one namespace of one cluster.
 type Namespace struct {
 	Cluster   string     `json:"cluster"`
@@ -77,9 +104,13 @@ type Namespace struct {
 	// First creates the rules that calls need once Command or an obstacle's advice has brought them into the mesh.
 	First []string `json:"first,omitempty"`
 
-	first     map[string]bool
-	exempt    bool // see index.isExempt
-	callbacks []*adminv1.MeshCallback
+	// Verdict, Obstacles, Doubts and Command are about taking both steps at once.
+	Egress string `json:"egress"` // mesh.Permissive or Restricted
+	Steps  Steps  `json:"steps"`
+
+	first  map[string]bool
+	exempt bool // see index.isExempt
+	listed *adminv1.MeshNamespace
 }
 
 // Workload is the unfinished pods of one owner.
@@ -103,6 +134,12 @@ type Unmeshed struct {
 	Reason string   `json:"reason"`
 	Count  uint32   `json:"count"`
 	Pods   []string `json:"pods,omitempty"` // the first few
+
+	OptedOut bool `json:"opted_out,omitempty"`
+}
+
+func newUnmeshed(u *adminv1.MeshWorkload_Unmeshed) Unmeshed {
+	return Unmeshed{u.Reason, u.Count, u.Pods, u.OptedOut}
 }
 
 // Service is a Service of Kubernetes.
@@ -130,13 +167,17 @@ type Call struct {
 	Rules       []string  `json:"rules,omitempty"` // that decided
 	Denied      bool      `json:"denied,omitempty"`
 	Reason      string    `json:"reason,omitempty"`
-	// StrictDenies marks a plain connection that only permissive mode lets through.
+	// StrictDenies marks a plain connection that only permissive mode or permissive egress lets through.
 	StrictDenies bool `json:"strict_denies,omitempty"`
 	// Settled says what has changed since, so that a denial or a plain connection will not happen again.
 	Settled string `json:"settled,omitempty"`
 	Command string `json:"command,omitempty"` // that would allow it
 
 	opened time.Time // of the last new connection; zero: the records show only open ones
+
+	passed         span      // the same caller's allowed calls to the destination
+	passedByRule   bool      // an intention has allowed one of those since Last
+	ruled, unruled time.Time // of the last call that one of Rules decided, and of the last that no intention did
 
 	unsure bool // a shadow rule or folding hides what strict mode would do with this connection to the outside
 }
@@ -147,13 +188,15 @@ type Obstacle struct {
 	Do   string `json:"do"`
 	// Paste is a command or an annotation. It holds only checked names.
 	Paste string `json:"paste,omitempty"`
+	// Workload is the NAMESPACE/WORKLOAD whose pod template takes the annotation, if that is known.
+	Workload string `json:"workload,omitempty"`
 }
 
 // Build makes the page.
 func Build(in Input) *Status {
 	s := &Status{Namespaces: []*Namespace{}, now: in.Now}
 	s.Gaps = slices.Compact(slices.Sorted(slices.Values(slices.Concat(in.Gaps, in.Elsewhere))))
-	x := newIndex(slices.Concat(in.Shown, in.All))
+	x := newIndex(slices.Concat(in.Shown, in.All), in.Now.Add(-in.Since))
 	x.hosts = newHostCalls(in.Traffic)
 	for _, w := range in.Shown {
 		s.Namespaces = append(s.Namespaces, newNamespace(w))
@@ -181,7 +224,16 @@ func Build(in Input) *Status {
 
 func newNamespace(w *adminv1.MeshNamespace) *Namespace {
 	n := &Namespace{
-		Cluster: w.Cluster, Name: w.Name, Mode: cmp.Or(w.Label, Off), first: map[string]bool{}, callbacks: w.Callbacks,
+		Cluster: w.Cluster, Name: w.Name, Mode: cmp.Or(w.Label, Off), first: map[string]bool{}, listed: w,
+		Egress: mesh.Permissive,
+	}
+	if label := w.GetEgress().GetLabel(); !egress.IsPermissive(label) {
+		if mesh.IsStrict(w.Label) {
+			n.Egress = Restricted
+		}
+		if label != "" {
+			n.Notes = append(n.Notes, noteOfEgressLabel(label))
+		}
 	}
 	if mesh.IsStrict(w.Label) {
 		if n.Mode = mesh.Strict; w.Label != mesh.Strict {
@@ -219,14 +271,14 @@ func newWorkload(w *adminv1.MeshWorkload) Workload {
 		SkipOutbound: w.SkipOutbound, Outside: w.Outside, OutsideHosts: w.OutsideHosts, Permissive: w.Permissive,
 	}
 	for _, u := range w.Unready {
-		out.Unready = append(out.Unready, Unmeshed{u.Reason, u.Count, u.Pods})
+		out.Unready = append(out.Unready, newUnmeshed(u))
 	}
 	for _, u := range w.Outdated {
-		out.Outdated = append(out.Outdated, Unmeshed{u.Reason, u.Count, u.Pods})
+		out.Outdated = append(out.Outdated, newUnmeshed(u))
 	}
 	for _, u := range w.Unmeshed {
 		out.Meshed -= min(u.Count, out.Meshed)
-		out.Unmeshed = append(out.Unmeshed, Unmeshed{u.Reason, u.Count, u.Pods})
+		out.Unmeshed = append(out.Unmeshed, newUnmeshed(u))
 	}
 	return out
 }

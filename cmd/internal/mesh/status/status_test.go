@@ -39,6 +39,7 @@ func newWorld() *world {
 	w.shop = &adminv1.MeshNamespace{
 		Cluster: "prod", Name: "shop", Label: mesh.Permissive, Workloads: []*adminv1.MeshWorkload{w.web, w.api},
 		Services: []*adminv1.MeshService{{Name: "api", Workloads: []string{"api"}, Pods: 2, Meshed: 2}},
+		Egress:   &adminv1.MeshEgress{}, JobsSince: api.TimeToWire(time.Unix(1, 0)),
 	}
 	w.data = &adminv1.MeshNamespace{
 		Cluster: "prod", Name: "data", Label: mesh.Strict, Workloads: []*adminv1.MeshWorkload{workload("data", "db")},

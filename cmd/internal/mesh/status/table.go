@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/text/auditwords"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
@@ -157,7 +158,7 @@ func (p *page) calls(title string, calls []*Call, column string, result func(*Ca
 		if c.Settled != "" {
 			text += "; " + settledText(c.Settled)
 		}
-		p.row(2, c.From, strings.TrimSpace(c.To+" "+c.HTTP), portText(c.Port), countText(c), p.ago(c.Last),
+		p.row(2, c.From, strings.TrimSpace(c.To+" "+c.HTTP), portText(c.Port), countText(c), ago(c.Last, p.now),
 			cmp.Or(text, "-"))
 	}
 	p.more(len(calls))
@@ -221,7 +222,7 @@ func outsideText(c *Call) string {
 	if c.Denied {
 		text = "denied"
 	} else if c.StrictDenies {
-		text = "would be denied in strict mode"
+		text = "would be denied with restricted egress"
 	}
 	if len(c.Rules) > 0 {
 		text += " by intention " + strings.Join(firstFew(c.Rules), ", ")
@@ -255,29 +256,62 @@ func (p *page) verdict(n *Namespace) {
 			p.row(2, command)
 		}
 	}
-	switch n.Verdict {
-	case Off:
-		if n.exempt {
-			p.heading(1, "The mesh is off here. Leave it off, because the mesh itself may depend on these pods.")
-		} else {
-			p.heading(1, "The mesh is off here. Turn it on, and then restart the pods:")
-		}
-	case Ready:
-		p.heading(1, "Ready for strict mode, based on traffic records that begin "+p.ago(n.RecordsSince)+". "+
-			"Calls that happen less often may be missing.")
-	case Blocked:
-		p.heading(1, "Not ready for strict mode:")
-	case Unknown:
-		p.heading(1, "Cannot tell yet whether the namespace is ready for strict mode:")
-	default:
-		if len(n.Obstacles) > 0 {
-			p.heading(1, "Denied or not protected in strict mode:")
-		}
+	if n.Mode == Off {
+		p.off(n)
+		return
 	}
-	if n.Command != "" {
-		p.row(2, n.Command)
+
+	p.step(n, "Step 1, require mutual TLS", "strict mode", &n.Steps.MutualTLS)
+	p.step(n, "Step 2, restrict egress (optional)", "restricted egress", &n.Steps.Egress)
+	if n.Command != "" && !egress.IsPermissive(n.listed.GetEgress().GetLabel()) {
+		p.row(2, "To take both steps at once, which does not need the label "+egress.Label+":")
+		p.row(3, n.Command)
 	}
-	for _, o := range n.Obstacles[:min(len(n.Obstacles), maxRows)] {
+}
+
+func (p *page) off(n *Namespace) {
+	if n.exempt {
+		p.heading(1, "The mesh is off here. Leave it off, because the mesh itself may depend on these pods.")
+		return
+	}
+
+	if list := n.Steps.MutualTLS.Obstacles; len(list) > 0 {
+		p.heading(1, "Before you turn the mesh on:")
+		p.obstacles(list)
+	}
+	p.heading(1, "The mesh is off here. Turn it on, and then restart the pods:")
+	p.row(2, n.Command)
+}
+
+func (p *page) step(n *Namespace, title, goal string, s *Step) {
+	verdict := "Done."
+	switch {
+	case s.Verdict == Ready:
+		verdict = "Ready for " + goal + ", based on traffic records that begin " + ago(n.RecordsSince, p.now) +
+			". Calls that happen less often may be missing."
+	case s.Verdict == Blocked:
+		verdict = "Not ready for " + goal + ":"
+	case s.Verdict == Unknown:
+		verdict = "Cannot tell yet whether the namespace is ready for " + goal + ":"
+	case len(s.Obstacles) > 0:
+		verdict = "Done, but these are denied or not protected:"
+	}
+	p.heading(1, title+". "+verdict)
+
+	if s.Command != "" {
+		p.row(2, s.Command)
+	}
+	p.obstacles(s.Obstacles)
+	if s.Verdict == Blocked && len(s.Doubts) > 0 {
+		p.row(1, "This list may be incomplete:")
+	}
+	for _, doubt := range s.Doubts {
+		p.row(2, "- "+doubt)
+	}
+}
+
+func (p *page) obstacles(list []Obstacle) {
+	for _, o := range list[:min(len(list), maxRows)] {
 		p.row(2, "- "+o.What)
 		if o.Paste == "" {
 			for _, line := range prose.Lines(o.Do) {
@@ -288,17 +322,11 @@ func (p *page) verdict(n *Namespace) {
 			p.row(4, o.Paste)
 		}
 	}
-	p.more(len(n.Obstacles))
-	if n.Verdict == Blocked && len(n.Doubts) > 0 {
-		p.row(1, "This list may be incomplete:")
-	}
-	for _, doubt := range n.Doubts {
-		p.row(2, "- "+doubt)
-	}
+	p.more(len(list))
 }
 
-func (p *page) ago(t time.Time) string {
-	switch d := max(p.now.Sub(t), 0); {
+func ago(t, now time.Time) string {
+	switch d := max(now.Sub(t), 0); {
 	case d < time.Minute:
 		return fmt.Sprintf("%ds ago", d/time.Second)
 	case d < 2*time.Hour:
