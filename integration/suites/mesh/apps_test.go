@@ -12,6 +12,7 @@ import (
 // meshApp is a workload with a service account of its name. Nothing in it knows of Countersign, but its annotations.
 type meshApp struct {
 	name        string
+	account     string // of another app, to use instead
 	kind        string // Pod if empty, Deployment, StatefulSet, Job or CronJob
 	replicas    int
 	annotations string // in YAML's flow style, as are the next
@@ -35,7 +36,7 @@ func (a meshApp) manifest(ns string) string {
 	labels := fmt.Sprintf("labels: {app: %s}, annotations: {%s}", a.name, a.annotations)
 	pod := fmt.Sprintf(`{serviceAccountName: %s, automountServiceAccountToken: false, enableServiceLinks: false,
   securityContext: {runAsUser: 1000, runAsGroup: 1000, runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}},
-  containers: [%s], %s}`, a.name, strings.Join(a.containers, ", "), a.spec)
+  containers: [%s], %s}`, cmp.Or(a.account, a.name), strings.Join(a.containers, ", "), a.spec)
 	out := "---\napiVersion: v1\nkind: ServiceAccount\nmetadata: {" + meta + "}\n"
 	if a.service != "" {
 		out += fmt.Sprintf("---\napiVersion: v1\nkind: Service\nmetadata: {%s}\nspec: {selector: {app: %s}, %s}\n",

@@ -5,7 +5,11 @@ package mesh
 import (
 	"errors"
 	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
 	"strings"
+	"time"
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
@@ -15,6 +19,7 @@ import (
 const (
 	// outsideDatabase is how the test's own DNS server names an address beyond the cluster.
 	outsideDatabase = "managed.default.svc.cluster.local"
+	outsideSite     = outsideDatabase + ":8443"
 	prometheusImage = "node.test/prometheus:it"
 )
 
@@ -23,7 +28,8 @@ const (
 //	shop/web              -> shop/api, through a connection pool
 //	legacy/cron           -> shop/api, once a minute, as soon as its pod starts
 //	monitoring/prometheus -> shop/stock, on a permissive port
-//	shop/report           -> PostgreSQL outside the cluster
+//	shop/report           -> PostgreSQL and HTTPS outside the cluster
+//	shop/backup           -> the same, once a minute, with report's service account
 type busyShop struct {
 	shop, legacy, monitoring *meshPlay
 
@@ -40,26 +46,35 @@ func startBusyShop(p *meshPlay) *busyShop {
 	}
 	api, stock := s.shop.webApp("api", 2), s.shop.webApp("stock", 1)
 	api.kind, stock.annotations = "StatefulSet", `countersign.io/permissive-ports: "8080"`
-	s.shop.deploy(api, stock)
+	apart := clientApp("apart", "")
+	apart.annotations = `countersign.io/inject: "false"`
+	s.shop.deploy(api, stock, apart)
 	p.deploy(clientApp("stranger", ""))
 	p.startOutsideDatabase()
+	p.startOutsideSite()
 	s.shop.ready("api", 2)
 	stranger := p.ready("stranger", 1)
 	for _, c := range []call{byHTTP("api.shop"), byHTTP("stock.shop"), bySQL(outsideDatabase)} {
 		stranger.reaches(c)
 	}
 
+	const database = "postgresql://shop@" + outsideDatabase + "/postgres?connect_timeout=30"
+	const fetch = "/curl -ksSf -m 30 https://" + outsideSite
 	const queries = `trap exit TERM
 		while :; do
 		  /bin/psql "$0" -Atc "select '{\"Event\": \"served\"}', pg_sleep(2)" -F ' ' || echo '{"Event": "failed"}'
+		  ` + fetch + ` || echo '{"Event": "failed"}'
 		done`
 	s.shop.deploy(meshApp{
 		name: "web", kind: "Deployment",
 		containers: []string{container("main", toolsImage, "", "/pod", "pool", "api.shop:80")},
 	}, meshApp{
 		name: "report", kind: "Deployment", spec: "terminationGracePeriodSeconds: 30",
-		containers: []string{container("main", toolsImage, "", "/bin/sh", "-c", queries,
-			"postgresql://shop@"+outsideDatabase+"/postgres?connect_timeout=30")},
+		containers: []string{container("main", toolsImage, "", "/bin/sh", "-c", queries, database)},
+	}, meshApp{
+		name: "backup", kind: "CronJob", account: "report", spec: "restartPolicy: Never",
+		containers: []string{container("main", toolsImage, "", "/bin/sh", "-ec", fetch+`; /bin/psql "$0" -c ''`,
+			database)},
 	})
 	s.legacy.deploy(meshApp{
 		name: "cron", kind: "CronJob", spec: "restartPolicy: Never",
@@ -84,6 +99,15 @@ addressType: IPv4
 endpoints: [{addresses: [` + node.Beyond + `]}]
 `)
 	p.ready("db", 1)
+}
+
+// startOutsideSite serves empty pages as outsideSite.
+func (p *meshPlay) startOutsideSite() {
+	empty := http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})
+	server := &httptest.Server{Config: &http.Server{Handler: empty}}
+	p.must(p.N.Enter(func() (err error) { server.Listener, err = net.Listen("tcp", node.Beyond+":8443"); return err }))
+	server.StartTLS()
+	p.T.Cleanup(server.Close)
 }
 
 func (p *meshPlay) startPrometheus(target string) {
@@ -117,9 +141,9 @@ func (s *busyShop) awaitRollouts() {
 // awaitCalls waits until every caller has been served once more.
 func (s *busyShop) awaitCalls() {
 	s.shop.T.Helper()
-	before := s.jobRuns()
-	s.shop.eventuallyWithin(recordsDelay, "the CronJob runs", func() error {
-		if s.jobRuns().served == before.served {
+	since := time.Now()
+	s.shop.eventuallyWithin(recordsDelay, "the CronJobs run", func() error {
+		if s.legacy.jobRuns("cron", since).served == 0 || s.shop.jobRuns("backup", since).served == 0 {
 			return errors.New("no further run has succeeded")
 		}
 		return nil
@@ -128,10 +152,14 @@ func (s *busyShop) awaitCalls() {
 	s.noteScrapes()
 }
 
-func (s *busyShop) jobRuns() (runs callCount) {
-	pods, err := s.legacy.N.Pods(s.legacy.Ctx, s.legacy.NS, "app=cron")
-	s.legacy.must(err)
+// jobRuns counts the runs that began after a time.
+func (p *meshPlay) jobRuns(app string, since time.Time) (runs callCount) {
+	pods, err := p.N.Pods(p.Ctx, p.NS, "app="+app)
+	p.must(err)
 	for _, pod := range pods {
+		if !pod.CreationTimestamp.After(since) {
+			continue
+		}
 		switch pod.Status.Phase {
 		case "Succeeded":
 			runs.served++
@@ -164,7 +192,9 @@ func (s *busyShop) noteScrapes() {
 // countCalls fails the test if any call has failed.
 func (s *busyShop) countCalls() {
 	t := s.shop.T
-	counts := map[string]callCount{"cron": s.jobRuns()}
+	counts := map[string]callCount{
+		"cron": s.legacy.jobRuns("cron", time.Time{}), "backup": s.shop.jobRuns("backup", time.Time{}),
+	}
 	add := func(caller string, c callCount) {
 		counts[caller] = callCount{counts[caller].served + c.served, counts[caller].failed + c.failed}
 	}

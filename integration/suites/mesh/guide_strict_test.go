@@ -15,12 +15,13 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// TestGuideToStrict follows docs/access/mesh.md from start to end while a connection pool, a CronJob, Prometheus and
-// the client of an outside database make calls. None of these calls may fail.
+// TestGuideToStrict follows docs/access/mesh.md from start to end while a connection pool, two CronJobs, Prometheus and
+// a client of outside hosts make calls. None of these calls may fail.
 func TestGuideToStrict(t *testing.T) {
 	harness.Slow(t, "prometheus")
 	harness.TypesManual(t)
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Minute)
+	checkFirstStepIsShort(t)
+	ctx, cancel := context.WithTimeout(context.Background(), 40*time.Minute)
 	t.Cleanup(cancel)
 	p := newMeshCluster(t, "example.org")
 	p.Ctx, p.m.Ctx = ctx, ctx
@@ -52,13 +53,11 @@ func TestGuideToStrict(t *testing.T) {
 
 	t.Log("ALLOW")
 	s.legacy.turnOn()
-	shop.annotate("report", `countersign.io/outside-hosts: "`+outsideDatabase+`:5432"`)
-	s.awaitRollouts()
 	shop.replaceWideIntention(wide)
 
-	t.Log("ENFORCE")
-	page := shop.statusShowsWithin(2*recordsDelay, "that it is ready", func(n meshNamespace) bool {
-		return n.Verdict == "ready"
+	t.Log("REQUIRE MUTUAL TLS, although no workload lists its outside calls")
+	page := shop.statusShowsWithin(2*recordsDelay, "that only the first step is ready", func(n meshNamespace) bool {
+		return n.Steps.MutualTLS.Verdict == "ready" && n.Steps.Egress.Verdict == "blocked" && n.Verdict == "blocked"
 	})
 	if !strings.Contains(page, "shop/web may still hold plaintext connections") {
 		t.Error("the page does not say that the pool needs a restart")
@@ -71,6 +70,10 @@ func TestGuideToStrict(t *testing.T) {
 		address := p.m.OK("kubectl get pod -n shop -o jsonpath={.status.podIP} " + pod)
 		stranger.refusedSoon(byHTTP(address + ":8080"))
 	}
+	s.awaitCalls()
+
+	t.Log("RESTRICT EGRESS")
+	s.restrictEgress()
 
 	t.Log("PROMETHEUS JOINS, although no wide intention covers its target any more")
 	s.noteScrapes()
@@ -83,11 +86,65 @@ func TestGuideToStrict(t *testing.T) {
 			!slices.ContainsFunc(slices.Concat(n.Denied, n.Plain, n.Outside), isDenied)
 	})
 
-	t.Log("DEBUG and TURN IT OFF")
+	t.Log("DEBUG and TURN IT OFF, first in a namespace that calls the strict one")
 	shop.typeGuide("Troubleshooting", "kubectl logs")
+	s.legacy.typeGuide("Turn it off", "")
+	s.awaitCalls()
 	shop.typeGuide("Turn it off", "")
 	s.awaitRollouts()
 	s.awaitCalls()
+}
+
+func checkFirstStepIsShort(t *testing.T) {
+	step := harness.Duty{Page: "docs/access/mesh.md", Lines: []string{"#Step 1: Require mutual TLS"}}
+	commands := 0
+	for _, l := range harness.ManualLines(t) {
+		if step.Covers(l) {
+			commands++
+		}
+	}
+	if commands == 0 || commands > 10 {
+		t.Fatalf("the guide's first step has %d commands, want 1 to 10", commands)
+	}
+}
+
+// restrictEgress follows the second step, and pastes only what the report prints. The CronJob is suspended while the
+// Deployment gets its annotations, so that the report has only a finished Job to go by.
+func (s *busyShop) restrictEgress() {
+	shop := s.shop
+	const patchJob = "kubectl patch -n shop cronjob/backup -p 'spec: {%s}'"
+	annotationsOf := func(workload string, obstacles int) string {
+		var lines []string
+		shop.statusShows("two annotations for "+workload, func(n meshNamespace) bool {
+			lines = nil
+			for _, o := range n.Steps.Egress.Obstacles {
+				if o.Workload == workload {
+					lines = append(lines, o.Paste)
+				}
+			}
+			return len(lines) == 2 && len(n.Steps.Egress.Obstacles) == obstacles &&
+				!strings.Contains(fmt.Sprint(n.Workloads), "backup")
+		})
+		return strings.Join(lines, ", ")
+	}
+
+	shop.m.OK(fmt.Sprintf(patchJob, "suspend: true"))
+	if page := shop.typeGuide("List what the pods call", ""); !strings.Contains(page, `"`+outsideSite+`"`) {
+		shop.T.Errorf("the report has no annotation with the host name %s", outsideSite)
+	}
+	shop.annotate("report", annotationsOf("shop/report", 4))
+	s.awaitRollouts()
+	shop.m.OK(fmt.Sprintf(patchJob, "suspend: false, jobTemplate: {spec: {template: {metadata: {annotations: {"+
+		annotationsOf("shop/backup", 2)+"}}}}}"))
+
+	shop.statusShowsWithin(2*recordsDelay, "that the second step is ready", func(n meshNamespace) bool {
+		return n.Steps.Egress.Verdict == "ready"
+	})
+	log := shop.ready("report", 1).follow("countersign-proxy").Out
+	shop.typeGuide("Remove the egress label", "")
+	shop.must(log.Wait(shop.Ctx, "that the running proxy restricts egress", func(lines []string) bool {
+		return regexp.MustCompile(`restricted_egress\W+true`).MatchString(strings.Join(lines, "\n"))
+	}))
 }
 
 // asAdmin runs a line that must succeed, with countersign in a member's pod.
@@ -103,9 +160,10 @@ func (p *meshPlay) asAdmin(line string) string {
 func (p *meshPlay) typeGuide(heading, words string) string {
 	p.T.Helper()
 	var outputs []string
+	names := strings.NewReplacer("shop", p.NS, "NAMESPACE", "shop")
 	for _, l := range harness.ManualLines(p.T) {
 		if l.Page == "docs/access/mesh.md" && l.Heading == heading && strings.Contains(l.Text, words) {
-			outputs = append(outputs, p.asAdmin(strings.ReplaceAll(l.Text, "shop", p.NS)))
+			outputs = append(outputs, p.asAdmin(names.Replace(l.Text)))
 		}
 	}
 	if len(outputs) == 0 {

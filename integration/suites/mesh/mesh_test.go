@@ -52,6 +52,15 @@ type meshNamespace struct {
 		Exported     bool
 		ImportedFrom string `json:"imported_from"`
 	}
+	Steps struct {
+		MutualTLS meshStep `json:"mutual_tls"`
+		Egress    meshStep
+	}
+}
+
+type meshStep struct {
+	Verdict   string
+	Obstacles []struct{ Workload, Do, Paste string }
 }
 
 type meshCall struct {
