@@ -16,6 +16,12 @@ export CGO_ENABLED ?= 0
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
 
+HOSTOS = $(if $(filter Windows_NT,$(OS)),Windows,$(shell uname -s))
+.PHONY: needs-linux
+dev demo: needs-linux
+needs-linux:
+	$(if $(filter Linux,$(HOSTOS)),,$(error Members and agents run only on Linux. Run this command in a Linux VM, such as Lima on macOS or WSL 2 on Windows))
+
 # The Kubernetes controller's libraries take longest to compile, so these two targets leave it out. Their programs
 # have their own directory and version, so that nobody takes them for those of make build.
 DEVBUILD = GO=$(GO) cmd/build bin/dev -tags $(BUILDTAGS),nocontroller -ldflags '-s -w -X main.version=$(VERSION)-nocontroller' \
@@ -58,6 +64,9 @@ CROSS ?= darwin/arm64 windows/amd64
 cross: ## Type-check the SDK and countersign for macOS and Windows (CROSS=darwin/amd64 for another platform)
 	set -e; for p in $(CROSS); do $(GO) run -C internal/compat ./typecheck ../.. $$p ./sdk ./cmd/countersign; done
 
+# This prints the licences of all that the given programs link, and fails if a module has none.
+NOTICES = $(GO) run ./deploy/internal/notices
+
 # The programs for this machine print the completions, so they are built whatever ARCHS is.
 ARCHS  ?= amd64 arm64
 FORMATS ?= deb rpm tar.gz
@@ -73,6 +82,8 @@ package: ## .deb, .rpm and a tarball for amd64 and arm64, into bin/package/ (ARC
 	set -e; for arch in $(sort $(HOSTARCH) $(ARCHS)); do GOOS=linux GOARCH=$$arch $(MAKE) build TAGS='$(TAGS)' BINDIR=$(STAGE)/$$arch; done
 	set -e; for arch in $(PKCS11); do GOOS=linux GOARCH=$$arch $(MAKE) build TAGS='$(TAGS)' BINDIR=$(STAGE)/$$arch/pkcs11 \
 	  CGO_ENABLED=1 PROGRAMS=./cmd/countersign; done
+	set -e; for dir in $(ARCHS) $(PKCS11:=/pkcs11); do \
+	  $(NOTICES) $(STAGE)/$$dir/countersign $(STAGE)/$${dir%/pkcs11}/countersign-agent >$(STAGE)/$$dir/NOTICES.txt; done
 	SOURCE_DATE_EPOCH=$(SOURCE_DATE_EPOCH) $(MAKE) man MANDIR=$(STAGE)/man
 	gzip -9n $(STAGE)/man/*.1
 	mkdir -p $(STAGE)/completions/{bash,zsh,fish}
@@ -80,6 +91,17 @@ package: ## .deb, .rpm and a tarball for amd64 and arm64, into bin/package/ (ARC
 	  ../$(HOSTARCH)/$$p completion bash >bash/$$p; ../$(HOSTARCH)/$$p completion zsh >zsh/_$$p; \
 	  ../$(HOSTARCH)/$$p completion fish >fish/$$p.fish; done
 	cd deploy/packages && $(GO) run . -stage $(STAGE) -out $(abspath $(PKGDIR)) -arch '$(ARCHS)' -pkcs11 '$(PKCS11)' -format '$(FORMATS)' -version $(VERSION) -time $(SOURCE_DATE_EPOCH)
+
+# Only members use the clouds' keys and gain from the CPU profile, so these programs are built without them.
+ADMINDIR ?= bin/admin
+.PHONY: admin
+admin: STAGE = $(abspath $(ADMINDIR))/stage
+admin: ## The admin program for macOS and Windows, as zip files, into bin/admin/ (CROSS=darwin/arm64 for one)
+	rm -f $(ADMINDIR)/countersign-*.zip
+	set -e; for p in $(CROSS); do \
+	  GOOS=$${p%/*} GOARCH=$${p#*/} $(MAKE) build TAGS= PGO= CGO_ENABLED=0 BINDIR=$(STAGE)/$$p PROGRAMS=./cmd/countersign; done
+	set -e; for p in $(CROSS); do $(NOTICES) $(STAGE)/$$p/countersign* >$(STAGE)/$$p/NOTICES.txt; done
+	cd deploy/packages && $(GO) run . -stage $(STAGE) -out $(abspath $(ADMINDIR)) -arch '' -admin '$(CROSS)' -version $(VERSION) -time $(SOURCE_DATE_EPOCH)
 
 PUSH ?=
 IMAGEDIR ?= bin/image
@@ -94,9 +116,9 @@ docs: ## The manual as a site with a search, into bin/site/ (needs Python 3.11 o
 
 # The fixed Go settings keep the builder's environment out of the programs.
 release: PKCS11 = $(filter amd64,$(ARCHS))
-release: docs ## Reproducible packages, images, chart and manual with their checksums, into bin/release/ (ARCHS and PKCS11 as for package)
+release: docs ## Reproducible packages, admin programs, images, chart and manual with their checksums, into bin/release/ (ARCHS and PKCS11 as for package, CROSS as for admin)
 	rm -rf bin/release
-	$(MAKE) package image PKGDIR=bin/release IMAGEDIR=bin/release FORMATS='$(FORMATS) chart' PKCS11='$(PKCS11)' PGO=$(PGO) \
+	$(MAKE) package admin image PKGDIR=bin/release ADMINDIR=bin/release IMAGEDIR=bin/release FORMATS='$(FORMATS) chart' PKCS11='$(PKCS11)' PGO=$(PGO) \
 	  GOFLAGS='$(RELEASE_GOFLAGS)' CGO_ENABLED=0 GOAMD64=v1 GOARM64=v8.0 GOEXPERIMENT= GOFIPS140=off GOWORK=off
 	rm -r bin/release/{stage,SHA256SUMS}
 	tar -czf bin/release/manual-$(VERSION).tar.gz -C bin --transform 's,^site,manual-$(VERSION),' --format=gnu --sort=name \

@@ -32,6 +32,51 @@ jobs:
       # Even under sudo, these variables name the runner's directories, which tests with their own HOME would share.
       - name: Run .ci/run as root
         run: sudo env -u XDG_CONFIG_HOME -u XDG_RUNTIME_DIR "PATH=$PATH" CI=true .ci/run
+  # The admin program is cross-compiled as in a release, and then started on each of its systems.
+  build-admin:
+    if: github.event_name != 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version: 1.26.x
+          check-latest: true
+      - run: make admin
+      - uses: actions/upload-artifact@v6
+        with:
+          name: admin
+          path: bin/admin/*.zip
+          if-no-files-found: error
+          retention-days: 1
+  start-admin:
+    needs: build-admin
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {runner: macos-15, platform: darwin-arm64}
+          - {runner: windows-2025, platform: windows-amd64}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 10
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          name: admin
+      - name: Start the admin program
+        shell: bash
+        env:
+          PLATFORM: ${{ matrix.platform }}
+        run: |
+          unzip -j countersign-*-"$PLATFORM".zip
+          ./countersign version
+          ./countersign login --help
+          ./countersign context list
+          if ./countersign dev 2>refusal; then exit 1; fi
+          grep 'needs Linux' refusal
   govulncheck:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -6,7 +6,7 @@ permissions: {}
 jobs:
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     permissions:
       contents: read
     steps:
@@ -94,4 +94,6 @@ jobs:
           Read docs/operate/upgrade.md before you upgrade. docs/install/linux.md says how to verify a release. On Kubernetes:
 
               helm install countersign oci://$REGISTRY/charts/countersign --version $VERSION -n countersign --create-namespace --set trustDomain=example.org
+
+          The zip files hold the admin program for macOS and Windows. docs/install/linux.md lists its limits.
           END

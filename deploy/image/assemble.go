@@ -26,13 +26,24 @@ const sourceURL = "https://countersign.io/countersign"
 // makeImage builds the binaries of one product and assembles their index: for each architecture the image, then its
 // bill of materials, which refers to the image by its digest.
 func makeImage(ctx context.Context, o *options, p product) (v1.ImageIndex, error) {
+	dir, err := os.MkdirTemp("", "image-")
+	if err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(dir)
+
 	var images, boms []mutate.IndexAddendum
 	for _, arch := range o.archs {
-		binary, err := buildBinary(ctx, o, p, arch)
+		path := filepath.Join(dir, p.Name+"-"+arch)
+		binary, err := buildBinary(ctx, o, p, arch, path)
 		if err != nil {
 			return nil, err
 		}
-		img, err := imageOf(o, p, arch, binary)
+		notices, err := noticesOf(ctx, o, p, path)
+		if err != nil {
+			return nil, err
+		}
+		img, err := imageOf(o, p, arch, binary, notices)
 		if err != nil {
 			return nil, err
 		}
@@ -71,18 +82,12 @@ func (p product) buildTags(root string) (string, error) {
 
 // buildBinary compiles one static binary, the same on every machine: no cgo, no paths, no state of the checkout, no
 // flags from the environment, and the lowest level of the processor that the architecture has.
-func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byte, error) {
+func buildBinary(ctx context.Context, o *options, p product, arch, out string) ([]byte, error) {
 	tags, tagsErr := p.buildTags(o.root)
 	flags, flagsErr := os.ReadFile(filepath.Join(o.root, "cmd/buildflags.txt"))
 	if err := cmp.Or(tagsErr, flagsErr); err != nil {
 		return nil, fmt.Errorf("cannot build for %s (%w). Check -root", arch, err)
 	}
-	dir, err := os.MkdirTemp("", "image-")
-	if err != nil {
-		return nil, err
-	}
-	defer os.RemoveAll(dir)
-	out := filepath.Join(dir, p.Name)
 	cmd := exec.CommandContext(ctx, "go", "build", "-buildvcs=false", "-mod=readonly", "-tags", tags,
 		"-pgo", o.pgo, "-ldflags", "-s -w -buildid= -X main.version="+o.version, "-o", out, "./cmd/"+p.Name)
 	cmd.Dir = o.root
@@ -101,12 +106,19 @@ func buildBinary(ctx context.Context, o *options, p product, arch string) ([]byt
 }
 
 // imageOf assembles the layers, starting with the one that changes least often.
-func imageOf(o *options, p product, arch string, binary []byte) (v1.Image, error) {
+func imageOf(o *options, p product, arch string, binary, notices []byte) (v1.Image, error) {
 	base, err := baseLayer(p, o.created)
 	if err != nil {
 		return nil, err
 	}
-	top, err := layerOf([]entry{{path: p.Name, mode: 0o755, data: binary}}, o.created)
+	top, err := layerOf([]entry{
+		{path: p.Name, mode: 0o755, data: binary},
+		{path: "usr/", mode: 0o755},
+		{path: "usr/share/", mode: 0o755},
+		{path: "usr/share/doc/", mode: 0o755},
+		{path: "usr/share/doc/countersign/", mode: 0o755},
+		{path: noticesPath, mode: 0o644, data: notices},
+	}, o.created)
 	if err != nil {
 		return nil, err
 	}

@@ -198,7 +198,10 @@ func TestReproducible(t *testing.T) {
 // TestContent: an image holds its binary and what is listed here, with these owners and modes, and nothing else; the
 // binary runs with only those files.
 func TestContent(t *testing.T) {
-	base := []string{"etc/ 755 0:0", "etc/passwd 644 0:0", "etc/group 644 0:0", "tmp/ 1777 0:0"}
+	base := []string{
+		"etc/ 755 0:0", "etc/passwd 644 0:0", "etc/group 644 0:0", "tmp/ 1777 0:0", "usr/ 755 0:0",
+		"usr/share/ 755 0:0", "usr/share/doc/ 755 0:0", "usr/share/doc/countersign/ 755 0:0", noticesPath + " 644 0:0",
+	}
 	roots := []string{"etc/ssl/ 755 0:0", "etc/ssl/certs/ 755 0:0", "etc/ssl/certs/ca-certificates.crt 644 0:0"}
 	for product, want := range map[string][]string{
 		"countersign":       slices.Concat(base, roots, []string{"countersign 755 0:0"}),
@@ -461,12 +464,17 @@ func TestRoots(t *testing.T) {
 	}
 }
 
-// TestTwoArchitectures builds a small program into one image per architecture. Flags in the environment have no effect.
-func TestTwoArchitectures(t *testing.T) {
-	src, dir := t.TempDir(), t.TempDir()
+// smallSource returns a module whose two programs are quick to build.
+func smallSource(t *testing.T) string {
+	t.Helper()
+	src := t.TempDir()
+	if err := copySource("../internal/notices", filepath.Join(src, "deploy/internal/notices")); err != nil {
+		t.Fatal(err)
+	}
 	for file, text := range map[string]string{
+		"LICENSE":                       "the small program's terms\n",
 		"go.mod":                        "module example.org/small\n\ngo 1.26.0\n",
-		"cmd/buildflags.txt":            "-trimpath\n",
+		"cmd/buildflags.txt":            "-trimpath -gcflags=all=-dwarf=false\n",
 		"cmd/buildtags.txt":             "small\n",
 		"cmd/countersign/main.go":       "package main\n\nvar version string\n\nfunc main() { println(version) }\n",
 		"cmd/countersign-agent/main.go": "package main\n\nvar version string\n\nfunc main() { println(version) }\n",
@@ -477,6 +485,42 @@ func TestTwoArchitectures(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	return src
+}
+
+func TestImagesNeedTheirNotices(t *testing.T) {
+	src, dir := smallSource(t), t.TempDir()
+	args := []string{"-root", src, "-out", dir, "-version", "v2", "-arch", "amd64"}
+	var log bytes.Buffer
+	if code := run(t.Context(), args, &log, &log); code != 0 {
+		t.Fatalf("exit code %d: %s", code, log.Bytes())
+	}
+	for _, p := range products() {
+		_, idx := open(t, dir, p.Name)
+		rootfs := mutate.Extract(imageFor(t, idx, "amd64"))
+		defer rootfs.Close()
+		files, _ := unpack(t, rootfs)
+		notices, err := os.ReadFile(filepath.Join(files, noticesPath))
+		for text, want := range map[string]bool{
+			"the small program's terms": true, "The Go Authors": true, "certdata.txt": p.Roots,
+		} {
+			if got := bytes.Contains(notices, []byte(text)); got != want {
+				t.Errorf("the notices of %s have %q: %t (%v), want %t", p.Name, text, got, err, want)
+			}
+		}
+	}
+
+	if err := os.Remove(filepath.Join(src, "LICENSE")); err != nil {
+		t.Fatal(err)
+	}
+	if code := run(t.Context(), args, &log, &log); code == 0 || !strings.Contains(log.String(), "no licence file") {
+		t.Errorf("without a licence: exit code %d and %q, want a failure that says so", code, log.String())
+	}
+}
+
+// TestTwoArchitectures builds a small program into one image per architecture. Flags in the environment have no effect.
+func TestTwoArchitectures(t *testing.T) {
+	src, dir := smallSource(t), t.TempDir()
 	digest := func(sub string) string {
 		t.Helper()
 		var log bytes.Buffer

@@ -26,7 +26,7 @@ type entry struct {
 	data []byte
 }
 
-// baseLayer is all that is in an image beside its binary.
+// baseLayer is all that is in an image beside its binary and the notices.
 func baseLayer(p product, created time.Time) (v1.Layer, error) {
 	entries := []entry{
 		{path: "etc/", mode: 0o755},

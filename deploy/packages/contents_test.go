@@ -82,3 +82,24 @@ func TestChartHasTheReleaseVersion(t *testing.T) {
 		}
 	}
 }
+
+func TestPackagesNeedTheirNotices(t *testing.T) {
+	dir := unpacked(t, "tar.gz", "v1.2.3", "countersign-1.2.3-linux-amd64.tar.gz")
+	if got, err := os.ReadFile(filepath.Join(dir, docDir, noticesName)); string(got) != "amd64/"+noticesName {
+		t.Errorf("the package has the notices %q (%v), want those of its architecture", got, err)
+	}
+
+	for _, build := range []string{"amd64", "amd64/pkcs11", "windows/amd64"} {
+		dir, _ := stageWithC(t)
+		missing := filepath.Join(dir, build, noticesName)
+		if err := os.Remove(missing); err != nil {
+			t.Fatal(err)
+		}
+		err := run([]string{
+			"-stage", dir, "-out", t.TempDir(), "-format", "", "-pkcs11", "amd64", "-admin", "windows/amd64",
+		}, io.Discard)
+		if err == nil || !strings.Contains(err.Error(), missing) {
+			t.Errorf("without the notices of %s: got %v, want an error that names the file", build, err)
+		}
+	}
+}

@@ -17,9 +17,6 @@ func stageWithC(t *testing.T, flags ...string) (dir, program string) {
 	}
 	dir = stage(t)
 	program = filepath.Join(dir, "amd64/pkcs11/countersign")
-	if err := os.Mkdir(filepath.Dir(program), 0o700); err != nil {
-		t.Fatal(err)
-	}
 	gcc := exec.Command("gcc", append(flags, "-x", "c", "-o", program, "-")...)
 	gcc.Stdin = strings.NewReader("int main(void) { return 0; }")
 	if out, err := gcc.CombinedOutput(); err != nil {

@@ -1,6 +1,6 @@
 // Command packages packs built programs as .deb, .rpm and a tarball with an install script, and the Helm chart.
-// "make package" builds its inputs and runs it. It is a module of its own, so that its dependencies reach no binary of
-// the product.
+// It also packs the admin program for macOS and Windows. "make package" and "make admin" build its inputs and run it.
+// It is a module of its own, so that its dependencies reach no binary of the product.
 package main
 
 import (
@@ -20,7 +20,7 @@ import (
 // options are what the packages depend on.
 type options struct {
 	root       string // folder of the product's module
-	stage      string // has ARCH/ with the programs, ARCH/pkcs11/, man/ and completions/
+	stage      string // has ARCH/ with the programs, ARCH/pkcs11/, OS/ARCH/, man/ and completions/
 	out        string
 	version    string // as a package manager orders it
 	maintainer string
@@ -45,6 +45,7 @@ func run(args []string, stdout io.Writer) error {
 	seconds := f.Int64("time", 0, "the commit's time, in seconds since 1970")
 	archs := f.String("arch", "amd64 arm64", "architectures")
 	pkcs11 := f.String("pkcs11", "", "architectures that also get the package with PKCS#11, from ARCH/pkcs11/")
+	admin := f.String("admin", "", "platforms (OS/ARCH) that get an archive with only the admin program")
 	formats := f.String("format", "deb rpm tar.gz", "formats; chart adds the Helm chart")
 	if err := f.Parse(args); err != nil {
 		return err
@@ -72,6 +73,16 @@ func run(args []string, stdout io.Writer) error {
 		name, err := o.chart(&packed, *described)
 		if err != nil {
 			return fmt.Errorf("packing the chart: %w", err)
+		}
+		if err := save(name, packed.Bytes()); err != nil {
+			return err
+		}
+	}
+	for _, platform := range strings.Fields(*admin) {
+		var packed bytes.Buffer
+		name, err := o.admin(&packed, platform)
+		if err != nil {
+			return fmt.Errorf("packing the admin program for %s: %w", platform, err)
 		}
 		if err := save(name, packed.Bytes()); err != nil {
 			return err

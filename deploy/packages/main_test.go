@@ -50,6 +50,8 @@ func TestPackageVersion(t *testing.T) {
 func stage(t *testing.T) string {
 	dir := t.TempDir()
 	for _, name := range strings.Fields(`amd64/countersign amd64/countersign-agent arm64/countersign
+		amd64/NOTICES.txt amd64/pkcs11/NOTICES.txt arm64/NOTICES.txt darwin/arm64/NOTICES.txt windows/amd64/NOTICES.txt
+		darwin/arm64/countersign windows/amd64/countersign.exe
 		arm64/countersign-agent man/a.1.gz completions/bash/a completions/zsh/_a completions/fish/a.fish`) {
 		path := filepath.Join(dir, name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
@@ -68,7 +70,7 @@ func TestSameInputsSameBytes(t *testing.T) {
 		out := t.TempDir()
 		err := run([]string{
 			"-stage", stage(t), "-out", out, "-version", "v1.2.3", "-time", "1700000000",
-			"-format", "deb rpm tar.gz chart",
+			"-format", "deb rpm tar.gz chart", "-admin", "darwin/arm64",
 		}, io.Discard)
 		if err != nil {
 			t.Fatal(err)
@@ -81,7 +83,7 @@ func TestSameInputsSameBytes(t *testing.T) {
 		t.Errorf("two runs differ:\n%s\n%s", sums[0], sums[1])
 	}
 	for _, name := range strings.Fields(`countersign_1.2.3-1_amd64.deb countersign_1.2.3-1_arm64.deb
-		countersign-1.2.3.tgz
+		countersign-1.2.3.tgz countersign-1.2.3-darwin-arm64.zip
 		countersign-1.2.3-1.x86_64.rpm countersign-1.2.3-1.aarch64.rpm countersign-1.2.3-linux-arm64.tar.gz`) {
 		if !bytes.Contains(sums[0], []byte(name)) {
 			t.Errorf("no %s in\n%s", name, sums[0])
@@ -106,6 +108,7 @@ func TestRefusals(t *testing.T) {
 		`Build it with "make package"`: {"-stage", t.TempDir()},
 		"amd64 or arm64":               {"-stage", stage(t), "-arch", "386"},
 		"deb, rpm or tar.gz":           {"-stage", stage(t), "-format", "zip"},
+		"darwin/ARCH or windows/ARCH":  {"-stage", stage(t), "-admin", "linux/amd64"},
 	} {
 		err := run(append(args, "-out", t.TempDir()), io.Discard)
 		if err == nil || !strings.Contains(err.Error(), want) {

@@ -62,6 +62,7 @@ func (o *options) files(v variant) (out []file, err error) {
 	}{
 		{program, "/usr/bin", 0o755},
 		{filepath.Join(o.stage, v.arch, "countersign-agent"), "/usr/bin", 0o755},
+		{filepath.Join(filepath.Dir(program), noticesName), docDir, 0o644},
 		{filepath.Join(o.root, "cmd/internal/admin/setup/defaults/*.yaml"), "/etc/countersign", 0o644},
 		{o.own("*.service"), "/usr/lib/systemd/system", 0o644},
 		{filepath.Join(o.stage, "man/*.1.gz"), "/usr/share/man/man1", 0o644},
@@ -88,6 +89,9 @@ func (o *options) files(v variant) (out []file, err error) {
 }
 
 const docDir = "/usr/share/doc/countersign"
+
+// noticesName is the output of deploy/internal/notices for a package's programs. It is staged beside countersign.
+const noticesName = "NOTICES.txt"
 
 // manual is the documentation and what it links to. It keeps the layout of the source, so that the links work.
 var manual = []string{

@@ -207,9 +207,9 @@ func Deb(commit string) Build {
 func packDeb(commit, dir string) error {
 	const pack = `STAGE=$(mktemp -d)
 		trap 'rm -rf "$STAGE"' EXIT
-		mkdir -p "$STAGE"/{man,completions/{bash,zsh,fish}}
-		touch "$STAGE"/{man/countersign.1.gz,completions/{bash,zsh,fish}/countersign}
-		ln -s "$PROGRAMS" "$STAGE/$ARCH"
+		mkdir -p "$STAGE"/{"$ARCH",man,completions/{bash,zsh,fish}}
+		touch "$STAGE"/{"$ARCH"/NOTICES.txt,man/countersign.1.gz,completions/{bash,zsh,fish}/countersign}
+		cp "$PROGRAMS"/countersign{,-agent} "$STAGE/$ARCH"
 		go run -C deploy/packages . -stage "$STAGE" -out "$OUT" -arch "$ARCH" -format deb -time "$EPOCHSECONDS" \
 		  -version "$(<internal/version/VERSION)"`
 	programs, err := release(commit)()

@@ -47,10 +47,10 @@ func releaseSteps(t *testing.T, job string) []step {
 	return workflow.Jobs[job].Steps
 }
 
-// TestRelease runs the release workflow's own steps, for one architecture and without the CPU profile. It publishes to
-// a real registry on loopback, and installs the packages with PKCS#11 under systemd.
+// TestRelease runs the release workflow's own steps, for one architecture, one admin program and without the CPU
+// profile. It publishes to a real registry on loopback, and installs the packages with PKCS#11 under systemd.
 func TestRelease(t *testing.T) {
-	harness.Slow(t, "publishing", "helm", "mkdocs", "apt:softhsm2", "apt:gcc", "apt:libc6-dev", "apt:rpm")
+	harness.Slow(t, "publishing", "helm", "mkdocs", "apt:softhsm2", "apt:gcc", "apt:libc6-dev", "apt:rpm", "apt:unzip")
 	harness.NeedRoot(t)
 	harness.NeedCondaProgram(t, cluster.Tool("publishing/bin/cosign"))
 	harness.TypesManual(t)
@@ -60,7 +60,7 @@ func TestRelease(t *testing.T) {
 	m.OK("mkdir -p bin")
 	m.Launcher = []string{"unshare", "--mount", "sh", "-ec", `mount --bind "$0" bin; exec "$@"`, bin}
 	m.Env = append(m.Env, "GITHUB_REF_NAME=v"+version,
-		fmt.Sprintf("MAKEFLAGS=ARCHS=%s PKCS11=%[1]s PGO=", runtime.GOARCH))
+		fmt.Sprintf("MAKEFLAGS=ARCHS=%s PKCS11=%[1]s CROSS=windows/amd64 PGO=", runtime.GOARCH))
 	for _, s := range releaseSteps(t, "build") {
 		if s.Run != "" {
 			m.OK("set -e; " + s.Run)
@@ -68,6 +68,7 @@ func TestRelease(t *testing.T) {
 	}
 	files := filepath.Join(bin, "release")
 	lines := harness.DutyLines(t)
+	t.Run("notices", func(t *testing.T) { testNotices(t, files) })
 	t.Run("publish", func(t *testing.T) { testPublish(t, files, version, lines) })
 	for _, part := range []string{"pkcs11_deb", "pkcs11_rpm", "pkcs11_tarball"} {
 		t.Run(part, func(t *testing.T) {
@@ -76,6 +77,30 @@ func TestRelease(t *testing.T) {
 				files, dir)
 			runOnMachine(t, run, dir, part)
 		})
+	}
+}
+
+// testNotices unpacks each archive that the checksums cover, and compares its notices with its programs' modules.
+func testNotices(t *testing.T, files string) {
+	m := inCheckout(t)
+	m.Dir = files
+	for pattern, unpack := range map[string]string{
+		`countersign_.*deb`:                "dpkg-deb -x %s %s",
+		`countersign-pkcs11-.*tar.gz`:      "tar -xzf %s -C %s",
+		`countersign-.*-windows-amd64.zip`: "unzip %s -d %s",
+	} {
+		archive, dir := strings.TrimSpace(m.OK("grep -o '"+pattern+"' SHA256SUMS")), t.TempDir()
+		m.OK(fmt.Sprintf(unpack, archive, dir))
+		notices := harness.TextOf(t, strings.TrimSpace(m.OK("find "+dir+" -name NOTICES.txt")))
+		modules := strings.Fields(m.OK("go version -m " + dir + ` | awk '$1 == "dep" { print $2 "@" $3 }'`))
+		if len(modules) == 0 {
+			t.Errorf("%s has no Go program", archive)
+		}
+		for _, module := range modules {
+			if !strings.Contains(notices, "\n"+module+"\nSource: https://") {
+				t.Errorf("the notices in %s lack %s", archive, module)
+			}
+		}
 	}
 }
 
