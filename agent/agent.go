@@ -87,8 +87,8 @@ type Config struct {
 	// StateDir keeps live SVIDs and their keys across a restart. It must be private and on a tmpfs; empty: none.
 	StateDir string
 	// KeyFile holds the lasting key of an agent that joins by a token. The key readmits the agent after a reboot or a
-	// long outage. The file must be private and on a disk; empty: none. A CloudInstance needs one, and an agent with
-	// other evidence must not have one.
+	// long outage. The file must be private and on a disk; empty: none. A CloudInstance needs one. The file also
+	// holds the members and roots, and an agent with other evidence keeps only those in it.
 	KeyFile  string
 	KeyType  KeyType // of workloads' keys; empty: KeyP256
 	KubeNode string  // told to members, informational
@@ -118,9 +118,10 @@ type Agent struct {
 	dir     *state.Dir // nil without one
 	store   *state.Store
 	keyFile *state.KeyFile
+	memory  clusterMemory
 	relay   *relay.Relay
 
-	before     *trust.Bundles                  // from the key file; nil: first start, or configured for another cluster
+	before     atomic.Pointer[trust.Bundles]   // from the key file; nil: first start, or configured for another cluster
 	token      atomic.Pointer[node.Token]      // read last; nil: none
 	bundles    atomic.Pointer[trust.Bundles]   // nil until the first bundle
 	own        atomic.Pointer[trust.AgentSVID] // nil until attested
@@ -180,14 +181,12 @@ func New(cfg Config) (*Agent, error) {
 	case cfg.Credential == nil && cfg.Pod == nil:
 		bad("no credential is configured for node attestation. Give a join token, a Kubernetes token or a certificate")
 	}
-	_, join := cfg.Credential.(*joinToken)
 	switch {
 	case cfg.needsKey() && cfg.KeyFile == "":
 		bad("no key file is configured. An agent that attests as a cloud instance needs a key file, so that members " +
 			"can distinguish the agent from other processes on the instance. Set key_file")
-	case cfg.KeyFile != "" && !join && !cfg.needsKey():
-		bad("this agent cannot use a key file, because it attests again at each start. Remove key_file, which is " +
-			"only for agents that attest with a join token or as a cloud instance")
+	case cfg.KeyFile != "" && cfg.Pod != nil:
+		bad("a sidecar agent cannot use a key file. Remove key_file")
 	}
 	if cfg.KeyType == "" {
 		cfg.KeyType = KeyP256
@@ -204,7 +203,7 @@ func New(cfg Config) (*Agent, error) {
 		errs = append(errs, err)
 	}
 	if before != nil && (pin == cfg.Pin || a.vouched(before)) {
-		a.before = before
+		a.before.Store(before)
 	}
 	if cfg.StateDir != "" {
 		dir, err := state.OpenDir(cfg.StateDir, durable.OnMemory)
@@ -254,10 +253,14 @@ func (a *Agent) wire() {
 		Trust: func() (*trust.Bundles, string, []string) { return a.bundles.Load(), a.anchor(), a.link.Members() },
 	})
 	a.keyFile = state.NewKeyFile(state.KeyFileConfig{
-		Path: cfg.KeyFile, Log: a.log, Own: a.own.Load, Instance: cfg.needsKey(),
+		Path: cfg.lastingKeyFile(), Log: a.log, Own: a.own.Load, Instance: cfg.needsKey(),
 		Cluster:  func() (string, *trust.Bundles, []string) { return a.contactPin(), a.newest(), a.link.Members() },
 		KeyAdded: func() { a.registerKeySoon(a.clock.Now()) },
 	})
+	a.memory.changed = retry.NewSignal()
+	if cfg.lastingKeyFile() == "" {
+		a.memory.file.Path = cfg.KeyFile
+	}
 }
 
 // Relay returns the source of rules for package workloadapi/mesh. Use it only with SVIDs that this agent has served.
@@ -299,6 +302,8 @@ func (a *Agent) Run(ctx context.Context) error {
 	a.relay.Start(ctx)
 	a.keyFile.Open()
 	defer a.keyFile.Close()
+	a.recallCluster()
+	defer a.memory.file.Close()
 	if a.dir != nil {
 		unlock, err := a.dir.Lock()
 		if err != nil {
@@ -326,6 +331,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	g.Go(func() error { return a.runIssuer(ctx, a.callers) })
 	g.Go(func() error { return a.runIssuer(ctx, a.renewals) })
 	g.Go(func() error { return a.keyFile.Run(ctx) })
+	g.Go(func() error { a.rememberCluster(ctx); return nil })
 	g.Go(func() error { a.runCompromised(ctx); return nil })
 	g.Go(func() error { a.reportLateRenewal(ctx); return nil })
 	if a.dir != nil {

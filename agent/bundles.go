@@ -31,6 +31,7 @@ func (a *Agent) setTrust(t *trust.Bundles) {
 	a.link.ExpectTaint(old, t)
 	a.bundles.Store(t)
 	a.keyFile.Changed()
+	a.memory.changed.Notify()
 	a.store.TrustChanged()
 	if old == nil || !trust.SameContent(old, t) {
 		a.cache.BundlesChanged()

@@ -21,7 +21,7 @@ func Admitted(path string) bool {
 // completeFromKeyFile completes the configuration from the key file of an earlier run. The file with the join token may
 // be gone, and the authority of the token's pin may have been retired.
 func (c *Config) completeFromKeyFile() (*trust.Bundles, string) {
-	if c.KeyFile == "" {
+	if c.lastingKeyFile() == "" {
 		return nil, ""
 	}
 	f, _, err := state.ReadKeyFile(c.KeyFile)
@@ -57,7 +57,7 @@ func (a *Agent) resume(now time.Time) {
 			"error", err)
 	}
 	id, members := a.keyFile.LastRun()
-	if a.link.Members() == nil && a.before != nil {
+	if a.link.Members() == nil && a.before.Load() != nil {
 		a.setMembers(members)
 	}
 	// after a reboot or a lost state folder, the SVIDs handed out earlier are unknown

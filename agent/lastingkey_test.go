@@ -377,7 +377,7 @@ func TestRecallOfAnotherCluster(t *testing.T) {
 	d.member("b")
 	next, _ := d.keeping(t)
 	next.KeyFile = cfg.KeyFile
-	if b := run(t, next); idOf(t, b) == "" || b.before != nil {
+	if b := run(t, next); idOf(t, b) == "" || b.before.Load() != nil {
 		t.Error("it goes by what it knew of the other cluster")
 	}
 }

@@ -8,7 +8,7 @@ import (
 
 // Notes say what an operator should know though the agent is ready.
 func (a *Agent) Notes() (notes []string) {
-	notes = a.keyFile.Problems()
+	notes = append(a.keyFile.Problems(), a.memory.faults()...)
 	if n := a.unusedCredential.Load(); n != nil {
 		notes = append(notes, *n)
 	}

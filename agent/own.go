@@ -164,7 +164,7 @@ func (a *Agent) firstContact() trust.Anchors {
 	// The cross-certificates from a configured bundle to today's root may lead through a compromised key.
 	var saved *trust.Bundles
 	if a.configured != nil && a.bundles.Load() == a.configured { // nothing newer was restored or received
-		saved = a.before
+		saved = a.before.Load()
 	}
 	return trust.Anchors{
 		Domain: a.trustDomain(), Bundles: a.newest(), AllowExpired: true, Pin: a.contactPin(), Roots: a.cfg.Roots,
@@ -186,7 +186,7 @@ func (a *Agent) newest() *trust.Bundles {
 	if t := a.bundles.Load(); t != nil {
 		return t
 	}
-	return a.before
+	return a.before.Load()
 }
 
 // TrustDomain is the configured one, or the one learnt; zero before that.

@@ -18,8 +18,9 @@ func (a *Agent) sawPush(m *nodev1.SyncResponse) {
 // describeHistory tells a member what the agent has seen, from which that can tell whether the cluster has lost it.
 func (a *Agent) describeHistory(hello *nodev1.Hello) {
 	seen := a.store.Position()
-	if seen.Sequence == 0 && a.before != nil && trust.SharesAuthority(a.before.Own, a.newest().Own) {
-		seen.Sequence = a.before.Own.Sequence // after a reboot only the key file is left
+	before := a.before.Load()
+	if seen.Sequence == 0 && before != nil && trust.SharesAuthority(before.Own, a.newest().Own) {
+		seen.Sequence = before.Own.Sequence // after a reboot only the key file is left
 	}
 	hello.SeenSequence, hello.SeenRevision = seen.Sequence, seen.Revision
 	if len(hello.RevocationDigests) > 0 { // otherwise it has none, or those of another cluster

@@ -33,7 +33,7 @@ func TestSecondReleaseState(t *testing.T) {
 	if s := a.Status(); s.ID != id || s.BundleSequence != 4 || s.Workloads != 1 || !*s.LastingKey {
 		t.Errorf("%+v", s)
 	}
-	if len(a.link.Members()) != 1 || a.before == nil || a.cache.UsesUnknown(now) {
+	if len(a.link.Members()) != 1 || a.before.Load() == nil || a.cache.UsesUnknown(now) {
 		t.Error("the members, the key file's bundle or the uses are lost")
 	}
 }

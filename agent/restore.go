@@ -16,7 +16,9 @@ func (a *Agent) restore(now time.Time) {
 	r := a.store.Restore(now, a.acceptSaved)
 	if r.Bundles != nil {
 		a.bundles.Store(r.Bundles)
-		a.setMembers(r.Members)
+		if !a.memory.newServers {
+			a.setMembers(r.Members)
+		}
 		if a.own.Store(r.Own); r.Own != nil {
 			a.issuedVia = r.Own.ID
 		}

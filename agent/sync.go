@@ -150,8 +150,9 @@ func (a *Agent) send(s *syncStream) error {
 		if ack.Uses, since = a.cache.ListUses(a.own.Load(), a.clock.Now()); !since.IsZero() {
 			ack.Since = timestamppb.New(since)
 		}
+		ack.NodeFaults = a.memory.faults()
 		if faults := a.nodeFaults.Load(); faults != nil {
-			ack.NodeFaults = *faults
+			ack.NodeFaults = append(ack.NodeFaults, *faults...)
 		}
 		if len(ack.Uses) > maxUses {
 			ack.Uses, ack.Tells = nil, false
@@ -179,6 +180,7 @@ func (s *syncStream) sendFailed() error {
 func (a *Agent) setMembers(addrs []string) {
 	if a.link.SetMembers(addrs) {
 		a.keyFile.Changed()
+		a.memory.changed.Notify()
 		a.store.TrustChanged()
 	}
 }

@@ -1,6 +1,8 @@
 package config
 
 import (
+	"crypto/sha256"
+	"encoding/hex"
 	"os"
 	"path"
 	"strings"
@@ -26,9 +28,10 @@ type Agent struct {
 	MoreSockets []string `yaml:"more_sockets"`
 	// keeps live SVIDs across a restart; it must be on tmpfs; "none" switches it off
 	StateDir string `yaml:"state_dir"`
-	// with a join token or a cloud: keeps the agent's persistent key across a reboot, so that the agent is admitted
-	// again (docs/reference/threat-model.md); it must be on a disk and not shared with another agent; "none" switches
-	// it off; default: agent.key in systemd's $STATE_DIRECTORY, or else in /var/lib/countersign-agent
+	// keeps the members and roots across a reboot and, with a join token or a cloud, the persistent key by which the
+	// agent is admitted again (docs/reference/threat-model.md). With x509pop or a TPM it holds no key, and its default
+	// name is agent-HASH.json, where HASH depends on socket. It must be on a disk and not shared with another agent;
+	// "none" switches it off; default: agent.key in systemd's $STATE_DIRECTORY, or else in /var/lib/countersign-agent
 	KeyFile  string        `yaml:"key_file"`
 	Health   string        `yaml:"health"`   // host:port of /live, /ready and /metrics, plain HTTP
 	KeyType  string        `yaml:"key_type"` // the type of workloads' keys: ec-p256, ec-p384, ed25519 or rsa-2048
@@ -200,19 +203,24 @@ func (c *AgentCSI) validate(f *faults) {
 
 // defaultKeyFile returns a path in the service's state folder: a unit with StateDirectory= has a folder that its user
 // can write.
-func defaultKeyFile() string {
+func defaultKeyFile(name string) string {
 	dir, _, _ := strings.Cut(os.Getenv("STATE_DIRECTORY"), ":")
 	if dir == "" {
 		dir = DefaultAgentDataDir
 	}
-	return path.Join(dir, "agent.key")
+	return path.Join(dir, name)
 }
 
 func (c *Agent) complete() {
 	def(&c.Socket, DefaultAgentSocket)
 	def(&c.StateDir, DefaultStateDir)
 	if c.Attest.JoinTokenFile != "" || c.Attest.Cloud != nil {
-		def(&c.KeyFile, defaultKeyFile())
+		def(&c.KeyFile, defaultKeyFile("agent.key"))
+	}
+	if c.Attest.X509Pop != nil || c.Attest.TPM != nil {
+		// Several such agents may run on one host without setting key_file, but each has its own socket.
+		socket := sha256.Sum256([]byte(path.Clean(c.Socket)))
+		def(&c.KeyFile, defaultKeyFile("agent-"+hex.EncodeToString(socket[:4])+".json"))
 	}
 	if cloud := c.Attest.Cloud; cloud != nil && cloud.Platform != "azure" {
 		def(&cloud.Audience, DefaultAudience)
@@ -290,10 +298,13 @@ func (c *Agent) check() *faults {
 	switch {
 	case c.Attest.Cloud != nil:
 		c.Attest.Cloud.validate(&f, c.KeyFile)
-	case !join && c.KeyFile != "" && c.KeyFile != "none":
-		f.add("key_file is only used by agents that attest with a join token or as a cloud instance. Remove the " +
-			"setting")
-	case join && c.KeyFile != "none" && kinds > 0:
+	case c.KeyFile == "none", kinds != 1, !join && c.KeyFile == "":
+	case c.Attest.Kube != nil:
+		f.add("key_file is not used by agents that attest with a Kubernetes token. Remove the setting")
+	case c.Attest.X509Pop != nil && c.KeyFile == c.Attest.X509Pop.KeyFile:
+		f.add("key_file names the machine's private key, which belongs only in attest.x509pop.key_file. Remove the " +
+			"top-level setting")
+	default:
 		f.absolute("key_file", c.KeyFile)
 	}
 	f.address("health", c.Health)

@@ -49,8 +49,8 @@ func TestDefaults(t *testing.T) {
 	}
 }
 
-// TestKeyFileDefaults: an agent that joins by a token has a key file, where its service may write; the others have
-// none.
+// TestKeyFileDefaults: an agent that joins by a token has a key file, where its service may write; one on
+// Kubernetes has none.
 func TestKeyFileDefaults(t *testing.T) {
 	const joins = "version: 1\nattest: {join_token_file: /x}\n"
 	for _, row := range []struct{ yaml, state, want string }{
@@ -227,7 +227,7 @@ func TestAgentFaults(t *testing.T) {
 			strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{x509pop: {cert_file: /x}}", 1), "both needed",
 		},
 		"relative socket": {goodAgent + "socket: x\n", "socket"},
-		"a key file":      {goodAgent + "key_file: /x\n", "key_file is only used by agents that attest with a join"},
+		"a key file":      {goodAgent + "key_file: /x\n", "key_file is not used by agents that attest with a Kub"},
 		"relative key": {
 			strings.Replace(goodAgent, "{kube: {cluster: prod}}", "{join_token_file: /x}", 1) + "key_file: x\n",
 			"key_file \"x\": expected an absolute path",

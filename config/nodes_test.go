@@ -23,12 +23,14 @@ func TestCloudAndTPMAgents(t *testing.T) {
 		"attest: {cloud: {platform: github}}":                        "expected aws, gcp or azure",
 		"attest: {cloud: {platform: gcp}}\nkey_file: none":           `cannot be "none"`,
 		"attest: {tpm: {}}":                                          "",
-		"attest: {tpm: {}}\nkey_file: /key":                          "key_file is only used by",
+		"attest: {tpm: {}}\nkey_file: /key":                          "",
+		"attest: {tpm: {}}\nkey_file: key":                           "absolute",
+		"attest: {x509pop: {key_file: /key}}\nkey_file: /key":        "machine's private key",
 		"attest: {tpm: {}, cloud: {platform: gcp}}":                  "exactly one",
 	} {
 		c, err := ParseAgent("agent.yaml", []byte(base+text))
 		wantFault(t, text, err, says)
-		if err == nil && (c.KeyFile == "") != (c.Attest.Cloud == nil) {
+		if err == nil && c.KeyFile == "" {
 			t.Errorf("%s: key_file is %q", text, c.KeyFile)
 		}
 	}
@@ -45,5 +47,26 @@ func TestTPMNeedsAListOrAPrivateCA(t *testing.T) {
 	} {
 		_, err := ParseServer("server.yaml", []byte("version: 1\ntrust_domain: example.org\nname: ca\n"+text))
 		wantFault(t, text, err, says)
+	}
+}
+
+func TestAgentsOfOneHostRememberSeparately(t *testing.T) {
+	t.Setenv("STATE_DIRECTORY", "/disk")
+	for _, attest := range []string{"{tpm: {}}", "{x509pop: {cert_file: /cert, key_file: /key}}"} {
+		// These names are stored state. If they changed, agents would forget their cluster at an upgrade.
+		for setting, want := range map[string]string{
+			"":                    "/disk/agent-fae44b04.json",
+			"socket: /run/b.sock": "/disk/agent-95242085.json",
+			"key_file: none":      "none",
+		} {
+			text := strings.Replace(goodAgent, "{kube: {cluster: prod}}", attest, 1) + setting
+			c, err := ParseAgent("agent.yaml", []byte(text))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if c.KeyFile != want {
+				t.Errorf("%s with %q: key_file is %q, want %q", attest, setting, c.KeyFile, want)
+			}
+		}
 	}
 }

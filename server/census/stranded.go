@@ -16,8 +16,8 @@ import (
 // An agent never accepts a lower sequence and never drops a revocation, and the cluster follows an agent only so far.
 // Beyond that, as after a lost history with a wrong clock, the agent is stranded until it forgets what it has.
 
-const resetAdvice = "stop the agent, delete its state_dir and key_file, start it (with a new join token if it uses " +
-	"one), and restart its proxies"
+const resetAdvice = "stop the agent, delete its state_dir and key_file (by default in /var/lib/countersign-agent, " +
+	"and not attest.x509pop.key_file), start it (with a new join token if it uses one), and restart its proxies"
 
 // agentsAhead returns the connected agents that hold a sequence or a mark which the cluster has not reached, sorted.
 func (s *Service) agentsAhead(ctx context.Context, c Result) []string {

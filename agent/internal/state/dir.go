@@ -1,5 +1,5 @@
 // Package state saves what the agent needs after a restart. A Store keeps SVIDs and bundles in a Dir on a tmpfs. A
-// KeyFile keeps the lasting key on a disk, so that it also survives a reboot. docs/dev/FORMATS.md lists the formats.
+// KeyFile or a ClusterFile is on a disk, so that it also survives a reboot. docs/dev/FORMATS.md lists the formats.
 package state
 
 import (

@@ -135,7 +135,7 @@ func (k *KeyFile) opened() bool {
 }
 
 func (k *KeyFile) loadFile() (*KeyRecord, *ecdsa.PrivateKey, error) {
-	if err := k.makeDir(); err != nil {
+	if err := makeDirOf(k.cfg.Path); err != nil {
 		return nil, nil, err
 	}
 	if k.lock == nil {
@@ -156,8 +156,8 @@ func (k *KeyFile) loadFile() (*KeyRecord, *ecdsa.PrivateKey, error) {
 	return f, key, nil
 }
 
-func (k *KeyFile) makeDir() error {
-	dir := filepath.Dir(k.cfg.Path)
+func makeDirOf(file string) error {
+	dir := filepath.Dir(file)
 	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -378,7 +378,7 @@ func (k *KeyFile) write(data []byte) error {
 	if err == nil && bytes.Equal(there, data) {
 		return nil
 	}
-	if err := k.makeDir(); err != nil {
+	if err := makeDirOf(k.cfg.Path); err != nil {
 		return err
 	}
 	return durable.WriteFile(k.cfg.Path, data, 0o600)

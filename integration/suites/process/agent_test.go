@@ -259,7 +259,7 @@ func (p *pki) node(t *testing.T, dir, cn string) string {
 	return fmt.Sprintf("{x509pop: {cert_file: %s, key_file: %s}}", cert, keyFile)
 }
 
-// popAgent starts an agent that attests by a certificate and keeps nothing.
+// popAgent starts an agent that attests by a certificate and keeps no SVID.
 func popAgent(w *harness.World, ca *pki, name, cn string) *cluster.Agent {
 	w.T.Helper()
 	var b struct {

@@ -96,8 +96,13 @@ func TestTPM(t *testing.T) {
 	if agent.Name != "db-1" || agent.ID != "spiffe://example.org/countersign/agent/tpm/"+hash {
 		t.Errorf("listed as %+v", agent)
 	}
-	w.Reboot(a) // it has nothing on disk
+	remembers(w, a)
+	w.Members[2].Kill() // the only one in the agent's settings
+	w.Reboot(a)
 	w.Serves(a)
+	if err := w.RestartMember(w.Ctx, w.Members[2]); err != nil {
+		t.Fatal(err)
+	}
 	w.MustAdmin("agent", "ban", agent.ID)
 	w.NotReady(a.Health, "is banned")
 	a.Kill()

@@ -161,7 +161,7 @@ func TestCertificateOfAnOldAgent(t *testing.T) {
 		{harness.Bin, `"db-1" soon cannot attest again`},
 	} {
 		program := filepath.Join(step.bin, "countersign-agent")
-		agent, err := w.Start("db-1", nil, t.Output(), program, "run", "-c", config)
+		agent, err := w.Start("db-1", []string{"STATE_DIRECTORY=" + w.Dir}, t.Output(), program, "run", "-c", config)
 		if err != nil {
 			t.Fatal(err)
 		}

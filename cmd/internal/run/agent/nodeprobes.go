@@ -57,7 +57,8 @@ func nodeProbes(c *config.Agent, workloads *attestor.Attestor, driver *csi.Drive
 			return err
 		})
 	}
-	if c.KeyFile != "" && c.KeyFile != "none" { // the agent creates the file, and runs without it if that fails
+	// The agent creates the file, and runs without it if that fails. It reports a file without a key by itself.
+	if c.KeyFile != "" && c.KeyFile != "none" && c.Attest.X509Pop == nil && c.Attest.TPM == nil {
 		add("keep the key that readmits it after a reboot (key_file)", startTime, func() error {
 			key, err := durable.ReadPrivateFile(c.KeyFile, maxKeyFile)
 			clear(key)

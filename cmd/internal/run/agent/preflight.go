@@ -38,7 +38,8 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 		_, err := agentConfig(ctx, c, Options{Log: slog.New(slog.DiscardHandler)})
 		switch {
 		case err == nil:
-		case c.Attest.Cloud != nil, os.IsPermission(keyErr): // the service has its own environment, and may have joined
+		case c.Attest.Cloud != nil, token != "" && os.IsPermission(keyErr):
+			// The service has its own environment, and may have joined.
 			doubts = append(doubts, err)
 		default:
 			noteEvidence(err)
@@ -60,7 +61,7 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 		note("state_dir", writable(c.StateDir))
 	}
 	if filepath.IsAbs(c.KeyFile) {
-		if err := writable(filepath.Dir(c.KeyFile)); err != nil { // the agent starts without a lasting key
+		if err := writable(filepath.Dir(c.KeyFile)); err != nil { // the agent starts without the file
 			doubts = append(doubts, fmt.Errorf("key_file: %w", err))
 		}
 	}
