@@ -19,8 +19,8 @@ type Filter struct {
 	Outcome      Outcome
 	// Who is a substring of the caller's ID, serial, uid or address, or of the workload or person that it acted for.
 	Who string
-	// Subject is a substring of a subject, the entry or the request ID. A whole SPIFFE ID also selects its own
-	// calls, and the admins' records about a pattern or a template that covers it.
+	// Subject is a substring of a subject, the entry or the request ID, or the whole detail agent_name. A whole SPIFFE
+	// ID also selects its own calls, and the admins' records about a pattern or a template that covers it.
 	Subject  string
 	Identity string // the caller's ID or a subject, exactly
 	// WhoAlso and SubjectAlso are other texts for Who and Subject, such as the agents' IDs on a node of that name.
@@ -62,7 +62,7 @@ func (f *Filter) Match(r *Record) bool {
 		return true
 	}
 	return f.Subject == "" || slices.ContainsFunc(r.Subjects, part(f.Subject)) ||
-		slices.ContainsFunc(r.Workload, part(f.Subject)) ||
+		slices.ContainsFunc(r.Workload, part(f.Subject)) || r.Details.Get("agent_name") == f.Subject ||
 		slices.ContainsFunc([]string{r.Entry, r.Serial, r.RequestID}, part(f.Subject)) ||
 		r.Who.ID == f.Subject || f.coveredBy(r) || hasSerial(r.Serial, f.Subject)
 }

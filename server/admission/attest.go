@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
@@ -238,10 +239,11 @@ func (s *Service) agentSVID(ctx context.Context, action audit.Action, a *identit
 	}, prepared, nil
 }
 
-// nodeOf returns the agent's Kubernetes node as audit details.
+// nodeOf returns the agent's name and Kubernetes node as audit details.
 func nodeOf(a *identity.Agent) audit.Details {
-	if a.KubeNode == "" {
-		return nil
+	details := nodenames.Details(a)
+	if a.KubeNode != "" {
+		details = append(details, audit.Detail{Key: "kube_node", Value: a.KubeCluster + "/" + a.KubeNode})
 	}
-	return audit.Details{{Key: "kube_node", Value: a.KubeCluster + "/" + a.KubeNode}}
+	return details
 }

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -174,8 +175,13 @@ func (s *Service) auditForgetting(ctx context.Context, ids []string) error {
 		events := make([]audit.Event, len(chunk))
 		for i, id := range chunk {
 			events[i] = audit.Event{Action: audit.ForgetAgent, Outcome: audit.OK, Subjects: []string{id}}
-			if a, ok := s.cfg.State.Agent(id); ok && a.Banned {
-				events[i].Details = audit.Details{{Key: "ban", Value: "stays"}}
+			a, ok := s.cfg.State.Agent(id)
+			if !ok {
+				continue
+			}
+			events[i].Details = nodenames.Details(a)
+			if a.Banned {
+				events[i].Details = append(events[i].Details, audit.Detail{Key: "ban", Value: "stays"})
 			}
 		}
 		if err := s.cfg.RPC.Record(ctx, events...); err != nil {

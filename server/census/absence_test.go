@@ -9,6 +9,7 @@ import (
 	"time"
 
 	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/store/storetest"
@@ -188,5 +189,19 @@ func TestAbsenceIsNotTooShort(t *testing.T) {
 			err != nil && !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%v: %v", after, err)
 		}
+	}
+}
+
+func TestForgottenAgentIsAuditedWithItsName(t *testing.T) {
+	r := newRotor(t, func(*Config) {})
+	a, err := node.X509PopAgent(r.TD, "", "db-1", "aa", r.Now)
+	r.State.Must(err)
+	_, err = r.State.PutAgent(t.Context(), a)
+	r.State.Must(err)
+
+	r.State.Must(r.srv.auditForgetting(t.Context(), []string{a.ID}))
+	got := r.Audit.Find(audit.ForgetAgent, audit.OK)
+	if len(got) != 1 || got[0].Details.Get("agent_name") != "db-1" {
+		t.Errorf("the records are %+v, want one with the name db-1", got)
 	}
 }

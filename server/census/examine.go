@@ -28,8 +28,8 @@ const (
 	theftTime = 24 * time.Hour
 )
 
-// ExamineAgents reports agents that lack the current bundle, are ahead of the cluster, run several times, or are
-// connected to no member.
+// ExamineAgents reports agents that lack the current bundle, are ahead of the cluster, run several times, are
+// connected to no member, or have the name of a later agent.
 func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	s.examineRollback(x)
 	if rollcall.IsAlone(ctx) {
@@ -67,11 +67,17 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 		finding.Add(x, checkup.Warning, place.Agent(id), what, "see the agent's log, and restart it if it is stuck")
 		x.Command("countersign agent show " + id)
 	}
+
+	agents := s.cfg.Access.ActiveAgents()
+	s.examineAbsent(x, c, agents)
+	examineSharedNames(x, c, agents)
+}
+
+func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.Agent) {
 	if len(c.Failed) > 0 { // agents may be connected to those members, which another check reports
 		return
 	}
 	instances := 0
-	agents := s.cfg.Access.ActiveAgents()
 	superseded := x509pop.Superseded(agents)
 	for _, a := range agents {
 		if a.Banned || c.Parties[a.ID].Connected || superseded[a.ID] {
@@ -92,7 +98,8 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 			finding.Add(x, checkup.Warning, place.Agent(a.ID),
 				"the agent has not been connected to any member since "+last.UTC().Format(time.RFC3339)+" or "+
 					"earlier",
-				"start the agent"+s.adviceAfterLoss(x)+". Only if its node is permanently gone, run: "+
+				"start the agent. If it is running, read its log, and check the network from its node to the members "+
+					"(DNS, routes and firewalls)"+s.adviceAfterLoss(x)+". Only if its node is permanently gone, run: "+
 					"`countersign agent evict "+shellword.Quote(a.ID)+"`")
 			x.Command("countersign agent show " + a.ID)
 		}
@@ -100,7 +107,8 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	if instances > 0 {
 		x.Add(checkup.Notice, "cloud instances",
 			fmt.Sprintf("%s not connected to any member", prose.Count(instances, "agent is", "agents are")),
-			"if the instances are still running, start their agents. Stopped or terminated instances need no action")
+			"if the instances are still running, start their agents, and check the network from them to the "+
+				"members. Stopped or terminated instances need no action")
 		x.Command("countersign agent list")
 	}
 }

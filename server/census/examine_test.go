@@ -1,6 +1,7 @@
 package census
 
 import (
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -61,7 +62,10 @@ func TestSupersededAgentIsNotMissed(t *testing.T) {
 		x := &checkup.Report{Now: r.Now}
 		r.srv.ExamineAgents(t.Context(), x)
 		if len(x.Findings) != 1 || x.Findings[0].Command != "countersign agent show "+a.ID {
-			t.Errorf("the findings are %v, want only one for the latest agent %s", x.Findings, a.ID)
+			t.Fatalf("the findings are %v, want only one for the latest agent %s", x.Findings, a.ID)
+		}
+		if todo := x.Findings[0].Todo; !strings.Contains(todo, "check the network") {
+			t.Errorf("the advice for a disconnected agent is %q, want it to mention the network", todo)
 		}
 	}
 }

@@ -126,7 +126,9 @@ func (s *Service) CreateToken(ctx context.Context,
 	}
 	s.cfg.Log.Info("join token created", "token", token.ID, "purpose", token.Purpose, "kube_cluster", token.KubeCluster,
 		"kube_node", token.KubeNode, "expires_at", token.ExpiresAt)
-	return &adminv1.CreateTokenResponse{Token: text, ExpiresAt: api.TimeToWire(token.ExpiresAt), Id: token.ID}, nil
+	return &adminv1.CreateTokenResponse{
+		Token: text, ExpiresAt: api.TimeToWire(token.ExpiresAt), Id: token.ID, Notes: s.notesOnName(token),
+	}, nil
 }
 
 func (s *Service) checkTokenNode(req *adminv1.CreateTokenRequest) error {

@@ -10,7 +10,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/write"
+	"countersign.io/countersign/server/rpc"
 )
 
 // ListAgents lists agents by SPIFFE ID. It asks the other members about them if the request says so.
@@ -34,11 +36,24 @@ func (s *Service) ListAgents(ctx context.Context, req *adminv1.ListRequest) (*ad
 func (s *Service) GetAgent(ctx context.Context, req *adminv1.NameRequest) (*adminv1.Agent, error) {
 	a, ok := s.cfg.State.Agent(req.Name)
 	if !ok {
-		return nil, fmt.Errorf("%w: agent %q", identity.ErrNotFound, req.Name)
+		return nil, unknownAgent(req.Name, false)
 	}
 	out := s.agentToWire(a)
 	s.askWhereabouts(ctx).describe(out)
 	return out, nil
+}
+
+// unknownAgent has advice for both a mistyped name and an evicted agent, because the cluster keeps no record that
+// would tell them apart.
+func unknownAgent(name string, toBan bool) error {
+	advice := "If the agent was evicted, only the audit log knows it: `countersign audit query --on NAME`"
+	if toBan {
+		advice = "If the agent was evicted, it cannot be banned, so revoke each SPIFFE ID of its workloads: " +
+			"`countersign revocation create --id ID`. To find those IDs, run: `countersign audit query --action " +
+			"issue. --who NAME`"
+	}
+	return fmt.Errorf("%w: agent %.200q. To list the agents, run: `countersign agent list`. %s",
+		identity.ErrNotFound, name, advice)
 }
 
 func (s *Service) agentToWire(a *identity.Agent) *adminv1.Agent {
@@ -94,8 +109,10 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 func (s *Service) changeAgent(ctx context.Context, doing string, req *adminv1.NameRequest, ban bool) error {
 	old, err := write.Find(ctx, s.cfg.Writes, req.Name, s.cfg.State.Agent)
 	if old == nil {
-		return cmp.Or(err, missing(doing, "agent", "agents", req.Name))
+		return cmp.Or(err, unknownAgent(req.Name, ban))
 	}
+	rpc.About(ctx, "", nodenames.Details(old)...)
+
 	var next *identity.Agent
 	if ban {
 		next = new(*old)

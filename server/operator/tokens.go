@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -47,6 +48,35 @@ func checkTokenLabels(req *adminv1.CreateTokenRequest) error {
 		errs = append(errs, identity.CheckTokenLabel(key, req.Labels[key]))
 	}
 	return errors.Join(errs...)
+}
+
+// notesOnName names the agents that already have the name of a new token. It evicts none of them, because a name need
+// not be unique, and the machine may depend on its old agent until it has used the token.
+func (s *Service) notesOnName(token identity.JoinToken) (notes []string) {
+	const most = 5
+	if token.Purpose != identity.JoinAgent || token.Name == "" {
+		return nil
+	}
+
+	for after, more := "", true; more; more = after != "" {
+		var page []*identity.Agent
+		page, after = s.cfg.State.Agents(after, maxPage)
+		for _, a := range page {
+			switch {
+			case nodenames.Listed(a) != token.Name:
+			case len(notes) == most:
+				return append(notes, "more agents have this name. To see them, run: `countersign agent list`")
+			case a.Banned:
+				notes = append(notes, fmt.Sprintf("the banned agent %s is already named %q. The ban does not stop "+
+					"its machine from joining with this token", a.ID, token.Name))
+			default:
+				notes = append(notes, fmt.Sprintf("an agent is already named %q, and its key stays valid. If this "+
+					"token replaces that agent, first give the machine the token, and then run: `countersign agent "+
+					"evict %s`", token.Name, shellword.Quote(a.ID)))
+			}
+		}
+	}
+	return notes
 }
 
 // ListJoinTokens lists the tokens by ID.

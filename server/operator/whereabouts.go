@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
@@ -25,6 +26,7 @@ type whereabouts struct {
 	parties map[string]usage.Party
 	members map[string][]string // by agent
 	silent  []string            // the members that did not answer
+	running time.Time           // since when all members that answered have been running
 }
 
 func (s *Service) askWhereabouts(ctx context.Context) *whereabouts {
@@ -33,7 +35,7 @@ func (s *Service) askWhereabouts(ctx context.Context) *whereabouts {
 	c := s.cfg.Health.Census(ctx)
 	w := &whereabouts{
 		taken: s.cfg.Clock.Uptime(), parties: c.Parties, members: map[string][]string{},
-		silent: slices.Sorted(maps.Keys(c.Failed)),
+		silent: slices.Sorted(maps.Keys(c.Failed)), running: c.Oldest,
 	}
 	for _, r := range c.Reports {
 		for _, p := range r.Parties {
@@ -74,6 +76,10 @@ func (w *whereabouts) describe(agents ...*adminv1.Agent) {
 			a.State, a.SilentMembers = "unknown", w.silent
 		default:
 			a.State = "away"
+			// A member that has restarted since then may have served the agent later, and has forgotten that.
+			if p.Seen.After(w.running) {
+				a.DisconnectedAt = api.TimeToWire(p.Seen)
+			}
 		}
 	}
 }

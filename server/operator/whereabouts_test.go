@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/server/census"
@@ -43,4 +44,27 @@ func TestWhereabouts(t *testing.T) {
 		t.Errorf("two pages took %d censuses, and left %v", asked, s.listing.Load())
 	}
 	page(true, true, "connected[m2] [] 3", "unknown[] [m3] 0", "banned[] [] 0")
+}
+
+func TestDisconnectionIsDatedOnlyIfEveryMemberKnows(t *testing.T) {
+	r := newRotor(t)
+	for name, c := range map[string]struct {
+		census census.Result
+		party  usage.Party
+		want   bool
+	}{
+		"seen leaving":         {census.Result{Oldest: r.Now.Add(-time.Hour)}, usage.Party{Seen: r.Now}, true},
+		"before a restart":     {census.Result{Oldest: r.Now.Add(time.Hour)}, usage.Party{Seen: r.Now}, false},
+		"with a silent member": {census.Result{Failed: map[string]error{"m3": nil}}, usage.Party{Seen: r.Now}, false},
+		"connected":            {party: usage.Party{Seen: r.Now, Connected: true}},
+		"never seen":           {},
+	} {
+		c.census.Parties = map[string]usage.Party{"a": c.party}
+		r.srv.cfg.Health.Census = func(context.Context) census.Result { return c.census }
+		agent := &adminv1.Agent{Id: "a"}
+		r.srv.askWhereabouts(t.Context()).describe(agent)
+		if (agent.DisconnectedAt != nil) != c.want {
+			t.Errorf("%s: disconnected at %v, want a time: %t", name, agent.DisconnectedAt, c.want)
+		}
+	}
 }

@@ -784,7 +784,8 @@ type CreateTokenResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Token         string                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"` // addresses, CA pin and one-time secret
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"` // empty from an older member, which ignores name and labels
+	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`       // empty from an older member, which ignores name and labels
+	Notes         []string               `protobuf:"bytes,4,rep,name=notes,proto3" json:"notes,omitempty"` // about the agents that already have the name
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -838,6 +839,13 @@ func (x *CreateTokenResponse) GetId() string {
 		return x.Id
 	}
 	return ""
+}
+
+func (x *CreateTokenResponse) GetNotes() []string {
+	if x != nil {
+		return x.Notes
+	}
+	return nil
 }
 
 type KubeCluster struct {
@@ -1478,10 +1486,11 @@ type Agent struct {
 	Members       []string `protobuf:"bytes,17,rep,name=members,proto3" json:"members,omitempty"`                                  // that it is connected to; several while it moves
 	SilentMembers []string `protobuf:"bytes,18,rep,name=silent_members,json=silentMembers,proto3" json:"silent_members,omitempty"` // that did not answer, if its state is unknown
 	// For people only: the name of its join token, node, certificate or instance, or else the host name that it reports.
-	Name          string `protobuf:"bytes,19,opt,name=name,proto3" json:"name,omitempty"`
-	Address       string `protobuf:"bytes,20,opt,name=address,proto3" json:"address,omitempty"` // the IP address from which it is connected, or else from which it last attested
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Name           string                 `protobuf:"bytes,19,opt,name=name,proto3" json:"name,omitempty"`
+	Address        string                 `protobuf:"bytes,20,opt,name=address,proto3" json:"address,omitempty"`                                     // the IP address from which it is connected, or else from which it last attested
+	DisconnectedAt *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=disconnected_at,json=disconnectedAt,proto3" json:"disconnected_at,omitempty"` // if its state is away, and the members know since when
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Agent) Reset() {
@@ -1652,6 +1661,13 @@ func (x *Agent) GetAddress() string {
 		return x.Address
 	}
 	return ""
+}
+
+func (x *Agent) GetDisconnectedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DisconnectedAt
+	}
+	return nil
 }
 
 type ListAgentsResponse struct {
@@ -2494,12 +2510,13 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\x06labels\x18\x06 \x03(\v24.countersign.admin.v1.CreateTokenRequest.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"v\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x8c\x01\n" +
 	"\x13CreateTokenResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x0e\n" +
-	"\x02id\x18\x03 \x01(\tR\x02id\"\xe2\x05\n" +
+	"\x02id\x18\x03 \x01(\tR\x02id\x12\x14\n" +
+	"\x05notes\x18\x04 \x03(\tR\x05notes\"\xe2\x05\n" +
 	"\vKubeCluster\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06issuer\x18\x02 \x01(\tR\x06issuer\x12\x1a\n" +
@@ -2575,7 +2592,7 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"jwt_unique\x18\x16 \x01(\bR\tjwtUnique\"t\n" +
 	"\x13ListEntriesResponse\x125\n" +
 	"\aentries\x18\x01 \x03(\v2\x1b.countersign.admin.v1.EntryR\aentries\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x86\x05\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcb\x05\n" +
 	"\x05Agent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1c\n" +
@@ -2599,7 +2616,8 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\amembers\x18\x11 \x03(\tR\amembers\x12%\n" +
 	"\x0esilent_members\x18\x12 \x03(\tR\rsilentMembers\x12\x12\n" +
 	"\x04name\x18\x13 \x01(\tR\x04name\x12\x18\n" +
-	"\aaddress\x18\x14 \x01(\tR\aaddress\"q\n" +
+	"\aaddress\x18\x14 \x01(\tR\aaddress\x12C\n" +
+	"\x0fdisconnected_at\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\x0edisconnectedAt\"q\n" +
 	"\x12ListAgentsResponse\x123\n" +
 	"\x06agents\x18\x01 \x03(\v2\x1b.countersign.admin.v1.AgentR\x06agents\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"`\n" +
@@ -2727,70 +2745,71 @@ var file_api_admin_v1_admin_proto_depIdxs = []int32{
 	16, // 17: countersign.admin.v1.ListEntriesResponse.entries:type_name -> countersign.admin.v1.Entry
 	29, // 18: countersign.admin.v1.Agent.attested_at:type_name -> google.protobuf.Timestamp
 	29, // 19: countersign.admin.v1.Agent.seen_at:type_name -> google.protobuf.Timestamp
-	18, // 20: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
-	31, // 21: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	28, // 22: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
-	30, // 23: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
-	30, // 24: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
-	29, // 25: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
-	29, // 26: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
-	29, // 27: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
-	29, // 28: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
-	11, // 29: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
-	13, // 30: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
-	10, // 31: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
-	9,  // 32: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
-	16, // 33: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
-	16, // 34: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
-	9,  // 35: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
-	9,  // 36: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
-	10, // 37: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
-	10, // 38: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
-	9,  // 39: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 40: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 41: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
-	8,  // 42: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
-	8,  // 43: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
-	8,  // 44: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
-	9,  // 45: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
-	9,  // 46: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
-	8,  // 47: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
-	8,  // 48: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
-	8,  // 49: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 50: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 51: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 52: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
-	6,  // 53: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
-	12, // 54: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
-	13, // 55: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
-	14, // 56: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
-	8,  // 57: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
-	16, // 58: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
-	16, // 59: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
-	8,  // 60: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
-	16, // 61: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
-	17, // 62: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
-	19, // 63: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
-	18, // 64: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
-	8,  // 65: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
-	8,  // 66: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
-	20, // 67: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
-	21, // 68: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
-	0,  // 69: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
-	8,  // 70: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
-	8,  // 71: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
-	1,  // 72: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
-	2,  // 73: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
-	4,  // 74: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
-	4,  // 75: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
-	3,  // 76: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
-	5,  // 77: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
-	7,  // 78: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
-	54, // [54:79] is the sub-list for method output_type
-	29, // [29:54] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	29, // 20: countersign.admin.v1.Agent.disconnected_at:type_name -> google.protobuf.Timestamp
+	18, // 21: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
+	31, // 22: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
+	28, // 23: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
+	30, // 24: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
+	30, // 25: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
+	29, // 26: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
+	29, // 27: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
+	29, // 28: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
+	29, // 29: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
+	11, // 30: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
+	13, // 31: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
+	10, // 32: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
+	9,  // 33: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
+	16, // 34: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
+	16, // 35: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
+	9,  // 36: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
+	9,  // 37: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
+	10, // 38: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
+	10, // 39: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
+	9,  // 40: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 41: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 42: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
+	8,  // 43: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
+	8,  // 44: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
+	8,  // 45: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
+	9,  // 46: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
+	9,  // 47: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
+	8,  // 48: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
+	8,  // 49: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
+	8,  // 50: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 51: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 52: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 53: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
+	6,  // 54: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
+	12, // 55: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
+	13, // 56: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
+	14, // 57: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
+	8,  // 58: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
+	16, // 59: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
+	16, // 60: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
+	8,  // 61: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
+	16, // 62: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
+	17, // 63: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
+	19, // 64: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
+	18, // 65: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
+	8,  // 66: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
+	8,  // 67: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
+	20, // 68: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
+	21, // 69: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
+	0,  // 70: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
+	8,  // 71: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
+	8,  // 72: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
+	1,  // 73: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
+	2,  // 74: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
+	4,  // 75: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
+	4,  // 76: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
+	3,  // 77: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
+	5,  // 78: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
+	7,  // 79: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
+	55, // [55:80] is the sub-list for method output_type
+	30, // [30:55] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_admin_proto_init() }

@@ -95,11 +95,12 @@ var groups = []group{
 	},
 	{
 		[]action{{audit.AttestNode, "join the cluster as"}, {audit.RenewAgent, "renew its SVID"}},
-		"an agent joins, or renews its SVID", "agent, serial number; for a join, the node and the evidence",
+		"an agent joins, or renews its SVID",
+		"agent, `agent_name`, serial number; for a join, the node and the evidence",
 	},
 	{
 		[]action{{audit.KeepKey, "register its persistent key"}, {audit.ForgetAgent, "delete inactive agent"}},
-		"an agent registers its persistent key, or its record is deleted", "agent",
+		"an agent registers its persistent key, or its record is deleted", "agent; for a deletion, `agent_name`",
 	},
 	{
 		[]action{{audit.Connect, ""}},

@@ -1,5 +1,5 @@
-// Package nodenames lets readers of the audit log use the names of nodes and people. Records have only their IDs, and
-// an agent's may be random.
+// Package nodenames lets readers of the audit log use the names of nodes and people. Most records have only their
+// IDs, and an agent's may be random.
 package nodenames
 
 import (
@@ -12,6 +12,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 )
 
@@ -31,8 +32,18 @@ type Index struct {
 // New returns an index, which knows no name if state is nil.
 func New(state State) *Index { return &Index{state: state, nameOf: nodeName} }
 
-func listedName(a *identity.Agent) string {
+// Listed returns the name that "agent list" shows and that commands accept, or "".
+func Listed(a *identity.Agent) string {
 	return identity.AgentName(a.Name, a.KubeNode, a.CommonName())
+}
+
+// Details returns an agent's name for an audit record about that agent. Once the agent's record is deleted, nothing
+// else ties the name to the ID.
+func Details(a *identity.Agent) audit.Details {
+	if Listed(a) == "" {
+		return nil
+	}
+	return audit.Details{{Key: "agent_name", Value: Listed(a)}}
 }
 
 func nodeName(a *identity.Agent) string { return cmp.Or(a.KubeNode, a.Name, a.CommonName()) }
@@ -59,6 +70,9 @@ func (x *Index) agents(name string) []string {
 		x.byName = map[string][]string{}
 		for a := range x.state.AllAgents() {
 			x.byName[x.nameOf(a)] = append(x.byName[x.nameOf(a)], a.ID)
+			if listed := Listed(a); listed != x.nameOf(a) { // a token has named both the agent and its Kubernetes node
+				x.byName[listed] = append(x.byName[listed], a.ID)
+			}
 		}
 	}
 	return x.byName[name]
@@ -105,7 +119,7 @@ func Among(agents []identity.Agent) *Index {
 	for i := range agents {
 		byID[agents[i].ID] = &agents[i]
 	}
-	return &Index{state: byID, nameOf: listedName}
+	return &Index{state: byID, nameOf: Listed}
 }
 
 // Name returns the name that In gives an agent, or "".

@@ -46,3 +46,12 @@ func TestRenewedCertificateKeepsTheName(t *testing.T) {
 		t.Errorf("got the names %v, want none while an agent without that certificate claims the name", got)
 	}
 }
+
+func TestAgentIsFoundByItsOwnNameAndItsNode(t *testing.T) {
+	x := New(agents{"spiffe://x/a": {ID: "spiffe://x/a", Name: "web-1", KubeNode: "node-7"}})
+	for name, want := range map[string]int{"web-1": 1, "node-7": 1, "web-2": 0} {
+		if got := x.Aliases(name); len(got) != want {
+			t.Errorf("%s stands for %q, want %d agents", name, got, want)
+		}
+	}
+}
