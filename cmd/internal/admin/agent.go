@@ -23,7 +23,8 @@ func agentCommand(a *admin) *cobra.Command {
 	list := &cobra.Command{
 		Use: "list", Short: "List the attested agents", Args: cobra.NoArgs, Example: "  countersign agent list",
 		Long: `List the attested agents. An agent's state is connected, away (disconnected) or banned. It is unknown if the agent may
-be connected to a member that does not answer within two seconds.
+be connected to a member that does not answer within two seconds. The members know since when an agent is away for one
+day, unless one of them restarts.
 
 The name comes from the agent's join token, node, certificate or instance, or else is the host name that it reports.
 The address is where it is connected from, or last attested from. Neither need be unique.
@@ -65,6 +66,9 @@ The other commands take a name in place of the ID, unless several agents have it
 Kubernetes node, and those whose certificates have the same common name. A warning lists them. Use --dry-run to see
 them first.
 
+The command then waits a few seconds for every member to have the ban. A warning names each member that may still serve
+the machine. The exit code is 0 all the same, because the ban is stored.
+
 Using a new join token admits the machine again. To lift the ban, run:
 
   countersign agent evict --banned ID`,
@@ -75,22 +79,31 @@ Using a new join token admits the machine again. To lift the ban, run:
 				if *banFlags.dry {
 					return previewed(adminv1.NewPreviewClient(conn).BanAgent(ctx, req))
 				}
-				return nothingReturned(adminv1.NewAdminClient(conn).BanAgent(ctx, req))
+				out, err := nothingReturned(adminv1.NewAdminClient(conn).BanAgent(ctx, req))
+				if err == nil {
+					*out.warnings = awaitBan(ctx, adminv1.NewAdminClient(conn.ClientConnInterface))
+				}
+				return out, err
 			})
 		},
 	}
 	banFlags.add(ban)
 	evict := &cobra.Command{
-		Use: "evict SPIFFE-ID", Short: "Evict an agent: it must attest again, or get a new join token",
-		Args:        cobra.ExactArgs(1),
+		Use: "evict SPIFFE-ID...", Short: "Evict agents: each must attest again, or get a new join token",
+		Args:        cobra.MinimumNArgs(1),
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Delete an agent's record, so that it must attest again. A banned agent stays banned unless you give --banned.
+If you give several agents, the command checks all of them before it evicts any.
 
 An agent that joined with a token needs a new one, because its registered key is deleted too. Write the output of
 "countersign token create --agent" to the join_token_file on its node.`,
 		Example: "  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a --dry-run\n" +
-			"  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a",
+			"  countersign agent evict spiffe://example.org/countersign/agent/join/1f3a\n" +
+			"  countersign agent evict web-1 web-2 web-3",
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 1 {
+				return a.evictSeveral(cmd, evictFlags, args, banned)
+			}
 			return a.change(cmd, evictFlags, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				req := &adminv1.NameRequest{Name: args[0], Banned: banned}
 				if *evictFlags.dry {
@@ -103,8 +116,9 @@ An agent that joined with a token needs a new one, because its registered key is
 	evictFlags.add(evict)
 	evict.Flags().BoolVar(&banned, "banned", false,
 		"evict a banned agent too, which lifts the ban for all agents of its machine")
-	for _, c := range []*cobra.Command{show, ban, evict} {
-		c.ValidArgsFunction = a.completeAgents
+	show.ValidArgsFunction, ban.ValidArgsFunction = a.completeAgents, a.completeAgents
+	evict.ValidArgsFunction = func(cmd *cobra.Command, _ []string, typed string) ([]string, cobra.ShellCompDirective) {
+		return a.completeAgents(cmd, nil, typed)
 	}
 	cmd.AddCommand(list, show, ban, evict)
 	return cmd
@@ -137,9 +151,13 @@ func agentTable(agents ...*adminv1.Agent) cli.Table {
 		if g.Version != "" || g.AckedRevision > 0 { // an older member reports neither, nor the workloads
 			workloads, acked = fmt.Sprint(g.Workloads), fmt.Sprint(g.AckedRevision)
 		}
+		state := words.AgentState(g)
+		if g.DisconnectedAt != nil {
+			state += " since " + timeCell(g.DisconnectedAt)
+		}
 		t.Rows = append(t.Rows, []string{
 			g.Id, orDash(g.Name), orDash(g.Address), g.Kind, orDash(words.AgentNode(g)), timeCell(g.AttestedAt),
-			words.AgentState(g), workloads, acked,
+			state, workloads, acked,
 			orDash(strings.Join(g.Members, " ")), orDash(g.Version), bundle, orDash(strings.Join(g.Selectors, " ")),
 		})
 	}

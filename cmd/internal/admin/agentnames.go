@@ -106,7 +106,7 @@ func listForName(ctx context.Context, conn *grpc.ClientConn, given string, urgen
 	return allAgents(callmeta.WithWaitLimit(ctx, left), conn, true)
 }
 
-func allAgents(ctx context.Context, conn *grpc.ClientConn, askMembers bool) (all []*adminv1.Agent, _ error) {
+func allAgents(ctx context.Context, conn grpc.ClientConnInterface, askMembers bool) (all []*adminv1.Agent, _ error) {
 	for token, more := "", true; more; more = token != "" {
 		res, err := adminv1.NewAdminClient(conn).ListAgents(ctx,
 			&adminv1.ListRequest{PageSize: pageSize, PageToken: token, Status: askMembers})
@@ -177,6 +177,9 @@ func noteSuperseded(cmd *cobra.Command, earlier []*adminv1.Agent) {
 		prose.Count(len(earlier), "earlier agent", "earlier agents"), earlier[0].Name, advice)
 }
 
+// otherWaits are the words that --ignore takes for waits that concern no machine.
+var otherWaits = []string{"settling", "publishing", "ca.upstream", "oidc.publish"}
+
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.
 func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) error {
 	k, names := wholeAgentNames(cmd), slices.Clone(ignore.GetSlice())
@@ -191,7 +194,8 @@ func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) erro
 			return err
 		})
 		named := func(m *adminv1.StatusResponse_MemberStatus) bool { return m.Id == name }
-		if err == nil && !slices.ContainsFunc(st.Members, named) {
+		isMember := slices.ContainsFunc(st.GetMembers(), named)
+		if err == nil && !isMember {
 			ids, err = k.find(cmd, a, name)
 		}
 		switch {
@@ -202,6 +206,9 @@ func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) erro
 		case len(ids) == 1:
 			cli.Linef(cmd.ErrOrStderr(), "Resolved %s to %s", name, ids[0])
 			names[i] = ids[0]
+		case !isMember && identity.CheckAgentName(name) == nil && !slices.Contains(otherWaits, name):
+			cli.Messagef(cmd.ErrOrStderr(), "note: no member or agent is named %q. If you mean an evicted agent, give "+
+				"--ignore its ID. To see what a rotation waits for, run: `countersign bundle status`", name)
 		}
 	}
 	return ignore.Replace(names)

@@ -168,6 +168,9 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 			if err == nil && !p.printed {
 				warn(cmd, doubtsAboutNames(ctx, conn, q)...)
 			}
+			if err == nil {
+				warn(cmd, machineSearch{conn, f.local}.doubts(ctx, q, p.printed)...)
+			}
 		}()
 		if f.local {
 			return ownRecords(ctx, conn, q, own)

@@ -3,14 +3,11 @@ package admin
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/text/shellword"
 )
 
 // This file warns where an empty answer may not mean that nothing happened.
@@ -58,11 +55,6 @@ func doubtsAboutNames(ctx context.Context, conn grpc.ClientConnInterface, q *adm
 					own, domain))
 		}
 	}
-	if q.Who != "" && !strings.Contains(q.Who, "/") && isAbsentNode(ctx, conn, q.Who) {
-		warnings = append(warnings, fmt.Sprintf("a join token was created for %.60q, but no node has that name now. "+
-			"If the node was evicted, search by its agent ID. To find the ID, run: `countersign audit query --action "+
-			"create_token --on %s`", q.Who, shellword.Quote(q.Who)))
-	}
 	return warnings
 }
 
@@ -72,25 +64,4 @@ func trustDomainOf(ctx context.Context, conn grpc.ClientConnInterface) (name str
 		return nil
 	})
 	return name
-}
-
-// isAbsentNode reports whether a join token was made for a name that no present agent has.
-func isAbsentNode(ctx context.Context, conn grpc.ClientConnInterface, name string) bool {
-	var invited, present bool
-	stream, err := adminv1.NewAuditClient(conn).QueryCluster(ctx, &adminv1.AuditQuery{
-		Actions: []string{"admin.create_token", string(audit.AttestNode), string(audit.RenewAgent)}, Subject: name,
-	})
-	if err == nil {
-		err = eachMessage(stream, func(m *adminv1.ClusterRecords) error {
-			for _, node := range m.NodeNames {
-				present = present || node == name
-			}
-			for _, line := range m.Lines {
-				r, err := audit.Parse([]byte(line))
-				invited = invited || err == nil && slices.Contains(r.Subjects, name)
-			}
-			return nil
-		})
-	}
-	return err == nil && invited && !present
 }

@@ -68,36 +68,41 @@ func (a *admin) change(cmd *cobra.Command, f changeFlags,
 			return err
 		}
 		out, err := do(ctx, conn)
-		effects := conn.Effects
-		if err != nil && blocking(effects) > 0 && *f.strict && !*f.dry { // only a strict refusal has both
-			warn(cmd, effects.Warnings...)
-			return errors.Join(a.printIfJSON(cmd, effects), refusedByStrict(blocking(effects)))
-		} else if err != nil {
-			return err
-		}
-		for _, w := range effects.GetWarnings() {
-			if !slices.Contains(*out.warnings, w) {
-				*out.warnings = append(*out.warnings, w)
-			}
-		}
-		if effects == nil {
-			*out.warnings = append(*out.warnings, olderMember)
-		}
-		warn(cmd, *out.warnings...)
-		if !out.preview {
-			who := whoChanges{effects.GetGains(), effects.GetLosses(), effects.GetNamedWarnings()}
-			out.value = cli.Merged{out.value, who}
-		}
-		if out.table == nil {
-			err = a.printIfJSON(cmd, out.value)
-		} else {
-			err = a.out.Print(cmd.OutOrStdout(), out.value, out.table)
-		}
-		if n := blocking(effects); err == nil && n > 0 && *f.dry && *f.strict {
-			return refusedByStrict(n)
-		}
-		return err
+		return a.printChange(cmd, f, out, conn.Effects, err)
 	})
+}
+
+// printChange prints the outcome of a change with its effects, or returns the change's error.
+func (a *admin) printChange(cmd *cobra.Command, f changeFlags, out outcome, effects *adminv1.PreviewResponse,
+	err error) error {
+	if err != nil && blocking(effects) > 0 && *f.strict && !*f.dry { // only a strict refusal has both
+		warn(cmd, effects.Warnings...)
+		return errors.Join(a.printIfJSON(cmd, effects), refusedByStrict(blocking(effects)))
+	} else if err != nil {
+		return err
+	}
+	for _, w := range effects.GetWarnings() {
+		if !slices.Contains(*out.warnings, w) {
+			*out.warnings = append(*out.warnings, w)
+		}
+	}
+	if effects == nil {
+		*out.warnings = append(*out.warnings, olderMember)
+	}
+	warn(cmd, *out.warnings...)
+	if !out.preview {
+		who := whoChanges{effects.GetGains(), effects.GetLosses(), effects.GetNamedWarnings()}
+		out.value = cli.Merged{out.value, who}
+	}
+	if out.table == nil {
+		err = a.printIfJSON(cmd, out.value)
+	} else {
+		err = a.out.Print(cmd.OutOrStdout(), out.value, out.table)
+	}
+	if n := blocking(effects); err == nil && n > 0 && *f.dry && *f.strict {
+		return refusedByStrict(n)
+	}
+	return err
 }
 
 // warned is an answer, or a part of one, that has warnings.

@@ -68,7 +68,7 @@ func TestCommands(t *testing.T) {
 		usage("run:\n  "+path+" --help", with("--no-such-flag")...)
 		if c.HasSubCommands() {
 			usage("unknown command \"bogus\". For help, run:\n  "+path+" --help", with("bogus")...)
-		} else {
+		} else if path != "countersign agent evict" { // it takes any number of agents
 			usage("run:\n  "+path+" --help",
 				with(strings.Fields("these are too many words even for a search")...)...)
 		}

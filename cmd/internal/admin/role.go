@@ -92,6 +92,8 @@ For a provider without groups, such as Google, give --domain or --email instead 
 func (a *admin) roleList() *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the role bindings", Args: cobra.NoArgs, Example: "  countersign role list",
+		Long: `List the role bindings, which give roles to people who log in. Entries can give admin roles too. The
+column PRIVILEGES of "countersign entry list" shows those.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.callRoles(cmd, func(ctx context.Context, c adminv1.RolesClient) error {
 				res, err := c.ListRoleBindings(ctx, &adminv1.ListRoleBindingsRequest{})
@@ -101,7 +103,13 @@ func (a *admin) roleList() *cobra.Command {
 				for _, b := range res.Bindings {
 					warn(cmd, b.Warnings...)
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bindingTable(res.Bindings...) })
+
+				var notes []string
+				if cmd.Name() == "list" && !a.out.Names() { // "role show" runs this function too
+					notes = append(notes, "admins who get their role from an entry are not listed here. To see them "+
+						"in the column PRIVILEGES, run: `countersign entry list`")
+				}
+				return printWithNotes(cmd, a, res, bindingTable(res.Bindings...), notes)
 			})
 		},
 	}

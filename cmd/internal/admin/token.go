@@ -39,7 +39,9 @@ that holds it, which only its owner may read. With join_token_file: /dev/stdin, 
 from standard input.
 
 Each --label gives the agent the selector agent:label:KEY:VALUE. Give a rebuilt machine a token with the same labels, and
-the entries that select them apply to it too. A label is not enough for an admin, a downstream cluster or a guarded ID.`,
+the entries that select them apply to it too. A label is not enough for an admin, a downstream cluster or a guarded ID.
+
+A token never replaces an agent. If an agent already has the --name, a note says how to evict it afterwards.`,
 		Example: `  countersign token create --server --write join            # for a new member: carry it to its join_token_file
   countersign token create --agent --kube-node prod/node-7  # the agent there may get SVIDs for that node's pods
   countersign token create --agent --name web-1 --label role=web --ttl 1h`,
@@ -82,6 +84,9 @@ the entries that select them apply to it too. A label is not enough for an admin
 				if res.Id == "" && (name != "" || len(labels) > 0) {
 					return fmt.Errorf("%w: this member runs an older version, which ignores --name and --label. "+
 						"Upgrade every member first", identity.ErrPrecondition)
+				}
+				for _, note := range res.Notes {
+					cli.Messagef(cmd.ErrOrStderr(), "note: %s", note)
 				}
 				created := fmt.Sprintf("Created %s, valid for %s",
 					strings.TrimSpace("join token "+cmp.Or(name, res.Id)),

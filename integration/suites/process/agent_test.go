@@ -160,9 +160,30 @@ func TestAgentListIsTheClusters(t *testing.T) {
 		t.Error("a beginning evicts an agent")
 	}
 	a.Stop()
-	says(w.Members[0], " away ")
+	says(w.Members[0], " away since ")
 	w.Members[2].Kill()
 	says(w.Members[0], " unknown ")
+}
+
+func TestBanNamesAnUnreachableMember(t *testing.T) {
+	t.Parallel()
+	w := harness.WorldOf(t, 3, "")
+	w.Agent()
+	id := strings.TrimSpace(w.MustAdmin("agent", "list", "-o", "name"))
+	banSays := func(want string) {
+		t.Helper()
+		w.Eventually("the ban succeeds and says "+want, func() error {
+			out, err := w.Admin(w.Ctx, "agent", "ban", id, "--strict", "-o", "json")
+			if err == nil && !strings.Contains(out, want) {
+				err = errors.New(out)
+			}
+			return err
+		})
+	}
+
+	banSays(`"warnings": []`)
+	w.Members[2].Kill()
+	banSays("member " + w.Members[2].Name + " is unreachable")
 }
 
 // TestAgentFailsOver kills the member that an agent is connected to: the workload's stream stays open, another member

@@ -59,8 +59,9 @@ var Kinds = []Kind{
 		"backups that are old or missing, lack a key or a revocation, or depend on a key in `data_dir`; " +
 			"a backup target that cannot be used"},
 	{"agents", "countersign agent list",
-		"agents that lack the current bundle, cannot apply updates, were cloned, or have been disconnected for ten " +
-			"minutes; changes that were lost when the cluster was restored from a backup or snapshot"},
+		"agents that lack the current bundle, cannot apply updates, were cloned, have the name of a later agent, " +
+			"or have been disconnected for ten minutes; " +
+			"changes that were lost when the cluster was restored from a backup or snapshot"},
 	{"attestation", "",
 		"agents that keep failing node attestation, although their credentials are valid; agents whose machine " +
 			"certificate would be rejected at their next attestation, or expires soon"},

@@ -1,0 +1,119 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
+	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/internal/text/prose"
+)
+
+// evictSeveral previews every eviction before it makes the first. An unknown name, a ban or a missing role therefore
+// changes nothing. The output has the same form as for one agent.
+func (a *admin) evictSeveral(cmd *cobra.Command, f changeFlags, names []string, banned bool) error {
+	requests, err := a.resolveEvictions(cmd, names, banned)
+	if err != nil {
+		return fmt.Errorf("no agent was evicted: %w", err)
+	}
+	preview, err := a.previewEvictions(cmd, requests)
+	if err != nil {
+		return fmt.Errorf("no agent was evicted: %w", err)
+	}
+	if *f.dry {
+		out, err := previewed(preview, nil)
+		return a.printChange(cmd, f, out, preview, err)
+	}
+	if n := blocking(preview); n > 0 && *f.strict {
+		return a.printChange(cmd, f, outcome{}, preview, refusedByStrict(n))
+	}
+
+	effects, evicted := &adminv1.PreviewResponse{}, 0
+	err = a.connectForMany(cmd, func(ctx context.Context, plain *grpc.ClientConn) error {
+		limited, cancel := a.oneCall(ctx)
+		defer cancel()
+		conn, err := client.AskEffects(limited, plain, *f.strict)
+		if err != nil {
+			return err
+		}
+		for _, req := range requests {
+			if _, err := client.Call(ctx, a.oneCall, adminv1.NewAdminClient(conn).EvictAgent, req); err != nil {
+				return err
+			}
+			evicted++
+			addEviction(effects, conn.Effects, req.Name)
+			if a.confirms(cmd) {
+				cli.Linef(cmd.ErrOrStderr(), "Evicted agent %s", req.Name)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		warn(cmd, effects.Warnings...)
+		return fmt.Errorf("evicted %d of %d agents, and stopped at %s: %w",
+			evicted, len(requests), requests[evicted].Name, err)
+	}
+
+	a.confirm("Evicted %s", prose.Count(evicted, "agent", "agents"))
+	out, err := nothingReturned(nil, nil)
+	return a.printChange(cmd, f, out, effects, err)
+}
+
+// resolveEvictions returns one request for each agent. It passes an unknown name on, for the member to reject.
+func (a *admin) resolveEvictions(cmd *cobra.Command, names []string, banned bool) ([]*adminv1.NameRequest, error) {
+	var requests []*adminv1.NameRequest
+	for _, name := range names {
+		id, earlier, err := a.agentNamed(cmd, name)
+		if err != nil {
+			return nil, err
+		}
+		if id != name {
+			cli.Linef(cmd.ErrOrStderr(), "Resolved %s to %s", name, id)
+		}
+		noteSuperseded(cmd, earlier)
+
+		if !slices.ContainsFunc(requests, func(r *adminv1.NameRequest) bool { return r.Name == id }) {
+			requests = append(requests, &adminv1.NameRequest{Name: id, Banned: banned})
+		}
+	}
+	return requests, nil
+}
+
+func (a *admin) previewEvictions(cmd *cobra.Command,
+	requests []*adminv1.NameRequest) (*adminv1.PreviewResponse, error) {
+	all := &adminv1.PreviewResponse{}
+	err := a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		for _, req := range requests {
+			one, err := client.Call(ctx, a.oneCall, adminv1.NewPreviewClient(conn).EvictAgent, req)
+			if err != nil {
+				return err
+			}
+			addEviction(all, one, req.Name)
+		}
+		return nil
+	})
+	return all, err
+}
+
+// addEviction merges the report about one agent into that of all. Its sentences say "the agent", so each gets the ID.
+func addEviction(all, one *adminv1.PreviewResponse, id string) {
+	if one == nil { // from an older member
+		return
+	}
+	label := ownPart(id) + ": "
+	for _, texts := range [][]string{one.Effects, one.Warnings, one.Gains, one.Losses} {
+		for i := range texts {
+			texts[i] = label + texts[i]
+		}
+	}
+	for _, w := range one.NamedWarnings {
+		w.Text = label + w.Text
+	}
+	proto.Merge(all, one)
+}
