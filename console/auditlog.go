@@ -79,6 +79,11 @@ func loadAudit(ctx context.Context, r request) (any, error) {
 	// The console's own reads would fill the page. Whoever asks for something gets all that matches.
 	req.WithoutReads = req.Outcome+req.Who+req.Subject == "" && len(req.Actions) == 0
 	p, err := r.events(ctx, "audit", req)
+	mayBeMachine := identity.AgentName(req.Who, req.Subject) != ""
+	if mayBeMachine && len(p.GetEvents()) == 0 {
+		warnings = append(warnings, `a machine's name does not find what an evicted agent did. The same search with `+
+			`"countersign audit query" gives you the agent's ID`)
+	}
 	p.Flags, p.WithoutReads, p.Warnings = append(p.Flags, flags...), req.WithoutReads, warnings
 	return p, err
 }

@@ -26,6 +26,7 @@ func TestAuditPageSpeaksPeoplesWords(t *testing.T) {
 	view := pageViewer(t)
 	for query, want := range map[string]string{
 		"outcome=denied&action=secret": "shop/web could not read secret <b>pw</b> through node web-1",
+		"who=web-1":                    "what an evicted agent did",
 		"action=secrt":                 `unknown action "secrt"`,
 	} {
 		if got := view(api, "audit?"+query).text(); !strings.Contains(got, want) {

@@ -146,7 +146,7 @@ func TestServicesShowRateSuccessAndLatency(t *testing.T) {
 		}
 		return nil
 	}, "services").text()
-	wantTexts(t, got, "95 % 1.0/s7.5 ms", "2.0/min", "DELETE /admin port 80", "GET /orders port 80", "denyin part",
+	wantTexts(t, got, "95 % 1.0/s7.5 ms", "– 120", "DELETE /admin port 80", "GET /orders port 80", "denyin part",
 		"allow GET /orders from /s0001 to /s0002 on port 80")
 	if strings.Contains(got, "RULE") {
 		t.Error(got)
@@ -168,4 +168,31 @@ func TestAgentListsItsWorkloads(t *testing.T) {
 	}, "agent?id=a")
 	wantTexts(t, got.text(), "app of uid 7", "denied Explain", "pod shop/web-0", serviceID(1), "default")
 	wantTexts(t, got.raw, "explain?selector=unix%3Apath%3A%2Fbin%2Fapp&amp;selector=unix%3Auid%3A7", "skip=2")
+}
+
+func TestRateIsNotExtrapolated(t *testing.T) {
+	for period, want := range map[time.Duration]string{
+		time.Minute: "3.0/min", 5 * time.Minute: "3 in 5 min", time.Hour: "3.0/h",
+	} {
+		if got := (&serviceRow{Period: period}).Rate(3); got != want {
+			t.Errorf("three calls in %v read as %q, want %q", period, got, want)
+		}
+	}
+}
+
+func TestRolesMentionAdminsFromEntries(t *testing.T) {
+	empty := func(string, proto.Message, proto.Message) error { return nil }
+	wantTexts(t, pageViewer(t)(empty, "teams").text(), "get their role from an entry")
+}
+
+func TestAgentSaysSinceWhenItIsDisconnected(t *testing.T) {
+	view := pageViewer(t)
+	for want, at := range map[string]*timestamppb.Timestamp{"Disconnected": timestamppb.Now(), "Last seen": nil} {
+		wantTexts(t, view(func(_ string, _, res proto.Message) error {
+			if agent, ok := res.(*adminv1.Agent); ok {
+				agent.Id, agent.State, agent.DisconnectedAt = "a", "away", at
+			}
+			return nil
+		}, "agent?id=a").text(), want)
+	}
 }

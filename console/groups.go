@@ -2,6 +2,7 @@ package console
 
 import (
 	"fmt"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -37,11 +38,33 @@ func withoutNames(sentence string) string {
 	}), " ")
 }
 
-// A refusalGroup is the refusals of one flow: the same request of the same caller, refused for the same reason.
+// A refusalGroup is the refusals of one caller that have the same cause and concern the same things.
 type refusalGroup struct {
 	*adminv1.Event        // the newest
 	Times          uint64 // among the records that were read
-	Caller         string // Who, or the name of that agent
+	Caller         string // Who without a port, or the name of that agent
+	Actions        []string
+}
+
+// Cause returns the first sentence of the reason. The rest is advice for the caller, which the linked record has.
+func (g *refusalGroup) Cause() string {
+	const longest = 160
+	cause, _, _ := strings.Cut(reason(g.Event), ". ")
+	if isAgentID(g.Who) { // the row names its caller already
+		cause = strings.Replace(cause, "agent "+g.Who+" ", "the agent ", 1)
+	}
+	if letters := []rune(cause); len(letters) > longest {
+		return string(letters[:longest]) + "…"
+	}
+	return cause
+}
+
+// callerOf leaves out the port of a caller that is known only by its address, because each attempt has another.
+func callerOf(e *adminv1.Event) string {
+	if from, err := netip.ParseAddrPort(e.Who); err == nil {
+		return from.Addr().String()
+	}
+	return e.Who
 }
 
 // A refusalList is the newest groups of one kind.
@@ -56,16 +79,21 @@ func groupRefusals(events []*adminv1.Event, partial bool) refusalList {
 	var groups []*refusalGroup
 	byKey := map[string]*refusalGroup{}
 	for _, e := range events {
-		who := e.Who
+		who := callerOf(e)
 		if e.Action == "connect" { // the caller is only the agent that reported it
 			who = ""
 		}
-		key := fmt.Sprintf("%q", []any{e.Action, reason(e), who, e.Subjects, e.Workload})
-		if byKey[key] == nil {
-			byKey[key] = &refusalGroup{Event: e}
-			groups = append(groups, byKey[key])
+		key := fmt.Sprintf("%q", []any{reason(e), who, e.Subjects, e.Workload})
+		g := byKey[key]
+		if g == nil {
+			g = &refusalGroup{Event: e, Caller: callerOf(e)}
+			byKey[key], groups = g, append(groups, g)
 		}
-		byKey[key].Times += max(e.Count, 1)
+
+		g.Times += max(e.Count, 1)
+		if !slices.Contains(g.Actions, e.Action) {
+			g.Actions = append(g.Actions, e.Action)
+		}
 	}
 	shown := min(len(groups), overviewRows)
 	return refusalList{Groups: groups[:shown], More: len(groups) - shown, Partial: partial}

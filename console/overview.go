@@ -120,7 +120,7 @@ func loadOverviewRefusals(ctx context.Context, r request) (any, error) {
 	}
 	names := r.agentNames(ctx, unnamed)
 	for _, g := range groups {
-		g.Caller = cmp.Or(g.NodeNames[g.Who], names[g.Who], g.Who)
+		g.Caller = cmp.Or(g.NodeNames[g.Who], names[g.Who], g.Caller)
 	}
 	return out, err
 }

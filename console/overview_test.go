@@ -136,3 +136,25 @@ func TestFindingLinksToItsRecord(t *testing.T) {
 		})
 	}
 }
+
+func TestDenialsAreGroupedByCallerAndCause(t *testing.T) {
+	withRig(t, func(r *rig) {
+		const agent = "spiffe://a.test/countersign/agent/join/X7"
+		const evicted = "no agent is registered with this ID. Write a new join token"
+		r.member.set("ListEvents", &adminv1.ListEventsResponse{Events: []*adminv1.Event{
+			{Action: "agent.attest", Who: "10.0.0.1:40001", Reason: evicted},
+			{Action: "agent.attest", Who: "10.0.0.1:40002", Reason: evicted},
+			{Action: "agent.sync", Who: "10.0.0.1:40003", Reason: evicted},
+			{Action: "agent.sync", Who: agent, Reason: "agent " + agent + " is banned"},
+			{Action: "agent.attest", Who: "[fd00::2]:40004", Reason: evicted},
+			{Action: "agent.attest", Who: "10.0.0.1:40005", Reason: strings.Repeat("ü", 200)},
+		}})
+
+		got := between(r.enter(), "denied-workloads", "</ul>")
+		wantTexts(t, got, "3 times", "with this ID", "agent.attest, agent.sync", ">10.0.0.1<", ">fd00::2<", "ü…",
+			"the agent is banned")
+		if strings.Count(got, "<li>") != 4 || strings.Contains(got, "join token") {
+			t.Errorf("got %s, want four rows without the advice", got)
+		}
+	})
+}

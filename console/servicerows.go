@@ -51,7 +51,8 @@ func (g *serviceGraph) serviceRows(now time.Time) []*serviceRow {
 	return slices.SortedFunc(maps.Values(shown), func(a, b *serviceRow) int { return cmp.Compare(a.Name, b.Name) })
 }
 
-// Rate writes a count for the unit of time in which it is at least one.
+// Rate writes a count for the unit of time in which it is at least one. It never extrapolates to an hour, because three
+// calls in five minutes would then read as dozens.
 func (s *serviceRow) Rate(count uint64) string {
 	perSecond := float64(count) / s.Period.Seconds()
 	switch {
@@ -61,6 +62,8 @@ func (s *serviceRow) Rate(count uint64) string {
 		return roughly(perSecond) + "/s"
 	case perSecond*60 >= 1:
 		return roughly(perSecond*60) + "/min"
+	case s.Period < time.Hour:
+		return number(count) + " in " + duration(s.Period)
 	}
 	return roughly(perSecond*3600) + "/h"
 }
