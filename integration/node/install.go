@@ -15,6 +15,7 @@ type Installation struct {
 	TrustDomain string
 	Members     int
 	Set         []string // more values, as for countersign install kube
+	ValuesFile  string   // empty: none
 }
 
 // Install makes images of the programs, applies what countersign install kube prints, and waits until the members and
@@ -65,6 +66,9 @@ func (i Installation) Render(ctx context.Context, more ...string) (string, error
 		"members.antiAffinity=preferred",
 	}, i.Set...) {
 		args = append(args, "--set", set)
+	}
+	if i.ValuesFile != "" {
+		args = append(args, "-f", i.ValuesFile)
 	}
 	args = append(args, more...)
 	var errs strings.Builder

@@ -73,8 +73,9 @@ type CompanyPKI struct {
 	t          *testing.T
 	Dir        string
 	Root, Cert *x509.Certificate
+	rootKey    *ecdsa.PrivateKey
 	Ahead      time.Duration // how far its clock is ahead
-	Age        time.Duration // added to the age of new certificates, which always have a day left
+	Age        time.Duration // added to the age of new certificates
 }
 
 func NewCompanyPKI(t *testing.T) *CompanyPKI {
@@ -86,44 +87,52 @@ func NewCompanyPKI(t *testing.T) *CompanyPKI {
 // Replace makes everything anew, and puts the files in place one by one, each whole.
 func (p *CompanyPKI) Replace() {
 	p.t.Helper()
+	p.Root, p.rootKey = p.sign("Root", -1, 24*time.Hour, nil, nil)
+	p.Renew(24 * time.Hour)
+}
+
+func (p *CompanyPKI) sign(name string, length int, left time.Duration, parent *x509.Certificate,
+	by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
+	p.t.Helper()
 	now := time.Now().Add(p.Ahead)
-	sign := func(name string, length int, parent *x509.Certificate,
-		by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
-		key, err := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
-		if err != nil {
-			p.t.Fatal(err)
-		}
-		tmpl := &x509.Certificate{
-			SerialNumber:          big.NewInt(time.Now().UnixNano()),
-			Subject:               pkix.Name{Organization: []string{"A Company"}, CommonName: name + " " + rand.Text()},
-			NotBefore:             now.Add(-time.Hour - p.Age),
-			NotAfter:              now.Add(24 * time.Hour),
-			KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
-			BasicConstraintsValid: true, IsCA: true, MaxPathLen: length,
-		}
-		if parent == nil {
-			parent, by = tmpl, key
-		}
-		der, err := x509.CreateCertificate(rand.Reader, tmpl, parent, key.Public(), by)
-		if err != nil {
-			p.t.Fatal(err)
-		}
-		cert, err := x509.ParseCertificate(der)
-		if err != nil {
-			p.t.Fatal(err)
-		}
-		return cert, key
+	key, err := ecdsa.GenerateKey(elliptic.P384(), rand.Reader)
+	if err != nil {
+		p.t.Fatal(err)
 	}
-	root, rootKey := sign("Root", -1, nil, nil)
-	cert, key := sign("Issuing CA", 2+p.Nested, root, rootKey)
+	tmpl := &x509.Certificate{
+		SerialNumber:          big.NewInt(time.Now().UnixNano()),
+		Subject:               pkix.Name{Organization: []string{"A Company"}, CommonName: name + " " + rand.Text()},
+		NotBefore:             now.Add(-time.Hour - p.Age),
+		NotAfter:              now.Add(left),
+		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+		BasicConstraintsValid: true, IsCA: true, MaxPathLen: length,
+	}
+	if parent == nil {
+		parent, by = tmpl, key
+	}
+	der, err := x509.CreateCertificate(rand.Reader, tmpl, parent, key.Public(), by)
+	if err != nil {
+		p.t.Fatal(err)
+	}
+	cert, err := x509.ParseCertificate(der)
+	if err != nil {
+		p.t.Fatal(err)
+	}
+	return cert, key
+}
+
+// Renew replaces the intermediate and its key under the same root. The new certificate has the given time left.
+func (p *CompanyPKI) Renew(left time.Duration) {
+	p.t.Helper()
+	cert, key := p.sign("Issuing CA", 2+p.Nested, left, p.Root, p.rootKey)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		p.t.Fatal(err)
 	}
 	p.Put("key.pem", pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
 	p.Put("chain.pem", append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw}),
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: root.Raw})...))
-	p.Root, p.Cert = root, cert
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: p.Root.Raw})...))
+	p.Cert = cert
 }
 
 func (p *CompanyPKI) Put(name string, data []byte) {
