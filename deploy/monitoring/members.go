@@ -22,8 +22,8 @@ func leaders() panel {
 }
 
 func needsCare() panel {
-	return number("Needs attention", "To see the problems and their fixes, run: countersign check", count,
-		"max(countersign_degraded)", redFrom(1))
+	return memberFaults("Needs attention", "To see the problems and their fixes, run: countersign check",
+		"max(countersign_degraded or "+missingMembers()+")")
 }
 
 func issued() panel {
@@ -45,8 +45,8 @@ func refusals() panel {
 func overview() board {
 	return board{"overview", "Overview", "Whether identity works, and where to look if not.", [][]panel{{
 		membersReady(), membersToSpare(), leaders(), needsCare(),
-		number("Disconnected agents", "Their workloads keep their SVIDs until the SVIDs expire.", count,
-			"sum(1 - countersign_agent_connected)", redFrom(1)),
+		failingProcesses("Disconnected agents", "Their workloads keep their SVIDs until the SVIDs expire.",
+			"countersign_agent_connected"),
 		number("Next authority expiry", "Active authorities only. See: countersign authority list", duration,
 			"min("+activeEnd+") - time()", neutral()),
 	}, {
@@ -109,10 +109,10 @@ func rotation() board {
 	return board{"rotation", "Rotation and expiry", "Expiry times and the progress of rotations.", [][]panel{{
 		number("Rotations under way", status, count, "sum(max by (kind) (countersign_rotation_phase))", neutral()),
 		number("Holding up a rotation", status+" names them.", count, "sum(countersign_rotation_waiting)", neutral()),
-		number("Failing steps", status+" says why.", count, "sum(countersign_rotation_failing)", redFrom(1)),
-		number("Upstream faults", "countersign status", count, "sum(countersign_upstream_faults)", redFrom(1)),
-		number("Failing federations", "countersign federation list", count,
-			"max(countersign_federation_faults)", redFrom(1)),
+		memberFaults("Failing steps", status+" says why.", "sum(countersign_rotation_failing)"),
+		memberFaults("Upstream faults", "countersign status", "sum(countersign_upstream_faults)"),
+		memberFaults("Failing federations", "countersign federation list",
+			"max(countersign_federation_faults)"),
 		number("Agents on an old bundle", "Above 0 for a moment after each change.", count,
 			"sum(countersign_agent_bundle_sequence < bool scalar(max(countersign_bundle_sequence)))", neutral()),
 	}, {
@@ -147,8 +147,8 @@ func clusterHealth() board {
 	const member = " and on (job, instance) countersign_ready"
 	return board{"cluster", "Cluster health", "The members, their log and their disks.", [][]panel{{
 		membersReady(), membersToSpare(), leaders(), needsCare(),
-		number("Kubernetes cluster faults", "countersign kube list", count,
-			"max(sum by (instance) (countersign_kube_cluster_faults))", redFrom(1)),
+		memberFaults("Kubernetes cluster faults", "countersign kube list",
+			"max(sum by (instance) (countersign_kube_cluster_faults))"),
 		number("Age of the newest backup", "Empty without scheduled backups.", duration,
 			"time() - max(countersign_backup_newest_timestamp_seconds)", neutral()),
 	}, {

@@ -112,10 +112,6 @@ func redBelow(limit float64) []dashboard.Threshold {
 	return []dashboard.Threshold{{Color: "red"}, {Color: "green", Value: &limit}}
 }
 
-func redFrom(limit float64) []dashboard.Threshold {
-	return []dashboard.Threshold{{Color: "green"}, {Color: "red", Value: &limit}}
-}
-
 // list shows the labels of a query's results as columns, and their values in the named one.
 func list(title, about, column, unit, expr string) panel {
 	return table.NewPanelBuilder().Title(title).Description(about).Unit(unit).Height(8).Filterable(true).
