@@ -27,7 +27,7 @@ func TestSeventhReleaseFolder(t *testing.T) {
 	c, _, asOf := zippedMember(t, release7Sample, release7Time())
 	m, _, stop := startMember(t, c, asOf)
 	m.wantRelease7(t, 2, "/web", "/late")
-	m.wantContinuedAuditLog(t, stop, 41)
+	m.wantContinuedAuditLog(t, stop, 42)
 }
 
 func TestSeventhReleaseBackup(t *testing.T) {
