@@ -39,6 +39,9 @@ type Server struct {
 	// give a workload's X.509-SVID without a common name a subject with the hash of its SPIFFE ID, for programs that
 	// reject an empty subject. It should be the same on every member
 	X509HashedSubject bool `yaml:"x509_hashed_subject"`
+	// the longest lifetime of a new version of a secret, at least 1m; without it, a secret need not expire. It should
+	// be the same on every member
+	MaxSecretTTL time.Duration `yaml:"max_secret_ttl"`
 	// how long the member issues without hearing from a leader; default: the value of x509_ttl
 	MaxStaleness time.Duration `yaml:"max_staleness"`
 	CA           CA            `yaml:"ca"`
@@ -279,6 +282,9 @@ func (c *Server) check() *faults {
 	}
 	if len(c.CA.OldKeys) > 0 && c.CA.Key == "" {
 		f.add("ca.old_keys requires ca.key. Set ca.key to the key that you are rotating to")
+	}
+	if d := c.MaxSecretTTL; d != 0 && d < time.Minute {
+		f.add("max_secret_ttl is %s, but must be at least 1m. To allow any lifetime, remove the line", typed.Format(d))
 	}
 	c.Seal.validate(&f)
 	for _, p := range c.Cluster.Peers {

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/mesh/meshoff"
+	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/redact"
@@ -268,6 +269,9 @@ func sharedSettings(c *config.Server) map[string]string {
 	}
 	if c.CA.JWTAlgorithm != "ES256" {
 		all["ca.jwt_algorithm"] = c.CA.JWTAlgorithm
+	}
+	if c.MaxSecretTTL > 0 {
+		all["max_secret_ttl"] = typed.Format(c.MaxSecretTTL)
 	}
 	maps.DeleteFunc(all, func(_, value string) bool { return value == "" })
 	return all

@@ -51,7 +51,7 @@ type expiringSecrets struct {
 }
 
 func (m *member) scanSecrets() (secretexpiry.Result, error) {
-	return secretexpiry.Scan(context.Background(), m.store, m.td, m.hooks.now())
+	return secretexpiry.Scan(context.Background(), m.store, m.td, m.hooks.now(), 0)
 }
 
 func (e *expiringSecrets) collect(set metrics.Sink, records int, now time.Time) {

@@ -214,7 +214,7 @@ func (m *member) replicate(ctx context.Context) error {
 		},
 		Issuing: server.Issuing{
 			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
-			MeshCluster: c.Kubernetes.MeshCluster(), WIT: c.Drafts.WIT,
+			MeshCluster: c.Kubernetes.MeshCluster(), WIT: c.Drafts.WIT, MaxSecretTTL: c.MaxSecretTTL,
 		},
 		NodeVerifiers: m.nodeVerifiers,
 		Nodes:         replicatedState{m.store, m.store.Writer(m.node)},

@@ -144,6 +144,7 @@ type Issuing struct {
 	ForgetAgentsAfter  time.Duration // see census.Config
 	MeshCluster        string        // see directory.Config
 	WIT                bool          // sign WIT-SVIDs
+	MaxSecretTTL       time.Duration // see secrets.Config
 }
 
 // Disk gives access to what this member stores outside the replicated state. Only Keep is required.

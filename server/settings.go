@@ -33,6 +33,7 @@ var sharedSettings = []sharedSetting{
 		"leader"},
 	{"ca.jwt_algorithm", checkup.Warning, "The algorithm of the next JWT key depends on which member is the leader"},
 	{"x509_hashed_subject", checkup.Warning, "Whether an SVID has a subject depends on which member signs it"},
+	{"max_secret_ttl", checkup.Warning, "How long a new secret may last depends on which member receives it"},
 	{"audit.syslog", checkup.Warning, "A member without this setting sends no audit records to the collector"},
 	{"x509pop", checkup.Warning, "A member without this setting cannot attest machines by certificate"},
 	{machineRootsSetting, checkup.Warning, "Whether a machine can attest depends on which members it reaches"},

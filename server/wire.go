@@ -244,7 +244,7 @@ func (s *Server) makeServices() (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope:   secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		ProveUntil: s.issuance.ProveUntil, Writes: handedOut, Copies: s.copies,
+		ProveUntil: s.issuance.ProveUntil, Writes: handedOut, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
 		Reserved: secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
 				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {

@@ -23,7 +23,7 @@ import (
 
 // PutSecret adds a version.
 func (s *Service) PutSecret(ctx context.Context, req *secretv1.PutRequest) (*secretv1.PutResponse, error) {
-	if err := checkPut(req); err != nil {
+	if err := s.checkPut(req); err != nil {
 		return nil, err
 	}
 	resp, err := s.put(ctx, req, rpc.CallOf(ctx).Name())
@@ -157,7 +157,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		}
 	}
 	now := s.cfg.Clock.Latest()
-	found, err := secretexpiry.Scan(ctx, s.cfg.State, s.cfg.TrustDomain, now)
+	found, err := secretexpiry.Scan(ctx, s.cfg.State, s.cfg.TrustDomain, now, s.cfg.MaxTTL)
 	if err != nil {
 		x.Add(checkup.Error, "secrets", "this member cannot read the secrets: "+err.Error(),
 			"check the member's log and disk")
@@ -165,6 +165,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	// The notices come last, so that a full report omits them and not the warnings.
 	examineLongLived(ctx, x, found.LongLived, now)
 	s.cfg.Planner.ExaminePolicies(ctx, x)
+	s.examineMaxTTL(ctx, x, found.TooLong)
 	examineExpired(ctx, x, found.Expired)
 	examineShortLived(ctx, x, found.ShortLived, now)
 }

@@ -13,12 +13,12 @@ import (
 	"countersign.io/countersign/server/internal/finding"
 )
 
-// How many secrets of each kind the check lists. The notices, their summaries and the eight notices about policies must
-// fit into checkup.MaxFindings, because more findings than that cause a warning.
+// How many secrets of each kind the check lists. The notices, their summaries, the eight notices about policies and the
+// one about max_secret_ttl must fit into checkup.MaxFindings, because more findings than that cause a warning.
 const (
 	maxLongLived  = 7
 	maxShortLived = 3
-	maxExpired    = 7
+	maxExpired    = 6
 )
 
 func examineLongLived(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret, now time.Time) {

@@ -145,8 +145,8 @@ func TestManyExpiries(t *testing.T) {
 		f.add(fmt.Sprintf("bank/%02d/expired", i), day, 0)
 		f.add(fmt.Sprintf("bank/%02d/short", i), day, time.Hour)
 	}
-	const policyNotices = 8
-	if got, x := f.examine(t.Context()); len(x.Findings)+policyNotices > checkup.MaxFindings {
+	const otherNotices = 8 + 1 // about policies, and about max_secret_ttl
+	if got, x := f.examine(t.Context()); len(x.Findings)+otherNotices > checkup.MaxFindings {
 		t.Errorf("got these notices, want few enough that they cause no warning:\n%s", got)
 	}
 

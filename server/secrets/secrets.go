@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/server/rules"
 )
 
-// Config is what a Service needs. Only Copies and Reserved are optional.
+// Config is what a Service needs. Only Copies, Reserved and MaxTTL are optional.
 type Config struct {
 	peers.Self
 	State    State
@@ -44,6 +44,8 @@ type Config struct {
 	// ScanLog is that of rules.Service.
 	ScanLog  func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
 	Reserved Reserved
+	// MaxTTL is the longest lifetime of a new version. If it is zero, a version need not expire.
+	MaxTTL time.Duration
 }
 
 // Reserved holds the services for the names under the reserved prefixes.

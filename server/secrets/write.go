@@ -45,7 +45,7 @@ func (s *Service) admitWrite(ctx context.Context, p Principal,
 	if g, err = s.Authorize(p, req.GetName(), secret.Write); err != nil {
 		return g, e, err
 	}
-	if err := checkPut(req); err != nil {
+	if err := s.checkPut(req); err != nil {
 		return g, e, err
 	}
 	// The check that follows the record then sees every denial and ban that was acknowledged before this call.
@@ -63,7 +63,7 @@ func (s *Service) catchUp(ctx context.Context) error {
 	return nil
 }
 
-func checkPut(req *secretv1.PutRequest) error {
+func (s *Service) checkPut(req *secretv1.PutRequest) error {
 	if err := checkStatic(req.Name); err != nil {
 		return err
 	}
@@ -71,6 +71,9 @@ func checkPut(req *secretv1.PutRequest) error {
 		return fmt.Errorf("%w: a TTL of %d seconds is out of range. Use up to 100 years, or 0 for a value that does "+
 			"not expire",
 			identity.ErrInvalid, req.TtlSeconds)
+	}
+	if err := s.checkMaxTTL(req); err != nil {
+		return err
 	}
 	return secret.CheckValue(req.Name, len(req.Value))
 }

@@ -20,6 +20,7 @@ import (
 func (a *admin) secretImport() *cobra.Command {
 	var files []string
 	var opts secretfile.Options
+	var ttl time.Duration
 	var replace, dry, strict bool
 	cmd := &cobra.Command{
 		Use: "import -f FILE", Short: "Import Kubernetes Secret manifests, or an export of Vault's KV version 2",
@@ -30,18 +31,21 @@ NAMESPACE/NAME/KEY. Service account tokens, Helm releases, empty values and othe
 
 An export is JSON: an object that maps each path to the output of "vault kv get -format=json", or to its data. One such
 output alone needs --name. Each path becomes one secret, whose value is the JSON object. A deletion_time becomes
-its expiry. Warnings name what is not kept, such as labels and custom_metadata.
+its expiry, unless --ttl is sooner. Warnings name what is not kept, such as labels and custom_metadata.
 
 The whole file is checked before anything is written. Secrets that exist are kept, so an import that was interrupted
 can be repeated. --overwrite reads them, which is audited, and adds a version to those that differ.`,
 		Example: `  kubectl get secrets -n shop -o yaml | countersign secret import -f - --prefix prod/ --dry-run
   vault kv get -format=json secret/shop/db | countersign secret import -f - --name shop/db
-  countersign secret import -f export.json --overwrite`,
+  countersign secret import -f export.json --overwrite --ttl 720h`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(files) != 1 {
 				return fmt.Errorf("%w: -f is required exactly once. Give a file, or - for standard input",
 					identity.ErrInvalid)
+			}
+			if err := checkSecretTTL(ttl); err != nil {
+				return err
 			}
 			file, err := readExport(cmd, files[0], opts)
 			if err != nil {
@@ -49,9 +53,13 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 			}
 			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				im := secretimport.Importer{
-					Client: adminv1.NewSecretsClient(conn), Limit: a.oneCall, Progress: importProgress(cmd),
+					Client: adminv1.NewSecretsClient(conn), Limit: a.oneCall, Progress: importProgress(cmd), TTL: ttl,
 				}
 				steps, err := im.Plan(ctx, file.Secrets, replace)
+				lostAlerts := lostAlertWarnings(steps)
+				warn(cmd, lostAlerts...)
+				file.Notes = append(file.Notes, lostAlerts...)
+
 				if err == nil && strict {
 					n := len(file.Skipped) + len(file.Notes)
 					if slices.ContainsFunc(steps, isKept) {
@@ -79,6 +87,7 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 	f.StringVar(&opts.Prefix, "prefix", "", "put all names below this prefix, such as prod/")
 	f.StringVar(&opts.Namespace, "namespace", "", "the namespace of manifests that name none")
 	f.StringVar(&opts.Name, "name", "", "the name for a single output of vault kv get, which holds no path")
+	f.DurationVar(&ttl, "ttl", 0, "the new versions expire after this time at the latest (default no limit)")
 	f.BoolVar(&replace, "overwrite", false, "add a version to secrets that exist with another value")
 	f.BoolVar(&strict, "strict", false, strictUsage)
 	f.BoolVar(&dry, "dry-run", false, "show what the command would do, and change nothing")
@@ -89,6 +98,16 @@ const keptWarning = "existing secrets were kept, and may differ from the file. T
 	"--overwrite"
 
 func isKept(s secretimport.Step) bool { return s.Action == secretimport.Keep }
+
+func lostAlertWarnings(steps []secretimport.Step) (warnings []string) {
+	for _, s := range steps {
+		if s.InheritsShortLife() {
+			warnings = append(warnings, lostAlertWarning(s.Name, time.Until(s.Expires))+
+				` Before then, store a new version with "countersign secret put NAME"`)
+		}
+	}
+	return warnings
+}
 
 func readExport(cmd *cobra.Command, name string, opts secretfile.Options) (*secretfile.File, error) {
 	data, err := readInput(cmd, name, secretfile.MaxBytes)

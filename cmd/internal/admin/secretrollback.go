@@ -13,6 +13,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/secretexpiry"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 func (a *admin) secretRollback() *cobra.Command {
@@ -80,8 +82,18 @@ func rollBackSecret(ctx context.Context, cmd *cobra.Command, conn grpc.ClientCon
 		if req.TtlSeconds, err = secondsLeft(ctx, conn, earlier); err != nil {
 			return nil, err
 		}
+		if left := time.Duration(req.TtlSeconds) * time.Second; secretexpiry.LosesAlert(left) {
+			if err := warnFirst(cmd, lostAlertWarning(to.Name, left)+" To choose a lifetime, add --ttl"); err != nil {
+				return nil, err
+			}
+		}
 	}
 	return c.PutSecret(ctx, req)
+}
+
+func lostAlertWarning(name string, left time.Duration) string {
+	return fmt.Sprintf("the new version of secret %s inherits an expiry in %s. No alert fires before it expires, "+
+		"because that is less than a week.", name, prose.Duration(left))
 }
 
 // secondsLeft asks the member for the time, because a wrong clock on the admin's machine would move the expiry.

@@ -133,7 +133,8 @@ stopped when that login expires or is refused, unless --on-change is none. Each 
 when the agent restarts. When exec stops the program, it also stops all processes that the program has started.
 
 --template and --template-file put secrets into a text, such as a URL or a configuration file. They replace each
-${countersign:NAME|ENCODING} or ${countersign:NAME#FIELD|ENCODING}, where ENCODING is json, yaml, url, base64 or raw.
+${countersign:NAME|ENCODING} or ${countersign:NAME#FIELD|ENCODING}, where ENCODING is json, yaml, xml, properties,
+shell, url, base64 or raw.
 The result is treated like a secret of --secret or --secret-file. docs/secrets/templates.md is the guide.
 
 All replicas of a service learn of a new version at the same moment. --spread makes each wait a random part of that

@@ -11,5 +11,5 @@ import (
 
 func TestMain(m *testing.M) {
 	harness.Main(m, "browser", "envoy", "nginx", "node", "pebble", "rsyslog", "seaweedfs", "vault", "verifiers",
-		"mkdocs", "apt:curl", "apt:apache2-bin", "apt:libapache2-mod-auth-openidc")
+		"mkdocs", "apt:curl", "apt:jq", "apt:apache2-bin", "apt:libapache2-mod-auth-openidc")
 }

@@ -30,7 +30,7 @@ type State interface {
 	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
 }
 
-// Secret is a secret's name with the expiry of its newest version.
+// Secret is a secret's name with the expiry of one version, which is the newest except in Result.TooLong.
 type Secret struct {
 	Name      string
 	ExpiresAt time.Time
@@ -42,10 +42,29 @@ type Result struct {
 	LongLived, ShortLived []Secret
 	// Expired is ordered by name, and does not depend on the policies.
 	Expired []Secret
+	// TooLong has an element for each unexpired version whose lifetime exceeds the limit. It is ordered by name.
+	TooLong []Secret
+}
+
+// Exceeds reports whether a lifetime is longer than the limit. For both, zero means for ever.
+func Exceeds(life, limit time.Duration) bool {
+	return limit > 0 && (life == 0 || life > limit)
+}
+
+// LosesAlert reports whether a version with this lifetime counts as short-lived, so that no alert fires before it
+// expires. Zero means for ever.
+func LosesAlert(life time.Duration) bool { return life != 0 && life < shortLife }
+
+func lifetime(v secret.Version) time.Duration {
+	if v.ExpiresAt.IsZero() {
+		return 0
+	}
+	return v.ExpiresAt.Sub(v.CreatedAt)
 }
 
 // Scan reads the records of all secrets, without their values. If ctx ends, it returns what it has found so far.
-func Scan(ctx context.Context, state State, td spiffeid.TrustDomain, now time.Time) (Result, error) {
+func Scan(ctx context.Context, state State, td spiffeid.TrustDomain, now time.Time,
+	maxTTL time.Duration) (Result, error) {
 	var r Result
 	readers := newReaders(state, td)
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
@@ -54,14 +73,20 @@ func Scan(ctx context.Context, state State, td spiffeid.TrustDomain, now time.Ti
 			return Result{}, err
 		}
 		for _, s := range page {
+			for _, v := range s.Versions {
+				if Exceeds(lifetime(v), maxTTL) && !v.Expired(now) {
+					r.TooLong = append(r.TooLong, Secret{s.Name, v.ExpiresAt})
+				}
+			}
+
 			v := s.Newest()
-			found, life := Secret{s.Name, v.ExpiresAt}, v.ExpiresAt.Sub(v.CreatedAt)
+			found, life := Secret{s.Name, v.ExpiresAt}, lifetime(v)
 			soon := !v.ExpiresAt.IsZero() && v.ExpiresAt.Sub(now) <= min(life/lifeParts, maxLead)
 			switch {
 			case v.Expired(now):
 				r.Expired = append(r.Expired, found)
 			case !soon || !readers.exist(s.Name):
-			case life < shortLife:
+			case LosesAlert(life):
 				r.ShortLived = append(r.ShortLived, found)
 			default:
 				r.LongLived = append(r.LongLived, found)

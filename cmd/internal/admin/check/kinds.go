@@ -77,7 +77,8 @@ var Kinds = []Kind{
 		"intentions that have no effect or override others, and limits that are nearly reached"},
 	{"secrets", "countersign secret list",
 		"secret policies that have no effect or override others, limits that are nearly reached, secrets that " +
-			"have expired or will soon, cached values served after an error, and lost versions of Kubernetes " +
+			"have expired or will soon, versions that exceed max_secret_ttl, " +
+			"cached values served after an error, and lost versions of Kubernetes " +
 			"encryption keys"},
 	{"databases", "countersign database list",
 		"databases in which no login can be created, " +

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/admin/secretfile"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/secret"
 )
 
@@ -44,16 +45,48 @@ type Step struct {
 	Name   string `json:"name"`
 	Action string `json:"action"`
 	Bytes  int    `json:"bytes"`
-	// Expires is the expiry that the file gives. It is zero if there is none, or if the secret is kept.
+	// Expires is the expiry that the file or the TTL gives. It is zero if there is none, or if the secret is kept.
 	Expires time.Time `json:"expires_at,omitzero"`
 
 	value []byte
-	after uint64 // the newest version when the plan was made
+	after uint64        // the newest version when the plan was made
+	ttl   time.Duration // the importer's TTL, if Expires comes from it
+}
+
+func (s Step) writes() bool { return s.Action == Create || s.Action == Overwrite }
+
+// lifetime is the TTL with which to write the version now. It is zero if the version never expires.
+func (s Step) lifetime() time.Duration {
+	if s.ttl > 0 || s.Expires.IsZero() {
+		return s.ttl
+	}
+	return max(time.Second, time.Until(s.Expires))
+}
+
+// InheritsShortLife reports whether the step writes a version whose expiry in the file is too near for an alert.
+func (s Step) InheritsShortLife() bool {
+	return s.writes() && s.ttl == 0 && secretexpiry.LosesAlert(s.lifetime())
+}
+
+// changesExpiry reports whether the stored secret needs a new version even if it has the right value. A TTL is only an
+// upper limit, because each repeated import would otherwise add a version.
+func (s Step) changesExpiry(old *adminv1.SecretInfo) bool {
+	if s.Expires.IsZero() {
+		return false
+	}
+	if old.ExpiresAt == nil {
+		return true
+	}
+
+	excess := old.ExpiresAt.AsTime().Sub(s.Expires)
+	return excess > expiryTolerance || (s.ttl == 0 && excess < -expiryTolerance)
 }
 
 // Importer writes secrets to a member.
 type Importer struct {
 	Client adminv1.SecretsClient
+	// TTL is the longest lifetime of the new versions, or zero for no limit.
+	TTL time.Duration
 	// Limit sets the deadline of each call.
 	Limit client.Limit
 	// Progress begins a stage of so many steps. at counts those that are done, and end ends the stage.
@@ -85,13 +118,17 @@ func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replac
 		at(i)
 		old := existing[s.Name]
 		st := Step{Name: s.Name, Bytes: len(s.Value), Expires: s.Expires, value: s.Value, after: old.GetVersion()}
+		if secretexpiry.Exceeds(st.lifetime(), im.TTL) {
+			st.ttl, st.Expires = im.TTL, time.Now().Add(im.TTL).UTC().Truncate(time.Second)
+		}
+
 		switch {
 		case old == nil:
 			st.Action = Create
 			total++
 		case !replace:
 			st.Action, st.Expires = Keep, time.Time{}
-		case old.Expired, !s.Expires.IsZero() && s.Expires.Sub(old.ExpiresAt.AsTime()).Abs() > expiryTolerance:
+		case old.Expired, st.changesExpiry(old):
 			st.Action = Overwrite
 		default:
 			got, err := client.Call(ctx, im.Limit, im.Client.GetSecret, &secretv1.GetRequest{Name: s.Name})
@@ -148,31 +185,45 @@ func (im Importer) Try(ctx context.Context, preview adminv1.PreviewClient, steps
 // each calls put for the steps that change something, and counts the calls that succeeded.
 func (im Importer) each(ctx context.Context, stage string, steps []Step,
 	put func(*secretv1.PutRequest) error) (done, all int, _ error) {
-	steps = slices.DeleteFunc(slices.Clone(steps), func(s Step) bool {
-		return s.Action == Keep || s.Action == Unchanged
-	})
+	steps = slices.DeleteFunc(slices.Clone(steps), func(s Step) bool { return !s.writes() })
+	if len(steps) == 0 {
+		return 0, 0, nil
+	}
 	at, end := im.Progress(stage, len(steps))
 	defer end()
+
+	var written atomic.Int64
+	write := func(s Step) error {
+		ttl := int64(s.lifetime() / time.Second)
+		req := &secretv1.PutRequest{Name: s.Name, Value: s.value, IfVersion: &s.after, TtlSeconds: ttl}
+		if err := put(req); err != nil {
+			return within(err, stage+" "+s.Name)
+		}
+		written.Add(1)
+		return nil
+	}
+
+	// The version that lasts longest goes first and alone, so that nothing is written if it exceeds max_secret_ttl.
+	longest := 0
+	for i, s := range steps {
+		if secretexpiry.Exceeds(s.lifetime(), steps[longest].lifetime()) {
+			longest = i
+		}
+	}
+	steps[0], steps[longest] = steps[longest], steps[0]
+	if err := write(steps[0]); err != nil {
+		return 0, len(steps), err
+	}
+
 	// After a failure no put begins, but those under way may finish.
 	group, failed := errgroup.WithContext(ctx)
 	group.SetLimit(writers)
-	var written atomic.Int64
-	for _, s := range steps {
+	for _, s := range steps[1:] {
 		if failed.Err() != nil {
 			break
 		}
 		at(int(written.Load()))
-		group.Go(func() error {
-			req := &secretv1.PutRequest{Name: s.Name, Value: s.value, IfVersion: &s.after}
-			if !s.Expires.IsZero() {
-				req.TtlSeconds = max(1, int64(time.Until(s.Expires)/time.Second)) // 0 would mean for ever
-			}
-			if err := put(req); err != nil {
-				return within(err, stage+" "+s.Name)
-			}
-			written.Add(1)
-			return nil
-		})
+		group.Go(func() error { return write(s) })
 	}
 	err := group.Wait()
 	if done = int(written.Load()); done < len(steps) {

@@ -1,0 +1,81 @@
+//go:build integration
+
+package consumers
+
+import (
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+// exportByTheManual runs the script of the guide to secrets.
+func (v *realVault) exportByTheManual(policy string) ([]byte, error) {
+	page, err := os.ReadFile("../docs/secrets/secrets.md")
+	script := regexp.MustCompile("(?s)`export.sh`.*?```shell\n(.*?)```").FindSubmatch(page)
+	if script == nil {
+		v.t.Fatalf("the guide has no export script (%v)", err)
+	}
+
+	v.do(http.MethodPut, "sys/policies/acl/export", map[string]any{"policy": policy}, nil)
+	token, err := os.ReadFile(v.token)
+	if err != nil {
+		v.t.Fatal(err)
+	}
+
+	cmd := exec.CommandContext(v.t.Context(), "bash", "-c",
+		"VAULT_TOKEN=$(vault token create -policy export -field token)\n"+string(script[1]))
+	cmd.Env = []string{
+		"PATH=" + cluster.Tool("vault/bin") + ":" + os.Getenv("PATH"), "HOME=" + v.dir,
+		"VAULT_ADDR=https://" + v.address, "VAULT_CACERT=" + v.caFile, "VAULT_TOKEN=" + string(token),
+	}
+	cmd.Stderr = v.t.Output()
+	return cmd.Output()
+}
+
+func TestVaultExport(t *testing.T) {
+	t.Parallel()
+	v := startVault(t)
+	w := harness.NewWorld(t, 1, "max_secret_ttl: 90d\n")
+	v.do(http.MethodPost, "secret/metadata/brief", map[string]any{"delete_version_after": "48h"}, nil)
+	names := []string{"brief", "shop", "shop/db", "shop/payments/key"}
+	for _, name := range append([]string{"deleted"}, names...) {
+		v.do(http.MethodPost, "secret/data/"+name, map[string]any{"data": map[string]any{"of": name}}, nil)
+	}
+	v.do(http.MethodDelete, "secret/data/deleted", nil, nil)
+
+	const readAll = `path "secret/*" {capabilities = ["read", "list"]}` + "\n"
+	partial, err := v.exportByTheManual(readAll + `path "secret/data/shop/db" {capabilities = ["deny"]}`)
+	if err == nil || len(partial) > 0 {
+		t.Errorf("with one secret denied, the script printed %q (%v), want a failure and no output", partial, err)
+	}
+	export, err := v.exportByTheManual(readAll)
+	if err != nil {
+		t.Fatal(err)
+	}
+	file := filepath.Join(t.TempDir(), "export.json")
+	harness.WriteFile(t, file, export)
+
+	// Neither refusal writes anything, although the secret "brief" is within the limit.
+	for flags, want := range map[string]string{"": "Use --ttl 90d", "--ttl 90d --strict": "brief inherits an expiry"} {
+		r := w.Countersign([]string{"COUNTERSIGN_ADMIN_SOCKET=" + w.Members[0].Socket},
+			append([]string{"secret", "import", "-f", file}, strings.Fields(flags)...)...)
+		if !strings.Contains(r.Errs, want) {
+			t.Errorf("with the flags %q, the import printed %q, want %q in it", flags, r.Errs, want)
+		}
+	}
+	if got := w.MustAdmin("secret", "import", "-f", file, "--ttl", "90d"); !strings.Contains(got, "4 created") {
+		t.Errorf("the import printed %q, want 4 secrets created", got)
+	}
+	for _, name := range names {
+		if got, want := w.MustAdmin("secret", "get", name), `{"of":"`+name+`"}`; got != want {
+			t.Errorf("the secret %s is %q, want %q", name, got, want)
+		}
+	}
+}

@@ -1,0 +1,50 @@
+//go:build integration
+
+package secrets
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+// TestMaxSecretTTL turns the limit on member by member, in a cluster that has a secret without an expiry.
+func TestMaxSecretTTL(t *testing.T) {
+	t.Parallel()
+	b := harness.NewBroker(t, harness.Bin, 3, "")
+	b.Sh("printf s3cret | countersign secret put shop/old")
+	b.Sh("countersign secret policy set shop/ --id 'spiffe://%s/*' --can read,write", b.TrustDomain)
+	b.Sh("countersign transit create cards")
+
+	for i, m := range b.Members {
+		file := filepath.Join(m.Dir, "server.yaml")
+		settings, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		m.Stop()
+		harness.WriteFile(t, file, append(settings, "\nmax_secret_ttl: 30d\n"...))
+		if err := b.RestartMember(b.Ctx, m); err != nil {
+			t.Fatal(err)
+		}
+
+		b.Eventually("check counts the old version, and warns while the members differ", func() error {
+			got := b.Countersign([]string{"COUNTERSIGN_ADMIN_SOCKET=" + m.Socket}, "check", "-o", "json").Out
+			differs := strings.Contains(got, "the setting max_secret_ttl is not set")
+			if differs != (i < len(b.Members)-1) || !strings.Contains(got, "1 stored version exceeds") {
+				return errors.New(got)
+			}
+			return nil
+		})
+	}
+
+	if got := b.Sh("countersign-agent secret get shop/old"); got != "s3cret" {
+		t.Errorf("the old secret is %q, want s3cret", got)
+	}
+	b.Refused("printf s3cret | countersign-agent secret put shop/new", "Use --ttl 30d")
+	b.Sh("printf s3cret | countersign-agent secret put shop/new --ttl 30d")
+}
