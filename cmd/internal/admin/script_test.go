@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -118,7 +119,7 @@ func scrape(_ *testing.T, ts *testscript.TestScript, args []string) {
 	}
 	host, err := os.Hostname()
 	ts.Check(err)
-	if len(host) > 3 && strings.Contains(text, host) {
+	if strings.Contains(text, host) && !compiledIn(ts, host) {
 		ts.Fatalf("the metrics contain the host name %q", host)
 	}
 	post, err := http.Post(url, "text/plain", strings.NewReader("x"))
@@ -127,6 +128,18 @@ func scrape(_ *testing.T, ts *testscript.TestScript, args []string) {
 	if post.StatusCode != http.StatusMethodNotAllowed {
 		ts.Fatalf("POST: %s", post.Status)
 	}
+}
+
+// compiledIn reports whether one of the two programs contains the text. A host can have a name such as "work" or
+// "leader", which the metrics contain on every host.
+func compiledIn(ts *testscript.TestScript, text string) bool {
+	return slices.ContainsFunc([]string{"countersign", "countersign-agent"}, func(name string) bool {
+		path, err := exec.LookPath(name)
+		ts.Check(err)
+		program, err := os.ReadFile(path)
+		ts.Check(err)
+		return bytes.Contains(program, []byte(text))
+	})
 }
 
 // validJWKS is "valid-jwks". It checks that go-jose finds exactly one valid key in the last stdout.
