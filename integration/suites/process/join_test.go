@@ -172,7 +172,11 @@ func TestStartJoinBrokenOff(t *testing.T) {
 				_, err := os.Stat(p.Data(step))
 				return err == nil
 			}
-			for !reached() && !proc.Exited() && w.Ctx.Err() == nil {
+			for !reached() {
+				if proc.Exited() || w.Ctx.Err() != nil {
+					proc.Kill()
+					t.Fatalf("the joining member never reached the step %s: %s", step, out.String())
+				}
 				time.Sleep(50 * time.Microsecond)
 			}
 			proc.Kill()

@@ -202,7 +202,8 @@ func TestRotationLeaderDies(t *testing.T) {
 // deadline passes.
 func TestRotationAgentStopped(t *testing.T) {
 	t.Parallel()
-	r := newRotation(t, shortLives)
+	// The taint replaces the SVIDs, so they can last long enough for handshakes to survive a stall of the machine.
+	r := newRotation(t, "x509_ttl: 2m\njwt_ttl: 8s\nmax_staleness: 1m\n")
 	extra, err := r.StartAgent(r.Ctx, "test/node-3")
 	if err != nil {
 		t.Fatal(err)
@@ -210,7 +211,8 @@ func TestRotationAgentStopped(t *testing.T) {
 	extra.Kill()
 	r.MustAdmin("bundle", "rotate", "--taint")
 	s := r.Reaches("x509", "the rotation waits for the agent", func(s harness.RotationStatus) bool {
-		return s.Phase == "activate" && s.Gate.Ready == s.Gate.Total-1 && len(s.Gate.Waiting) == 1
+		return s.Phase == "activate" && s.Gate.Ready == s.Gate.Total-1 && len(s.Gate.Waiting) == 1 &&
+			strings.Contains(s.Gate.Waiting[0].Because, "connected")
 	})
 	gone := s.Gate.Waiting[0].Name
 	printed, err := harness.ParseRotationStatus(r.MustAdmin("bundle", "status", "--kind", "x509", "-o", "json"))

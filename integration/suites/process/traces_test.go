@@ -36,7 +36,7 @@ type spanReceiver struct {
 	hanging atomic.Int32 // exports that it has left without an answer
 
 	mu    sync.Mutex
-	raw   []byte
+	text  string // see textOf
 	spans []*tracev1.Span
 }
 
@@ -54,8 +54,21 @@ func (c *spanReceiver) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.raw = append(c.raw, body...)
+	c.text += textOf(&data)
 	c.spans = append(c.spans, data.ResourceSpans[0].ScopeSpans[0].Spans...)
+}
+
+// textOf returns all fields of an export except the IDs of traces and spans, with the times as decimal numbers. On the
+// wire, those IDs and times are arbitrary bytes, which can spell the start of a token by chance.
+func textOf(data *tracev1.TracesData) string {
+	data = proto.CloneOf(data)
+	for _, s := range data.ResourceSpans[0].ScopeSpans[0].Spans {
+		s.TraceId, s.SpanId, s.ParentSpanId = nil, nil, nil
+		for _, link := range s.Links {
+			link.TraceId, link.SpanId = nil, nil
+		}
+	}
+	return data.String()
 }
 
 // tree draws a span and its descendants, and lists them by their last name.
@@ -206,8 +219,11 @@ func TestTraces(t *testing.T) {
 		return strings.HasPrefix(tree, "agent.renew\n  agent.attest\n") && strings.Contains(tree, "member.sign")
 	})
 	c.mu.Lock()
-	if bytes.Contains(c.raw, []byte("eyJ")) || bytes.Contains(c.raw, []byte(token[len(token)-20:])) {
+	if strings.Contains(c.text, "eyJ") || strings.Contains(c.text, token[len(token)-20:]) {
 		t.Error("a span holds a token")
+	}
+	if !strings.Contains(c.text, request) {
+		t.Errorf("the text that was searched for tokens lacks the request %s, want all attributes in it", request)
 	}
 	c.mu.Unlock()
 
