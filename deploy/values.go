@@ -8,6 +8,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/santhosh-tekuri/jsonschema/v6"
 	yamlv3 "go.yaml.in/yaml/v3"
@@ -83,26 +84,37 @@ func Set(values map[string]any, setting string) (map[string]any, error) {
 	return Merge(values, v.(map[string]any)), nil
 }
 
-// checkValues validates the values against the chart's values.schema.json. Its error names every fault, and where it
-// is.
-func checkValues(values map[string]any) error {
+// valuesSchema compiles the chart's values.schema.json on first use.
+var valuesSchema = sync.OnceValues(func() (*jsonschema.Schema, error) {
 	raw, err := files.ReadFile("chart/values.schema.json")
 	if err != nil {
-		return fmt.Errorf("reading the embedded chart: %w", err)
+		return nil, fmt.Errorf("reading the embedded chart: %w", err)
 	}
 	doc, err := jsonschema.UnmarshalJSON(bytes.NewReader(raw))
 	if err != nil {
-		return fmt.Errorf("reading the embedded chart's schema: %w", err)
+		return nil, fmt.Errorf("reading the embedded chart's schema: %w", err)
 	}
+
 	c := jsonschema.NewCompiler()
 	c.UseLoader(jsonschema.SchemeURLLoader{}) // it refers to nothing else, and nothing is fetched
 	if err := c.AddResource("values.schema.json", doc); err != nil {
-		return fmt.Errorf("reading the embedded chart's schema: %w", err)
+		return nil, fmt.Errorf("reading the embedded chart's schema: %w", err)
 	}
 	schema, err := c.Compile("values.schema.json")
 	if err != nil {
-		return fmt.Errorf("reading the embedded chart's schema: %w", err)
+		return nil, fmt.Errorf("reading the embedded chart's schema: %w", err)
 	}
+	return schema, nil
+})
+
+// checkValues validates the values against the chart's values.schema.json. Its error names every fault, and where it
+// is.
+func checkValues(values map[string]any) error {
+	schema, err := valuesSchema()
+	if err != nil {
+		return err
+	}
+
 	// Convert to JSON, because the schema expects JSON numbers.
 	asJSON, err := yaml.Marshal(values)
 	if err == nil {

@@ -58,7 +58,7 @@ func checkFunc(t *testing.T, s source, d *ast.FuncDecl) {
 }
 
 // checkVars allows what does not change: tables (see TestHouseTablesAreConstant), sentinel errors, compiled
-// expressions, embedded files, interface assertions, and the linker's version.
+// expressions, results that are computed once, embedded files, interface assertions, and the linker's version.
 func checkVars(t *testing.T, s source, d *ast.GenDecl) {
 	for _, spec := range d.Specs {
 		v := spec.(*ast.ValueSpec)
@@ -93,7 +93,7 @@ func allowedValue(e ast.Expr) bool {
 		return false
 	}
 	switch fmt.Sprint(name(call.Fun)) {
-	case "errors.New", "fmt.Errorf", "regexp.MustCompile", "base64.RawURLEncoding.Strict":
+	case "errors.New", "fmt.Errorf", "regexp.MustCompile", "base64.RawURLEncoding.Strict", "sync.OnceValues":
 		return true
 	}
 	return false
