@@ -31,12 +31,16 @@ func bootACMEHost(t *testing.T, accountFlags string) *acmeHost {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 	t.Cleanup(cancel)
 	dir := t.TempDir()
-	files := []string{"testdata/acmehosts/steps", filepath.Join(harness.Bin, "countersign")}
-	if path := os.Getenv("ACME_SH"); path != "" {
-		files = append(files, path)
-	}
-	if out, err := exec.Command("cp", append(files, dir)...).CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+	for name, path := range map[string]string{
+		"steps": "testdata/acmehosts/steps", "countersign": filepath.Join(harness.Bin, "countersign"),
+		"acme.sh": os.Getenv("ACME_SH"), "lego5": os.Getenv("LEGO5"),
+	} {
+		if path == "" {
+			continue
+		}
+		if out, err := exec.Command("cp", path, filepath.Join(dir, name)).CombinedOutput(); err != nil {
+			t.Fatalf("copying %s for the host: %v: %s", name, err, out)
+		}
 	}
 	if err := os.Symlink(filepath.Dir(cluster.Tool("acmehosts")), filepath.Join(dir, "tools")); err != nil {
 		t.Fatal(err)
@@ -92,7 +96,7 @@ const traefikFiles = "providers: {file: {filename: /etc/traefik/routers.yml}}\n"
 	"global: {checkNewVersion: false, sendAnonymousUsage: false}\n"
 
 func needACMEClients(t *testing.T) {
-	harness.Slow(t, "acmehosts", "acmeclients", "lego5", "proxies")
+	harness.Slow(t, "acmehosts", "acmeclients", "proxies")
 	harness.NeedCondaProgram(t, cluster.Tool("proxies/bin/traefik"))
 }
 
@@ -103,8 +107,8 @@ func TestACMEHosts(t *testing.T) {
 	needACMEClients(t)
 	for _, c := range []struct{ name, heading, install, file, more string }{
 		{name: "certbot", install: "install_certbot"},
-		{name: "lego4", heading: "lego 4", install: "install_lego acmeclients/usr/bin"},
-		{name: "lego5", heading: "lego 5", install: "install_lego lego5/bin"},
+		{name: "lego4", heading: "lego 4", install: "install_lego tools/acmeclients/usr/bin/lego"},
+		{name: "lego5", heading: "lego 5", install: "install_lego lego5"},
 		{name: "acme.sh", install: "install_acme_sh"},
 		{name: "Apache", install: "install_apache"},
 		{name: "Caddy", install: "install_caddy", file: "/etc/caddy/Caddyfile"},
@@ -113,6 +117,9 @@ func TestACMEHosts(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			if c.name == "acme.sh" && os.Getenv("ACME_SH") == "" {
 				t.Skip("set ACME_SH to the file acme.sh, which Debian 12 does not have")
+			}
+			if c.name == "lego5" && os.Getenv("LEGO5") == "" {
+				t.Skip("set LEGO5 to the absolute path of the program lego, version 5, which Debian 12 does not have")
 			}
 			h := bootACMEHost(t, "--ttl 2m --common-name App_Shop")
 			h.step(c.install)
