@@ -26,8 +26,10 @@ var directed = map[string]struct {
 }
 
 func TestDirected(t *testing.T) {
+	skipUnlessLong(t)
 	for name, d := range directed {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Themes: d.themes, Favourite: ids[0],
 				Directed: name, Site: name == revokeAtASite,

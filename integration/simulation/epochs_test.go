@@ -30,8 +30,10 @@ type historyBreak struct {
 // TestBreaksInHistory revokes one ID, deletes the revocation of another and blocks a third, and then breaks the
 // history. The owners must be served, check must report exactly the real losses, and repeating the changes must work.
 func TestBreaksInHistory(t *testing.T) {
+	skipUnlessLong(t)
 	run := func(name string, b historyBreak, oldLevel bool) {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, OldLevel: oldLevel, Break: &b,
 			})

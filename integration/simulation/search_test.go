@@ -27,6 +27,7 @@ var (
 	searchFor = flag.Duration("simulate", 0, "run random schedules for this long, instead of a few fixed ones")
 	onlySeed  = flag.Uint64("simulate.seed", 0, "repeat the schedule of this seed")
 	fixed     = flag.Int("simulate.fixed", 0, "run the schedules of so many seeds, from 1")
+	runLong   = flag.Bool("simulate.long", false, "also run the written schedules, which take too long for make test")
 	shrinkFor = flag.Duration("simulate.shrink", time.Minute, "how long to try to shorten a schedule that fails")
 	showLogs  = flag.Bool("simulate.log", false, "print the logs of members and agents with a failure")
 	with      = flag.String("simulate.with", "", "skip the seeds whose schedule, as printed, lacks this text")
@@ -42,6 +43,14 @@ type result struct {
 	Round              int            // the last one that began, from 1
 	Events             []string       // what happened, with its time
 	Seen               map[string]int // what was exercised, and how often
+}
+
+// skipUnlessLong moves a test from "make test" to "make simulate". CI runs both.
+func skipUnlessLong(t *testing.T) {
+	t.Helper()
+	if !*runLong {
+		t.Skip("make simulate runs it, with the flag -simulate.long")
+	}
 }
 
 func TestSimulation(t *testing.T) {

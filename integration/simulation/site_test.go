@@ -54,11 +54,13 @@ var siteFaults = map[string]fault{
 }
 
 func TestSite(t *testing.T) {
+	skipUnlessLong(t)
 	for name := range siteFaults {
 		if name == revokeInBoth { // TestDirected runs it
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Site: true, Favourite: ids[0],
 				Rounds: [][]step{{{Name: name}}},
