@@ -45,6 +45,15 @@ func TestWildcardMatchesOneLabel(t *testing.T) {
 	}
 }
 
+func TestExactHostMatchesOnlyItself(t *testing.T) {
+	h := OutsideHost{Name: "db.example.com", Port: 443}
+	for name, want := range map[string]bool{"db.example.com": true, "a.db.example.com": false, "a.example.com": false} {
+		if got := h.Matches(name, 443); got != want {
+			t.Errorf("%q matches: %t, want %t", name, got, want)
+		}
+	}
+}
+
 func FuzzOutsideHosts(f *testing.F) {
 	f.Add("DB.example.com.:5432 *.example.com:443")
 	f.Fuzz(func(t *testing.T, list string) {

@@ -49,6 +49,10 @@ func TestWhatANameOpens(t *testing.T) {
 	check("10.0.0.1", legacyAnswer(KindOutside, deny(web)), intention.ReasonDenied)
 	check("10.0.0.1", externalEndpoint(deny(web)), intention.ReasonDenied)
 	check("10.0.0.1", externalEndpoint(deny(other)), "")
+
+	unknownRules := externalEndpoint(deny(other))
+	unknownRules.EndpointOf[443][0].Rules = nil
+	check("10.0.0.1", unknownRules, reasonOutsideRules)
 }
 
 func externalEndpoint(r *identity.Intention) *Destination {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/roottest"
 )
 
 func TestPinFollowsOnlyRootsPastTheirExpiry(t *testing.T) {
@@ -78,6 +79,40 @@ func TestPinFollowsOnlyRootsPastTheirExpiry(t *testing.T) {
 		trusted = PinnedRoots(append(shown, forged), Pin(root.cert.RawSubjectPublicKeyInfo), now)
 		if got := slices.Contains(trusted, last.cert); got != c.want {
 			t.Errorf("with a forged root, the pin leads through %s: %t, want %t", name, got, c.want)
+		}
+	}
+}
+
+func TestPinLeadsOnlyToCACertificatesOfTheRightForm(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(root, link *x509.Certificate)
+		want   int
+	}{
+		"an expired cross-certificate": {func(_, _ *x509.Certificate) {}, 2},
+		"a leaf with the pinned key":   {func(root, _ *x509.Certificate) { root.IsCA = false }, 0},
+		"a leaf below the root":        {func(_, link *x509.Certificate) { link.IsCA = false }, 1},
+		"no trust domain":              {func(_, link *x509.Certificate) { link.URIs = nil }, 1},
+		"another organization":         {func(_, link *x509.Certificate) { link.Subject = pkix.Name{} }, 1},
+	} {
+		root, next := roottest.New(t), roottest.New(t)
+		der, err := x509.CreateCertificate(rand.Reader, next.Certificate, root.Certificate, next.PublicKey, root.Key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		link, err := x509.ParseCertificate(der)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		ours := pkix.Name{Organization: []string{identity.Organization}}
+		link.Subject, link.Issuer, link.URIs = ours, ours, []*url.URL{{Scheme: "spiffe", Host: "example.org"}}
+		root.Signature = nil // a pin names a key, whoever has signed its certificate
+		c.change(root.Certificate, link)
+
+		shown := []*x509.Certificate{link, link, root.Certificate}
+		got := PinnedRoots(shown, Pin(root.RawSubjectPublicKeyInfo), link.NotAfter.Add(time.Hour))
+		if len(got) != c.want {
+			t.Errorf("%s: the pin leads to %d certificates, want %d", name, len(got), c.want)
 		}
 	}
 }

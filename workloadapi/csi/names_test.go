@@ -75,6 +75,14 @@ func TestChosenNamesAndOwner(t *testing.T) {
 	}
 }
 
+func TestFileNamesAreVisibleText(t *testing.T) {
+	for name, want := range map[string]bool{"a": true, "bundle-a.crt": true, "a b": false, "a\ufffd": false} {
+		if err := checkFileName(certAttribute, name); (err == nil) != want {
+			t.Errorf("the name %q gives %v, want accepted = %t", name, err, want)
+		}
+	}
+}
+
 func TestBadNamesAndOwners(t *testing.T) {
 	w := newWorld(t)
 	n := w.start()

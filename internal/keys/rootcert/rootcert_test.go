@@ -29,6 +29,8 @@ func TestComparisons(t *testing.T) {
 		"the key under another name":     {root.Raw, root.Renamed(t).Raw, false, true},
 		"a new cluster with the old key": {newCluster(), newCluster(), false, true},
 		"the name with another key":      {root.Raw, roottest.New(t).Raw, false, false},
+		"the same damaged certificate":   {damaged, damaged, true, true},
+		"a damaged and a whole one":      {damaged[1:], root.Raw, false, false},
 		"two damaged certificates":       {damaged[1:], damaged[2:], false, false},
 	} {
 		if got := In(c.a, damaged, c.b); got != c.same {

@@ -137,3 +137,37 @@ func TestCachesAreBounded(t *testing.T) {
 		wantName(t, r, address(1), "")
 	})
 }
+
+func TestCallsWaitForSlowDNSOnlyAsLongAsTheyMust(t *testing.T) {
+	const delay = time.Second
+	lookup := func(_ context.Context, _, host string) ([]netip.Addr, error) {
+		if host != db+"." {
+			return nil, errors.New("DNS is down")
+		}
+		time.Sleep(delay)
+		return []netip.Addr{address(1).Addr()}, nil
+	}
+	listed := []mesh.OutsideHost{{Name: db, Port: 443}, {Name: "other.test", Port: 443}}
+
+	synctest.Test(t, func(t *testing.T) {
+		r := NewResolver(t.Context(), listed, lookup)
+		if got := r.Find(t.Context(), address(1)); got != db {
+			t.Errorf("a call that can wait finds %q, want %q", got, db)
+		}
+
+		hurried, cancel := context.WithCancel(t.Context())
+		cancel()
+		want := []netip.Addr{address(1).Addr()}
+		if got, err := r.Addresses(hurried, db, address(1)); !slices.Equal(got, want) {
+			t.Errorf("a call that cannot wait gets %v (%v), want the known address %v", got, err, want)
+		}
+		if got, err := r.Addresses(t.Context(), "other.test", address(1)); err == nil {
+			t.Errorf("a name that does not resolve leads to %v, want an error", got)
+		}
+
+		r = NewResolver(t.Context(), listed, lookup)
+		if got, err := r.Addresses(t.Context(), db, address(9)); !slices.Equal(got, want) {
+			t.Errorf("the first call by name gets %v (%v), want %v", got, err, want)
+		}
+	})
+}

@@ -56,7 +56,7 @@ func TestShellPosition(t *testing.T) {
 			"a \\\n  --b=SHELL", "a <<E SHELL\nE", `a=$'\'' b='\' c=SHELL`,
 			`a="$(b SHELL)"`, `a="$(b "it's" | tr -d '"')" c=SHELL`, `a="${b:-"c"} $((1 << 2)) (}" d=${e:-SHELL}`,
 			"case $a in b) c=SHELL", `a="$(b $((2*(1+1))) SHELL)"`, "a=$(((2*(1+1)) << 2))\nb=SHELL",
-			"url=$(base)#token=SHELL", "a=$((1))#SHELL",
+			"url=$(base)#token=SHELL", "a=$((1))#SHELL", "a=b#SHELL", "a <<E 'b' SHELL\nE",
 		},
 		"in quotes": {
 			`a="SHELL"`, "a='SHELL'", "mysql -p'a SHELL b'", "a=\"b\nSHELL\n\"", "a=`b SHELL`", "a=$SHELL", `a=\SHELL`,
@@ -64,8 +64,10 @@ func TestShellPosition(t *testing.T) {
 			`a="$( (b); c "SHELL")"`, "a=\"`b \"SHELL\"`\"",
 			`a="$(b $((2*(1+1))) "SHELL")"`, "a=`b \\`c SHELL\\``",
 		},
-		"in arithmetic":      {"a=$((SHELL + 1))", `a="$(((1+(2)) * SHELL))"`, "((a = SHELL))"},
-		"in a comment":       {"#a=SHELL", "a\n#b=SHELL", "a=1 # was SHELL", "a;#SHELL", "(#SHELL", "(a)# SHELL"},
+		"in arithmetic": {"a=$((SHELL + 1))", `a="$(((1+(2)) * SHELL))"`, "((a = SHELL))"},
+		"in a comment": {
+			"#a=SHELL", "a\n#b=SHELL", "a=1 # was SHELL", "a;#SHELL", "(#SHELL", "(a)# SHELL", "a=$(#SHELL",
+		},
 		"in a here-document": {"cat <<E\na=SHELL\nE", "cat << 'E' # b\nEE\nSHELL\nE", "cat <<E <<F\nE\nSHELL\nF"},
 	} {
 		for _, script := range scripts {

@@ -642,7 +642,7 @@ func TestRefusalBySPIREIsLeftToTheCheck(t *testing.T) {
 func TestTaintCoversAnExtendedRoot(t *testing.T) {
 	root, other := roottest.New(t), roottest.New(t)
 	got := untainted([]identity.SPIRERoot{
-		{Cert: root.Raw, Tainted: true}, {Cert: root.Extended(t).Raw}, {Cert: other.Raw},
+		{Cert: root.Raw, Tainted: true}, {Cert: root.Extended(t).Raw}, {Cert: other.Raw}, {Cert: []byte("damaged")},
 	})
 	if len(got) != 1 || !got[0].Equal(other.Certificate) {
 		t.Errorf("got %d untainted roots, want only the one with another key", len(got))
