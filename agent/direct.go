@@ -188,6 +188,9 @@ func (a *Agent) askDirect(ctx context.Context, token []byte, ask question) error
 		if err == nil {
 			return nil
 		}
+		if answered && errors.Is(err, errMisdated) { // as with link.ErrSameDates, a third member is not worth a wait
+			return nil
+		}
 		answered = answered || errors.Is(err, errMisdated)
 		err = fmt.Errorf("asking member %s: %w", conn.Address, err)
 		if !fault.Transient(err) {

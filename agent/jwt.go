@@ -225,9 +225,17 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 	refused := errors.Is(verdict, identity.ErrWrongTime) && mayBeInTime(ev.Token, a.clock.Now())
 	if err == nil && (refused || out.misdated) {
 		first, firstVerdict, firstAt := out, verdict, at
-		a.link.RetryTokenElsewhere(ctx, at, func(ctx context.Context, s *link.Session) (otherwise bool, err error) {
+		timeout := link.BetterDatesTimeout
+		if refused {
+			timeout = link.CallTimeout
+		}
+		a.link.RetryTokenElsewhere(ctx, at, timeout, func(ctx context.Context, s *link.Session) (bool, error) {
 			verdict = nil
-			if err = ask(ctx, s); err != nil || verdict != nil || s.Lags() || (out.misdated && !refused) {
+			err := ask(ctx, s)
+			if err == nil && verdict == nil && out.misdated && !refused {
+				err = link.ErrSameDates
+			}
+			if err != nil || verdict != nil || s.Lags() {
 				out, verdict, at = first, firstVerdict, firstAt
 				return false, err
 			}

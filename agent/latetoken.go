@@ -49,12 +49,13 @@ func (a *Agent) issueElsewhere(ctx context.Context, first *link.Session, batch [
 	results []cache.Result) {
 	var again []*issueRequest
 	var at []int
-	now := a.clock.Now()
+	now, anyRefused := a.clock.Now(), false
 	for i, r := range batch {
 		refused := errors.Is(results[i].Err, identity.ErrWrongTime) && mayBeInTime(r.evidence.Token, now)
 		if refused || hasMisdated(&results[i], now) {
 			again, at = append(again, r), append(at, i)
 		}
+		anyRefused = anyRefused || refused
 	}
 	if len(again) == 0 {
 		return
@@ -66,12 +67,22 @@ func (a *Agent) issueElsewhere(ctx context.Context, first *link.Session, batch [
 		ctx, cancel = context.WithTimeout(ctx, cache.ChangedGrace/2)
 		defer cancel()
 	}
-	a.link.RetryTokenElsewhere(ctx, first, func(ctx context.Context, s *link.Session) (accepted bool, err error) {
+
+	timeout := link.BetterDatesTimeout
+	if anyRefused {
+		timeout = link.CallTimeout
+	}
+	a.link.RetryTokenElsewhere(ctx, first, timeout, func(ctx context.Context, s *link.Session) (bool, error) {
 		got, err := a.issueAt(ctx, s, again)
+		var accepted, misdated bool
 		for i := range got {
+			misdated = misdated || hasMisdated(&got[i], a.clock.Now())
 			if improves(&results[at[i]], &got[i], a.clock.Now()) {
 				results[at[i]], accepted = got[i], true
 			}
+		}
+		if misdated && !accepted && !anyRefused {
+			return false, link.ErrSameDates
 		}
 		return accepted, err
 	})

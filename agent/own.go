@@ -271,14 +271,15 @@ func (a *Agent) renewOwn(ctx context.Context, s *link.Session) (kept bool, _ err
 	}
 	answered := a.clock.Now()
 	if a.misdated(answer.Chain) {
-		a.link.RetryTokenElsewhere(ctx, s, func(ctx context.Context, other *link.Session) (bool, error) {
+		ask := func(ctx context.Context, other *link.Session) (bool, error) {
 			better, err := nodev1.NewNodeClient(other.Conn).Renew(ctx, req)
 			if err != nil || a.misdated(better.Chain) {
 				return false, api.FromStatus(err)
 			}
 			answer, answered, signer = better, a.clock.Now(), other
 			return true, nil
-		})
+		}
+		a.link.RetryTokenElsewhere(ctx, s, link.CallTimeout, ask)
 		if signer == s && errors.Is(ctx.Err(), context.Canceled) { // the next session renews instead
 			return false, fmt.Errorf("renewing the agent's SVID: %w", ctx.Err())
 		}

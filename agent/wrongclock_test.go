@@ -3,6 +3,8 @@ package agent
 import (
 	"context"
 	"crypto/x509"
+	"fmt"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -12,6 +14,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/agent/internal/agenttest"
+	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/simulated/hostclock"
 )
@@ -82,6 +85,41 @@ func TestMisdatedSVIDComesFromAnotherMember(t *testing.T) {
 				}
 			})
 		}
+	}
+}
+
+func TestSlowNodeDoesNotKeepWaitingForAHungMember(t *testing.T) {
+	for what, request := range map[string]func(a *running, name string){
+		"X.509-SVID": func(a *running, name string) { must(a.Current(context.Background(), caller(name))) },
+		"JWT-SVID": func(a *running, name string) {
+			must(a.FetchJWT(context.Background(), caller("web"), []string{name}, spiffeid.ID{}))
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			members := []*member{c.memoryMember("a"), c.memoryMember("b"), c.memoryMember("c")}
+			c.grant("web", web())
+			a := run(t, c.config())
+			current(t, a.Agent, caller("web"))
+			for _, m := range members {
+				m.signsAhead.Store(int64(20 * time.Second))
+			}
+			hung := members[slices.IndexFunc(members, func(m *member) bool { return m.addr != a.Status().Member })]
+			hung.set(func() { hung.hangIssue, hung.hangJWT = make(chan struct{}), true })
+
+			var waited time.Duration
+			for i := range 10 {
+				name := fmt.Sprint("job", i)
+				c.grant(name, web())
+				time.Sleep(61 * time.Second)
+				began := time.Now()
+				request(a, name)
+				waited += time.Since(began)
+			}
+			if waited >= 2*link.BetterDatesTimeout {
+				t.Errorf("ten requests for a %s took %v, want at most one short wait", what, waited)
+			}
+		})
 	}
 }
 

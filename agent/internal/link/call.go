@@ -141,23 +141,40 @@ var errMemberClock = fmt.Errorf(
 		"members",
 	identity.ErrUnavailable)
 
+// ErrSameDates is for a member whose answer is as misdated as the first member's. This node's clock is then probably
+// the wrong one, so no further member is asked.
+var ErrSameDates = errors.New("two members disagree with this node's clock")
+
+// BetterDatesTimeout is how long a workload whose SVID is already in hand waits for one member to date it better.
+const BetterDatesTimeout = time.Second
+
 // RetryTokenElsewhere retries a token that one member refused for its time, although it is valid by this node's clock.
 // It also retries a request whose answer was misdated. ask reports whether another member does better, and the agent
-// then leaves the first member. An error of ask means that the member did not answer.
-func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session,
+// then leaves the first member. Each member gets the timeout. An error of ask other than ErrSameDates means that the
+// member did not answer.
+func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session, timeout time.Duration,
 	ask func(context.Context, *Session) (accepted bool, err error)) {
 	l.mu.Lock()
-	paused := time.Now().Before(l.clocksAgreeUntil)
+	paused, witness := time.Now().Before(l.clocksAgreeUntil), l.clockWitness
 	l.mu.Unlock()
 	if paused {
 		return
 	}
 	others := slices.DeleteFunc(l.Addresses(), func(addr string) bool { return addr == first.Addr })
+	if i := slices.Index(others, witness); i > 0 { // so that a hung member does not delay a request every minute
+		others[0], others[i] = others[i], others[0]
+	}
 	others = others[:min(len(others), CallTries-1)]
 	ctx, cancel := context.WithTimeout(ctx, (CallTries-1)*CallTimeout) // workloads wait meanwhile, also for slow DNS
 	defer cancel()
-	err := failover.InTurn(ctx, &l.dialer, others, failover.Always, func(addr string) error {
-		accepted, err := l.askAt(ctx, addr, ask)
+
+	movesOn := func(err error) bool { return !errors.Is(err, ErrSameDates) }
+	err := failover.InTurn(ctx, &l.dialer, others, movesOn, func(addr string) error {
+		accepted, err := l.askAt(ctx, addr, timeout, ask)
+		if errors.Is(err, ErrSameDates) {
+			witness = addr
+			return err
+		}
 		if err != nil {
 			l.cfg.Log.Warn("could not ask another member, whose clock might agree with this node's",
 				"member", addr, "error", err)
@@ -176,13 +193,13 @@ func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session,
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.clocksAgreeUntil = time.Now().Add(clocksAgreeFor)
+	l.clocksAgreeUntil, l.clockWitness = time.Now().Add(clocksAgreeFor), witness
 }
 
 // askAt asks one member beside the connected one.
-func (l *Link) askAt(ctx context.Context, addr string,
+func (l *Link) askAt(ctx context.Context, addr string, timeout time.Duration,
 	ask func(context.Context, *Session) (bool, error)) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := l.dialAs(addr, l.cfg.Own(), AttemptTimeout, nil)
 	if err != nil {

@@ -110,6 +110,7 @@ type Link struct {
 	hungAt           time.Time       // the last of them
 	overloadEnds     time.Time       // see ExpectReconnectStorm
 	clocksAgreeUntil time.Time       // RetryTokenElsewhere does nothing before this time
+	clockWitness     string          // the member that last confirmed the dates of another
 }
 
 // New returns a link without a session. It starts nothing.
