@@ -111,6 +111,9 @@ func (m *member) encodeBackup(ctx context.Context, w io.Writer, kek seal.KEK, co
 func (m *member) recordBackup(file string, err error) {
 	m.noteBackup(m.backups.Covered())
 	m.probes.Retry(backupDirID())
+	if err == nil {
+		m.probes.Retry(backupKeyID())
+	}
 	e := audit.Event{
 		Action: "backup.make", Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: []string{file},
 		Revision: m.store.Revision(),

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/keys/vault"
+	"countersign.io/countersign/internal/task/probe"
 )
 
 // A member whose key-encryption key is in another service waits for it at the start, and warns early if the next start
@@ -26,7 +27,7 @@ func (m *member) reportKEKWait(err error) {
 // keyringTrouble says so if the next start could not open the keyring.
 func (m *member) keyringTrouble() []string {
 	r := m.probes.Result(sealKeyID())
-	if r.Err == nil {
+	if r.State != probe.StateFailing {
 		return nil
 	}
 	return []string{fmt.Sprintf("the key-encryption key cannot decrypt the keyring (since %s). The member "+

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/internal/telemetry/metrics/timed"
@@ -44,7 +45,7 @@ func (m *member) metrics() (http.Handler, error) {
 		collectAuthorities(set, m.store.Authorities())
 		collectRotations(set, m.store.Rotations(), stats.Authority)
 		m.collectOthers(set, stats.Authority)
-		set("countersign_kek_usable", metrics.Bool(m.probes.Result(sealKeyID()).Err == nil))
+		set("countersign_kek_usable", metrics.Bool(m.probes.Result(sealKeyID()).State != probe.StateFailing))
 		collectSeal(set, m.store.SealTerms(), usage)
 		m.collectExpiries(set, expiries)
 		collectDecisions(set, &stats, counts)

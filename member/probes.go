@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/member/backups"
+	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
 )
@@ -23,6 +24,7 @@ import (
 
 func sealKeyID() probe.ID   { return probe.ID{Kind: probe.SealKey, Name: "seal.key"} }
 func backupDirID() probe.ID { return probe.ID{Kind: probe.Backup, Name: "backup.dir"} }
+func backupKeyID() probe.ID { return probe.ID{Kind: probe.Backup, Name: "backup.key"} }
 func collectorID() probe.ID { return probe.ID{Kind: probe.AuditCollector, Name: "audit.syslog"} }
 
 func (m *member) probeSettings() server.Probes {
@@ -51,13 +53,13 @@ func (m *member) dependencies() []probe.Dependency {
 	if m.backups != nil {
 		all = append(all, probe.Dependency{
 			ID: backupDirID(), Local: !config.IsBucket(c.Backup.Dir),
-			Try:     m.beforeBackup(func(ctx context.Context) error { return backups.Probe(ctx, c.Backup) }),
+			Try:     m.beforeBackup(m.tryBackupDir),
 			Version: fileVersions(c.Backup.CredentialsFile, c.Backup.CAFile),
 		})
 	}
 	if m.backups != nil && c.Backup.Key != c.Seal.Key {
 		all = append(all, probe.Dependency{
-			ID: probe.ID{Kind: probe.Backup, Name: "backup.key"}, Local: isKeyFile(c.Backup.Key),
+			ID: backupKeyID(), Local: isKeyFile(c.Backup.Key),
 			Version: fileVersions(pinFile(c.Backup.Key)) + vaultVersion(c.Seal.Vault),
 			Try:     m.beforeBackup(m.tryBackupKey),
 		})
@@ -96,6 +98,15 @@ func tryRoots(up authority.Upstream) func(context.Context) ([][]byte, error) {
 		})
 		return roots, cmp.Or(result, err, ctx.Err())
 	}
+}
+
+// tryBackupDir tests that the next backup can be written, and that the last one is still there.
+func (m *member) tryBackupDir(ctx context.Context) error {
+	if err := backups.Probe(ctx, m.c.Backup); err != nil {
+		return err
+	}
+	_, err := m.backups.FindNewest(ctx)
+	return err
 }
 
 // beforeBackup leaves the finding to the schedule once a real backup has failed too.
@@ -163,6 +174,8 @@ func vaultVersion(v *config.Vault) string {
 		return ""
 	case v.AppRole != nil:
 		return fileVersions(v.CAFile, v.AppRole.SecretIDFile)
+	case v.Kubernetes != nil:
+		return fileVersions(v.CAFile, sealkey.VaultConfig(v).Kubernetes.TokenPath)
 	}
 	return fileVersions(v.CAFile, v.TokenFile)
 }

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/ecdsa"
@@ -17,6 +18,7 @@ import (
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/task/probe"
+	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/seal"
 )
 
@@ -45,11 +47,25 @@ func (m *member) withPIN(uri string, try func() error) error {
 	}
 	m.probed.loggingIn.Lock()
 	defer m.probed.loggingIn.Unlock()
-	return m.pins.Try(loginOf(uri), try)
+	err := m.pins.Try(loginOf(uri), try)
+	if hsm.Refused(err) { // m.pins already holds the PIN back until its file changes
+		return probe.Certain.On(err)
+	}
+	return err
 }
 
+// trySealKey decrypts the keyring as the next start will.
 func (m *member) trySealKey(ctx context.Context) error {
-	return probe.Rejected.If(m.withPIN(m.c.Seal.Key, func() error { return m.data.CheckKeyring(ctx) }), seal.ErrDenied)
+	err := m.withPIN(m.c.Seal.Key, func() error { return m.data.CheckKeyring(ctx) })
+	switch {
+	case errors.Is(err, vault.ErrLimited):
+		return vault.ErrLimited
+	case errors.Is(err, seal.ErrOpen) && !isKeyFile(m.c.Seal.Key):
+		// The outer error has the advice for a member that cannot start. This one still has its data keys in memory.
+		return fmt.Errorf("%w. If an old version of the key was retired, run \"countersign seal rewrap\" on each "+
+			"affected member, and then save a new backup", cmp.Or(errors.Unwrap(err), err))
+	}
+	return err
 }
 
 // tryBackupKey only encrypts, because a member needs no permission to decrypt its backups.
@@ -70,10 +86,33 @@ func (m *member) tryBackupKey(ctx context.Context) error {
 		_, err := m.probed.backup.Wrap(ctx, make([]byte, 32), []byte("countersign/1|"+m.c.TrustDomain+"|trial"))
 		return err
 	})
-	if err == nil || errors.Is(err, probe.NotVerified) {
+
+	missing := errors.Is(err, probe.NotVerified) && !errors.Is(err, vault.ErrLimited)
+	switch {
+	case missing && m.backupKeyExisted(ctx):
+		return probe.Certain.Because("the key in backup.key no longer exists, so the backups that were made with it " +
+			"cannot be decrypted. Restore the key, or save a new backup")
+	case err == nil, errors.Is(err, probe.NotVerified):
 		return err
 	}
-	return probe.Rejected.If(fmt.Errorf("cannot use backup.key: %w", err), vault.ErrDenied)
+	return fmt.Errorf("cannot use backup.key: %w", err)
+}
+
+// backupKeyExisted reports whether backup.key has worked since the start, or has encrypted the newest backup.
+func (m *member) backupKeyExisted(ctx context.Context) bool {
+	if !m.probes.Result(backupKeyID()).LastSuccess.IsZero() {
+		return true
+	}
+	at, err := backups.Locate(m.c.Backup)
+	if err != nil || m.backups == nil {
+		return false
+	}
+	name, _ := m.backups.FindNewest(ctx) // tryBackupDir reports its error
+	if name == "" {
+		return false
+	}
+	header, err := backups.HeaderOf(ctx, at, name)
+	return err == nil && header.Key == m.probed.backup.URI()
 }
 
 // signingAuthorities returns the X.509 authorities that sign now or next.
@@ -106,7 +145,8 @@ func (m *member) tryCAKeys(ctx context.Context) error {
 		return nil
 	}
 	_, err := m.trySigner(ctx, m.c.CA.Key, nil)
-	if errors.Is(err, identity.ErrNotFound) && strings.HasPrefix(m.c.CA.Key, "pkcs11:") {
+	_, existed := m.probed.signers.Load(m.c.CA.Key)
+	if errors.Is(err, identity.ErrNotFound) && !existed && strings.HasPrefix(m.c.CA.Key, "pkcs11:") {
 		return probe.NotVerified.Because("the next rotation will create the key")
 	}
 	return err

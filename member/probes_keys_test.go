@@ -37,7 +37,7 @@ func TestProbesOfKeysInVault(t *testing.T) {
 		t.Errorf("a backup key that may only encrypt fails: %v", err)
 	}
 	v.set(func() { v.status = http.StatusForbidden })
-	if err := m.tryBackupKey(t.Context()); !errors.Is(err, probe.Rejected) {
-		t.Errorf("got %v for a backup key that may not encrypt, want a rejection", err)
+	if err := m.tryBackupKey(t.Context()); err == nil || errors.Is(err, probe.Rejected) {
+		t.Errorf("got %v for a backup key that may not encrypt, want a failure that pauses no probe", err)
 	}
 }

@@ -220,6 +220,9 @@ func TestProbesOfBackups(t *testing.T) {
 		return p.write(m, "s3", []byte("[default]\naws_access_key_id = "+id+"\naws_secret_access_key = secret\n"))
 	}
 	key := func(m *member) { p.write(m, "backup.key", []byte("0123456789abcdefghijklmnopqrstu\xff")) }
+	move := func(m *member, from, to string) {
+		p.must(os.Rename(filepath.Join(m.testDir(), from), filepath.Join(m.testDir(), to)))
+	}
 	p.start(func(m *member) {
 		b, recent := &m.c.Backup, "countersign-"+m.c.Name+time.Now().UTC().Format("-20060102T150405Z")+".backup"
 		key(m)
@@ -238,12 +241,16 @@ func TestProbesOfBackups(t *testing.T) {
 	p.breakEach("backups", probe.Backup, "backup.key", func(m *member) { p.write(m, "backup.key", nil) }, key)
 	p.breakEach("backups", probe.Backup, "backups", func(m *member) {
 		credentials(m, "DELETED")
-		p.must(os.RemoveAll(filepath.Join(m.testDir(), "backups")))
+		move(m, "backups", "unmounted")
 		p.write(m, "backups", nil)
 	}, func(m *member) {
 		credentials(m, standin.ID)
 		p.must(os.Remove(filepath.Join(m.testDir(), "backups")))
+		move(m, "unmounted", "backups")
 	})
+
+	move(p.members[1].member, "backups", "unmounted")
+	p.want("backups", "failing on follower since", "is missing")
 	if names := bucket.Names(); len(names) != 1 || exists(p.members[1].c.Backup.Dir) {
 		t.Errorf("the bucket has %q, want the probes to create nothing there or on the disk", names)
 	}

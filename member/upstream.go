@@ -4,8 +4,10 @@ import (
 	"context"
 	"crypto"
 	"fmt"
+	"reflect"
 
 	"countersign.io/countersign/ca/upstream"
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
@@ -29,15 +31,11 @@ func (m *member) upstream(ctx context.Context) (authority.Upstream, error) {
 		m.tryUpstream = func(ctx context.Context) ([][]byte, error) { return files.Probe(ctx, m.td) }
 		return files, err
 	case u.Vault != nil:
-		client, err := vault.New(sealkey.VaultConfig(&u.Vault.Vault))
+		client, err := m.upstreamVaultClient(ctx, &u.Vault.Vault)
 		if err != nil {
 			return nil, fmt.Errorf("%w: ca.upstream.vault: %w", identity.ErrInvalid, err)
 		}
 		m.upstreamVault = client
-		m.closers = append(m.closers, client)
-		if !dryrun.Active(ctx) { // the token must last from probe to probe, and until this member leads
-			m.run(context.WithoutCancel(ctx), client.Run)
-		}
 		engine, err := upstream.NewVault(client, u.Vault.PKI)
 		if err != nil {
 			return nil, err
@@ -74,4 +72,22 @@ func (m *member) openUpstreamKey(ctx context.Context, uri string, public crypto.
 		return nil, err
 	}
 	return key.Signer, nil
+}
+
+// upstreamVaultClient reuses the client of seal.vault if that has the same settings. With two clients each, three
+// members would try an expired secret ID six times, and Vault locks the role at the fifth.
+func (m *member) upstreamVaultClient(ctx context.Context, settings *config.Vault) (*vault.Client, error) {
+	if m.data != nil && m.data.Vault != nil && reflect.DeepEqual(settings, m.c.Seal.Vault) {
+		return m.data.Vault, nil
+	}
+
+	client, err := vault.New(sealkey.VaultConfig(settings))
+	if err != nil {
+		return nil, err
+	}
+	m.closers = append(m.closers, client)
+	if !dryrun.Active(ctx) { // the token must last from probe to probe, and until this member leads
+		m.run(context.WithoutCancel(ctx), client.Run)
+	}
+	return client, nil
 }

@@ -114,7 +114,7 @@ func (v *Vault) chain(ctx context.Context) ([]*x509.Certificate, error) {
 		Certificate string  `json:"certificate"`
 		CAChain     pemList `json:"ca_chain"`
 	}
-	if err := v.client.Do(ctx, http.MethodGet, v.pki+"/cert/ca_chain", nil, &out); err != nil {
+	if err := v.client.ReadPublic(ctx, v.pki+"/cert/ca_chain", &out); err != nil {
 		return nil, wrapVault(err)
 	}
 	all := out.Certificate

@@ -11,7 +11,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 )
 
@@ -30,7 +29,7 @@ func Probe(ctx context.Context, c config.Backup) error {
 	// This only lists. A test object would stay for good in a bucket with versions or a retention period.
 	upload, err := at.Create(ctx, "countersign-probe", false)
 	if err != nil {
-		return probe.Rejected.If(err, identity.ErrDenied)
+		return err
 	}
 	upload.Abort()
 	probe.Describe(ctx, "the bucket can be listed; only a backup tests the right to write")

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"math/rand/v2"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/idle"
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -171,6 +173,28 @@ func (s *Schedule) Newest() (every time.Duration, at time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.every, s.newest
+}
+
+// FindNewest returns the name of the newest backup that the schedule has made or found, or "" if there was none yet.
+// It fails if that backup is no longer there.
+func (s *Schedule) FindNewest(ctx context.Context) (string, error) {
+	_, newest := s.Newest()
+	if newest.IsZero() {
+		return "", nil
+	}
+	names, err := s.at.list(ctx)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return "", err
+	}
+
+	_, latest := s.Newest() // a backup that was made meanwhile may have replaced the one before
+	name := s.name(latest)
+	if latest.Equal(newest) && !slices.Contains(names, name) {
+		return "", probe.Certain.On(fmt.Errorf("the newest backup, %s, is missing. Check that its volume is mounted, "+
+			"and that nothing else deletes backups. If it is lost, restart the member to make a new one",
+			s.at.Path(name)))
+	}
+	return name, nil
 }
 
 // Health says why backups are not made as they should be; nil if they are.

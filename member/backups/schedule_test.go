@@ -467,3 +467,24 @@ func TestSlowBackupCompletes(t *testing.T) {
 		}
 	})
 }
+
+func TestFindNewestFailsOnlyForABackupThatExisted(t *testing.T) {
+	s := newScheduled(t, 2)
+	if name, err := s.FindNewest(t.Context()); name != "" || err != nil {
+		t.Fatalf("got %q (%v) before the first backup, want nothing", name, err)
+	}
+	if err := s.Run(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	name, err := s.FindNewest(t.Context())
+	if want := s.names(t)[1]; name != want || err != nil {
+		t.Fatalf("got %q (%v), want %q", name, err, want)
+	}
+
+	if err := os.Remove(filepath.Join(s.dir, name)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := s.FindNewest(t.Context()); !strings.Contains(fmt.Sprint(err), name) {
+		t.Errorf("got %v after the backup was deleted, want an error that names it", err)
+	}
+}

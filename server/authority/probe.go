@@ -34,7 +34,7 @@ func (s *Service) tryUpstream(ctx context.Context, up probe.UpstreamCA) error {
 	}
 	roots, err := up.Try(ctx)
 	if err != nil && !errors.Is(err, probe.NotVerified) {
-		return probe.Rejected.If(err, identity.ErrDenied)
+		return err
 	}
 	return cmp.Or(probe.Differs.On(s.compareRoots(roots)), s.upstream.followError(), err)
 }

@@ -288,11 +288,14 @@ func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSe
 	session, err := s.open(ctx, c)
 	if err != nil {
 		failure := failedToConnect(name, err)
-		if errors.Is(err, dbcreds.ErrPassword) {
+		if errors.Is(err, dbcreds.ErrPassword) && s.isCurrent(name, c) {
 			failure = probe.Rejected.On(failure)
 		}
 		s.cfg.Probes.Used(ctx, dependencyID(name), failure)
 		return nil, failure
+	}
+	if s.passwordRejected(name) && !probe.Active(ctx) { // the password works again
+		s.cfg.Probes.Retry(dependencyID(name))
 	}
 	return session, nil
 }

@@ -16,13 +16,14 @@ func TestHandOverRetriesNoRejectedPassword(t *testing.T) {
 		db := w.servers["a:1"]
 		w.set(func() { db.password, db.tried = "reset", nil })
 		go w.handOver(t.Context(), "shop", nil)
-		w.pass(probe.Grace - time.Second)
+		w.pass(2 * probe.Interval)
 		w.set(func() {
 			if len(db.tried) != 1 {
 				t.Errorf("the rejected password was tried %d times, want once", len(db.tried))
 			}
 			db.password = "first"
 		})
+		w.login("shop", "") // a real use ends the pause
 		w.pass(time.Minute)
 		w.set(func() {
 			if !db.handedOver {

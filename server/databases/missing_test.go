@@ -94,7 +94,8 @@ func TestLookForMissingLoginsRetriesNoRejectedPassword(t *testing.T) {
 			t.Errorf("the rejected password was tried %d times, want once", len(db.tried))
 		}
 		w.set(func() { db.password = "first" })
-		w.pass(probe.Interval)
+		w.login("shop", "") // a real use ends the pause
+		w.pass(time.Second)
 		w.must(w.markMissing(t.Context(), "shop"))
 		w.wantLive(false, id)
 	})

@@ -19,7 +19,8 @@ func (s *Service) Dependencies() (all []probe.Dependency) {
 		}
 		all = append(all, probe.Dependency{
 			ID: dependencyID(d.Name), Version: c.version,
-			Try: func(ctx context.Context) error { return s.tryDatabase(ctx, d.Name, c.Address) },
+			OnDemand: len(s.cfg.State.Leases(d.Name)) == 0, // so that a serverless database can pause
+			Try:      func(ctx context.Context) error { return s.tryDatabase(ctx, d.Name, c.Address) },
 		})
 	}
 	return all
@@ -50,4 +51,11 @@ func (s *Service) tryDatabase(ctx context.Context, name, address string) error {
 // passwordRejected reports whether a further connection would only count towards locking the management account.
 func (s *Service) passwordRejected(name string) bool {
 	return errors.Is(s.cfg.Probes.Result(dependencyID(name)).Err, probe.Rejected)
+}
+
+// isCurrent reports whether c is still the stored version of a database's settings. The rejection of a password that
+// a rotation has just replaced must not pause the probes of its successor.
+func (s *Service) isCurrent(name string, c *settings) bool {
+	stored, err := s.load(name)
+	return err == nil && stored.version == c.version
 }

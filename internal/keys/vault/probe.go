@@ -12,6 +12,9 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 )
 
+// ErrLimited is what a probe gets instead of a token that it would use up. Every request with a token spends one use.
+var ErrLimited = probe.NotVerified.Because("the Vault token has a limited number of uses, so only a real use tests it")
+
 // CheckCredentialFile reads the token or the secret ID as a login would. A pod's token exists only in the pod.
 func (c Config) CheckCredentialFile() (err error) {
 	switch {
@@ -38,6 +41,9 @@ func (c *Client) mayUpdate(ctx context.Context, mount, path string) error {
 		if err != nil {
 			return fmt.Errorf("reading the token: %w", err)
 		}
+		if err := c.checkUnlimited(ctx, token); err != nil {
+			return err
+		}
 		return c.askCapabilities(ctx, token, mount, path)
 	}
 	token, err := c.login(ctx, "")
@@ -61,6 +67,35 @@ func (c *Client) mayUpdate(ctx context.Context, mount, path string) error {
 	return err
 }
 
+// checkUnlimited returns ErrLimited if the token from TokenFile has a limited number of uses.
+func (c *Client) checkUnlimited(ctx context.Context, token string) error {
+	if err := c.acquire(ctx); err != nil {
+		return err
+	}
+	defer c.unlock()
+
+	if token != c.token.token {
+		if err := c.trySuccessor(ctx, c.cfg.Now()); err != nil {
+			return err
+		}
+	}
+	if token == c.token.token && c.token.limited {
+		return ErrLimited
+	}
+	return nil
+}
+
+// ReadPublic is Do for a path that Vault serves to anyone. A probe can read it even if it must not use the token.
+func (c *Client) ReadPublic(ctx context.Context, path string, out any) error {
+	if err := c.Do(ctx, http.MethodGet, path, nil, out); !errors.Is(err, ErrLimited) {
+		return err
+	}
+	if err := c.call(ctx, http.MethodGet, path, "", nil, &answer{Data: out}); err != nil {
+		return fmt.Errorf("asking Vault at %s: GET %s: %w", c, path, err)
+	}
+	return nil
+}
+
 func (c *Client) askCapabilities(ctx context.Context, token, mount, path string) error {
 	var granted struct {
 		Capabilities []string `json:"capabilities"`
@@ -82,17 +117,18 @@ func (c *Client) askCapabilities(ctx context.Context, token, mount, path string)
 	err = c.call(ctx, http.MethodGet, "sys/internal/ui/mounts/"+mount, token, nil, &answer{})
 	switch {
 	case errors.Is(err, ErrDenied):
-		return fmt.Errorf("%w: the token has expired, was revoked, or has no access to %s. Replace the token, or "+
-			"correct its policies", ErrDenied, mount)
+		return probe.Rejected.On(fmt.Errorf("%w: the token has expired, was revoked, or has no access to %s. "+
+			"Replace the token, or correct its policies", ErrDenied, mount))
 	case errors.Is(err, ErrUnavailable):
 		return err
 	}
 	return probe.NotVerified.Because("the token may not ask for its own capabilities (sys/capabilities-self)")
 }
 
-// rejectionPause is how long only real calls repeat a rejected secret ID. By default, Vault locks a role after five
-// failed logins that are less than 15 minutes apart. One follower's outdated file would then lock out the leader too.
-const rejectionPause = time.Hour
+// unlockAdvice goes with every rejected secret ID, because the other members' failed logins count towards the lock too,
+// and Vault's answer does not mention a lock.
+const unlockAdvice = "Write a valid secret ID to secret_id_file. If \"vault read sys/locked-users\" lists the role, " +
+	"first unlock it with \"vault write -f sys/locked-users/MOUNT_ACCESSOR/unlock/ROLE_ID\""
 
 // rejectedLogin is the last login that the server rejected.
 type rejectedLogin struct {
@@ -116,9 +152,8 @@ func (c *Client) secretIDReplaced() bool {
 
 // recentRejection returns an error while only real calls may repeat the secret ID. The caller holds the lock.
 func (c *Client) recentRejection(now time.Time) error {
-	if c.rejected.err == nil || c.secretIDReplaced() || now.Sub(c.rejected.at) >= rejectionPause {
+	if c.rejected.err == nil || c.secretIDReplaced() || now.Sub(c.rejected.at) >= probe.RejectionPause {
 		return nil
 	}
-	return fmt.Errorf("%w. The login is tested again when you write or touch secret_id_file, or after an hour",
-		c.rejected.err)
+	return c.rejected.err
 }

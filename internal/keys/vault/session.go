@@ -36,6 +36,7 @@ type session struct {
 	capped    bool          // it has reached its maximum TTL, though a lookup still calls it renewable
 	denied    bool          // the server denied the last renewal
 	unknown   bool          // the server denied the lookup
+	limited   bool          // it has a limited number of uses
 	renewAt   time.Time     // at half its life; zero: never
 	endsAt    time.Time     // zero: never
 	life      time.Duration // the longest remaining lifetime that was seen
@@ -61,16 +62,29 @@ type auth struct {
 	ClientToken   string `json:"client_token"`
 	LeaseDuration int64  `json:"lease_duration"` // seconds
 	Renewable     bool   `json:"renewable"`
+	NumUses       int64  `json:"num_uses"` // 0: unlimited
 }
 
-// login returns a live token. stale is a token that the server has just denied, or empty.
+// login returns a live token. stale is a token that the server has just denied, or empty. A probe gets ErrLimited in
+// place of a token with a limited number of uses.
 func (c *Client) login(ctx context.Context, stale string) (string, error) {
-	select {
-	case c.lock <- struct{}{}:
-		defer c.unlock()
-	case <-ctx.Done():
-		return "", fmt.Errorf("%w: waiting to log in: %v", ErrUnavailable, ctx.Err())
+	if err := c.acquire(ctx); err != nil {
+		return "", err
 	}
+	defer c.unlock()
+
+	if probe.Active(ctx) && c.limitedLogins { // another login would only yield another such token
+		return "", ErrLimited
+	}
+	token, err := c.liveToken(ctx, stale)
+	if err == nil && probe.Active(ctx) && c.token.limited {
+		return "", ErrLimited
+	}
+	return token, err
+}
+
+// liveToken renews or replaces the token as needed. The caller holds the lock.
+func (c *Client) liveToken(ctx context.Context, stale string) (string, error) {
 	now := c.cfg.Now()
 	s := &c.token
 	if s.token != "" && s.token != stale && (s.endsAt.IsZero() || now.Before(s.endsAt)) {
@@ -102,6 +116,16 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 	}
 	c.replaceSession(ctx, fresh)
 	return fresh.token, nil
+}
+
+// acquire takes the lock.
+func (c *Client) acquire(ctx context.Context) error {
+	select {
+	case c.lock <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("%w: waiting to log in: %v", ErrUnavailable, ctx.Err())
+	}
 }
 
 // unlock publishes the session and releases the lock.
@@ -199,7 +223,7 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 		// Near its maximum TTL, a renewal no longer extends the token. A new one is needed then.
 		a.Auth.ClientToken = old.token
 		c.token = newSession(now, *a.Auth)
-		c.token.own, c.token.life = old.own, max(c.token.life, old.life)
+		c.token.own, c.token.limited, c.token.life = old.own, old.limited, max(c.token.life, old.life)
 		if !old.endsAt.IsZero() && !c.token.endsAt.IsZero() && !c.token.endsAt.After(old.endsAt.Add(time.Second)) {
 			c.token.renewable, c.token.capped = false, true
 			c.scheduleReread(now)
@@ -212,6 +236,11 @@ func (c *Client) renew(ctx context.Context, now time.Time) {
 func (c *Client) trySuccessor(ctx context.Context, now time.Time) error {
 	if err := c.recentRejection(now); err != nil {
 		return err
+	}
+	if c.token.limited && !c.token.own { // each further lookup of the same token would spend a use
+		if token, err := readSecret(c.cfg.TokenFile, true); err != nil || token == c.token.token {
+			return err
+		}
 	}
 	fresh, err := c.obtainToken(ctx, now)
 	if err != nil {
@@ -247,7 +276,7 @@ func (c *Client) postponeRenewal(now time.Time) {
 
 // newSession counts the lifetime from before the request, so that its expiry is never later than the server's.
 func newSession(now time.Time, a auth) session {
-	s := session{token: a.ClientToken, renewable: a.Renewable}
+	s := session{token: a.ClientToken, renewable: a.Renewable, limited: a.NumUses != 0}
 	if a.LeaseDuration > 0 {
 		life := time.Duration(min(a.LeaseDuration, 1<<31)) * time.Second
 		s.renewAt, s.endsAt, s.life = now.Add(life/2), now.Add(life), life
@@ -276,6 +305,7 @@ func (c *Client) obtainToken(ctx context.Context, now time.Time) (session, error
 		TTL       int64 `json:"ttl"`          // seconds left; 0: for ever
 		Created   int64 `json:"creation_ttl"` // initial lifetime in seconds
 		Renewable bool  `json:"renewable"`
+		NumUses   int64 `json:"num_uses"`
 	}
 	switch err := c.call(ctx, http.MethodGet, "auth/token/lookup-self", token, nil, &answer{Data: &look}); {
 	case errors.Is(err, ErrDenied):
@@ -285,7 +315,9 @@ func (c *Client) obtainToken(ctx context.Context, now time.Time) (session, error
 	case err != nil:
 		return session{}, fmt.Errorf("looking the token up: %w", err)
 	}
-	s := newSession(now, auth{ClientToken: token, LeaseDuration: look.TTL, Renewable: look.Renewable})
+	s := newSession(now, auth{
+		ClientToken: token, LeaseDuration: look.TTL, Renewable: look.Renewable, NumUses: look.NumUses,
+	})
 	if life := time.Duration(min(look.Created, 1<<31)) * time.Second; s.life > 0 && life > s.life {
 		s.life = life
 		// count the half-life from the token's creation, not from this lookup
@@ -307,7 +339,8 @@ func (c *Client) exchangeSecretID(ctx context.Context, now time.Time) (session, 
 	s, err := c.exchange(ctx, now, mount(role.Mount, "approle"),
 		map[string]string{"role_id": role.RoleID, "secret_id": secret})
 	c.rejected = rejectedLogin{}
-	if errors.Is(err, ErrInvalid) || errors.Is(err, ErrDenied) {
+	if errors.Is(err, probe.Rejected) {
+		err = fmt.Errorf("%w. %s", err, unlockAdvice)
 		c.rejected = rejectedLogin{err, now, written}
 	}
 	return s, err
@@ -323,14 +356,17 @@ func mount(m, def string) string {
 func (c *Client) exchange(ctx context.Context, now time.Time, mount string, in map[string]string) (session, error) {
 	var a answer
 	if err := c.call(ctx, http.MethodPost, "auth/"+mount+"/login", "", in, &a); err != nil {
-		// The server answers a wrong secret ID with status 400.
+		if errors.Is(err, ErrInvalid) || errors.Is(err, ErrDenied) { // a wrong secret ID gets status 400
+			err = probe.Rejected.On(err)
+			c.limitedLogins = false // so that probes report the rejection
+		}
 		return session{}, fmt.Errorf("at auth/%s/login: %w", mount, err)
 	}
 	if a.Auth == nil || a.Auth.ClientToken == "" {
 		return session{}, fmt.Errorf("%w: Vault's response to auth/%s/login has no token", ErrInvalid, mount)
 	}
 	s := newSession(now, *a.Auth)
-	s.own = true
+	s.own, c.limitedLogins = true, s.limited
 	return s, nil
 }
 

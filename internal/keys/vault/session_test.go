@@ -151,7 +151,7 @@ func TestOnlyRealCallsRepeatARejectedSecretID(t *testing.T) {
 		}
 	})
 	for want := 1; want <= 2; want++ {
-		f.runFor(t, c, rejectionPause)
+		f.runFor(t, c, probe.RejectionPause)
 		if got := len(f.calls); got != want {
 			t.Fatalf("got %d logins in %d hours, want one in each", got, want)
 		}

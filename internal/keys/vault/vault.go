@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 )
@@ -87,11 +88,13 @@ type Client struct {
 	base *url.URL
 	http *http.Client
 
-	lock      chan struct{} // guards the next four fields; a channel, so that waiting can be cancelled
+	lock      chan struct{} // guards the next five fields; a channel, so that waiting can be cancelled
 	token     session
 	relogin   retry.Backoff // between logins that do not help a denied call
 	reloginAt time.Time     // until then a denied call triggers no login
 	rejected  rejectedLogin
+	// limitedLogins says that the last login gave a token with a limited number of uses.
+	limitedLogins bool
 
 	last atomic.Pointer[session] // a copy of token as of the last unlock, for readers that must not block
 }
@@ -203,6 +206,9 @@ func (c *Client) Do(ctx context.Context, method, path string, in, out any) error
 				}
 			}
 		}
+	}
+	if s := c.last.Load(); s != nil && s.unknown { // if the lookup had worked, only a policy could deny the call
+		err = probe.Rejected.If(err, ErrDenied)
 	}
 	if err != nil {
 		return fmt.Errorf("asking Vault at %s: %s %s: %w", c, method, path, err)

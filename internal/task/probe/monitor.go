@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -60,6 +61,20 @@ func (e *entry) request() {
 	e.wake.Notify()
 }
 
+// update takes the dependency from a new list.
+func (e *entry) update(d Dependency) {
+	changed := e.dependency.Version != d.Version
+	switch {
+	case changed && d.OnDemand && e.result.State != StateFailing:
+		e.earliest = time.Time{}
+	case changed:
+		e.request()
+	case e.dependency.OnDemand != d.OnDemand:
+		e.wake.Notify()
+	}
+	e.dependency = d
+}
+
 // Run tries the dependencies until ctx ends.
 func (m *Monitor) Run(ctx context.Context, cfg Config) {
 	m.mu.Lock()
@@ -87,10 +102,8 @@ func (m *Monitor) followList(ctx context.Context, followers *sync.WaitGroup) {
 	for ctx.Err() == nil {
 		changed := m.changed.Changed()
 		m.readList(ctx, followers)
-		select {
-		case <-changed:
-		case <-ctx.Done():
-		}
+		// Nothing announces that the file of a rejected credential was replaced, or that OnDemand has changed.
+		retry.SleepOrWake(ctx, Interval/time.Duration(max(m.Speedup, 1)), changed)
 	}
 }
 
@@ -113,13 +126,16 @@ func (m *Monitor) readList(ctx context.Context, followers *sync.WaitGroup) {
 		delete(former, d.ID)
 		if e == nil {
 			ctx, stop := context.WithCancel(ctx)
-			e = &entry{result: Result{ID: d.ID, State: StateNotTried}, wake: retry.NewSignal(), stop: stop}
-			e.request()
+			e = &entry{
+				dependency: d, result: Result{ID: d.ID, State: StateNotTried}, wake: retry.NewSignal(), stop: stop,
+			}
+			if !d.OnDemand {
+				e.request()
+			}
 			followers.Go(func() { m.follow(ctx, e) })
-		} else if e.dependency.Version != d.Version {
-			e.request()
 		}
-		e.dependency, m.entries[d.ID] = d, e
+		e.update(d)
+		m.entries[d.ID] = e
 	}
 	for _, e := range former {
 		e.stop()
@@ -131,6 +147,9 @@ func (m *Monitor) follow(ctx context.Context, e *entry) {
 	for ctx.Err() == nil {
 		m.mu.Lock()
 		wait := time.Until(e.due)
+		if e.dependency.OnDemand {
+			wait = math.MaxInt64
+		}
 		if wait <= 0 && !e.tries.pending() {
 			e.tries.made++
 		}
@@ -183,7 +202,8 @@ func (m *Monitor) record(e *entry, began time.Time, err error) {
 	var failingFor time.Duration
 	if r.State == StateFailing {
 		failingFor = now.Sub(e.failingSince) * time.Duration(speedup)
-		if lasts := failingFor >= Grace || e.dependency.Local || errors.Is(err, Certain); lasts && !r.Lasting {
+		certain := e.dependency.Local || errors.Is(err, Certain) || errors.Is(err, Rejected)
+		if (certain || failingFor >= Grace) && !r.Lasting {
 			m.cfg.Log.Warn("a dependency of this member is failing", "kind", r.Kind, "name", r.Name, "error", err)
 			r.Lasting = true
 		}
@@ -211,7 +231,8 @@ func (m *Monitor) Used(ctx context.Context, id ID, err error) {
 	})
 }
 
-// Retry has a dependency tried at once. It is for a client that has just lost or regained its connection.
+// Retry has a dependency tried at once, even after a rejection. It is for when a real use suggests that the result is
+// out of date.
 func (m *Monitor) Retry(id ID) { m.with(id, (*entry).request) }
 
 // Result returns what is known about one dependency. That is nothing if the member does not have it.

@@ -107,17 +107,33 @@ func TestChecksRenewAtABoundedRate(t *testing.T) {
 	})
 }
 
-func TestRejectedCredentialBacksOffUntilItChanges(t *testing.T) {
+func TestRejectedCredentialPausesUntilItChanges(t *testing.T) {
 	inRig(t, func(r *rig) {
 		r.set(func() { r.err = Rejected.On(errDown) })
-		r.after(Interval, StateFailing, false, 1)
+		r.after(Interval, StateFailing, true, 1)
 		r.checkEverySecond(180)
-		r.after(0, StateFailing, true, 4)
-		r.after(time.Hour, StateFailing, true, 12)
+		r.after(RejectionPause-181*time.Second, StateFailing, true, 0)
+		r.after(time.Second, StateFailing, true, 1)
+
+		r.set(func() { r.list[0].Version = "changed without a check" })
+		r.after(Interval, StateFailing, true, 1)
 		r.set(func() { r.list[0].Version, r.err = "new", nil })
 		if got := r.Renew(r.t.Context()); got[0].State != StateOK {
 			t.Errorf("got %+v, want a success with the new credential", got)
 		}
+	})
+}
+
+func TestOnlyChecksTryADependencyOnDemand(t *testing.T) {
+	inRig(t, func(r *rig) {
+		r.set(func() { r.list[0].OnDemand, r.list[0].Version = true, "new" })
+		r.Changed()
+		r.after(time.Hour, StateOK, false, 0)
+		r.checkEverySecond(1)
+		r.after(time.Hour, StateOK, false, 1)
+
+		r.set(func() { r.list[0].OnDemand = false })
+		r.after(Interval, StateOK, false, 1)
 	})
 }
 

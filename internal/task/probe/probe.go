@@ -44,8 +44,10 @@ type Dependency struct {
 	Version string
 	// Local says that Try needs no other service. Every check then calls it, and its failures are Certain.
 	Local bool
-	// Try must use the real client and credentials, must need no further permission, and must change nothing. It is
-	// never called concurrently.
+	// OnDemand says that only a check has the dependency tried, because a try would wake a service that may sleep.
+	OnDemand bool
+	// Try must use the real client and credentials, must need no further permission, and must change nothing. It
+	// must not spend a credential that has a limited number of uses. It is never called concurrently.
 	Try func(context.Context) error
 }
 
@@ -74,7 +76,8 @@ type Mark string
 const (
 	// NotVerified is no failure. The try was forbidden, or only a real use could tell.
 	NotVerified Mark = "not verified"
-	// Rejected is for a rejected credential. It is tried less often, because a service may lock the account.
+	// Rejected is for a rejected credential. Its warning does not wait, and the tries stop until Version changes or
+	// RejectionPause has passed. It is not for a missing permission, whose repair changes no Version.
 	Rejected Mark = "rejected"
 	// Certain is for a failure that no restart of a service explains, so its warning does not wait.
 	Certain Mark = "certain"

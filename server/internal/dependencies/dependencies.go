@@ -55,6 +55,9 @@ func Of(ctx context.Context, member string, results []probe.Result) (l List) {
 		if r.Err != nil {
 			d.Detail = detailOf(r.Err)
 		}
+		if errors.Is(r.Err, probe.Rejected) {
+			d.Detail += ". To avoid a lockout, the next test waits for an hour, or until you save the credential again"
+		}
 		switch {
 		case errors.Is(r.Err, probe.Differs):
 			d.Check = differences
