@@ -3,10 +3,12 @@
 package drill
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -132,6 +134,10 @@ func (d *drill) allMembers() []*machine {
 	return all
 }
 
+// endUnknownLogins is in the text of a finding, because it cannot be undone and has a condition. The drill meets that
+// condition, since no other cluster uses its database.
+var endUnknownLogins = regexp.MustCompile(`countersign database resume \S+ --end-unknown`)
+
 // cure runs the commands that check prints, as they are and where they are printed. It reports whether there were any.
 func (d *drill) cure() (ran bool) {
 	for _, m := range d.allMembers() {
@@ -139,11 +145,12 @@ func (d *drill) cure() (ran bool) {
 		d.must(err)
 		for _, f := range found {
 			d.note("check at %s: %s", m.name, f)
-			if f.Command == "" {
+			command := cmp.Or(endUnknownLogins.FindString(f.Todo), f.Command)
+			if command == "" {
 				continue
 			}
 			ran = true
-			m.runCure(f.Command)
+			m.runCure(command)
 		}
 	}
 	return ran

@@ -129,8 +129,8 @@ func (s *Service) inspect(ctx context.Context, session fullSession, name string,
 	}
 	if len(unknown) > 0 {
 		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
-			Problem: fmt.Sprintf("%s no lease in this cluster and may still work, including %s. Restoring a snapshot "+
-				"of the database can bring revoked logins back in this way",
+			Problem: fmt.Sprintf("%s no lease in this cluster and may still work, including %s. This happens after "+
+				"the CA cluster or the database has gone back to a backup or snapshot",
 				prose.Count(len(unknown), "login has", "logins have"), dbcreds.Username(unknown[0])),
 			Remedy: "unless " + endUnknownUnless(name, c.Engine),
 		}})

@@ -66,7 +66,8 @@ func endUnknownUnless(name, engine string) string {
 	if engine != dbcreds.PostgreSQL {
 		reasons += ", or one of these logins is the DEFINER of a trigger or other object that must keep working"
 	}
-	return reasons + ", drop such logins: `countersign database resume " + shellword.Quote(name) + " --end-unknown`"
+	return reasons + ", restart any programs that still use such logins, and then drop the logins: " +
+		"`countersign database resume " + shellword.Quote(name) + " --end-unknown`"
 }
 
 func (s *Service) unknownLogins(ctx context.Context, name string) ([]string, error) {

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net"
+	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -109,6 +110,36 @@ func testGuide(b *harness.Broker, w *harness.DBWorld) {
 	g.traffic()(func() {})
 }
 
+// Each login has its own pool in PgBouncer. Six full pools would be more than the server's 100 connections.
+func TestDatabasePgBouncerLimitsAllPools(t *testing.T) {
+	harness.Slow(t, "pgbouncer")
+	b, w := newJobWorld(t, harness.PostgreSQL18)
+	g := &guide{DBWorld: w, shell: b}
+	g.setUp()
+	address := g.startPgBouncer()
+
+	for range 6 {
+		login, err := url.Parse(strings.TrimSpace(b.Sh("%s --on-change none -- printenv URL", asJob)))
+		w.Must(err)
+		login.Host = address
+		peak := make([]*pgconn.PgConn, 20)
+		for i := range peak {
+			w.Eventually("PgBouncer accepts the login", func() (err error) {
+				peak[i], err = pgconn.Connect(w.Ctx, login.String())
+				return err
+			})
+			w.Must(peak[i].Exec(w.Ctx, "BEGIN").Close())
+		}
+		for _, conn := range peak {
+			w.Must(conn.Exec(w.Ctx, "COMMIT").Close())
+			conn.Close(w.Ctx)
+		}
+	}
+	if w.Db.Root("SELECT count(*) < 60 FROM pg_stat_activity WHERE usename ~ '^cs_'") != "t" {
+		t.Error("the logins hold 60 connections or more, want about 50, which is the guide's limit")
+	}
+}
+
 // setUp runs the guide's SQL as an administrator who is not a superuser.
 func (g *guide) setUp() (replica *harness.SQLServer) {
 	db := g.Db
@@ -123,9 +154,7 @@ func (g *guide) setUp() (replica *harness.SQLServer) {
 		db.Root("ALTER ROLE " + user + " PASSWORD 'p'")
 	}
 	harness.WriteFile(g.T, db.File("password"), []byte("p"))
-	if before16(db) {
-		db.Root(guideBlock(g.DBWorld, "CONNECTION LIMIT"))
-	} else {
+	if !before16(db) {
 		db.Root("ALTER SYSTEM SET reserved_connections = 5")
 		db.Root(guideBlock(g.DBWorld, "pg_use_reserved_connections"))
 	}

@@ -26,6 +26,8 @@ func TestDatabaseSetUp(t *testing.T) {
 				ALTER ROLE broker CREATEROLE CREATEDB; GRANT app TO broker WITH ADMIN OPTION`)
 			comparesLoginsWithNewOnes(w)
 			endsALoginThatClosesItsDatabase(w)
+			reportsALoginWithoutALease(w)
+			worksWithAnEventTrigger(w)
 			adviceCorrectsTheSetUp(w)
 		})
 	}
@@ -92,6 +94,44 @@ func endsALoginThatClosesItsDatabase(w *harness.DBWorld) {
 	w.Ended(l, session)
 }
 
+func reportsALoginWithoutALease(w *harness.DBWorld) {
+	l := harness.DBLogin{Username: dblogin.Username(dblogin.NewID())}
+	w.Db.Root(fmt.Sprintf("CREATE ROLE %s LOGIN PASSWORD 'p' IN ROLE app ADMIN broker", l.Username))
+	session := w.Db.Session(l.Username, "p", "shop")
+	w.Db.Ask(session, "SET ROLE app")
+	for _, change := range []string{
+		"ALTER ROLE %s VALID UNTIL 'infinity'", "ALTER ROLE %s VALID UNTIL '2020-01-01'", "ALTER ROLE %s NOLOGIN",
+		"REVOKE app FROM %s",
+	} {
+		w.Db.Root(fmt.Sprintf(change, l.Username))
+		w.Db.Ask(session, "SELECT count(*) FROM t")
+		w.Finds(l.Username)
+	}
+	w.MustAdmin("database", "resume", "shop", "--end-unknown")
+	w.Ended(l, session)
+}
+
+// The trigger fails for the management account, whose search_path lacks the trigger's table.
+func worksWithAnEventTrigger(w *harness.DBWorld) {
+	root := w.Db.Session("root", "", "shop")
+	w.Db.Ask(root, `CREATE TABLE changes (what text);
+		CREATE FUNCTION note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+			AS $$ BEGIN INSERT INTO changes VALUES (tg_tag); END $$;
+		CREATE EVENT TRIGGER note ON ddl_command_end EXECUTE FUNCTION note()`)
+	addShop(w, "--replace")
+	entry := w.Entry("3")
+	l, session := w.Login("shop", "3")
+	w.Db.Ask(session, "CREATE TABLE migrated ()")
+	w.MustAdmin("entry", "delete", entry)
+	w.Ended(l, session)
+
+	// A login that will own objects needs default privileges, and no statement sets those without the trigger.
+	owning := w.Db.Add("shop", "--group", "app", "--ca-file", "", "--no-tls", "--replace", "--act-as-group=false")
+	w.Refuses("public.note()", owning...)
+	w.Db.Ask(root, "ALTER FUNCTION note SET search_path = public, pg_temp")
+	w.MustAdmin(owning...)
+}
+
 func adviceCorrectsTheSetUp(w *harness.DBWorld) {
 	db := w.Db
 	warnings := func(flag string) string {
@@ -99,6 +139,8 @@ func adviceCorrectsTheSetUp(w *harness.DBWorld) {
 		w.Must(json.Unmarshal([]byte(addShop(w, "--replace", "-o", "json", flag)), &out))
 		return strings.Join(out.Warnings, "\n")
 	}
+	db.Root("ALTER DATABASE shop CONNECTION LIMIT 9")
+	w.Finds("CONNECTION LIMIT 9")
 	problems := []string{"no reserved connection", "owns the database", "can create objects"}
 	if before16(db) {
 		db.Root("REVOKE ADMIN OPTION FOR app FROM broker")
@@ -118,7 +160,14 @@ func adviceCorrectsTheSetUp(w *harness.DBWorld) {
 	for _, statement := range regexp.MustCompile("`(.*;)`").FindAllStringSubmatch(advice, -1) {
 		db.Ask(root, statement[1])
 	}
-	if left := warnings("--act-as-group"); left != "" {
+	left := warnings("--act-as-group")
+	if before16(db) { // it cannot reserve a connection
+		if !strings.Contains(left, "Upgrade to PostgreSQL 16") || strings.Contains(left, "\n") {
+			w.T.Errorf("after following the advice, the warnings are %q, want only the advice to upgrade", left)
+		}
+		return
+	}
+	if left != "" {
 		w.T.Errorf("after following the advice, the warnings are %q, want none", left)
 	}
 

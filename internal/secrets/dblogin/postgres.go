@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -121,7 +122,26 @@ func (p *postgres) close() {
 
 // exec runs the statements in one transaction.
 func (p *postgres) exec(ctx context.Context, statements ...string) error {
-	return p.conn.Exec(ctx, strings.Join(statements, "; ")).Close()
+	return blameTrigger(p.conn.Exec(ctx, strings.Join(statements, "; ")).Close())
+}
+
+// triggerFunction matches a function without arguments in an error's context. The statements of exec call no such
+// function themselves, so it belongs to an event trigger.
+var triggerFunction = regexp.MustCompile(`PL/pgSQL function (\S+\(\))`)
+
+// blameTrigger adds the cure to the error of an event trigger. The management account cannot adopt the search_path that
+// the trigger expects, because it would then run whatever the group has put into those schemas.
+func blameTrigger(err error) error {
+	failure, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok {
+		return err
+	}
+	function := triggerFunction.FindStringSubmatch(failure.Where)
+	if function == nil {
+		return err
+	}
+	return fmt.Errorf("an event trigger failed in %s: %w. Give that function a search_path of its own (ALTER "+
+		"FUNCTION ... SET search_path), and make it accept the management account", function[1], err)
 }
 
 // column returns the first column of a query's rows.
@@ -327,11 +347,9 @@ func (p *postgres) inDatabase(ctx context.Context, name string, f func(*postgres
 	return f(other)
 }
 
-// disowning hands over the login's objects in one database. All that is then left to drop are its privileges.
-func (p *postgres) disowning(user string) []string {
-	return []string{
-		"REASSIGN OWNED BY " + pgQuote(user) + " TO " + pgQuote(p.target.Group), "DROP OWNED BY " + pgQuote(user),
-	}
+// reassignment hands over the login's objects in one database. All that is then left to drop are its privileges.
+func (p *postgres) reassignment(user string) string {
+	return "REASSIGN OWNED BY " + pgQuote(user) + " TO " + pgQuote(p.target.Group)
 }
 
 func (p *postgres) drop(ctx context.Context, user string) error { return p.dropWith(ctx, user) }
@@ -350,6 +368,13 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 		return fmt.Errorf("cannot transfer the temporary login's default privileges and settings to the --group "+
 			"role: %w", err)
 	}
+
+	// Most logins own nothing. DROP OWNED would still run the database's event triggers, which may fail or forbid it.
+	dropRole := "DROP ROLE " + pgQuote(user)
+	if err := p.exec(ctx, append(slices.Clone(first), dropRole)...); pgCode(err) != pgHasDependents {
+		return err
+	}
+
 	others, err := p.column(ctx, `SELECT DISTINCT d.datname FROM pg_shdepend s
 		JOIN pg_database d ON d.oid = s.dbid JOIN pg_roles r ON r.oid = s.refobjid
 		WHERE s.refclassid = 'pg_authid'::regclass AND r.rolname = $1 AND d.datname <> current_database()`, user)
@@ -363,7 +388,7 @@ func (p *postgres) dropWith(ctx context.Context, user string, first ...string) e
 				"transferred to the --group role: %w", name, err)
 		}
 	}
-	return p.disown(ctx, user, first, "DROP ROLE "+pgQuote(user))
+	return p.disown(ctx, user, first, dropRole)
 }
 
 // disown leaves the login nothing in this database, and runs the statements in last in the same transaction.
@@ -374,7 +399,8 @@ func (p *postgres) disown(ctx context.Context, user string, first []string, last
 	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err
 	}
-	return p.exec(ctx, slices.Concat(first, p.disowning(user), last)...)
+	disowning := []string{p.reassignment(user), "DROP OWNED BY " + pgQuote(user)}
+	return p.exec(ctx, slices.Concat(first, disowning, last)...)
 }
 
 func (p *postgres) probe(ctx context.Context) error {
@@ -392,7 +418,8 @@ func (p *postgres) probe(ctx context.Context) error {
 	groupErr := p.checkGroup(ctx)
 	user := Username(NewID())
 	steps := append([]string{"BEGIN"}, p.creation(user, "NOLOGIN"+attributes)...)
-	steps = append(append(steps, p.disowning(user)...), "DROP ROLE "+pgQuote(user), "ROLLBACK")
+	// REASSIGN OWNED needs all the privileges that DROP OWNED needs, and runs no event trigger.
+	steps = append(steps, p.reassignment(user), "DROP ROLE "+pgQuote(user), "ROLLBACK")
 	if err := p.exec(ctx, steps...); groupErr != nil {
 		return withFailure(groupErr, err)
 	} else if pgCode(err) == "42501" {

@@ -15,7 +15,7 @@ const (
 	// urgentDrainTime is that for a login without rights, whose objects may fail until they are handed over.
 	urgentDrainTime = 2 * time.Second
 
-	pgLockNotAvailable, pgDeadlock = "55P03", "40P01"
+	pgLockNotAvailable, pgDeadlock, pgHasDependents = "55P03", "40P01", "2BP01"
 
 	// locksOnOwned lists the locks on the relations of the role $1.
 	locksOnOwned = ` FROM pg_locks l JOIN pg_class c ON c.oid = l.relation JOIN pg_roles r ON r.oid = c.relowner

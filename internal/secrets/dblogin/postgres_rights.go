@@ -102,9 +102,13 @@ func (p *postgres) hasClaim(ctx context.Context, user string) (bool, error) {
 	return p.finds(ctx, "SELECT 1 FROM pg_stat_activity WHERE application_name = $1 AND pid <> pg_backend_pid()", user)
 }
 
+// members includes expired and locked logins, because their open sessions go on, and an expiry applies only to the
+// password. It also includes the management account's logins that are in no group any more, because a session that has
+// switched to the group keeps its privileges.
 func (p *postgres) members(ctx context.Context) ([]string, error) {
-	return p.column(ctx, `SELECT DISTINCT pg_get_userbyid(member) FROM pg_auth_members
-		WHERE pg_get_userbyid(roleid) = $1`, p.target.Group)
+	return p.column(ctx, `SELECT pg_get_userbyid(member) FROM pg_auth_members WHERE pg_get_userbyid(roleid) = $1
+		UNION SELECT pg_get_userbyid(roleid) FROM pg_auth_members managed WHERE pg_get_userbyid(member) = current_user
+			AND NOT EXISTS (SELECT FROM pg_auth_members WHERE member = managed.roleid) ORDER BY 1`, p.target.Group)
 }
 
 func (p *postgres) canEnd(ctx context.Context, users []string) error {

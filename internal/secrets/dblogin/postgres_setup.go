@@ -3,8 +3,6 @@ package dblogin
 import (
 	"context"
 	"fmt"
-	"maps"
-	"slices"
 	"strings"
 )
 
@@ -14,8 +12,8 @@ const MaintenanceDatabase = "postgres"
 
 func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 	for _, advise := range []func(context.Context) (*Advice, error){
-		p.adviseOnConnections, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations, p.adviseOnReplicas,
-		p.adviseOnLargeObjects,
+		p.adviseOnConnections, p.adviseOnDatabaseLimit, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations,
+		p.adviseOnReplicas, p.adviseOnLargeObjects,
 	} {
 		advice, err := advise(ctx)
 		if err != nil {
@@ -25,53 +23,54 @@ func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 			found.Advice = append(found.Advice, *advice)
 		}
 	}
-	unexpired, err := p.timeLeft(ctx)
-	found.Logins = idsOf(slices.Sorted(maps.Keys(unexpired)))
+	users, err := p.members(ctx)
+	found.Logins = idsOf(users)
 	return found, err
 }
 
 func (p *postgres) dependents(context.Context) (map[string]string, error) { return nil, nil }
 
-// adviseOnConnections accepts two ways to keep a connection free: a reservation, which exists from PostgreSQL 16 on,
-// and a limit on the logins' database together with access to MaintenanceDatabase.
+// adviseOnConnections asks for a reserved connection. Before PostgreSQL 16, only a superuser can have one.
 func (p *postgres) adviseOnConnections(ctx context.Context) (*Advice, error) {
-	const (
-		reserve  = "coalesce(current_setting('reserved_connections', true), '0')::int"
-		ordinary = `(current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
-			- ` + reserve + ")"
-	)
 	reserved, err := p.finds(ctx, `SELECT 1 FROM pg_roles WHERE (rolname = current_user AND rolsuper)
 		OR (rolname = 'pg_use_reserved_connections' AND pg_has_role(oid, 'USAGE')
-			AND NOT pg_has_role($1::name, oid, 'USAGE') AND `+reserve+" > 0)", p.target.Group)
+			AND NOT pg_has_role($1::name, oid, 'USAGE') AND current_setting('reserved_connections', true)::int > 0)`,
+		p.target.Group)
 	if err != nil || reserved {
 		return nil, err
 	}
-	limited, err := p.finds(ctx, `SELECT 1 FROM pg_database WHERE datname = current_database() AND datname <> $1
-		AND datconnlimit >= 0 AND datconnlimit < `+ordinary, MaintenanceDatabase)
-	if err != nil {
-		return nil, err
+
+	advice := &Advice{
+		Problem: "the management account has no reserved connection, so Countersign cannot extend or revoke a login " +
+			"while applications use all of the server's connections",
+		Remedy: "upgrade to PostgreSQL 16 or later, which has reserved_connections. Until then, keep the sum of all " +
+			"connection pools below max_connections",
 	}
-	if limited && p.inDatabase(ctx, MaintenanceDatabase, func(*postgres) error { return nil }) == nil {
-		return nil, nil
-	}
-	advice := &Advice{Risk: true, Problem: "the management account has no reserved connection, so Countersign " +
-		"cannot revoke a login while applications use all of the server's connections"}
-	switch {
-	case p.hasGrantOptions():
+	if p.hasGrantOptions() {
+		advice.Risk = true
 		advice.Remedy = fmt.Sprintf("set the PostgreSQL parameter reserved_connections to 5 or more, which needs a "+
 			"restart, and run this SQL: `GRANT pg_use_reserved_connections TO %s;`", pgQuote(p.target.User))
-	case p.target.Database == MaintenanceDatabase:
-		advice.Remedy = "give the application its own database, or upgrade to PostgreSQL 16 or later"
-	default:
-		limit, err := p.column(ctx, "SELECT greatest("+ordinary+" - 5, "+ordinary+" / 2)")
-		if err != nil {
-			return nil, err
-		}
-		advice.Remedy = fmt.Sprintf("allow the management account to connect to the database %q too, and keep some "+
-			"connections free with this SQL: `ALTER DATABASE %s CONNECTION LIMIT %s;`",
-			MaintenanceDatabase, pgQuote(p.target.Database), strings.Join(limit, ""))
 	}
 	return advice, nil
+}
+
+// adviseOnDatabaseLimit finds a limit that applications can reach. Releases up to 0.7.0 recommended one. It applies to
+// everyone but superusers, so a reserved connection does not help.
+func (p *postgres) adviseOnDatabaseLimit(ctx context.Context) (*Advice, error) {
+	limit, err := p.column(ctx, `SELECT datconnlimit FROM pg_database, pg_roles
+		WHERE datname = current_database() AND rolname = current_user AND NOT rolsuper
+		AND datconnlimit >= 0 AND datconnlimit < current_setting('max_connections')::int`)
+	if len(limit) == 0 {
+		return nil, err
+	}
+	return &Advice{
+		Fault: true,
+		Problem: fmt.Sprintf("the database has CONNECTION LIMIT %s, which also applies to the management account. "+
+			"While applications use all of those connections, no login is extended, so running programs lose their "+
+			"logins", limit[0]),
+		Remedy: fmt.Sprintf("limit the applications' pools instead, and use reserved_connections on PostgreSQL 16 or "+
+			"later. Then run this SQL: `ALTER DATABASE %s CONNECTION LIMIT -1;`", pgQuote(p.target.Database)),
+	}, nil
 }
 
 func (p *postgres) adviseOnOwner(ctx context.Context) (*Advice, error) {

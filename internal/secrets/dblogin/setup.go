@@ -10,14 +10,14 @@ type Advice struct {
 	Problem, Remedy string
 	// Risk says that a revoked login may not be removed, and that the advice goes away once the remedy is applied.
 	Risk bool
-	// Fault says that the application is probably failing already.
+	// Fault says that the application is probably failing already, or will fail under load.
 	Fault bool
 }
 
 // Setup is what Inspect finds.
 type Setup struct {
 	Advice []Advice
-	// Logins has the IDs of the group's logins that have not expired, whichever cluster made them.
+	// Logins has the IDs of the group's logins, even expired ones, whichever cluster made them.
 	Logins []string
 }
 
