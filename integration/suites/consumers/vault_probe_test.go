@@ -181,7 +181,7 @@ func (v *realVault) usesLeft() (sum int) {
 func TestVaultProbeOfRetiredAndDeletedKeys(t *testing.T) {
 	harness.Slow(t)
 	t.Parallel()
-	v, dir := startVault(t), t.TempDir()
+	v, dir := startVault(t), filepath.Join(t.TempDir(), "backups")
 	w := sealedBelowVault(t, v, "token_file: "+v.token, "backup: {dir: "+dir+", key: 'transit:transit/backup'}\n")
 	v.do(http.MethodPost, "transit/keys/countersign/rotate", map[string]any{}, nil)
 	v.do(http.MethodPost, "transit/keys/countersign/config", map[string]any{"min_decryption_version": 2}, nil)
