@@ -59,7 +59,7 @@ func (m *member) trySealKey(ctx context.Context) error {
 	err := m.withPIN(m.c.Seal.Key, func() error { return m.data.CheckKeyring(ctx) })
 	switch {
 	case errors.Is(err, vault.ErrLimited):
-		return vault.ErrLimited
+		return probe.NotVerified.On(vault.ErrLimited)
 	case errors.Is(err, seal.ErrOpen) && !isKeyFile(m.c.Seal.Key):
 		// The outer error has the advice for a member that cannot start. This one still has its data keys in memory.
 		return fmt.Errorf("%w. If an old version of the key was retired, run \"countersign seal rewrap\" on each "+

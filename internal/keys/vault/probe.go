@@ -13,7 +13,7 @@ import (
 )
 
 // ErrLimited is what a probe gets instead of a token that it would use up. Every request with a token spends one use.
-var ErrLimited = probe.NotVerified.Because("the Vault token has a limited number of uses, so only a real use tests it")
+var ErrLimited = errors.New("the Vault token has a limited number of uses, so only a real use tests it")
 
 // CheckCredentialFile reads the token or the secret ID as a login would. A pod's token exists only in the pod.
 func (c Config) CheckCredentialFile() (err error) {
@@ -80,7 +80,7 @@ func (c *Client) checkUnlimited(ctx context.Context, token string) error {
 		}
 	}
 	if token == c.token.token && c.token.limited {
-		return ErrLimited
+		return probe.NotVerified.On(ErrLimited)
 	}
 	return nil
 }

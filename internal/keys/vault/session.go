@@ -74,11 +74,11 @@ func (c *Client) login(ctx context.Context, stale string) (string, error) {
 	defer c.unlock()
 
 	if probe.Active(ctx) && c.limitedLogins { // another login would only yield another such token
-		return "", ErrLimited
+		return "", probe.NotVerified.On(ErrLimited)
 	}
 	token, err := c.liveToken(ctx, stale)
 	if err == nil && probe.Active(ctx) && c.token.limited {
-		return "", ErrLimited
+		return "", probe.NotVerified.On(ErrLimited)
 	}
 	return token, err
 }
