@@ -387,6 +387,7 @@ func (u *authority) verifyLeaf(now time.Time, leaf, issuer *x509.Certificate) er
 
 // rehearse signs an issuer and a leaf below the authority and verifies them as a peer would. That finds anything in the
 // chain that forbids them: name constraints, path lengths, key usages. Both are thrown away, with the issuer's key.
+// Rehearse tries the names that only some certificates have.
 func (u *authority) rehearse(td spiffeid.TrustDomain, key crypto.Signer, now time.Time) error {
 	c, err := New(Config{TrustDomain: td, MemberName: "rehearsal", Now: func() time.Time { return now }})
 	if err != nil {

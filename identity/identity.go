@@ -350,6 +350,9 @@ type Authority struct {
 	Vouched [][]byte `json:"vouched,omitempty"`
 	// Spread is the period over which a tainted authority's SVIDs are replaced, to avoid overload.
 	Spread time.Duration `json:"spread,omitempty"`
+	// Hurried says that the taint only sped up a rotation. A tainted authority without it counts as stolen. An
+	// emergency clears it, and no later taint sets it again. It needs feature level 9.
+	Hurried bool `json:"hurried,omitempty"`
 }
 
 // JWTKey is a JWT signing key of an upstream or downstream cluster of the same trust domain.
@@ -372,6 +375,9 @@ type Foreign struct {
 	// RevokedKeys holds every hash that an upstream cluster has reported in Above.Compromised, even if a restore has
 	// made that cluster forget it since. It needs feature level 7.
 	RevokedKeys [][]byte `json:"revoked_keys,omitempty"`
+	// RoutineKeys holds the hashes of the keys that an upstream cluster has tainted or revoked without a theft. It
+	// needs feature level 9.
+	RoutineKeys [][]byte `json:"routine_keys,omitempty"`
 }
 
 // Above holds the keys that an upstream publishes. Sequence and Ending are set only if the upstream is a Countersign

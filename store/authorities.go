@@ -185,7 +185,8 @@ func (w *Writer) ActivateAuthority(ctx context.Context, now time.Time, kind iden
 
 // TaintAuthority taints a retiring authority, whose SVIDs are then replaced within spread. With compromised it also
 // discards the certificates by which authorities vouch for their successors. Without that, repeating it changes
-// nothing. It returns ErrNotFound, or ErrPrecondition for an authority in another state.
+// nothing. From level 9, a first taint without compromised sets Hurried, and one with it clears Hurried, even after the
+// revocation. It returns ErrNotFound, or ErrPrecondition for an authority in another state.
 func (w *Writer) TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string,
 	spread time.Duration, compromised bool) error {
 	return w.doAtLevel(ctx, taintAuthority, now,

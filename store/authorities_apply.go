@@ -170,7 +170,7 @@ func (a *applier) activateAuthority(d *activateData) (any, error) {
 	}
 	now := *r
 	now.State, now.Revision, now.ActivatedAt = identity.AuthorityActive, a.index, a.now
-	now.RetiredAt, now.TaintedAt, now.Spread = time.Time{}, time.Time{}, 0
+	now.RetiredAt, now.TaintedAt, now.Spread, now.Hurried = time.Time{}, time.Time{}, 0, false
 	if err := storable(now); err != nil {
 		return nil, err
 	}
@@ -213,6 +213,10 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 		return nil, err
 	case r.State == identity.AuthorityTainted && !d.Compromised:
 		return r, nil
+	case r.State == identity.AuthorityRevoked && r.Hurried && d.Compromised: // the theft was noticed afterwards
+		stolen := *r
+		stolen.Hurried = false
+		return a.replaceAuthority(before, &stolen)
 	case r.State != identity.AuthorityRetiring && r.State != identity.AuthorityTainted:
 		return nil, fmt.Errorf("%w: authority %s is %s, and only a retiring authority can be tainted. "+
 			"Activate another authority first", identity.ErrPrecondition, authorityKey(r), r.State)
@@ -234,6 +238,7 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 	}
 	now := *r
 	now.State, now.TaintedAt, now.Spread = identity.AuthorityTainted, a.now, d.Spread
+	now.Hurried = a.level >= level9 && !d.Compromised
 	return a.replaceAuthority(before, &now)
 }
 
@@ -363,6 +368,9 @@ func (v *trust) sweepable(now time.Time) bool {
 func authorityKey(a *identity.Authority) string { return string(a.Kind) + "/" + a.ID }
 
 func levelOfAuthority(a *identity.Authority) uint32 {
+	if a.Hurried {
+		return level9
+	}
 	later := a.State == identity.AuthorityTainted || a.State == identity.AuthorityRevoked || a.Sequence > 0 ||
 		a.Spread > 0 || len(a.Vouched) > 0
 	for _, t := range []time.Time{a.PreparedAt, a.ActivatedAt, a.RetiredAt, a.TaintedAt, a.RevokedAt} {

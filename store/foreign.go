@@ -85,6 +85,9 @@ func (a *applier) putForeign(f *identity.Foreign) (any, error) {
 const upstreamHistory = "storing the cross-certificates or revoked keys of an upstream cluster"
 
 func levelOfForeign(f *identity.Foreign) uint32 {
+	if len(f.RoutineKeys) > 0 {
+		return level9
+	}
 	if len(f.CrossChains) > 0 || len(f.RevokedKeys) > 0 {
 		return level7
 	}
@@ -112,10 +115,11 @@ func checkCrossChains(f *identity.Foreign) error {
 
 // checkRevokedKeys checks the source and the form of the hashes. The leader limits their number.
 func checkRevokedKeys(f *identity.Foreign) error {
-	if len(f.RevokedKeys) > 0 && f.Source != identity.SourceUpstream {
+	hashes := slices.Concat(f.RevokedKeys, f.RoutineKeys)
+	if len(hashes) > 0 && f.Source != identity.SourceUpstream {
 		return errors.New("only the upstream cluster can publish them")
 	}
-	for i, hash := range f.RevokedKeys {
+	for i, hash := range hashes {
 		if len(hash) != sha256.Size {
 			return fmt.Errorf("hash %d has %d bytes, expected %d", i+1, len(hash), sha256.Size)
 		}

@@ -28,6 +28,7 @@ const (
 	level6 = 6
 	level7 = 7
 	level8 = 8
+	level9 = 9
 )
 
 // clusterRecord holds cluster-wide values under clusterKey. It is absent at level 1.

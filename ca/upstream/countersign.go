@@ -206,7 +206,7 @@ func (c *Countersign) convertBundle(w *workloadv1.Bundle) (*identity.Above, erro
 		Foreign: identity.Foreign{Source: identity.SourceUpstream, X509: b.X509}, Sequence: b.Sequence,
 		Ending: b.Ending, Unconstrained: w.GetUnconstrained(), Compromised: w.GetCompromisedKeys(),
 	}
-	f.CrossChains = w.GetCrossChains()
+	f.CrossChains, f.RoutineKeys = w.GetCrossChains(), w.GetRoutineKeys()
 	f.JWTPublishAhead = time.Duration(w.GetJwtPublishAheadMs()) * time.Millisecond
 	for kid, key := range b.JWT {
 		f.JWT = append(f.JWT, identity.JWTKey{ID: kid, PublicKey: key})

@@ -199,7 +199,8 @@ func (u *upstreamLoop) endGivenUp(ctx context.Context) error {
 
 // endBelowRetired revokes the unused authorities that renewals have left below an authority which the upstream cluster
 // has retired. That cluster's rotation waits for them, and the rotation of followEnd replaces only the active one.
-// It also revokes the tainted authorities that followLoss leaves when the upstream cluster drops two roots in a row.
+// It also revokes the tainted authorities that followLoss leaves when the upstream cluster drops two roots in a row,
+// and those that followHurry leaves.
 func (u *upstreamLoop) endBelowRetired(ctx context.Context) error {
 	above, _ := u.upstream.lastBundle()
 	if above == nil || !u.rotates() {
@@ -210,7 +211,8 @@ func (u *upstreamLoop) endBelowRetired(ctx context.Context) error {
 	u.mu.Unlock()
 	var errs []error
 	for _, a := range u.cfg.State.Authorities() {
-		abandoned := a.State == identity.AuthorityTainted && slices.Contains(lost, a.ID)
+		hurried := u.taintAboveOf(&a, above.Ending, above.RoutineKeys...).hurried
+		abandoned := a.State == identity.AuthorityTainted && (hurried || slices.Contains(lost, a.ID))
 		if a.Kind != identity.AuthorityX509 || (a.State != identity.AuthorityRetiring && !abandoned) {
 			continue
 		}

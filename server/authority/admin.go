@@ -94,7 +94,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 		ack, use, r.Taint = quickAckDeadline, quickUseDeadline, r.Taint || req.UseDeadline == nil
 	}
 	var err1, err2 error
-	r.AckDeadline, err1 = deadlineOr(req.AckDeadline, ack)
+	r.AckDeadline, err1 = ackDeadlineOr(req.AckDeadline, ack)
 	r.UseDeadline, err2 = deadlineOr(req.UseDeadline, use)
 	if err := errors.Join(err1, err2, checkIgnore(req.Ignore), s.checkChangeable(ctx)); err != nil {
 		return nil, err
@@ -137,6 +137,7 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	if err := s.mayPrepare(kind); err != nil {
 		return nil, err
 	}
+	discarded := s.discardedKey(kind, req.DryRun)
 	if !req.DryRun {
 		if err := s.takeOver(ctx, kind); err != nil {
 			return nil, err
@@ -147,7 +148,12 @@ func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*admi
 	if r.Compromised {
 		r.Why += s.reusedKeyNote(kind)
 	}
-	return s.submitRotation(ctx, r, 0, req.DryRun)
+	out, err := s.submitRotation(ctx, r, 0, req.DryRun)
+	if err != nil {
+		return nil, err
+	}
+	out.Holders = append(out.Holders, discarded...)
+	return out, nil
 }
 
 // mayPrepare says why no other authority can be made.
@@ -200,7 +206,7 @@ func (s *Service) rotationToWire(ctx context.Context, r identity.Rotation) *admi
 	case identity.RotationActivate:
 		d = r.AckDeadline
 		if a, ok := s.findAuthority(r.Kind, r.New, ""); ok && a.State == identity.AuthorityPrepared {
-			out.Gate = s.shown.get(&r, func() gate { return s.cfg.Gates.ackGateOf(ctx, a, &r) })
+			out.Gate = s.shown.get(&r, func() gate { return s.activationGate(ctx, a, &r) })
 		}
 	case identity.RotationRevoke:
 		d = r.UseDeadline
@@ -265,6 +271,9 @@ func (s *Service) GetRotation(ctx context.Context, req *adminv1.RotationRequest)
 	}
 	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
 	out := &adminv1.RotationList{}
+	if req.Kind != string(identity.AuthorityJWT) {
+		out.Held = s.heldRenewal(ctx)
+	}
 	for _, r := range all {
 		status := s.rotationToWire(ctx, r)
 		if req.Holders {
@@ -331,7 +340,7 @@ func (s *Service) ChangeRotation(ctx context.Context, req *adminv1.ChangeRotatio
 	var err1, err2 error
 	was := r
 	r.Ignore = merged(r.Ignore, req.Ignore)
-	r.AckDeadline, err1 = deadlineOr(req.AckDeadline, r.AckDeadline)
+	r.AckDeadline, err1 = ackDeadlineOr(req.AckDeadline, r.AckDeadline)
 	r.UseDeadline, err2 = deadlineOr(req.UseDeadline, r.UseDeadline)
 	if err := errors.Join(err1, err2); err != nil {
 		return nil, err
@@ -396,6 +405,9 @@ func (s *Service) Rollback(ctx context.Context, req *adminv1.RollbackRequest) (*
 		return nil, fmt.Errorf("%w: it is too late to roll back, because a newer authority (%s) is already active. "+
 			"Wait until this rotation has revoked %s, and then start a new rotation",
 			identity.ErrPrecondition, signs.ID, r.Old)
+	}
+	if err := s.checkUnbanned(old); err != nil {
+		return nil, err
 	}
 	back := identity.Rotation{
 		Kind: kind, New: r.Old, Old: r.New, Phase: identity.RotationRevoke, Why: why, StartedAt: now, PhaseAt: now,

@@ -136,6 +136,8 @@ type Service struct {
 	upstream     upstreamHealth
 	upstreamWake retry.Signal // wakes RunUpstream
 	downstreams  *downstreams
+
+	preparedTrial, activeTrial nameTrial
 }
 
 // New starts nothing.

@@ -262,6 +262,7 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[downstreamv1.Keys, worklo
 			ahead, _ := s.cfg.Gates.fetchTime(identity.AuthorityJWT, false) // a new key always causes a new bundle
 			out.JwtPublishAheadMs = ahead.Milliseconds()
 			out.CompromisedKeys = s.cfg.Compromised.Learn(s.cfg.State.Authorities())
+			out.RoutineKeys = s.bans().RoutineKeys()
 			if err := stream.Send(out); err != nil {
 				return err
 			}

@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 )
@@ -25,10 +26,11 @@ const revokedUseDeadline = 10 * time.Second
 type taintAbove struct {
 	id      string // empty: there is none
 	revoked bool
+	hurried bool // the key is neither stolen nor revoked, so this is no emergency
 }
 
-// taintAboveOf searches an authority's whole chain. ending is that of the upstream's bundle.
-func (s *Service) taintAboveOf(a *identity.Authority, ending []identity.Ending) (found taintAbove) {
+// taintAboveOf searches an authority's whole chain. ending and routine are those of the upstream's bundle.
+func (s *Service) taintAboveOf(a *identity.Authority, ending []identity.Ending, routine ...[]byte) (found taintAbove) {
 	if len(a.Roots) == 0 || !a.State.Vouched() {
 		return found
 	}
@@ -41,22 +43,64 @@ func (s *Service) taintAboveOf(a *identity.Authority, ending []identity.Ending) 
 		if s.cfg.Compromised.HasCertificate(c) {
 			return taintAbove{id: id, revoked: true}
 		}
-		if slices.ContainsFunc(ending, func(e identity.Ending) bool { return e.Tainted && e.ID == id }) {
-			found.id = id
+		tainted := slices.ContainsFunc(ending, func(e identity.Ending) bool { return e.Tainted && e.ID == id })
+		if tainted && (found.id == "" || found.hurried) {
+			found = taintAbove{id: id, hurried: contains(routine, distrust.Hash(c.RawSubjectPublicKeyInfo))}
 		}
 	}
 	return found
 }
 
-// followTaint takes the next steps to end the authorities below a tainted key, and reports whether there are any.
+// noteTaint makes sure that the backoff after earlier renewals does not delay the first one after a taint.
+func (u *upstreamLoop) noteTaint(above taintAbove) {
+	if !u.taintsSeen[above] {
+		u.taintsSeen[above], u.earlyRenewals, u.retryAt = true, 0, time.Time{}
+	}
+}
+
+// followHurry takes the next steps to renew the SVIDs below a key whose taint only hurries the upstream's rotation. It
+// sets no deadline for them. A rotation or endBelowRetired revokes each authority once it is unused.
+func (u *upstreamLoop) followHurry(ctx context.Context) error {
+	bundle, _ := u.upstream.lastBundle()
+	if bundle == nil || !u.rotates() {
+		return nil
+	}
+
+	// Read the rotation first. If it advances meanwhile, its revision makes the write fail.
+	last, _ := u.rotation(identity.AuthorityX509)
+	for _, a := range u.cfg.State.Authorities() {
+		above := u.taintAboveOf(&a, bundle.Ending, bundle.RoutineKeys...)
+		if !above.hurried {
+			continue
+		}
+		u.noteTaint(above)
+
+		var err error
+		switch a.State {
+		case identity.AuthorityPrepared:
+			err = u.dropAuthority(ctx, &a)
+		case identity.AuthorityRetiring:
+			err = u.taint(ctx, &identity.Rotation{}, &a)
+		case identity.AuthorityActive:
+			_, err = u.rotateWithTaint(ctx, last, &a, "the authority above it, "+above.id+", is tainted")
+		}
+		if err != nil {
+			return fmt.Errorf("cannot follow the upstream cluster's rotation: %w", err)
+		}
+	}
+	return nil
+}
+
+// followTaint takes the next steps to end the authorities below a stolen or revoked key, and reports whether there are
+// any.
 func (u *upstreamLoop) followTaint(ctx context.Context) (exposed bool, err error) {
 	if !u.rotates() {
 		return false, nil
 	}
-	var ending []identity.Ending
+	var bundle identity.Above
 	u.mu.Lock()
 	if u.latest != nil {
-		ending = u.latest.Ending
+		bundle = *u.latest
 	}
 	u.mu.Unlock()
 	// Read the rotation first. If it advances meanwhile, its revision makes the write fail.
@@ -64,18 +108,16 @@ func (u *upstreamLoop) followTaint(ctx context.Context) (exposed bool, err error
 	var worst taintAbove
 	var old *identity.Authority // the active authority if that is exposed, or else a retired one
 	for _, a := range u.cfg.State.Authorities() {
-		above := u.taintAboveOf(&a, ending)
-		if above.id == "" {
+		above := u.taintAboveOf(&a, bundle.Ending, bundle.RoutineKeys...)
+		if above.id == "" || above.hurried {
 			continue
 		}
-		if !u.taintsSeen[above] { // the backoff after earlier renewals must not delay this one
-			u.taintsSeen[above], u.earlyRenewals, u.retryAt = true, 0, time.Time{}
-		}
+		u.noteTaint(above)
 		if a.State == identity.AuthorityPrepared { // its rotation ends, and a later step begins another
 			return true, u.dropAuthority(ctx, &a)
 		}
 		if a.State == identity.AuthorityRetiring && a.ID != running.Old { // see alsoRevoked
-			if err := u.taint(ctx, &identity.Rotation{Kind: a.Kind, Old: a.ID}, &a); err != nil {
+			if err := u.taint(ctx, &identity.Rotation{Kind: a.Kind, Old: a.ID, Compromised: true}, &a); err != nil {
 				return true, err
 			}
 		}

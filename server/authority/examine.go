@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/rootban"
 )
 
 const (
@@ -68,8 +69,8 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 		finding.Add(x, checkup.Notice, where,
 			"this authority was signed by your upstream CA without a name constraint. "+
 				"Another trust domain that shares the root could sign SVIDs for this trust domain",
-			"if another trust domain shares the root, give each its own root, or set ca.name_constraint on every "+
-				"member of both (docs/operate/upstream-ca.md)")
+			"if another trust domain shares the root, give each its own root. If they do not federate, you can "+
+				"instead set ca.name_constraint on every member of both (docs/operate/upstream-ca.md)")
 	}
 }
 
@@ -217,9 +218,20 @@ func (s *Service) examineLeftOverTaint(x *checkup.Report, where place.Place, a *
 				"who still uses it, run: `countersign bundle revoke --dry-run "+which+"`")
 		return
 	}
+	if sameUpstream && a.Hurried && s.belowRoutineKey(a) { // see followHurry
+		return
+	}
 	finding.Add(x, checkup.Warning, where,
 		"this authority is tainted but still trusted, and no rotation will revoke it",
 		"once the authority's SVIDs are replaced, run: `countersign bundle revoke "+which+"`")
+}
+
+// belowRoutineKey reports whether the upstream cluster has tainted or revoked a key above an authority without a theft.
+func (s *Service) belowRoutineKey(a *identity.Authority) bool {
+	var routine distrust.List
+	routine.Add(s.upstreamBundle().RoutineKeys...)
+	above := rootban.Above(a)
+	return len(routine.Roots(above)) < len(above)
 }
 
 // ExamineRotations reports rotations that will not proceed without an operator, and those for which one must install a
@@ -234,6 +246,8 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)
 		s.examineLostRoot(x)
+		s.examineBans(x)
+		s.examineChains(ctx, x)
 		defer s.examineHolders(ctx, x) // last, because they may be many
 		s.examinePins(x)
 		s.examinePinChanges(x)

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/nodenames"
+	"countersign.io/countersign/server/internal/rootban"
 )
 
 // This file tells operators whom a rotation has reached, from the list in package holders.
@@ -49,11 +50,11 @@ func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replaceme
 	return r
 }
 
-// rootKeeper returns an authority that keeps old's root in the bundle after old is revoked, or nil.
+// rootKeeper returns an authority that keeps old's root trusted after old is revoked, or nil.
 func (s *Service) rootKeeper(old *identity.Authority) *identity.Authority {
 	for _, a := range s.cfg.State.Authorities() {
 		leavesToo := a.State == identity.AuthorityTainted && old.State != identity.AuthorityRevoked
-		if a.ID != old.ID && a.State.Vouched() && !leavesToo && rootcert.In(old.Anchor(), a.Anchor()) {
+		if a.ID != old.ID && a.State.Vouched() && !leavesToo && rootcert.In(old.Anchor(), rootban.Above(&a)...) {
 			return &a
 		}
 	}
@@ -102,7 +103,7 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation, d
 		change.Wait = cmp.Or(r.AckDeadline, math.MaxInt64)
 	}
 	all := countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed)
-	all = append(all, s.pinChanges(old, fresh)...)
+	all = slices.Concat(all, s.pinChanges(old, fresh), s.stillTrusted(fresh))
 	for _, a := range s.alsoRevoked(r) {
 		all = append(all, holders.Status{
 			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet,

@@ -8,17 +8,25 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/server/internal/rootban"
 )
 
-// A company's CA reports no theft, and the leader believes the roots that its own files name. A member whose files were
-// forgotten would therefore bring a stolen root back as soon as it leads. So the cluster rejects a root that it has
-// left while an authority below that root was tainted. Either the root was stolen, or its return would make the stolen
-// authority valid again.
-//
-// The authorities show this from the first moment, and at any feature level. Their records expire long before a root
-// does, so the leader also stores a permanent record. An upstream cluster decides about its own roots (stolenroot.go).
+// The leader believes the roots that its own files name, so a member whose files were forgotten would bring a stolen
+// root back as soon as it leads. This file enforces and stores the bans of package rootban, which prevent that. An
+// upstream cluster decides about its own roots (stolenroot.go).
+
+func (s *Service) bans() *rootban.View {
+	return rootban.Read(s.cfg.State, s.cfg.State.Level(), s.cfg.Compromised, s.cfg.Now())
+}
+
+// ownBans is bans, but is empty below an upstream cluster.
+func (s *Service) ownBans() *rootban.View {
+	if above, _ := s.upstream.lastBundle(); s.belowCluster() || (above != nil && above.Sequence > 0) {
+		return new(rootban.View)
+	}
+	return s.bans()
+}
 
 // leftRoot returns the stored record of a pin, or a new one.
 func (s *Service) leftRoot(pin string) identity.LeftRoot {
@@ -31,37 +39,36 @@ func (s *Service) leftRoot(pin string) identity.LeftRoot {
 }
 
 // rejectedPins returns the pins of the roots that must not return.
-func (s *Service) rejectedPins() (pins []string) {
-	if above, _ := s.upstream.lastBundle(); s.belowCluster() || (above != nil && above.Sequence > 0) {
-		return nil
-	}
-	for _, r := range s.cfg.State.LeftRoots() {
-		if !r.Allowed {
-			pins = append(pins, r.Pin)
+func (s *Service) rejectedPins() []string {
+	bans := s.ownBans()
+	return merged(bans.Banned(), bans.Leaving())
+}
+
+// bannedIn returns the pin of a banned key in an authority's chain, or nothing.
+func (s *Service) bannedIn(a *identity.Authority) string {
+	banned := s.ownBans().Banned()
+	for _, der := range rootban.Above(a) {
+		if pin := pinOf(der); slices.Contains(banned, pin) {
+			return pin
 		}
 	}
-	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
-	if !ok {
-		return pins
+	return ""
+}
+
+// checkUnbanned refuses an authority whose chain contains a banned key. Neither an emergency nor --force overrides it,
+// because such a chain makes the stolen authority valid again, and proxies may reject every SVID below it.
+func (s *Service) checkUnbanned(a *identity.Authority) error {
+	if pin := s.bannedIn(a); pin != "" {
+		return fmt.Errorf("%w: the authority's chain contains the key of a root that the cluster banned after a theft "+
+			"(CA pin %s). Give the upstream CA a chain without that key. If nothing was stolen, allow the root "+
+			"instead (%s)", identity.ErrPrecondition, pin, allowRootGuide)
 	}
-	inUse := slices.Clone(s.upstreamBundle().X509)
-	r, _ := s.rotation(active.Kind)
-	// An emergency rotation can taint the active authority only once the next one signs.
-	if r.Compromised && !r.Ended() && r.Old == active.ID && len(active.Roots) > 0 && len(inUse) > 0 &&
-		!rootcert.KeyIn(active.Anchor(), inUse...) {
-		pins = append(pins, pinOf(active.Anchor()))
-	}
-	inUse = append(inUse, active.Anchor())
-	for _, a := range s.cfg.State.Authorities() {
-		dangerous := !a.TaintedAt.IsZero() && s.cfg.Now().Before(a.NotAfter)
-		if len(a.Roots) == 0 || !dangerous || rootcert.KeyIn(a.Anchor(), inUse...) {
-			continue
-		}
-		if pin := pinOf(a.Anchor()); a.Revision > s.leftRoot(pin).Revision {
-			pins = append(pins, pin)
-		}
-	}
-	return merged(pins, nil)
+	return nil
+}
+
+// mustNotSign reports whether a prepared authority has to be replaced because of its chain.
+func (s *Service) mustNotSign(prepared *identity.Authority) bool {
+	return s.rootWithdrawn(prepared) || s.bannedIn(prepared) != ""
 }
 
 // recordLeftRoots makes the rejection of a root outlast the authorities below it.
@@ -70,7 +77,7 @@ func (s *Service) recordLeftRoots(ctx context.Context) error {
 		return nil
 	}
 	seen := s.cfg.State.Revision()
-	for _, pin := range s.rejectedPins() {
+	for _, pin := range s.ownBans().Banned() {
 		r := s.leftRoot(pin)
 		if recorded := r.Revision != 0 && !r.Allowed; recorded || r.Revision > seen { // an admin may just have acted
 			continue
@@ -79,7 +86,7 @@ func (s *Service) recordLeftRoots(ctx context.Context) error {
 		if err := s.cfg.State.PutLeftRoot(ctx, r); err != nil {
 			return fmt.Errorf("recording that the root with the CA pin %s must not return: %w", pin, err)
 		}
-		s.cfg.Log.Info("the cluster has left a root after a taint, and rejects that root from now on", "pin", pin)
+		s.cfg.Log.Info("the cluster has left a root after a theft, and rejects that root from now on", "pin", pin)
 	}
 	return nil
 }

@@ -44,8 +44,7 @@ func (u *upstreamLoop) followLoss(ctx context.Context) error {
 	}
 	const kind = identity.AuthorityX509
 	// Read the rotation first. If it advances meanwhile, its revision makes the write fail.
-	r, begun := u.rotation(kind)
-	running := begun && !r.Ended()
+	r, _ := u.rotation(kind)
 	if a, ok := u.findAuthority(kind, "", identity.AuthorityPrepared); ok && slices.Contains(lost, a.ID) {
 		return u.dropAuthority(ctx, a)
 	}
@@ -53,24 +52,37 @@ func (u *upstreamLoop) followLoss(ctx context.Context) error {
 	if !ok || !slices.Contains(lost, active.ID) {
 		return nil
 	}
+
+	why := "the upstream cluster no longer trusts the root of authority " + active.ID
+	changed, err := u.rotateWithTaint(ctx, r, active, why)
+	if err != nil {
+		return fmt.Errorf("cannot start replacing a root that the upstream cluster no longer trusts: %w", err)
+	}
+	if changed {
+		u.retryAt = time.Time{} // the backoff after earlier renewals must not delay this one
+	}
+	return nil
+}
+
+// rotateWithTaint makes sure that a rotation replaces and taints the active authority. r is the last rotation, if any.
+func (u *upstreamLoop) rotateWithTaint(ctx context.Context, r identity.Rotation, active *identity.Authority,
+	why string) (changed bool, err error) {
+	running := r.Phase != "" && !r.Ended()
 	// A rotation that only waits for old SVIDs gives way, and endBelowRetired revokes its old authority. One that has
 	// promised a revocation must finish first.
 	if running && r.Taint && (r.Phase != identity.RotationRevoke || r.Compromised || r.UseDeadline > 0) {
-		return nil
+		return false, nil
 	}
 	if !running || r.Phase == identity.RotationRevoke {
 		now := u.cfg.Clock.TimeOnRecord(ctx)
 		r = identity.Rotation{
-			Kind: kind, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now,
+			Kind: active.Kind, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now,
 			AckDeadline: defaultAckDeadline, Revision: r.Revision,
 		}
 	}
-	r.Taint, r.Why = true, "the upstream cluster no longer trusts the root of authority "+active.ID
-	if _, err := u.putRotation(ctx, r, r.Revision); err != nil {
-		return fmt.Errorf("cannot start replacing a root that the upstream cluster no longer trusts: %w", err)
-	}
-	u.retryAt = time.Time{} // the backoff after earlier renewals must not delay this one
-	return nil
+	r.Taint, r.Why = true, why
+	_, err = u.putRotation(ctx, r, r.Revision)
+	return err == nil, err
 }
 
 // hasLostRoot reports whether the stored copy of an upstream cluster's bundle lacks the authority's root.

@@ -2,6 +2,7 @@ package authority
 
 import (
 	"context"
+	"iter"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
@@ -20,6 +21,8 @@ type fullState interface {
 
 type addedState interface {
 	ACMEAccounts() []identity.ACMEAccount
+	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
+	Federations() []identity.Federation
 	LeftRoots() []identity.LeftRoot
 	PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
 }

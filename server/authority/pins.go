@@ -11,19 +11,14 @@ import (
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/internal/rootban"
 )
 
 // A company's old root does not cross-sign its new one, so the CA pin ends as soon as members present the new chain.
 // Running agents have the bundle, and fail only at their next start. Nothing but this file tells the operator in time.
 
 // pinOf returns the CA pin of a root, or nothing if the root cannot be parsed.
-func pinOf(root []byte) string {
-	c, err := x509.ParseCertificate(root)
-	if err != nil {
-		return ""
-	}
-	return node.Pin(c.RawSubjectPublicKeyInfo)
-}
+func pinOf(root []byte) string { return rootban.Pin(root) }
 
 // endsPin reports whether a change of the upstream or its root makes old's pin fail under fresh. Either may be nil.
 func (s *Service) endsPin(old, fresh *identity.Authority) bool {

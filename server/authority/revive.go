@@ -85,7 +85,7 @@ func (s *Service) previousAuthority(kind identity.AuthorityKind, now time.Time) 
 	for _, a := range s.cfg.State.Authorities() {
 		left := a.NotAfter.Sub(a.NotBefore) / 20
 		if a.Kind != kind || a.State != identity.AuthorityRetiring || whyUnusable(&a, now) != "" ||
-			now.Add(left).After(a.NotAfter) {
+			now.Add(left).After(a.NotAfter) || s.bannedIn(&a) != "" {
 			continue
 		}
 		if (out == nil || a.ActivatedAt.After(out.ActivatedAt)) && s.cfg.Gates.keyOpens(&a) {
@@ -106,14 +106,14 @@ func (s *Service) wentBack(r *identity.Rotation, old *identity.Authority) bool {
 	return s.cfg.Clock.SinceObserved("back to "+old.ID, r.PhaseAt) >= rollbackGrace
 }
 
-// usablePrepared returns a prepared authority that can sign. It drops those under a withdrawn root, and unusable ones
+// usablePrepared returns a prepared authority that can sign. It drops those that must not sign, and unusable ones
 // if the time is known.
 func (s *Service) usablePrepared(ctx context.Context, kind identity.AuthorityKind) (*identity.Authority, bool, error) {
 	for _, a := range s.cfg.State.Authorities() {
 		if a.Kind != kind || a.State != identity.AuthorityPrepared {
 			continue
 		}
-		if !s.rootWithdrawn(&a) {
+		if !s.mustNotSign(&a) {
 			if whyUnusable(&a, s.cfg.Now()) == "" {
 				return &a, true, nil
 			}

@@ -370,7 +370,7 @@ func (s *Service) passGate(ctx context.Context, r *identity.Rotation, g gate, de
 	case !over, left.lacksMember() && !r.LastResort():
 		return false, nil
 	default:
-		why = fmt.Sprintf("the deadline of %v is past", deadline)
+		why = fmt.Sprintf("the deadline of %v is past", deadline.Round(time.Millisecond))
 	}
 	if !r.NotBefore.IsZero() || !watched && (g.timed || !left.open()) {
 		// the clock was set back since the gate was evaluated
@@ -397,7 +397,7 @@ func (s *Service) rotateActivate(ctx context.Context, r identity.Rotation) error
 	switch {
 	case !ok, fresh.State == identity.AuthorityRevoked:
 		return s.enterPhase(ctx, r, identity.RotationRolledBack) // an operator dropped it, or it expired unused
-	case fresh.State == identity.AuthorityPrepared && s.rootWithdrawn(fresh):
+	case fresh.State == identity.AuthorityPrepared && s.mustNotSign(fresh):
 		r.New = ""
 		return s.enterPhase(ctx, r, identity.RotationPrepare) // that phase replaces it
 	case fresh.State == identity.AuthorityPrepared:
@@ -429,7 +429,7 @@ func (s *Service) mayActivate(ctx context.Context, r *identity.Rotation, fresh *
 	if s.cfg.Now().Before(r.NotBefore) {
 		return false, nil
 	}
-	return s.passGate(ctx, r, s.cfg.Gates.ackGateOf(ctx, fresh, r), r.AckDeadline,
+	return s.passGate(ctx, r, s.activationGate(ctx, fresh, r), r.AckDeadline,
 		func(ctx context.Context) (time.Time, error) {
 			return s.timeToActivate(ctx, active)
 		})
@@ -448,6 +448,10 @@ func (s *Service) timeToActivate(ctx context.Context, active *identity.Authority
 
 // activate makes an authority active and retires the previous one.
 func (s *Service) activate(ctx context.Context, a *identity.Authority, back bool) error {
+	if err := s.checkUnbanned(a); err != nil {
+		return err
+	}
+
 	old, ok := s.findAuthority(a.Kind, "", identity.AuthorityActive)
 	now := s.cfg.Clock.TimeOnRecord(ctx)
 	err := s.changeState(ctx, a, identity.AuthorityActive, func() error {
@@ -494,12 +498,13 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 			"another authority, or roll back the rotation",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
-	if (r.Taint && old.State == identity.AuthorityRetiring) || (r.Compromised && s.hasCrossCertificates(r.Kind)) {
+	theftUnrecorded := r.Compromised && (old.Hurried || s.hasCrossCertificates(r.Kind))
+	if (r.Taint && old.State == identity.AuthorityRetiring) || theftUnrecorded {
 		return 0, s.taint(ctx, &r, old)
 	}
 	earlier := s.alsoRevoked(&r)
 	for _, a := range earlier {
-		if a.State == identity.AuthorityRetiring {
+		if a.State == identity.AuthorityRetiring || a.Hurried {
 			return 0, s.taint(ctx, &r, a)
 		}
 	}

@@ -10,11 +10,13 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 )
 
-// manualTarget finds the authority of a manual step. During a rotation, it refuses all but those left over.
+// manualTarget finds the authority of a manual step. During a rotation, it refuses all but those left over, unless the
+// rotation only waits for its date.
 func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityRequest,
 	states ...identity.AuthorityState) (*identity.Authority, error) {
 	kind, err := kindOf(req.Kind)
@@ -28,11 +30,8 @@ func (s *Service) manualTarget(ctx context.Context, req *adminv1.AuthorityReques
 	if err := s.checkChangeable(ctx); err != nil {
 		return nil, err
 	}
-	blocked := s.rotating(kind) && !s.isLeftOver(kind, req.Id)
-	if len(states) == 0 { // the first step, which takes over a scheduled rotation
-		blocked = s.busy(kind)
-	}
-	if blocked {
+	outside := len(states) > 0 && (s.isLeftOver(kind, req.Id) || s.isRenewal(kind, req.Id, states))
+	if s.busy(kind) && !outside {
 		return nil, fmt.Errorf("%w: authorities cannot be changed manually while a rotation of the %s authority is "+
 			"in progress. Wait for the rotation to finish, or undo it with: `countersign bundle rollback --kind %s`",
 			identity.ErrPrecondition, kind, kind)
@@ -77,6 +76,13 @@ func (s *Service) isLeftOver(kind identity.AuthorityKind, id string) bool {
 	}
 	a, ok := s.findAuthority(kind, id, "")
 	return ok && (a.State == identity.AuthorityRetiring || a.State == identity.AuthorityTainted)
+}
+
+// isRenewal reports whether a step is for an authority that an upstream has signed, and that no rotation activates.
+func (s *Service) isRenewal(kind identity.AuthorityKind, id string, states []identity.AuthorityState) bool {
+	a, ok := s.findAuthority(kind, id, identity.AuthorityPrepared)
+	return ok && a.State == identity.AuthorityPrepared && slices.Contains(states, a.State) && len(a.Roots) > 0 &&
+		!s.activatedByRotation()
 }
 
 // checkGate refuses a manual step while the gate has waiters, unless the request overrides them.
@@ -148,8 +154,11 @@ func (s *Service) PrepareAuthority(ctx context.Context,
 	if err := s.mayPrepare(kind); err != nil {
 		return nil, err
 	}
+	discarded := s.discardedKey(kind, req.DryRun)
 	if req.DryRun {
-		return answer(&identity.Authority{Kind: kind}, identity.AuthorityPrepared, gate{}, true), nil
+		out := answer(&identity.Authority{Kind: kind}, identity.AuthorityPrepared, gate{}, true)
+		out.Holders = discarded
+		return out, nil
 	}
 	if err := s.takeOver(ctx, kind); err != nil {
 		return nil, err
@@ -159,7 +168,9 @@ func (s *Service) PrepareAuthority(ctx context.Context,
 		return nil, err
 	}
 	rpc.About(ctx, string(kind)+" "+a.ID)
-	return answer(&a, identity.AuthorityPrepared, s.cfg.Gates.ackGate(ctx, &a), false), nil
+	out := answer(&a, identity.AuthorityPrepared, s.activationGate(ctx, &a, &identity.Rotation{}), false)
+	out.Holders = discarded
+	return out, nil
 }
 
 // ActivateAuthority lets a prepared authority sign, once everyone has it.
@@ -170,13 +181,16 @@ func (s *Service) ActivateAuthority(ctx context.Context,
 	if err != nil {
 		return nil, err
 	}
-	g := s.cfg.Gates.ackGate(ctx, a)
+	if err := s.checkUnbanned(a); err != nil {
+		return nil, err
+	}
+	g := s.activationGate(ctx, a, &identity.Rotation{})
 	old, _ := s.findAuthority(a.Kind, "", identity.AuthorityActive)
 	out := answer(a, identity.AuthorityActive, gate{}, false)
 	if req.DryRun {
 		out, err = s.previewStep(ctx, req, a, identity.AuthorityActive, g)
 	} else if err = s.checkGate(ctx, req, a, g); err == nil {
-		err = s.activate(ctx, a, false)
+		err = s.activateByHand(ctx, a)
 	}
 	if err != nil {
 		return nil, err
@@ -203,6 +217,9 @@ func (s *Service) TaintAuthority(ctx context.Context,
 		return nil, fmt.Errorf("%w: the request's \"compromised\" field must equal the ID of the authority to taint. "+
 			"This is a bug in the calling program",
 			identity.ErrInvalid)
+	}
+	if a, ok := s.findAuthority(kind, req.Id, ""); ok && compromised && a.Hurried && distrust.Compromised(*a) {
+		return s.reportLateTheft(ctx, a, req.DryRun)
 	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
 	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) {
@@ -234,8 +251,10 @@ func (s *Service) TaintAuthority(ctx context.Context,
 	}
 	g := s.cfg.Gates.useGate(ctx, a)
 	if !req.DryRun {
+		// A restore has brought such a key back, and has lost the record of whether its root must be banned.
+		revived := len(a.Roots) > 0 && s.cfg.Compromised.Has(a.PublicKey)
 		err = s.changeState(ctx, a, identity.AuthorityTainted, func() error {
-			return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, s.spreadOf(g), compromised)
+			return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, s.spreadOf(g), compromised || revived)
 		})
 	}
 	out := answer(a, identity.AuthorityTainted, g, req.DryRun)
@@ -255,6 +274,25 @@ func (s *Service) TaintAuthority(ctx context.Context,
 		return nil, fmt.Errorf("cannot schedule the revocation of authority %s (%w). Run the command again", a.ID, err)
 	}
 	out.Holders = append(started.Holders, affected...)
+	return out, nil
+}
+
+// reportLateTheft marks an authority as stolen that a hurried rotation has revoked already, so that it counts against
+// its root.
+func (s *Service) reportLateTheft(ctx context.Context, a *identity.Authority,
+	dry bool) (*adminv1.AuthorityResponse, error) {
+	if err := errors.Join(s.checkChangeable(ctx), s.checkUntainted(ctx)); err != nil {
+		return nil, err
+	}
+	if !dry {
+		rpc.About(ctx, "", audit.Detail{Key: "why", Value: compromiseReason(ctx, a.ID)})
+		if err := s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, 0, true); err != nil {
+			return nil, fmt.Errorf("marking authority %s as stolen: %w", a.ID, err)
+		}
+	}
+
+	out := answer(a, a.State, gate{}, dry)
+	out.Holders = s.holdersOfTaint(ctx, a, dry)
 	return out, nil
 }
 

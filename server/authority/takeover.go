@@ -6,6 +6,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -33,6 +34,42 @@ func (s *Service) takeOver(ctx context.Context, kind identity.AuthorityKind) err
 	}
 	_, err := s.abandon(ctx, r, "taken over by "+rpc.CallOf(ctx).Name(), false)
 	return err
+}
+
+// discardedKey names the key that takeOver would discard. An operator who prepared that key has probably published it,
+// so only then is there something to do, which stops --strict. The schedule's own key is younger than its rotation.
+func (s *Service) discardedKey(kind identity.AuthorityKind, dry bool) []*adminv1.TrustHolder {
+	r, _ := s.rotation(kind)
+	a, ok := s.findAuthority(kind, r.New, "")
+	if !ok || !s.waitsForDate(&r) {
+		return nil
+	}
+
+	h := holders.Status{
+		Holder: holders.Holder{Kind: holders.Discarded, Name: a.ID}, State: holders.CannotKnow,
+		Why: "this command discards that authority, which the schedule prepared, and replaces it with a new one",
+	}
+	if a.PreparedAt.Before(r.StartedAt) {
+		h.Why = "this command discards that authority, which an operator prepared, and replaces it with a new one"
+		h.Todo = "copy the new bundle to those clients, because the prepared authority is discarded"
+		if dry {
+			h.Todo += ". To sign with the prepared authority instead, run: `countersign bundle activate --kind " +
+				string(kind) + "`"
+		}
+	}
+	return holders.ToWire([]holders.Status{h})
+}
+
+// activateByHand activates a prepared authority for an operator, who then also chooses when the old one is revoked. So
+// it first ends a scheduled rotation that waits for its date. After a crash in between, the key is still prepared.
+func (s *Service) activateByHand(ctx context.Context, a *identity.Authority) error {
+	if r, ok := s.rotation(a.Kind); ok && s.waitsForDate(&r) {
+		r.New, r.Why = "", "taken over by "+rpc.CallOf(ctx).Name()
+		if err := s.enterPhase(ctx, r, identity.RotationRolledBack); err != nil {
+			return fmt.Errorf("ending the scheduled rotation: %w", err)
+		}
+	}
+	return s.activate(ctx, a, false)
 }
 
 // abandon ends a rotation whose new authority has not signed.

@@ -202,7 +202,7 @@ func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 	}
 	var lossErr error
 	if !exposed {
-		lossErr = u.followLoss(ctx)
+		lossErr = errors.Join(u.followLoss(ctx), u.followHurry(ctx))
 	}
 	wait, err := u.stepAuthority(ctx)
 	if waits || exposed {
@@ -340,6 +340,10 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 		u.made = nil
 		return rejection
 	}
+	if err := u.checkUnbanned(&a); err != nil {
+		u.made = nil
+		return err
+	}
 	a.Roots = accepted // the bundle may fall back on this list
 	// an upstream member's version or configuration adds the constraint, so retrying would not help
 	if free && u.constrained(&a) {
@@ -386,11 +390,17 @@ func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.A
 		return upstreamRetryFirst, nil
 	}
 	// A rotation in its revoke phase activates nothing, and may wait longer than the active authority lasts.
-	if r, ok := u.rotation(identity.AuthorityX509); ok && !r.Ended() && r.Phase != identity.RotationRevoke {
+	if u.activatedByRotation() {
 		return upstreamPoll, nil // LeadRotations activates it
 	}
-	if u.rootWithdrawn(prepared) {
+	if u.mustNotSign(prepared) {
 		return upstreamRetryFirst, u.dropAuthority(ctx, prepared)
+	}
+	if g := u.chainGate(ctx, prepared, &identity.Rotation{}); !g.open() && u.rotates() {
+		u.cfg.Log.Debug("waiting to activate the prepared authority", "authority", prepared.ID, "for", g.names())
+		// This wait may last for months, so the earlier authorities must not depend on it.
+		err := errors.Join(u.endGivenUp(ctx), u.endBelowRetired(ctx))
+		return min(g.waiting[0].until.Sub(now), upstreamPoll), err
 	}
 	root := prepared.Anchor()
 	since, seen := u.since[string(root)]

@@ -25,7 +25,7 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 	f := identity.Foreign{Source: identity.SourceUpstream, X509: liveOr(reported.X509, known.X509, now)}
 	f.X509 = u.cfg.Compromised.Roots(f.X509)
 	f.CrossChains = u.crossChains(reported)
-	f.RevokedKeys = u.revokedKeys(reported)
+	f.RevokedKeys, f.RoutineKeys = u.revokedKeys(reported), u.routineKeys(reported)
 	own := map[string]bool{}
 	for _, a := range u.cfg.State.Authorities() {
 		own[a.ID] = a.Kind == identity.AuthorityJWT
@@ -65,11 +65,23 @@ func (u *upstreamLoop) revokedKeys(reported *identity.Above) [][]byte {
 	return all.Hashes()
 }
 
-// hasHistory reports whether the state has exactly these cross-certificates and revoked keys of the upstream.
-func (u *upstreamLoop) hasHistory(chains, revoked [][]byte) bool {
+// routineKeys returns the keys that the upstream has ended without a theft, or none while the feature level is too low
+// to store them. Only the last report counts, because the upstream may notice a theft later.
+func (u *upstreamLoop) routineKeys(reported *identity.Above) [][]byte {
+	if u.cfg.State.Level() < featurelevel.HurriedTaints {
+		return nil
+	}
+	var keys distrust.List
+	keys.Add(reported.RoutineKeys...)
+	return keys.Hashes()
+}
+
+// hasHistory reports whether the state has exactly these cross-certificates and ended keys of the upstream.
+func (u *upstreamLoop) hasHistory(chains, revoked, routine [][]byte) bool {
 	stored := u.upstreamBundle()
 	return slices.EqualFunc(stored.CrossChains, chains, bytes.Equal) &&
-		slices.EqualFunc(stored.RevokedKeys, revoked, bytes.Equal)
+		slices.EqualFunc(stored.RevokedKeys, revoked, bytes.Equal) &&
+		slices.EqualFunc(stored.RoutineKeys, routine, bytes.Equal)
 }
 
 // liveOr returns the roots that are unexpired or in known. If there are none it returns all, because an expired root is
@@ -107,7 +119,8 @@ func (s *Service) upstreamBundle() identity.Foreign {
 // far off.
 func (u *upstreamLoop) sameForeign(f identity.Foreign) bool {
 	old := u.upstreamBundle()
-	if len(old.X509) != len(f.X509) || len(old.JWT) != len(f.JWT) || !u.hasHistory(f.CrossChains, f.RevokedKeys) {
+	if len(old.X509) != len(f.X509) || len(old.JWT) != len(f.JWT) ||
+		!u.hasHistory(f.CrossChains, f.RevokedKeys, f.RoutineKeys) {
 		return false
 	}
 	for _, der := range f.X509 {
@@ -132,7 +145,8 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 	u.mu.Lock()
 	reported, now := u.pending, u.latest
 	u.mu.Unlock()
-	if reported == nil && now != nil && (u.rootsEnded(now) || !u.hasHistory(u.crossChains(now), u.revokedKeys(now))) {
+	if reported == nil && now != nil &&
+		(u.rootsEnded(now) || !u.hasHistory(u.crossChains(now), u.revokedKeys(now), u.routineKeys(now))) {
 		reported = now
 	}
 	if reported == nil {

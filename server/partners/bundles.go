@@ -1,8 +1,6 @@
 package partners
 
 import (
-	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,9 +13,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/internal/distinct"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -108,8 +106,10 @@ func sameLiveKeys(a, b identity.FederatedBundle, now time.Time) bool {
 // counts. Its holder could sign names in both trust domains. The usual cause is a wrong URL.
 func (s *Service) checkDistinctAuthorities(td string, b *identity.FederatedBundle,
 	counts func(identity.Federation) bool) error {
-	if shared := cmp.Or(sharedKey(td, b, s.cfg.TrustDomain.Name(), s.cfg.State.Bundle()),
-		s.sharedWithPartner(td, b, counts)); shared != "" {
+	if err := distinct.Check(td, b, s.cfg.TrustDomain.Name(), s.cfg.State.Bundle()); err != nil {
+		return err
+	}
+	if shared := s.sharedWithPartner(td, b, counts); shared != "" {
 		return fmt.Errorf("%w: %s", identity.ErrPrecondition, shared)
 	}
 	return s.checkRootNames(td, b)
@@ -124,30 +124,8 @@ func (s *Service) sharedWithPartner(td string, b *identity.FederatedBundle,
 		if f.TrustDomain == td || !counts(f) {
 			continue
 		}
-		if shared := sharedKey(td, b, f.TrustDomain, s.cfg.State.Federated(f.TrustDomain)); shared != "" {
+		if shared := distinct.SharedKey(td, b, f.TrustDomain, s.cfg.State.Federated(f.TrustDomain)); shared != "" {
 			return shared
-		}
-	}
-	return ""
-}
-
-// sharedKey describes a key that the bundles of two trust domains have in common, or returns "". other may be nil.
-func sharedKey(td string, b *identity.FederatedBundle, otherName string, other *identity.Bundle) string {
-	if other == nil {
-		return ""
-	}
-	const format = "the bundle of %q contains %s that also belongs to %q. The owner of that key could impersonate " +
-		"workloads of both trust domains. Check the endpoint URL"
-	for _, der := range b.X509 {
-		if rootcert.KeyIn(der, other.X509...) {
-			return fmt.Sprintf(format, td, "an X.509 authority (sha256 "+rpc.Fingerprint(der)+")", otherName)
-		}
-	}
-	for kid, key := range b.JWT {
-		for _, k := range other.JWT {
-			if bytes.Equal(k, key) {
-				return fmt.Sprintf(format, td, fmt.Sprintf("a JWT key (%q)", rpc.ShortText(kid)), otherName)
-			}
 		}
 	}
 	return ""

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/internal/testing/roottest"
+	"countersign.io/countersign/server/internal/distinct"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -111,9 +112,10 @@ func TestExtendedRootIsASharedKey(t *testing.T) {
 	root := roottest.New(t)
 	ours := &identity.Bundle{X509: [][]byte{root.Raw}}
 	for shared, theirs := range map[bool]roottest.Root{true: root.Extended(t), false: roottest.New(t)} {
-		got := sharedKey("partner.org", &identity.FederatedBundle{X509: [][]byte{theirs.Raw}}, "example.org", ours)
+		bundle := &identity.FederatedBundle{X509: [][]byte{theirs.Raw}}
+		got := distinct.SharedKey("partner.org", bundle, "example.org", ours)
 		if (got != "") != shared {
-			t.Errorf("sharedKey = %q, want a shared key: %t", got, shared)
+			t.Errorf("SharedKey = %q, want a shared key: %t", got, shared)
 		}
 	}
 }

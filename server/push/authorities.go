@@ -8,41 +8,24 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
-	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/internal/rootban"
 )
 
 // revokedForProxies is revokedAuthorities for the current state.
 func (s *Service) revokedForProxies(bundle *identity.Bundle) []string {
-	return revokedAuthorities(s.cfg.State.Authorities(), bundle.X509, s.revokedAbove())
-}
-
-// revokedAbove returns the keys that the upstream cluster has revoked, or nil if this member cannot know them.
-func (s *Service) revokedAbove() *distrust.List {
-	foreign := s.cfg.State.Foreign()
-	if !holders.HasUpstreamCluster(foreign) {
-		return nil
+	var level uint32
+	if s.cfg.ClusterLevel != nil {
+		level = s.cfg.ClusterLevel()
 	}
-	// Below the feature level only the leader has the keys. The others see just the emergency rotation that follows.
-	replicated := s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= featurelevel.UpstreamRevokedKeys
-	emergency := func(r identity.Rotation) bool { return r.Kind == identity.AuthorityX509 && r.Compromised }
-	if !replicated && slices.ContainsFunc(s.cfg.State.Rotations(), emergency) {
-		return nil
-	}
-	keys := new(distrust.List)
-	keys.Add(s.cfg.Compromised.Hashes()...)
-	for _, f := range foreign {
-		keys.Add(f.RevokedKeys...)
-	}
-	return keys
+	return revokedAuthorities(rootban.Read(s.cfg.State, level, s.cfg.Compromised, s.cfg.Now()), bundle.X509)
 }
 
 // revokedAuthorities returns the IDs of the X.509 authorities whose connections proxies must close. These are the
 // tainted and revoked ones, which the state keeps until their certificates end, and the upstream's roots that fell with
 // them. A revocation without a taint is how an ordinary rotation ends, which must cut no connection. trusted holds the
-// bundle's roots, and above is the result of revokedAbove.
-func revokedAuthorities(all []identity.Authority, trusted [][]byte, above *distrust.List) (ids []string) {
-	var stolen [][]byte
+// bundle's roots.
+func revokedAuthorities(bans *rootban.View, trusted [][]byte) (ids []string) {
+	all := bans.Authorities
 	for _, a := range all {
 		if a.Kind != identity.AuthorityX509 {
 			continue
@@ -50,10 +33,9 @@ func revokedAuthorities(all []identity.Authority, trusted [][]byte, above *distr
 		if distrust.Compromised(a) || revokedBeforeCompromise(a, all) {
 			ids = append(ids, a.ID)
 		}
-		if hasStolenRoot(a, all, trusted, above) {
-			stolen = append(stolen, a.Roots[0])
-		}
 	}
+
+	stolen := bans.ForProxies(trusted)
 	if len(stolen) == 0 {
 		return ids
 	}
@@ -81,31 +63,4 @@ func revokedBeforeCompromise(a identity.Authority, all []identity.Authority) boo
 	return slices.ContainsFunc(all, func(b identity.Authority) bool {
 		return b.Kind == a.Kind && distrust.Compromised(b) && b.Revision > a.Revision
 	})
-}
-
-// hasStolenRoot reports whether the upstream's root above an authority has left the bundle because it was stolen. An
-// attacker who has that root needs none of our authorities, so proxies must reject the root itself.
-//
-// Proxies never forget such a root, and a restore of the upstream cluster may bring back one that merely left. So that
-// cluster decides about its own roots, whatever this cluster has tainted. A company's CA reports no theft. Its root
-// counts as stolen if our last authority below it was compromised, and an upstream cluster in between, if there is
-// one, has revoked its own authority too.
-//
-// Proxies reject the root's key, so a root has not left while the bundle has any certificate for that key. Otherwise
-// they would reject every SVID after a company has extended its root.
-func hasStolenRoot(a identity.Authority, all []identity.Authority, trusted [][]byte, above *distrust.List) bool {
-	if len(a.Roots) == 0 || rootcert.KeyIn(a.Roots[0], trusted...) {
-		return false
-	}
-	anyRevoked := func(certs [][]byte) bool { return len(above.Roots(certs)) < len(certs) }
-	if anyRevoked(a.Roots[:1]) {
-		return true
-	}
-	if above != nil && !anyRevoked(a.Chain) {
-		return false
-	}
-	signedLater := func(b identity.Authority) bool {
-		return b.RetiredAt.After(a.RetiredAt) && rootcert.KeyIn(b.Anchor(), a.Roots[0])
-	}
-	return distrust.Compromised(a) && !slices.ContainsFunc(all, signedLater)
 }

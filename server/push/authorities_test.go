@@ -12,8 +12,18 @@ import (
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/roottest"
+	"countersign.io/countersign/server/internal/rootban"
 	"countersign.io/countersign/server/servertest"
 )
+
+// revokedAmong is revokedAuthorities while none of the authorities has expired.
+func revokedAmong(all []identity.Authority, trusted [][]byte, above *distrust.List) []string {
+	v := &rootban.View{Now: time.Now(), Authorities: all, RevokedAbove: above}
+	for i := range all {
+		all[i].NotAfter = v.Now.Add(time.Hour)
+	}
+	return revokedAuthorities(v, trusted)
+}
 
 func TestAStolenRootOfTheUpstreamIsStated(t *testing.T) {
 	key, _ := servertest.NewKey(t)
@@ -41,7 +51,7 @@ func TestAStolenRootOfTheUpstreamIsStated(t *testing.T) {
 		"the root is rotated":             {[]identity.Authority{earlier}, nil, nil},
 		"the root is rotated after theft": {[]identity.Authority{stolen, later}, nil, []string{"stolen"}},
 	} {
-		if got := revokedAuthorities(c.all, c.trusted, nil); !slices.Equal(got, c.want) {
+		if got := revokedAmong(c.all, c.trusted, nil); !slices.Equal(got, c.want) {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
 	}
@@ -73,7 +83,7 @@ func TestExtendedRootIsNotStolen(t *testing.T) {
 		"the stolen key has had two IDs": {below(renamed, 1), roottest.New(t), []string{idOf(root), idOf(renamed)}},
 	} {
 		for _, above := range []*distrust.List{nil, revokedBetween} {
-			got := revokedAuthorities([]identity.Authority{tainted, c.untainted}, [][]byte{c.trusted.Raw}, above)
+			got := revokedAmong([]identity.Authority{tainted, c.untainted}, [][]byte{c.trusted.Raw}, above)
 			if want := append([]string{tainted.ID}, c.want...); !slices.Equal(got, want) {
 				t.Errorf("%s (downstream cluster: %t): proxies reject %v, want %v", name, above != nil, got, want)
 			}
@@ -89,11 +99,11 @@ func TestCompromiseCoversEarlierRevokedAuthorities(t *testing.T) {
 		}
 	}
 	all := []identity.Authority{revoked("earlier", 1), revoked("stolen", 2), revoked("later", 3)}
-	if got := revokedAuthorities(all, roots, nil); len(got) > 0 {
+	if got := revokedAmong(all, roots, nil); len(got) > 0 {
 		t.Errorf("after ordinary rotations, proxies reject %v, want none", got)
 	}
 	all[1].TaintedAt = time.Now()
-	if got, want := revokedAuthorities(all, roots, nil), []string{"earlier", "stolen"}; !slices.Equal(got, want) {
+	if got, want := revokedAmong(all, roots, nil), []string{"earlier", "stolen"}; !slices.Equal(got, want) {
 		t.Errorf("after a taint, proxies reject %v, want %v", got, want)
 	}
 }
@@ -108,6 +118,7 @@ type downstreamState struct {
 
 func (s downstreamState) Authorities() []identity.Authority { return []identity.Authority{s.old} }
 func (s downstreamState) Foreign() []identity.Foreign       { return []identity.Foreign{s.upstream} }
+func (s downstreamState) LeftRoots() []identity.LeftRoot    { return nil }
 func (s downstreamState) Rotations() []identity.Rotation    { return []identity.Rotation{s.last} }
 
 // The member has no list of compromised keys of its own, like one that has never been the leader.
@@ -134,7 +145,7 @@ func TestUpstreamClusterDecidesWhetherItsRootIsStolen(t *testing.T) {
 		state := downstreamState{
 			old: identity.Authority{
 				Kind: identity.AuthorityX509, ID: "old", State: identity.AuthorityRevoked,
-				Roots: [][]byte{root.Raw}, Chain: [][]byte{between.Raw},
+				Roots: [][]byte{root.Raw}, Chain: [][]byte{between.Raw}, NotAfter: time.Now().Add(time.Hour),
 			},
 			upstream: identity.Foreign{Source: identity.SourceUpstream, JWT: []identity.JWTKey{{ID: "above"}}},
 			last:     identity.Rotation{Kind: identity.AuthorityX509, Old: "later", Compromised: c.emergency},
@@ -150,6 +161,7 @@ func TestUpstreamClusterDecidesWhetherItsRootIsStolen(t *testing.T) {
 			bundle.X509 = state.old.Roots
 		}
 		s := &Service{cfg: needs{State: state, Config: Config{ClusterLevel: func() uint32 { return c.level }}}}
+		s.cfg.Now = time.Now
 		if got := slices.Contains(s.revokedForProxies(bundle), hex.EncodeToString(root.SubjectKeyId)); got != c.want {
 			t.Errorf("%s: proxies reject the root = %t, want %t", name, got, c.want)
 		}

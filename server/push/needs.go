@@ -23,6 +23,7 @@ type fullState interface {
 type addedState interface {
 	Revocations() *revocation.Set
 	Foreign() []identity.Foreign
+	LeftRoots() []identity.LeftRoot
 	Rotations() []identity.Rotation
 }
 

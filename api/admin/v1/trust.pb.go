@@ -172,8 +172,10 @@ func (x *RotationRequest) GetHolders() bool {
 }
 
 type RotationList struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Rotations     []*Rotation            `protobuf:"bytes,1,rep,name=rotations,proto3" json:"rotations,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Rotations []*Rotation            `protobuf:"bytes,1,rep,name=rotations,proto3" json:"rotations,omitempty"`
+	// A prepared authority that no rotation activates, and whose chain would break something. Its gate says what.
+	Held          *AuthorityResponse `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -211,6 +213,13 @@ func (*RotationList) Descriptor() ([]byte, []int) {
 func (x *RotationList) GetRotations() []*Rotation {
 	if x != nil {
 		return x.Rotations
+	}
+	return nil
+}
+
+func (x *RotationList) GetHeld() *AuthorityResponse {
+	if x != nil {
+		return x.Held
 	}
 	return nil
 }
@@ -1040,9 +1049,10 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\vcompromised\x18\a \x01(\tR\vcompromised\"?\n" +
 	"\x0fRotationRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
-	"\aholders\x18\x02 \x01(\bR\aholders\"L\n" +
+	"\aholders\x18\x02 \x01(\bR\aholders\"\x89\x01\n" +
 	"\fRotationList\x12<\n" +
-	"\trotations\x18\x01 \x03(\v2\x1e.countersign.admin.v1.RotationR\trotations\"\xbf\x01\n" +
+	"\trotations\x18\x01 \x03(\v2\x1e.countersign.admin.v1.RotationR\trotations\x12;\n" +
+	"\x04held\x18\x02 \x01(\v2'.countersign.admin.v1.AuthorityResponseR\x04held\"\xbf\x01\n" +
 	"\x15ChangeRotationRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x16\n" +
 	"\x06ignore\x18\x02 \x03(\tR\x06ignore\x12<\n" +
@@ -1160,44 +1170,45 @@ var file_api_admin_v1_trust_proto_depIdxs = []int32{
 	13, // 0: countersign.admin.v1.RotateRequest.ack_deadline:type_name -> google.protobuf.Duration
 	13, // 1: countersign.admin.v1.RotateRequest.use_deadline:type_name -> google.protobuf.Duration
 	5,  // 2: countersign.admin.v1.RotationList.rotations:type_name -> countersign.admin.v1.Rotation
-	13, // 3: countersign.admin.v1.ChangeRotationRequest.ack_deadline:type_name -> google.protobuf.Duration
-	13, // 4: countersign.admin.v1.ChangeRotationRequest.use_deadline:type_name -> google.protobuf.Duration
-	14, // 5: countersign.admin.v1.Rotation.started_at:type_name -> google.protobuf.Timestamp
-	14, // 6: countersign.admin.v1.Rotation.phase_at:type_name -> google.protobuf.Timestamp
-	14, // 7: countersign.admin.v1.Rotation.not_before:type_name -> google.protobuf.Timestamp
-	14, // 8: countersign.admin.v1.Rotation.deadline:type_name -> google.protobuf.Timestamp
-	7,  // 9: countersign.admin.v1.Rotation.gate:type_name -> countersign.admin.v1.Gate
-	6,  // 10: countersign.admin.v1.Rotation.holders:type_name -> countersign.admin.v1.TrustHolder
-	12, // 11: countersign.admin.v1.Gate.waiting:type_name -> countersign.admin.v1.Gate.Waiting
-	13, // 12: countersign.admin.v1.AuthorityRequest.use_deadline:type_name -> google.protobuf.Duration
-	7,  // 13: countersign.admin.v1.AuthorityResponse.gate:type_name -> countersign.admin.v1.Gate
-	6,  // 14: countersign.admin.v1.AuthorityResponse.holders:type_name -> countersign.admin.v1.TrustHolder
-	14, // 15: countersign.admin.v1.Gate.Waiting.until:type_name -> google.protobuf.Timestamp
-	0,  // 16: countersign.admin.v1.Trust.Rotate:input_type -> countersign.admin.v1.RotateRequest
-	1,  // 17: countersign.admin.v1.Trust.GetRotation:input_type -> countersign.admin.v1.RotationRequest
-	1,  // 18: countersign.admin.v1.Trust.WatchRotation:input_type -> countersign.admin.v1.RotationRequest
-	3,  // 19: countersign.admin.v1.Trust.ChangeRotation:input_type -> countersign.admin.v1.ChangeRotationRequest
-	4,  // 20: countersign.admin.v1.Trust.Rollback:input_type -> countersign.admin.v1.RollbackRequest
-	8,  // 21: countersign.admin.v1.Trust.PrepareAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	8,  // 22: countersign.admin.v1.Trust.ActivateAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	8,  // 23: countersign.admin.v1.Trust.TaintAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	8,  // 24: countersign.admin.v1.Trust.RevokeAuthority:input_type -> countersign.admin.v1.AuthorityRequest
-	10, // 25: countersign.admin.v1.Trust.AllowRoot:input_type -> countersign.admin.v1.AllowRootRequest
-	5,  // 26: countersign.admin.v1.Trust.Rotate:output_type -> countersign.admin.v1.Rotation
-	2,  // 27: countersign.admin.v1.Trust.GetRotation:output_type -> countersign.admin.v1.RotationList
-	5,  // 28: countersign.admin.v1.Trust.WatchRotation:output_type -> countersign.admin.v1.Rotation
-	5,  // 29: countersign.admin.v1.Trust.ChangeRotation:output_type -> countersign.admin.v1.Rotation
-	5,  // 30: countersign.admin.v1.Trust.Rollback:output_type -> countersign.admin.v1.Rotation
-	9,  // 31: countersign.admin.v1.Trust.PrepareAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	9,  // 32: countersign.admin.v1.Trust.ActivateAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	9,  // 33: countersign.admin.v1.Trust.TaintAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	9,  // 34: countersign.admin.v1.Trust.RevokeAuthority:output_type -> countersign.admin.v1.AuthorityResponse
-	11, // 35: countersign.admin.v1.Trust.AllowRoot:output_type -> countersign.admin.v1.AllowRootResponse
-	26, // [26:36] is the sub-list for method output_type
-	16, // [16:26] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	9,  // 3: countersign.admin.v1.RotationList.held:type_name -> countersign.admin.v1.AuthorityResponse
+	13, // 4: countersign.admin.v1.ChangeRotationRequest.ack_deadline:type_name -> google.protobuf.Duration
+	13, // 5: countersign.admin.v1.ChangeRotationRequest.use_deadline:type_name -> google.protobuf.Duration
+	14, // 6: countersign.admin.v1.Rotation.started_at:type_name -> google.protobuf.Timestamp
+	14, // 7: countersign.admin.v1.Rotation.phase_at:type_name -> google.protobuf.Timestamp
+	14, // 8: countersign.admin.v1.Rotation.not_before:type_name -> google.protobuf.Timestamp
+	14, // 9: countersign.admin.v1.Rotation.deadline:type_name -> google.protobuf.Timestamp
+	7,  // 10: countersign.admin.v1.Rotation.gate:type_name -> countersign.admin.v1.Gate
+	6,  // 11: countersign.admin.v1.Rotation.holders:type_name -> countersign.admin.v1.TrustHolder
+	12, // 12: countersign.admin.v1.Gate.waiting:type_name -> countersign.admin.v1.Gate.Waiting
+	13, // 13: countersign.admin.v1.AuthorityRequest.use_deadline:type_name -> google.protobuf.Duration
+	7,  // 14: countersign.admin.v1.AuthorityResponse.gate:type_name -> countersign.admin.v1.Gate
+	6,  // 15: countersign.admin.v1.AuthorityResponse.holders:type_name -> countersign.admin.v1.TrustHolder
+	14, // 16: countersign.admin.v1.Gate.Waiting.until:type_name -> google.protobuf.Timestamp
+	0,  // 17: countersign.admin.v1.Trust.Rotate:input_type -> countersign.admin.v1.RotateRequest
+	1,  // 18: countersign.admin.v1.Trust.GetRotation:input_type -> countersign.admin.v1.RotationRequest
+	1,  // 19: countersign.admin.v1.Trust.WatchRotation:input_type -> countersign.admin.v1.RotationRequest
+	3,  // 20: countersign.admin.v1.Trust.ChangeRotation:input_type -> countersign.admin.v1.ChangeRotationRequest
+	4,  // 21: countersign.admin.v1.Trust.Rollback:input_type -> countersign.admin.v1.RollbackRequest
+	8,  // 22: countersign.admin.v1.Trust.PrepareAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	8,  // 23: countersign.admin.v1.Trust.ActivateAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	8,  // 24: countersign.admin.v1.Trust.TaintAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	8,  // 25: countersign.admin.v1.Trust.RevokeAuthority:input_type -> countersign.admin.v1.AuthorityRequest
+	10, // 26: countersign.admin.v1.Trust.AllowRoot:input_type -> countersign.admin.v1.AllowRootRequest
+	5,  // 27: countersign.admin.v1.Trust.Rotate:output_type -> countersign.admin.v1.Rotation
+	2,  // 28: countersign.admin.v1.Trust.GetRotation:output_type -> countersign.admin.v1.RotationList
+	5,  // 29: countersign.admin.v1.Trust.WatchRotation:output_type -> countersign.admin.v1.Rotation
+	5,  // 30: countersign.admin.v1.Trust.ChangeRotation:output_type -> countersign.admin.v1.Rotation
+	5,  // 31: countersign.admin.v1.Trust.Rollback:output_type -> countersign.admin.v1.Rotation
+	9,  // 32: countersign.admin.v1.Trust.PrepareAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 33: countersign.admin.v1.Trust.ActivateAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 34: countersign.admin.v1.Trust.TaintAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	9,  // 35: countersign.admin.v1.Trust.RevokeAuthority:output_type -> countersign.admin.v1.AuthorityResponse
+	11, // 36: countersign.admin.v1.Trust.AllowRoot:output_type -> countersign.admin.v1.AllowRootResponse
+	27, // [27:37] is the sub-list for method output_type
+	17, // [17:27] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_trust_proto_init() }

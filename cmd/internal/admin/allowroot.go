@@ -13,7 +13,7 @@ func allowRootCommand(a *admin) *cobra.Command {
 	var req adminv1.AllowRootRequest
 	cmd := &cobra.Command{
 		Use: "allow-root PIN", Short: "Let an upstream CA's root return after a compromise", Args: cobra.ExactArgs(1),
-		Long: `Let the upstream CA bring back a root that the cluster has left after a taint. PIN is the root's CA pin,
+		Long: `Let the upstream CA bring back a root that the cluster has left after a theft. PIN is the root's CA pin,
 which countersign check shows while the upstream has that root.
 
 Do this only if neither the root nor an unexpired authority under it was stolen. Proxies may keep rejecting the root, so

@@ -73,6 +73,7 @@ The rotation continues after this command exits. countersign bundle rollback und
 revoked. Existing SVIDs are renewed at half of their lifetime as usual, or immediately with --taint.
 
 If a scheduled rotation is waiting for its date, this command replaces it, and discards its prepared key.
+To sign with that key instead, use countersign bundle activate.
 
 The rotation waits for a stopped agent until the agent returns or a deadline passes (--ack-deadline, --use-deadline).
 To skip the agent, name it with --ignore, here or in countersign bundle change.

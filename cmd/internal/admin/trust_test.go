@@ -32,7 +32,8 @@ func TestRotationLines(t *testing.T) {
 		r    *adminv1.Rotation
 		want string
 	}{
-		{&adminv1.Rotation{Phase: "rolledback"}, "Rolled back: the new authority was discarded"},
+		{&adminv1.Rotation{Phase: "rolledback", NewAuthority: "aa"}, "Rolled back: the new authority was discarded"},
+		{&adminv1.Rotation{Phase: "rolledback"}, "Rolled back: the rotation ended without changing an authority"},
 		{
 			&adminv1.Rotation{
 				Phase: "activate", NotBefore: in(time.Hour), Gate: &adminv1.Gate{Open: true, Ready: 1, Total: 1},
@@ -100,6 +101,23 @@ func (obedientTrust) Rollback(context.Context, *adminv1.RollbackRequest) (*admin
 
 func (obedientTrust) TaintAuthority(context.Context, *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
 	return &adminv1.AuthorityResponse{Kind: "x509", Id: "aa", State: "tainted"}, nil
+}
+
+func (obedientTrust) GetRotation(_ context.Context, req *adminv1.RotationRequest) (*adminv1.RotationList, error) {
+	if req.Kind == "jwt" {
+		return &adminv1.RotationList{}, nil
+	}
+	return &adminv1.RotationList{Held: &adminv1.AuthorityResponse{Id: "aa", Gate: waitingGate(1)}}, nil
+}
+
+func TestRotationStatusShowsAHeldAuthority(t *testing.T) {
+	socket := serveOnSocket(t, &adminv1.Trust_ServiceDesc, obedientTrust{})
+	for kind, want := range map[string]bool{"x509": true, "jwt": false} {
+		_, out, _ := runAlone(t, []string{"bundle", "status", "--kind", kind, "--socket", socket})
+		if got := strings.Contains(out, "node-0: it is away"); got != want {
+			t.Errorf("%s: got %q, want the waiter shown: %t", kind, out, want)
+		}
+	}
 }
 
 func TestRotationConfirmations(t *testing.T) {

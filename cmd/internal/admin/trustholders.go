@@ -81,11 +81,11 @@ func adviceRows(label, message string) (rows [][]string) {
 }
 
 // printHolders prints the holders before and after the progress of a rotation. Without a taint, it prints only the CA
-// pins that stop working.
+// pins that stop working, and a prepared authority that is discarded.
 func printHolders(w io.Writer, r *adminv1.Rotation) {
 	var shown []*adminv1.TrustHolder
 	for _, h := range r.GetHolders() {
-		if r.Taint || h.Kind == "agents with the pin" {
+		if r.Taint || h.Kind == "agents with the pin" || h.Kind == "clients with a copy of the prepared authority" {
 			shown = append(shown, h)
 		}
 	}

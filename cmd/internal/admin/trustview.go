@@ -37,7 +37,16 @@ func (a *admin) printRotations(cmd *cobra.Command, res *adminv1.RotationList) er
 			return err
 		}
 	}
-	return nil
+	if res.Held == nil {
+		return nil
+	}
+
+	fmt.Fprintln(cmd.OutOrStdout())
+	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
+		return cli.Table{Rows: slices.Concat([][]string{{"Prepared authority:", res.Held.Id}},
+			gateRows(res.Held.Gate, nil, time.Now()),
+			adviceRows("Note:", "To see what you can do, run: `countersign check`"))}
+	})
 }
 
 func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
@@ -214,6 +223,9 @@ func currentStep(r *adminv1.Rotation) (step, doing string) {
 	case identity.RotationDone:
 		return "Done", "the old authority is no longer trusted"
 	case identity.RotationRolledBack:
+		if r.NewAuthority == "" { // it had none yet, or has left its authority to an operator
+			return "Rolled back", "the rotation ended without changing an authority"
+		}
 		return "Rolled back", "the new authority was discarded"
 	}
 	return "Step", r.Phase

@@ -129,3 +129,10 @@ const (
 	// LeftRoots adds the record of the upstream's roots that the cluster has left after a compromise.
 	LeftRoots = 8
 )
+
+// Level 9 is not released yet.
+const (
+	// HurriedTaints records which taints only hurried a rotation, in an authority and in the copy of an upstream
+	// cluster's bundle.
+	HurriedTaints = 9
+)

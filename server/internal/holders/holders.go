@@ -31,6 +31,7 @@ const (
 	Pods       Kind = "pods of kube cluster"
 	HSM        Kind = "HSM"
 	Earlier    Kind = "SVIDs of the earlier authority"
+	Discarded  Kind = "clients with a copy of the prepared authority"
 	Rotation   Kind = "running rotation of authority"
 )
 

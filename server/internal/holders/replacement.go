@@ -44,9 +44,15 @@ func (r *Replacement) keepsRoot() bool {
 	return len(r.Old.Roots) > 0 && (r.New == nil || rootcert.In(r.Old.Anchor(), r.New.Anchor()))
 }
 
+// LeaveCrossSigner is the remedy for a stolen authority whose root's key is an intermediate of the current chain.
+const LeaveCrossSigner = "move to a root that has not cross-signed the old root " +
+	"(docs/operate/upstream-ca.md#replace-a-stolen-root)"
+
 // rootRemedy says how to take the root of a stolen authority out of the bundle.
 func (r *Replacement) rootRemedy() string {
 	switch {
+	case r.RootKeeper != nil && rootcert.KeyIn(r.Old.Anchor(), r.RootKeeper.Chain...):
+		return LeaveCrossSigner
 	case !r.RootWithdrawn || r.RootKeeper == nil:
 		return "replace the upstream's root, and remove the old one from the upstream's roots " +
 			"(docs/operate/upstream-ca.md)"
@@ -250,7 +256,7 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 			"stay open"
 	}
 	if r.Tainted && r.RootStays && !r.keepsRoot() {
-		s.Why += ". The bundle still has the old root too, so the old authority's certificates are accepted there"
+		s.Why += ". The old root is still trusted too, so the old authority's certificates are accepted there"
 		s.Todo += ". If the key is stolen, " + r.rootRemedy()
 	}
 	return s

@@ -45,7 +45,8 @@ var Kinds = []Kind{
 	{"rotation", "countersign bundle status",
 		"a rotation that is stuck, has waited for half an hour, or needs you to install a root; clients that " +
 			"may still trust a tainted key; a CA pin that will stop working; " +
-			"members that see different roots of the upstream CA"},
+			"members that see different roots of the upstream CA; entries and federated trust domains that a new " +
+			"chain or a banned root shuts out"},
 	{"migration", "countersign migrate spire status", "an unfinished migration from SPIRE"},
 	{"seal", "countersign seal status",
 		"keys that are still encrypted with an old data key, and members that could not decrypt their keyring " +

@@ -1,0 +1,147 @@
+package authority
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
+)
+
+// This file keeps a prepared authority from signing while its chain would break something that works today.
+
+// newChain names that wait.
+const newChain = "new-chain"
+
+// activationGate is the whole gate of a prepared authority. r is empty for a step outside of a rotation.
+func (s *Service) activationGate(ctx context.Context, fresh *identity.Authority, r *identity.Rotation) gate {
+	g := s.cfg.Gates.ackGateOf(ctx, fresh, r)
+	chain := s.chainGate(ctx, fresh, r)
+	g.waiting, g.total, g.timed = append(g.waiting, chain.waiting...), g.total+chain.total, g.timed || chain.timed
+	return g
+}
+
+// chainGate has the waiter newChain, or none. The wait ends in time to replace the active authority before it expires.
+// There is no wait if staying is worse than any new chain, because the authority is stolen or its root is lost.
+func (s *Service) chainGate(ctx context.Context, fresh *identity.Authority, r *identity.Rotation) gate {
+	g := gate{at: s.cfg.Now()}
+	active, ok := s.findAuthority(fresh.Kind, "", identity.AuthorityActive)
+	if !ok || fresh.Kind != identity.AuthorityX509 || r.Compromised || whyUnusable(active, g.at) != "" {
+		return g
+	}
+	if active.Upstream == fresh.Upstream && s.hasLostRoot(active) {
+		return g
+	}
+
+	var reasons []string
+	broken, err := s.tryChain(ctx, active, fresh)
+	for _, b := range broken {
+		reasons = append(reasons, b.String())
+	}
+	if err != nil {
+		reasons = append(reasons, err.Error())
+	}
+	if len(reasons) == 0 {
+		return g
+	}
+
+	g.after(scheduledActivation(active), g.at, newChain, "under the new chain, "+strings.Join(reasons, "; "))
+	if !g.open() && r.AckDeadline == defaultAckDeadline {
+		w := &g.waiting[0]
+		w.member = true // so that the deadline does not count
+		w.because += ". The default deadline does not end this wait. It ends at " + w.until.UTC().Format(time.RFC3339)
+	}
+	return g
+}
+
+// ackDeadlineOr is deadlineOr for the activation. Only a deadline that an operator chose ends the wait for a new chain,
+// so a chosen one always differs from the default, if only by a nanosecond. That works at every feature level.
+func ackDeadlineOr(asked *durationpb.Duration, otherwise time.Duration) (time.Duration, error) {
+	d, err := deadlineOr(asked, otherwise)
+	if asked != nil && d == defaultAckDeadline {
+		d += time.Nanosecond
+	}
+	return d, err
+}
+
+// activatedByRotation reports whether a running rotation will activate the prepared X.509 authority.
+func (s *Service) activatedByRotation() bool {
+	r, ok := s.rotation(identity.AuthorityX509)
+	return ok && !r.Ended() && r.Phase != identity.RotationRevoke
+}
+
+// heldRenewal describes a prepared authority that waits for its chain outside of a rotation, or returns nil.
+func (s *Service) heldRenewal(ctx context.Context) *adminv1.AuthorityResponse {
+	fresh, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityPrepared)
+	if !ok || s.activatedByRotation() {
+		return nil
+	}
+	g := s.chainGate(ctx, fresh, &identity.Rotation{})
+	if g.open() {
+		return nil
+	}
+	return answer(fresh, fresh.State, g, false)
+}
+
+// examineChains reports what the prepared authority's chain would break, and what the active one's has broken.
+func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
+	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
+	if !ok {
+		return
+	}
+	try := func(old, next *identity.Authority) []breakage {
+		broken, err := s.tryChain(ctx, old, next)
+		if err != nil {
+			finding.Add(x, checkup.Notice, place.Authority(next.Kind, next.ID),
+				"under this authority's chain, "+err.Error(), "fix any other findings, and run this check again")
+		}
+		return broken
+	}
+
+	var coming []breakage
+	if fresh, ok := s.findAuthority(active.Kind, "", identity.AuthorityPrepared); ok {
+		discard, force := "countersign bundle revoke "+fresh.ID, "countersign bundle activate --ignore "+newChain
+		if s.activatedByRotation() && s.busy(active.Kind) {
+			discard, force = "countersign bundle rollback", "countersign bundle change --ignore "+newChain
+		}
+		coming = try(active, fresh)
+		for _, b := range coming {
+			finding.Add(x, checkup.Warning, place.Authority(fresh.Kind, fresh.ID),
+				fmt.Sprintf("under this prepared authority's chain, %s. This delays the activation until %s at the "+
+					"latest", b, scheduledActivation(active).UTC().Format(time.RFC3339)),
+				fmt.Sprintf("%s. If you change the upstream CA, discard this authority afterwards with %q. To accept "+
+					"the failure instead, use %q", b.remedy, discard, force))
+		}
+	}
+
+	for _, b := range try(s.predecessorOf(active), active) {
+		if slices.Contains(coming, b) {
+			continue
+		}
+		severity := checkup.Warning
+		if b.partly {
+			severity = checkup.Notice
+		}
+		finding.Add(x, severity, place.Authority(active.Kind, active.ID), "under this authority's chain, "+b.String(),
+			b.remedy+". After a change of the upstream CA, run: `countersign bundle rotate`")
+	}
+}
+
+// predecessorOf returns the authority that signed before the active one, or else the active one itself.
+func (s *Service) predecessorOf(active *identity.Authority) *identity.Authority {
+	last := active
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind == active.Kind && a.RetiredAt.After(last.RetiredAt) {
+			last = &a
+		}
+	}
+	return last
+}

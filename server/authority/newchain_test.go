@@ -1,0 +1,166 @@
+package authority
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/servertest"
+)
+
+func (s *site) entryWithName(name string) {
+	s.State.Must(servertest.ErrOf(s.State.CreateEntry(s.T.Context(), s.Now, identity.Entry{
+		ID: "web", SPIFFEID: "spiffe://example.org/web", DNSNames: []string{name},
+		Selectors: []identity.Selector{"k8s:cluster:c1", "k8s:ns:shop"},
+	})))
+}
+
+// narrowed returns a cluster that has prepared an authority for the names in shop.example only.
+func narrowed(t *testing.T, entryName string) *site {
+	s, _ := newCompany(t)
+	s.entryWithName(entryName)
+	s.up.Permits = []string{"shop.example"}
+	s.replaceRoot()
+	return s
+}
+
+// wantMoveAfter lets time pass, and checks whether the upstream's newest root signs.
+func (s *site) wantMoveAfter(d time.Duration, want bool) {
+	s.T.Helper()
+	s.run(time.Second)
+	s.Now = s.Now.Add(d)
+	s.run(10 * time.Second)
+	if got := contains(s.Active(x509Kind).Roots[:1], s.up.Root.Raw); got != want {
+		s.T.Errorf("after %v, the new root signs = %t, want %t", d, got, want)
+	}
+}
+
+// wantHeld checks that bundle status has one waiter, with these words.
+func (s *site) wantHeld(words string) {
+	s.T.Helper()
+	ctx, trust := s.operator()
+	s.srv.shown.last = nil
+	status, err := trust.GetRotation(ctx, &adminv1.RotationRequest{})
+	s.State.Must(err)
+	got := status.GetHeld().GetGate().GetWaiting()
+	for _, r := range status.Rotations {
+		got = append(got, r.GetGate().GetWaiting()...)
+	}
+	if len(got) != 1 || got[0].Name != newChain || !strings.Contains(got[0].Because, words) {
+		s.T.Errorf("the status waits for %v, want only %s because of %q", got, newChain, words)
+	}
+}
+
+func TestChainThatBreaksNothingIsNotHeld(t *testing.T) {
+	for _, name := range []string{"web.shop.example", "{k8s:sa}.{k8s:ns}.example"} {
+		s := narrowed(t, name)
+		s.federate(servertest.NewUpstream(t).Root.Raw)
+		s.wantMoveAfter(time.Hour, true)
+		s.wantFinding("authority's chain", "")
+	}
+}
+
+func TestNewChainWaitsUntilFiveSixths(t *testing.T) {
+	for _, rotation := range []bool{false, true} {
+		s := narrowed(t, "web.other.example")
+		if rotation {
+			ctx, trust := s.operator()
+			s.State.Must(servertest.ErrOf(trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"})))
+		}
+		s.wantMoveAfter(scheduledActivation(s.x509By(identity.AuthorityActive)).Sub(s.Now)-time.Minute, false)
+		s.wantHeld("web.other.example")
+		s.wantFinding("prepared authority's chain, entry web", checkup.Warning)
+
+		s.wantMoveAfter(time.Minute, true)
+		s.wantFinding("this authority's chain, entry web", checkup.Warning)
+		s.State.Must(s.State.DeleteEntry(t.Context(), "web"))
+		s.wantFinding("entry web", "")
+	}
+}
+
+func TestRotationOverridesTheNewChain(t *testing.T) {
+	for name, req := range map[string]*adminv1.RotateRequest{
+		"ignore":              {Ignore: []string{newChain}},
+		"a deadline":          {AckDeadline: durationpb.New(time.Hour)},
+		"a deadline of a day": {AckDeadline: durationpb.New(defaultAckDeadline)},
+		"an emergency":        {AckDeadline: durationpb.New(0)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := narrowed(t, "web.other.example")
+			req.Kind = "x509"
+			if name == "an emergency" {
+				req.Compromised = s.Active(x509Kind).ID
+			}
+			ctx, trust := s.operator()
+			s.State.Must(servertest.ErrOf(trust.Rotate(ctx, req)))
+			s.wantMoveAfter(0, req.AckDeadline.AsDuration() == 0)
+			s.wantMoveAfter(req.AckDeadline.AsDuration(), true)
+		})
+	}
+}
+
+func TestManualStepWaitsForTheNewChain(t *testing.T) {
+	for _, override := range []*adminv1.AuthorityRequest{{Force: true}, {Ignore: []string{newChain}}} {
+		s := narrowed(t, "web.other.example")
+		ctx, trust := s.operator()
+		_, err := trust.ActivateAuthority(ctx, &adminv1.AuthorityRequest{Kind: "x509"})
+		if err == nil || !strings.Contains(err.Error(), "web.other.example") {
+			t.Errorf("got the error %v, want one that names what would break", err)
+		}
+		s.Now, override.Kind = s.Now.Add(ackSettle), "x509"
+		s.State.Must(servertest.ErrOf(trust.ActivateAuthority(ctx, override)))
+	}
+}
+
+func TestHeldChainCanBeReplaced(t *testing.T) {
+	s := narrowed(t, "web.other.example")
+	s.up.Permits = nil
+	s.up.Rotate(t)
+	ctx, trust := s.operator()
+	held := &adminv1.AuthorityRequest{Kind: "x509", Id: s.x509By(identity.AuthorityPrepared).ID}
+	s.State.Must(servertest.ErrOf(trust.RevokeAuthority(ctx, held)))
+	s.Now = s.Now.Add(time.Minute)
+	s.companyReports(s.up.Root.Raw)
+	s.wantMoveAfter(time.Hour, true)
+}
+
+func TestMoveFromALostRootIsNotHeld(t *testing.T) {
+	s := newSite(t)
+	s.entryWithName("web.other.example")
+	s.up.Permits = []string{"shop.example"}
+	s.up.Rotate(t)
+	s.publish()
+	s.wantMoveAfter(0, true)
+}
+
+func TestMoveBelowAPartnersRootIsHeld(t *testing.T) {
+	s, _ := newCompany(t)
+	s.replaceRoot()
+	s.federate(s.up.Root.Raw)
+	s.wantMoveAfter(2*defaultAckDeadline, false)
+	s.wantHeld("partner.org")
+
+	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
+	s.wantFinding("partner.org rejects our bundle", checkup.Warning)
+	s.replaceRoot() // leaving the shared root is the cure
+	s.wantMoveAfter(time.Hour, true)
+}
+
+func TestUnfinishedTrialIsNoSuccess(t *testing.T) {
+	s := narrowed(t, "web.shop.example")
+	active, fresh := s.x509By(identity.AuthorityActive), s.x509By(identity.AuthorityPrepared)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if _, err := s.srv.tryChain(ctx, active, fresh); !errors.Is(err, errTrialUnfinished) {
+		t.Errorf("got the error %v, want an unfinished trial", err)
+	}
+	waitsFor(t, s.srv.chainGate(ctx, fresh, &identity.Rotation{}), newChain+"=not all entries")
+	waitsFor(t, s.srv.chainGate(t.Context(), fresh, &identity.Rotation{}))
+}
