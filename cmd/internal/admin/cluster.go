@@ -19,34 +19,6 @@ import (
 func clusterCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "cluster", Short: "Manage the members of the CA cluster"}
 	a.flags(cmd)
-	status := &cobra.Command{
-		Use: "status", Short: "Show the health of every member", Args: cobra.NoArgs,
-		Long: `Show the health of every member, and any problems that need attention. The command also works without a leader, and
-then reports that there is none.
-
-The exit code is 0 if the cluster is healthy, 1 if there is a problem, and 5 if no member answers.`,
-		Example: "  countersign cluster status\n" +
-			"  countersign cluster status -o json | jq '.members[] | select(.healthy | not)'",
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-				res, err := c.ClusterStatus(ctx, &adminv1.Empty{})
-				if err != nil {
-					return err
-				}
-				if err := a.out.Print(cmd.OutOrStdout(), res,
-					func() cli.Table { return clusterTable(res) }); err != nil {
-					return err
-				}
-				if !a.out.JSON() {
-					if err := a.out.Print(cmd.OutOrStdout(), res,
-						func() cli.Table { return memberTable(res) }); err != nil {
-						return err
-					}
-				}
-				return clusterHealth(res)
-			})
-		},
-	}
 	members := &cobra.Command{
 		Use: "members", Short: "List the members, as seen by the member that you ask", Args: cobra.NoArgs,
 		Example: "  countersign cluster members",
@@ -105,7 +77,47 @@ stop it.`,
 			})
 		},
 	}
-	cmd.AddCommand(status, members, remove, transfer, finishUpgradeCommand(a), confirmTimeCommand(a), recoverCommand())
+	cmd.AddCommand(clusterStatusCommand(a), members, remove, transfer, finishUpgradeCommand(a), confirmTimeCommand(a),
+		recoverCommand())
+	return cmd
+}
+
+func clusterStatusCommand(a *admin) *cobra.Command {
+	var wait time.Duration
+	cmd := &cobra.Command{
+		Use: "status", Short: "Show the health of every member", Args: cobra.NoArgs,
+		Long: `Show the health of every member, and any problems that need attention. The command also works without a leader, and
+then reports that there is none.
+
+The exit code is 0 if the cluster is healthy, 1 if there is a problem, and 5 if no member answers.`,
+		Example: "  countersign cluster status\n  countersign cluster status --wait 2m\n" +
+			"  countersign cluster status -o json | jq '.members[] | select(.healthy | not)'",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			var last *adminv1.ClusterStatusResponse
+			defer cmd.SetContext(cmd.Context())
+			problem := cli.Wait(cmd.Context(), cmd.ErrOrStderr(), wait, func(ctx context.Context) error {
+				cmd.SetContext(ctx)
+				return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
+					res, err := c.ClusterStatus(ctx, &adminv1.Empty{})
+					if err != nil {
+						return err
+					}
+					last = res
+					return clusterHealth(res)
+				})
+			})
+			if last == nil || cli.ExitCode(problem) > cli.ExitFailure { // an earlier answer would be out of date
+				return problem
+			}
+
+			err := a.out.Print(cmd.OutOrStdout(), last, func() cli.Table { return clusterTable(last) })
+			if err == nil && !a.out.JSON() {
+				err = a.out.Print(cmd.OutOrStdout(), last, func() cli.Table { return memberTable(last) })
+			}
+			return cmp.Or(err, problem)
+		},
+	}
+	cmd.Flags().DurationVar(&wait, "wait", 0, "how long to wait for the cluster to become healthy, such as 2m")
 	return cmd
 }
 

@@ -13,7 +13,7 @@ func TestCLIPage(t *testing.T) { clidoc.CheckPage(t, newRoot(), docFlags) }
 func TestManPages(t *testing.T) { clidoc.CheckMan(t, newRoot(), docFlags) }
 
 func TestEveryCommandIsWhole(t *testing.T) {
-	clidoc.CheckWhole(t, newRoot(), 7, "countersign-agent run", "countersign-agent sidecar", "countersign-agent health",
+	clidoc.CheckWhole(t, newRoot(), 7, "countersign-agent run", "countersign-agent sidecar",
 		"countersign-agent proxy", "countersign-agent exec", "countersign-agent gateway", "countersign-agent files",
 		"countersign-agent envoy bootstrap", "countersign-agent envoy rbac", "countersign-agent cloud aws",
 		"countersign-agent cloud azure", "countersign-agent cloud google", "countersign-agent kms")

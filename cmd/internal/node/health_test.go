@@ -1,6 +1,9 @@
 package node
 
 import (
+	"bytes"
+	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -9,10 +12,13 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/telemetry/health"
 )
 
 func TestHealthFindsTheAgentOfDev(t *testing.T) {
@@ -85,4 +91,29 @@ func TestHealthFindsTheAgentOfDev(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect("the files of a killed dev", down, "")
+}
+
+func TestHealthWaitsAndPrintsJSON(t *testing.T) {
+	var asked atomic.Int32
+	agent := httptest.NewServer(health.Handler(func() error {
+		if asked.Add(1) <= 2 {
+			return errors.New("no member answers")
+		}
+		return nil
+	}, nil, func() []string { return []string{"the disk is full"} }))
+	defer agent.Close()
+
+	expect := func(wait string, code int, want string) {
+		t.Helper()
+		var out, compact bytes.Buffer
+		args := []string{"health", "--address", agent.Listener.Addr().String(), "-o", "json", "--wait", wait}
+		got := cli.Execute(newRoot(), args, &out, io.Discard)
+		if err := json.Compact(&compact, out.Bytes()); got != code || !strings.HasPrefix(compact.String(), want) {
+			t.Errorf("--wait %s: got exit code %d and %s (%v), want %d and %s", wait, got, &out, err, code, want)
+		}
+	}
+	expect("0s", cli.ExitUnavailable, `{"ready":false,"reason":"no member answers","degraded":[]}`)
+	expect("1m", cli.ExitOK, `{"ready":true,"reason":"","degraded":["the disk is full"]}`)
+	agent.Close()
+	expect("10ms", cli.ExitUnavailable, `{"ready":false,"reason":"no agent answers`)
 }

@@ -2,17 +2,11 @@ package node
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
-	"net"
-	"net/http"
-	"net/netip"
-	"net/url"
 	"os"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -20,11 +14,8 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
-	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/cmd/internal/run/files/reload"
-	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
 )
 
@@ -175,78 +166,4 @@ func validateCommand(w *workload) *cobra.Command {
 	w.flags(cmd)
 	cmd.Flags().StringVar(&audience, "audience", "", "the audience that the token must have")
 	return cmd
-}
-
-func healthCommand() *cobra.Command {
-	var addr string
-	cmd := &cobra.Command{
-		Use: "health", Short: "Check whether the local agent is ready (exit code 0 if it is)", Args: cobra.NoArgs,
-		Example: "  countersign-agent health",
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			client := http.Client{Timeout: 5 * time.Second}
-			res, err := client.Get("http://" + addr + "/ready")
-			if errors.Is(err, syscall.ECONNREFUSED) && !cmd.Flags().Changed("address") {
-				if dev := devHealthAddress(config.DefaultAgentSocket, "/etc/countersign/agent.yaml"); dev != "" {
-					addr = dev
-					cli.Linef(cmd.ErrOrStderr(), `Checking the agent of "countersign dev" at %s`, addr)
-					res, err = client.Get("http://" + addr + "/ready")
-				}
-			}
-			if err != nil {
-				return fmt.Errorf("%w: no agent answers at %s (%v). Check that the agent is running, or give its "+
-					"health address with --address", identity.ErrUnavailable, addr, err)
-			}
-			defer res.Body.Close()
-			body, err := io.ReadAll(io.LimitReader(res.Body, 4096))
-			if err != nil {
-				return fmt.Errorf("%w: reading the answer of %s: %v", identity.ErrUnavailable, addr, err)
-			}
-			for line := range strings.SplitSeq(strings.TrimSpace(string(body)), "\n") {
-				cli.Messagef(cmd.OutOrStdout(), "%s", line)
-			}
-			if res.StatusCode != http.StatusOK {
-				return fmt.Errorf("%w: the agent is not ready", identity.ErrUnavailable)
-			}
-			return nil
-		},
-	}
-	cmd.Flags().StringVar(&addr, "address", "127.0.0.1:8081",
-		`the agent's health address; if nothing listens at the default, "countersign dev" is tried`)
-	return cmd
-}
-
-// devHealthAddress returns the health address of the agent that the other commands would use, if that is the agent of
-// a running countersign dev. Otherwise it returns "".
-//
-// A probe must fail while the machine's own agent is down. So if one of that agent's files exists, dev counts only
-// when SPIFFE_ENDPOINT_SOCKET names it.
-func devHealthAddress(machineFiles ...string) string {
-	for _, path := range machineFiles {
-		if _, err := os.Lstat(path); !errors.Is(err, os.ErrNotExist) && os.Getenv("SPIFFE_ENDPOINT_SOCKET") == "" {
-			return ""
-		}
-	}
-	at, err := endpoint("")
-	if err != nil {
-		return ""
-	}
-	u, err := url.Parse(at)
-	if err != nil || u.Scheme != "unix" {
-		return ""
-	}
-	text, err := input.Read(runagent.HealthFile(u.Path))
-	if err != nil {
-		return ""
-	}
-	addr, err := netip.ParseAddrPort(string(text))
-	if err != nil || !addr.Addr().IsLoopback() {
-		return ""
-	}
-	// A dev that was killed leaves the file behind, and another program may have its port by now.
-	conn, err := net.DialTimeout("unix", u.Path, time.Second)
-	if err != nil {
-		return ""
-	}
-	defer conn.Close()
-	return addr.String()
 }
