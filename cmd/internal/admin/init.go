@@ -3,17 +3,23 @@
 package admin
 
 import (
+	"cmp"
+	"fmt"
 	"io"
 	"path/filepath"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/admin/setup"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 )
 
 func initCommand() *cobra.Command {
 	var a setup.Answers
+	var out cli.Output
 	roles := []string{setup.RoleFirst, setup.RoleJoin, setup.RoleAgent}
 	cmd := &cobra.Command{
 		Use: "init [first|join|agent]", Short: "Write the first configuration of a member or an agent",
@@ -23,20 +29,39 @@ member that joins one, agent.yaml for an agent. On a terminal the command asks f
 give. It stores a join token beside the configuration, where only the service can read it, and prints how to start the
 service.
 
-It overwrites nothing but the unedited file that the package installed.`,
+It overwrites no configuration but the unedited file that the package installed.
+
+With --ensure, a script can repeat the command. A machine that has joined needs no token and is left alone, and one
+that has never joined gets the new token. Flags that contradict the existing file are an error. In the output of
+-o json, "changed" says whether the command wrote a file, or enabled or started the service.
+
+--replace-token relabels or rejoins an agent. A new token also readmits a banned machine, so do not use this flag in a
+script that runs unattended.
+
+With --start, the exit code is 5 if the service is not ready in time. The service then keeps trying, except for a first
+member without data, which is stopped and disabled.`,
 		Example: `  countersign init
-  countersign init first --trust-domain example.org --advertise ca-1.example.org
+  countersign init first --trust-domain example.org --advertise ca-1.example.org --peers ca-2.example.org,ca-3.example.org
   countersign init join --trust-domain example.org --advertise ca-2.example.org --token-file join
-  countersign token create --agent | countersign init agent --token-file -`,
+  countersign token create --agent --label role=web | countersign init agent --token-file - --ensure --start
+  countersign init agent --replace-token --token-file join`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				a.Role = args[0]
 			}
-			var prompts io.Writer
-			if isTerminal(cmd.InOrStdin()) {
-				prompts = cmd.ErrOrStderr()
+			if cmd.Flags().Changed("wait") && !a.Start {
+				return fmt.Errorf("%w: --wait requires --start", identity.ErrInvalid)
 			}
-			return a.Run(cmd.Context(), cmd.InOrStdin(), cmd.OutOrStdout(), prompts)
+
+			text := cmd.OutOrStdout()
+			if out.JSON() {
+				text = io.Discard
+			}
+			result, err := a.Run(cmd.Context(), cmd.InOrStdin(), text, cmd.ErrOrStderr())
+			if result == nil || !out.JSON() {
+				return err
+			}
+			return cmp.Or(err, out.Print(cmd.OutOrStdout(), result, nil))
 		},
 	}
 	f := cmd.Flags()
@@ -48,5 +73,12 @@ It overwrites nothing but the unedited file that the package installed.`,
 	f.StringVar(&a.TokenFile, "token-file", "", "file with the join token, - for standard input")
 	f.StringVar(&a.DataDir, "data-dir", "", "a member's data directory (default "+config.DefaultDataDir+")")
 	f.StringVar(&a.Dir, "dir", filepath.Dir(config.DefaultServerFile), "directory for the configuration and the token")
+	f.StringSliceVar(&a.Peers, "peers", nil,
+		"HOST or HOST:PORT of the members that will join the first; while one answers, it creates no second CA")
+	f.BoolVar(&a.Ensure, "ensure", false, "do only what is missing, so that the command can be repeated")
+	f.BoolVar(&a.ReplaceToken, "replace-token", false, "give an agent a new token, even if it has joined or is banned")
+	f.BoolVar(&a.Start, "start", false, "enable and start the systemd service, and wait until it is ready")
+	f.DurationVar(&a.Wait, "wait", time.Minute, "how long --start waits")
+	out.Flag(cmd)
 	return cmd
 }

@@ -4,15 +4,21 @@ package setup
 
 import (
 	"bufio"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"net"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
+	"countersign.io/countersign/cmd/internal/cli"
+	systemd "countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 )
@@ -28,19 +34,50 @@ const (
 type Answers struct {
 	Role, TrustDomain, Advertise, Name, Dir, DataDir, TokenFile string
 
-	token []byte // as it was saved or typed
+	Peers                       []string
+	Ensure, ReplaceToken, Start bool
+	Wait                        time.Duration // for Start
+
+	token    []byte // as it was saved or typed
+	hasToken bool   // there is one to store, although it may be empty or invalid
+	found    machine
+	unit     *systemd.Service // nil without Start
+	result   Result
 }
 
-// Run writes the configuration, and tells out what it wrote. If prompts is not nil, it asks there for missing answers.
-func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, prompts io.Writer) error {
+// Result is what init prints as JSON.
+type Result struct {
+	Role       string `json:"role"`
+	ConfigFile string `json:"config_file"`
+	TokenFile  string `json:"token_file"`
+	Changed    bool   `json:"changed"` // init wrote a file, or enabled or started the service
+	Joined     bool   `json:"joined"`  // the machine has been in a cluster, so Ensure needs no token
+}
+
+// Run sets the machine up, and tells out what it does. If stdin is a terminal, it asks on stderr for missing answers.
+// If only the start fails, it returns the result together with the error.
+func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Writer) (*Result, error) {
 	var q *questions
-	if prompts != nil {
-		q = &questions{in: bufio.NewScanner(stdin), out: prompts}
+	if cli.IsTerminal(stdin) {
+		q = &questions{in: bufio.NewScanner(stdin), out: stderr}
 	}
-	if err := a.complete(ctx, q, stdin); err != nil {
-		return err
+	err := a.complete(ctx, q, stdin)
+	if err == nil {
+		err = a.write(out)
 	}
-	return a.write(out)
+	if errors.Is(err, fs.ErrPermission) {
+		err = fmt.Errorf("%w. Run init as root. To try Countersign without root, run: `countersign dev`", err)
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	if a.Start {
+		err = a.start(ctx, out, stderr)
+	} else if !a.found.joined {
+		a.adviseStart(out)
+	}
+	return &a.result, err
 }
 
 // complete asks for what is missing. Without a terminal q is nil, and a missing answer is an error.
@@ -50,6 +87,30 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	if err != nil {
 		return err
 	}
+	if err := a.checkFlags(); err != nil {
+		return err
+	}
+
+	// Nobody should answer questions in vain.
+	if err := a.inspect(ctx); err != nil {
+		return err
+	}
+	if a.Start {
+		if err := a.findUnit(ctx); err != nil {
+			return err
+		}
+	}
+
+	if a.Role != RoleAgent && !a.found.configured {
+		if err := a.completeMember(ctx, q); err != nil {
+			return err
+		}
+	}
+	return a.completeToken(ctx, q, stdin)
+}
+
+// checkFlags rejects flags that do not go together, and gives the others the form that the configuration has.
+func (a *Answers) checkFlags() (err error) {
 	a.Role = strings.ToLower(a.Role)
 	if !slices.Contains([]string{RoleFirst, RoleJoin, RoleAgent}, a.Role) {
 		return fmt.Errorf("%w: the machine's role must be first, join or agent", identity.ErrInvalid)
@@ -62,31 +123,57 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	case a.Role == RoleAgent && a.TrustDomain+a.Advertise+a.Name+a.DataDir != "":
 		return fmt.Errorf("%w: an agent needs only --token-file, because the token identifies its cluster. Remove "+
 			"--trust-domain, --advertise, --name and --data-dir", identity.ErrInvalid)
+	case a.Role != RoleFirst && len(a.Peers) > 0:
+		return fmt.Errorf("%w: only the first member takes --peers. Other machines find the members by their token",
+			identity.ErrInvalid)
+	case a.ReplaceToken && a.Role != RoleAgent:
+		return fmt.Errorf("%w: only an agent takes --replace-token. To give a new token to a member that has no "+
+			"data, use --ensure", identity.ErrInvalid)
+	case a.ReplaceToken && a.Ensure:
+		return fmt.Errorf("%w: --ensure leaves an agent that has joined alone, but --replace-token gives it a new "+
+			"token. Use only one of them", identity.ErrInvalid)
+	case a.Start && a.Wait <= 0:
+		return fmt.Errorf("%w: --wait must be above 0, such as 1m", identity.ErrInvalid)
+	}
+
+	for i, peer := range a.Peers {
+		a.Peers[i] = withPort(strings.TrimSpace(peer))
 	}
 	if a.Dir, err = filepath.Abs(a.Dir); err != nil {
 		return fmt.Errorf("finding --dir: %w", err)
 	}
-	// Nobody should answer questions in vain.
-	if err := a.checkUnused(); err != nil {
-		return err
-	}
-	if a.Role != RoleAgent {
-		if err := a.completeMember(ctx, q); err != nil {
-			return err
+	if a.DataDir != "" {
+		if a.DataDir, err = filepath.Abs(a.DataDir); err != nil {
+			return fmt.Errorf("finding --data-dir: %w", err)
 		}
 	}
+	return nil
+}
+
+// completeToken reads the token, if the machine is to get one.
+func (a *Answers) completeToken(ctx context.Context, q *questions, stdin io.Reader) (err error) {
+	stored, _ := exists(a.found.tokenFile) // a token that init cannot see does not count
 	switch {
-	case a.Role == RoleFirst:
+	case a.found.tokenFile == "":
+		return nil
+	case a.Ensure && a.found.joined:
+		if a.TokenFile == "-" && q == nil {
+			_, _ = readToken("-", stdin) // the command that writes to the pipe would fail if nobody read it
+		}
+		return nil
+	case a.Ensure && stored && a.TokenFile == "":
 		return nil
 	case a.TokenFile != "" && (a.TokenFile != "-" || q == nil):
 		a.token, err = readToken(a.TokenFile, stdin)
+		a.hasToken = true
 		return err
 	}
+
 	var pasted string
 	source := "countersign token create --" + a.purpose()
 	err = q.ask(ctx, &pasted, "Paste the token that \""+source+"\" prints on a member", "",
 		"--token-file is required. To create a token, run this on a member: `"+source+"`")
-	a.token = []byte(pasted)
+	a.token, a.hasToken = []byte(pasted), true
 	return err
 }
 
@@ -103,11 +190,19 @@ func (a *Answers) completeMember(ctx context.Context, q *questions) error {
 	}
 	err = q.ask(ctx, &a.Advertise, "Address by which other machines reach this member", host,
 		"--advertise is required")
-	if _, _, noPort := net.SplitHostPort(a.Advertise); noPort != nil {
-		a.Advertise = net.JoinHostPort(strings.Trim(a.Advertise, "[]"), config.DefaultPort)
-	}
+	a.Advertise = withPort(a.Advertise)
 	return err
 }
+
+// withPort adds the members' default port to an address that has none.
+func withPort(address string) string {
+	if _, _, err := net.SplitHostPort(address); err == nil || address == "" {
+		return address
+	}
+	return net.JoinHostPort(strings.Trim(address, "[]"), config.DefaultPort)
+}
+
+func (a *Answers) dataDir() string { return cmp.Or(a.DataDir, config.DefaultDataDir) }
 
 // purpose is that of the role's join token.
 func (a *Answers) purpose() string {

@@ -1,30 +1,22 @@
 package setup
 
 import (
-	"bytes"
 	"cmp"
 	_ "embed"
-	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"net"
 	"os"
 	"os/user"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/text/shellword"
 )
 
 //go:embed defaults/server.yaml
@@ -64,62 +56,6 @@ func (a *Answers) service() service {
 	}
 }
 
-// checkUnused refuses a machine that somebody has set up already.
-func (a *Answers) checkUnused() error {
-	s := a.service()
-	if info, err := os.Lstat(s.file); err == nil {
-		old, err := input.ReadFile(s.file, 1<<20)
-		if err != nil || !info.Mode().IsRegular() || string(old) != s.installed {
-			return fmt.Errorf("%w: init does not overwrite the existing file %s. Edit the file, or move it away",
-				identity.ErrExists, s.file)
-		}
-	}
-	if a.Role == RoleAgent {
-		return nil
-	}
-	// With data a member ignores its join token, and stays in the cluster that it was in.
-	data := cmp.Or(a.DataDir, config.DefaultDataDir)
-	if _, err := os.Stat(filepath.Join(data, "member.json")); err == nil {
-		return fmt.Errorf("%w: %s already holds the data of a member. If that was only a trial, stop the member "+
-			"(\"systemctl stop %s\"), move the directory away, and run init again", identity.ErrExists, data, s.unit)
-	}
-	return nil
-}
-
-func readToken(path string, stdin io.Reader) (raw []byte, err error) {
-	if path == "-" {
-		raw, err = io.ReadAll(io.LimitReader(stdin, maxTokenFile))
-	} else if _, mistake := node.ParseToken(path); mistake == nil {
-		return nil, fmt.Errorf("%w: --token-file takes a file name, or - for standard input, and not the token itself",
-			identity.ErrInvalid)
-	} else {
-		raw, err = input.ReadFile(path, maxTokenFile)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%w: reading --token-file: %w", identity.ErrInvalid, err)
-	}
-	return raw, nil
-}
-
-// checkedToken returns the token as its file should hold it.
-func (a *Answers) checkedToken(raw []byte) ([]byte, error) {
-	text, err := textfile.Decode(raw)
-	if err != nil {
-		return nil, fmt.Errorf("%w: reading the join token: %w", identity.ErrInvalid, err)
-	}
-	text = bytes.TrimSpace(text)
-	t, err := node.ParseToken(string(text))
-	if err != nil {
-		return nil, err
-	}
-	if t.Purpose != a.purpose() {
-		return nil, fmt.Errorf("%w: the join token was created with --%s, which does not match this machine's role "+
-			"(member or agent). To create the right token, run this on a member: `countersign token create --%s`",
-			identity.ErrInvalid, t.Purpose, a.purpose())
-	}
-	return append(bytes.Clone(text), '\n'), nil
-}
-
 // render returns the configuration, which has passed the checks of a start.
 func (a *Answers) render() (string, error) {
 	s := a.service()
@@ -140,13 +76,16 @@ func (a *Answers) render() (string, error) {
 	if a.Role == RoleJoin {
 		text += "\n# The member reads the token only at its first start.\n" + setting("join_token_file", s.tokenFile)
 	}
+	if len(a.Peers) > 0 {
+		text += "\n# If this member loses its data, it creates no second CA while one of these members answers.\n" +
+			"cluster:\n  peers:\n"
+		for _, peer := range a.Peers {
+			text += fmt.Sprintf("    - %q\n", peer)
+		}
+	}
 	text += newServerSettings
 	if a.DataDir != "" {
-		dir, err := filepath.Abs(a.DataDir)
-		if err != nil {
-			return "", fmt.Errorf("finding --data-dir: %w", err)
-		}
-		tail = strings.Replace(tail, "#data_dir: "+config.DefaultDataDir+"\n", setting("data_dir", dir), 1)
+		tail = strings.Replace(tail, "#data_dir: "+config.DefaultDataDir+"\n", setting("data_dir", a.DataDir), 1)
 	}
 	_, err := config.ParseServer("from your answers", []byte(text+tail))
 	return text + tail, err
@@ -162,45 +101,58 @@ func setting(key, value string) string {
 // command can run again.
 func (a *Answers) write(out io.Writer) (err error) {
 	s := a.service()
-	text, err := a.render()
-	if err != nil {
-		return err
-	}
-	var token []byte
-	if a.Role != RoleFirst {
-		if token, err = a.checkedToken(a.token); err != nil {
+	a.result = Result{Role: a.Role, ConfigFile: s.file, TokenFile: a.found.tokenFile, Joined: a.found.joined}
+
+	var text string
+	if !a.found.configured {
+		if text, err = a.render(); err != nil {
 			return err
 		}
 	}
-	defer func() {
-		if errors.Is(err, fs.ErrPermission) {
-			err = fmt.Errorf("%w. Run init as root. To try Countersign without root, run: `countersign dev`", err)
+	if a.hasToken {
+		if a.token, err = a.checkedToken(a.token); err != nil {
+			return err
 		}
-	}()
+	}
+
 	if err := durable.MakeDirs(a.Dir, 0o755); err != nil {
 		return fmt.Errorf("creating the configuration directory: %w", err)
 	}
-	owner := a.packagedUser()
-	if token != nil {
-		if err := a.storeToken(token, owner); err != nil {
+	if a.hasToken {
+		if err := a.storeToken(out); err != nil {
 			return err
 		}
-		fmt.Fprintln(out, "Wrote", s.tokenFile)
 	}
+	if a.found.configured {
+		a.reportKept(out)
+		return nil
+	}
+
 	if err := a.checkUnused(); err != nil { // the questions may have taken long
 		return err
 	}
 	if err := durable.WriteFile(s.file, []byte(text), 0o644); err != nil {
 		return err
 	}
-	start := s.command + " -c " + shellword.Quote(s.file)
+	a.result.Changed = true
 	fmt.Fprintln(out, "Wrote", s.file)
-	if owner != nil {
-		start = "systemctl enable --now " + s.unit
+	if a.packagedUser() != nil {
 		fmt.Fprint(out, unitNeeds(a.DataDir))
 	}
-	fmt.Fprintf(out, "\nTo start the service, run:\n\n  %s\n", start)
 	return nil
+}
+
+func (a *Answers) reportKept(out io.Writer) {
+	fmt.Fprintln(out, "Kept", a.service().file)
+	switch {
+	case !a.found.joined:
+	case a.ReplaceToken:
+		fmt.Fprint(out, "\nA running agent that was evicted or banned now joins again. Any other keeps its ID and "+
+			"labels until you evict it.\nDo that on a member before the token expires: "+
+			"docs/identities/machines.md#change-a-machines-labels\n")
+	case a.TokenFile != "":
+		fmt.Fprintln(out, "This machine has already joined, so the token was not used")
+	}
 }
 
 // unitNeeds says what the packaged unit lacks for a data folder. It is empty for the unit's own folder.
@@ -226,28 +178,4 @@ func (a *Answers) packagedUser() *user.User {
 	}
 	u, _ := user.Lookup(a.service().unit) // nil if no package is installed
 	return u
-}
-
-// storeToken writes the token's file, unless that holds another token.
-func (a *Answers) storeToken(token []byte, owner *user.User) error {
-	path := a.service().tokenFile
-	if _, err := os.Lstat(path); err == nil {
-		old, _ := input.ReadFile(path, maxTokenFile) // what cannot be read is not the same
-		if old, _ = a.checkedToken(old); !bytes.Equal(old, token) {
-			return fmt.Errorf("%w: init does not overwrite the existing token file %s. Delete the file if its token "+
-				"has been used",
-				identity.ErrExists, path)
-		}
-	}
-	if err := durable.WriteFile(path, token, 0o600); err != nil || owner == nil {
-		return err
-	}
-	uid, err := strconv.Atoi(owner.Uid)
-	if err == nil {
-		err = os.Lchown(path, uid, -1)
-	}
-	if err != nil {
-		return fmt.Errorf("changing the owner of the token file to %s: %w", owner.Username, err)
-	}
-	return nil
 }
