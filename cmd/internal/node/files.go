@@ -52,7 +52,9 @@ and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or 
 				defer time.AfterFunc(w.timeout, cancel).Stop()
 			}
 			log := cli.Logger(cmd.ErrOrStderr(), config.Log{Level: "info"})
-			return w.connect(ctx, func(client *workloadapi.Client) error { return runfiles.Run(ctx, c, client, log) })
+			return w.connect(ctx, func(client *workloadapi.Client) error {
+				return runfiles.Run(ctx, c, client, ownNotifier(log), log)
+			})
 		},
 	}
 	cmd.Flags().StringVarP(&path, "config", "c", "", "the configuration file")

@@ -94,6 +94,7 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 				<-again.Done()
 				s.EndDrain()
 			})()
+			s.Notifier = ownNotifier(p.Log)
 			return s.Run(cmd.Context())
 		},
 	}

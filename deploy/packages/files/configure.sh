@@ -132,5 +132,6 @@ restart() {
     systemctl restart --no-block "$1.service" # a wait for the cluster must not hold up the package manager
   fi
 }
+# countersign-proxy@ and countersign-files@ keep running, because their restart would disturb the applications.
 restart countersign server.yaml
 restart countersign-agent agent.yaml

@@ -5,16 +5,25 @@ set -e
 case "${1:-}" in remove | 0) ;; *) exit 0 ;; esac
 [ "${2:-}" != in-favour ] || exit 0 # countersign-pkcs11 takes this package's place, and restarts the services
 
-for program in countersign countersign-agent; do
+wants=/etc/systemd/system/multi-user.target.wants
+# instances lists the proxies and file writers that are enabled or running.
+instances() {
+  { ls $wants || true; systemctl list-units --plain --no-legend --full 'countersign-*@*' || true; } 2>/dev/null |
+    sed -nE 's/^ *(countersign-(proxy|files)@[^ ]+)\.service.*/\1/p' | sort -u
+}
+
+for unit in $(instances) countersign countersign-agent; do
+  program=countersign-agent
+  [ "$unit" != countersign ] || program=countersign
   if [ -d /run/systemd/system ]; then
-    case $(systemctl show -p ExecStart "$program.service") in
-      *"path=${COUNTERSIGN_BINDIR:-/usr/bin}/$program "*) systemctl stop "$program.service" ;;
+    case $(systemctl show -p ExecStart "$unit.service") in
+      *"path=${COUNTERSIGN_BINDIR:-/usr/bin}/$program "*) systemctl stop "$unit.service" ;;
       *path=*) continue ;; # a unit of the administrator's, which runs another program
     esac
   fi
-  link=/etc/systemd/system/multi-user.target.wants/$program.service
+  link=$wants/$unit.service
   # apt and dnf also come here when they exchange the packages with and without PKCS#11.
-  [ ! -L "$link" ] || echo "countersign: $program is stopped and disabled." \
-    "If another package takes this one's place, run: systemctl enable --now $program" >&2
+  [ ! -L "$link" ] || echo "countersign: $unit is stopped and disabled." \
+    "If another package takes this one's place, run: systemctl enable --now $unit" >&2
   rm -f "$link"
 done

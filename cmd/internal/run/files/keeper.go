@@ -274,7 +274,9 @@ func (k *keeper) problem() string {
 	case k.writeErr != nil:
 		return "the files are not current"
 	case k.reloadErr != nil:
-		return "a reload has failed"
+		return reloadFailed
 	}
 	return ""
 }
+
+const reloadFailed = "a reload has failed"

@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/telemetry/health"
 )
 
 // Client is the Workload API. The watches MUST reconnect by themselves, and return when their context ends.
@@ -34,14 +35,18 @@ type Client interface {
 }
 
 // Run keeps the files until ctx ends. With c.Once it returns when all are written, or says why they are not.
-func Run(ctx context.Context, c *Config, client Client, log *slog.Logger) error {
-	return newRunner(c, client, log, time.Second).run(ctx)
+// The notifier may be nil.
+func Run(ctx context.Context, c *Config, client Client, notifier *health.Notifier, log *slog.Logger) error {
+	r := newRunner(c, client, log, time.Second)
+	r.notifier = notifier
+	return r.run(ctx)
 }
 
 type runner struct {
 	*Config
-	feed    *feed
-	keepers []*keeper
+	feed     *feed
+	keepers  []*keeper
+	notifier *health.Notifier
 }
 
 func newRunner(c *Config, client Client, log *slog.Logger, minRetry time.Duration) *runner {
@@ -82,6 +87,9 @@ func (r *runner) run(ctx context.Context) error {
 		background.Go(func() { stop(fmt.Errorf("answering health checks: %w", s.Serve(l))) })
 	}
 	outer := ctx
+	if !r.Once {
+		background.Go(func() { r.notifier.Watch(outer, r.written, r.problems) })
+	}
 	writers, ctx := errgroup.WithContext(ctx)
 	background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchX509Context(outer, r.feed))) })
 	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.needsJWTBundles() || d.hasTokens() && !r.Once }) {
@@ -119,6 +127,26 @@ func (d *folder) hasTokens() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.Format == "jwt" })
 }
 
+// written is readiness for the service manager. Unlike /ready, it ignores failed reloads, because the program that
+// they are meant for may be waiting for this service to start.
+func (r *runner) written() error {
+	for _, k := range r.keepers {
+		if p := k.problem(); p != "" && p != reloadFailed {
+			return errors.New(k.label() + ": " + p)
+		}
+	}
+	return nil
+}
+
+func (r *runner) problems() (all []string) {
+	for _, k := range r.keepers {
+		if p := k.problem(); p != "" {
+			all = append(all, k.label()+": "+p)
+		}
+	}
+	return all
+}
+
 // ServeHTTP answers health checks.
 func (r *runner) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	switch {
@@ -127,13 +155,7 @@ func (r *runner) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	case req.URL.Path == "/live":
 		fmt.Fprintln(w, "live")
 	case req.URL.Path == "/ready":
-		var problems []string
-		for _, k := range r.keepers {
-			if p := k.problem(); p != "" {
-				problems = append(problems, k.label()+": "+p)
-			}
-		}
-		if len(problems) > 0 {
+		if problems := r.problems(); len(problems) > 0 {
 			http.Error(w, strings.Join(problems, "\n"), http.StatusServiceUnavailable)
 			return
 		}

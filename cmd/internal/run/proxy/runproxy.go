@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
+	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
@@ -59,6 +60,9 @@ type Config struct {
 
 // Service is a proxy with its client of the agent and its monitoring ports.
 type Service struct {
+	// Notifier, if it is set before Run, tells the service manager what /ready says.
+	Notifier *health.Notifier
+
 	log      *slog.Logger
 	routes   []*route // with the ports that were bound
 	pod      *pod     // nil without --mesh
@@ -197,6 +201,7 @@ func (s *Service) Run(ctx context.Context) error {
 	g.Go(func() error { defer reported(); s.reporter.Run(serving); return nil })
 	g.Go(func() error { s.client.WatchIdentity(watching); return nil })
 	g.Go(func() error { s.sayWaiting(ctx); return nil })
+	g.Go(func() error { s.Notifier.Watch(ctx, s.ready, s.notes); return nil })
 	if len(s.routes) > 0 || s.pod != nil {
 		g.Go(func() error { s.client.WatchRules(watching); return nil })
 	}
