@@ -34,7 +34,9 @@ func (d *drill) install() {
 	d.startMember(first)
 	d.addMember("ca-2", first)
 	d.addMember("ca-3", first)
-	first.set(serverYAML, "cluster.peers", "[ca-2.example.org:8443, ca-3.example.org:8443]")
+	if !d.manual.says("install/linux: --peers") {
+		first.set(serverYAML, "cluster.peers", "[ca-2.example.org:8443, ca-3.example.org:8443]")
+	}
 
 	d.installCore()
 	for _, p := range parts() {
@@ -121,14 +123,15 @@ func (d *drill) awaitHealthy() {
 
 // agentToken returns a join token with the machine's name as its label, which the entries select.
 func agentToken(member, m *machine) string {
-	member.follow("identities/machines: --label role=web", "join-web-3", "token", "web-3", m.name,
+	member.follow("identities/machines: --write join-web-3", "join-web-3", "token", "web-3", m.name,
 		"role=web", "role="+m.name)
 	return member.query("cat token; rm token")
 }
 
 func (d *drill) addAgent(member, m *machine) *machine {
 	m.writePrivate("/tmp/join", agentToken(member, m), "root")
-	m.follow("install/linux: init agent --token-file", "countersign token create --agent", "cat join")
+	_, initAgent, _ := strings.Cut(d.manual.command("install/linux: init agent --token-file"), "|")
+	m.run("cat join |" + initAgent)
 	m.follow("install/linux: systemctl enable --now countersign-agent")
 	if strings.HasPrefix(member.name, "ca-") {
 		d.agents = append(d.agents, m)
@@ -157,8 +160,8 @@ func (d *drill) agentID(m *machine) string {
 
 // register gives an ID to a user of a machine.
 func register(member, m *machine, user, id string) {
-	member.follow("identities/machines: -s agent:label:role:web", "role:web", "role:"+m.name, "www-data", user,
-		webID, id)
+	member.follow("identities/machines: countersign entry create -s agent:label:role:web -s unix:user:www-data --id "+
+		webID, "role:web", "role:"+m.name, "www-data", user, webID, id)
 }
 
 // entries returns the names of the entries for a SPIFFE ID.

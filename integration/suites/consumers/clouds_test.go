@@ -57,6 +57,7 @@ func TestCloudManual(t *testing.T) {
 	}
 	w := harness.NewWorldOf(t, harness.Bin, 3, block("oidc:")+"    ca_file: "+in("ca.pem")+"\n  max_age: 1s\n",
 		func(c *cluster.Cluster) { c.TrustDomain = "example.org" })
+	w.AgentTokenFlags = []string{"--label", "role=shop"}
 	env := []string{
 		"PATH=" + harness.Bin + ":" + os.Getenv("PATH"), "HOME=" + dir, "PYTHONPATH=" + cluster.Tool("cloudsdks"),
 		"COUNTERSIGN_ADMIN_SOCKET=" + w.Members[0].Socket, "SPIFFE_ENDPOINT_SOCKET=" + w.Agent().Endpoint(),

@@ -14,5 +14,6 @@ func TestMain(m *testing.M) {
 	if harness.SlowEnabled() {
 		builds = append(builds, packages(allFormats))
 	}
-	harness.MainWith(m, builds, "servers", "apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
+	harness.MainWith(m, builds, "servers", "sshd",
+		"apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
 }

@@ -140,6 +140,7 @@ func TestPodman(t *testing.T) {
 	w.Eventually("Podman serves", func() error { _, err := os.Stat(engine); return err })
 
 	w.AgentYAML = "workload: {supplementary_groups: true, docker: {socket: " + engine + ", labels: [app]}}\n"
+	w.AgentTokenFlags = []string{"--label", "role=web"}
 	a, err := w.StartAgent(w.Ctx, "")
 	if err != nil {
 		t.Fatal(err)

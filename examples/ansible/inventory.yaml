@@ -1,0 +1,20 @@
+all:
+  vars:
+    ansible_user: root
+    ansible_pipelining: true # keeps the tokens out of temporary files
+    trust_domain: example.org
+    token_ttl: 10m
+    proxy_user: www-data
+members:
+  hosts:
+    ca-1:
+    ca-2:
+    ca-3:
+machines:
+  hosts:
+    api-1:
+      label: role=api
+      proxy_flags: --inbound :9443=127.0.0.1:8080
+    web-1:
+      label: role=web
+      proxy_flags: --same-user --outbound 127.0.0.1:9000=api-1:9443,spiffe://{{ trust_domain }}/api

@@ -1,0 +1,140 @@
+- name: Find the cluster
+  hosts: members:machines
+  gather_facts: false
+  any_errors_fatal: true
+  run_once: true
+  tasks:
+    # The loop asks every member even under --limit, because a member that is not asked may hold the CA.
+    - name: Look for data on every member
+      stat: {path: /var/lib/countersign/member.json}
+      delegate_to: "{{ item }}"
+      loop: "{{ groups.members }}"
+      register: data
+    - name: Choose the member that runs the admin commands
+      vars: {found: "{{ data.results | selectattr('stat.exists') | map(attribute='item') | list }}"}
+      set_fact:
+        with_data: "{{ found }}"
+        ca: "{{ (found + groups.members) | first }}"
+    - name: Check that there is a cluster to rejoin
+      assert:
+        that: rejoin is undefined or with_data | length > 0
+        fail_msg: No member has data. Restore a backup instead.
+
+- name: Set up the members that have no data
+  hosts: members
+  gather_facts: false
+  serial: 1
+  vars:
+    init_flags: --ensure --trust-domain {{ trust_domain }} --name {{ inventory_hostname }} --advertise {{ inventory_hostname }}
+  tasks:
+    - meta: end_host
+      when: inventory_hostname in with_data
+    - &install
+      block:
+        - name: Copy the package
+          copy: {src: "{{ package }}", dest: /var/cache/countersign.deb, mode: "0644"}
+        - name: Install the package
+          command: env LC_ALL=C dpkg -i --skip-same-version --force-confold /var/cache/countersign.deb
+          register: dpkg
+          changed_when: "'Setting up' in dpkg.stdout"
+          failed_when: dpkg.rc != 0 or 'still runs the old release' in dpkg.stderr
+    - name: Create the cluster
+      command: countersign init first {{ init_flags }} --peers {{ groups.members | join(',') }} --start
+      when: inventory_hostname == ca
+    - when: inventory_hostname != ca
+      block:
+        - name: List the members
+          command: countersign cluster members -o name
+          delegate_to: "{{ ca }}"
+          register: listed
+          until: listed.rc == 0
+          changed_when: false
+        - name: Check that this member is new, or named in rejoin
+          assert:
+            that: inventory_hostname not in listed.stdout_lines or inventory_hostname in (rejoin | default('')).split(',')
+            fail_msg: >-
+              {{ inventory_hostname }} is a member, but has no data. Check that its disk is mounted.
+              If the data is lost, add -e rejoin={{ inventory_hostname }}
+        - name: Make a former first member join, and keep its settings
+          shell: >-
+            if grep -q ^advertise server.yaml && ! grep -q ^join_token_file server.yaml;
+            then sed -i '/^advertise/a join_token_file: /etc/countersign/server.token' server.yaml; fi
+          args: {chdir: /etc/countersign}
+        - name: Remove the member that has lost its data
+          command: countersign cluster remove {{ inventory_hostname }}
+          delegate_to: "{{ ca }}"
+          when: inventory_hostname in listed.stdout_lines
+        - name: Create a member's token
+          command: countersign token create --server --name {{ inventory_hostname }} --ttl {{ token_ttl }}
+          delegate_to: "{{ ca }}"
+          register: token
+          no_log: true
+        - name: Store the member's token
+          command: {cmd: "countersign init join {{ init_flags }} --token-file -", stdin: "{{ token.stdout }}"}
+          no_log: true
+        - name: Join the cluster
+          command: countersign init join --ensure --start
+
+- name: Upgrade the members, one at a time
+  hosts: members
+  gather_facts: false
+  serial: 1
+  tasks:
+    # systemctl waits for the restart that an upgrade has begun.
+    - &healthy
+      name: Wait for a healthy cluster
+      shell: timeout 2m systemctl start countersign && countersign cluster status --wait 2m
+      changed_when: false
+    - *install
+    - *healthy
+
+- name: Set up or upgrade the machines
+  hosts: machines
+  gather_facts: false
+  tasks:
+    - run_once: true
+      delegate_to: "{{ ca }}"
+      block:
+        - name: Apply the entries and intentions
+          command: {cmd: countersign apply -f - -o json, stdin: "{{ lookup('file', 'access.yaml') }}"}
+          register: applied
+          changed_when: (applied.stdout | from_json).changes | length > 0
+        - name: List the agents
+          command: countersign agent list -o json
+          register: listed
+          changed_when: false
+    # A new token would readmit a banned machine, and such a machine could claim that it has never joined.
+    - vars:
+        agents: "{{ (listed.stdout | from_json).agents | selectattr('name', '==', inventory_hostname) | list }}"
+      when: agents | map(attribute='banned') | unique | list == [true]
+      block:
+        - debug: {msg: "Skipping {{ inventory_hostname }}, because it is banned."}
+        - meta: end_host
+    - *install
+    - name: Ask whether the agent has joined
+      command: countersign init agent --ensure -o json
+      args: {stdin: "\n"} # without a terminal, init asks no questions
+      register: agent
+      failed_when: agent.rc not in [0, 2] # with 2, it asks for a token
+      changed_when: agent.rc == 0 and (agent.stdout | from_json).changed
+    - when: agent.rc == 2 or not (agent.stdout | from_json).joined
+      no_log: true
+      block:
+        - name: Create an agent's token
+          command: countersign token create --agent --name {{ inventory_hostname }} --label {{ label }} --ttl {{ token_ttl }}
+          delegate_to: "{{ ca }}"
+          register: token
+        - name: Store the agent's token
+          command: {cmd: countersign init agent --ensure --token-file -, stdin: "{{ token.stdout }}"}
+    - name: Start the agent
+      command: countersign init agent --ensure --start -o json
+      register: agent
+      changed_when: agent.rc == 0 and (agent.stdout | from_json).changed
+    - name: Write the proxy's flags
+      copy: {content: "FLAGS={{ proxy_flags }}\n", dest: "/etc/countersign/proxy-{{ proxy_user }}.env", mode: "0644"}
+      register: flags
+    - name: Start the proxy
+      systemd:
+        name: countersign-proxy@{{ proxy_user }}
+        enabled: true
+        state: "{{ 'restarted' if flags is changed else 'started' }}"

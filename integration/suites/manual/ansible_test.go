@@ -1,0 +1,99 @@
+//go:build integration
+
+package manual
+
+import (
+	"fmt"
+	"regexp"
+	"testing"
+
+	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+// playbook returns the command that runs examples/ansible with the package "old" or "new".
+func playbook(version, flags string) string {
+	return fmt.Sprintf("env -C /packages/ansible LC_ALL=C.UTF-8 ANSIBLE_PYTHON_INTERPRETER=/usr/bin/python3 "+
+		"PYTHONPATH=%[1]q %[1]q/bin/ansible-playbook -i inventory.yaml site.yaml -e package=$(ls /packages/%s/*.deb) %s",
+		cluster.Tool("ansible"), version, flags)
+}
+
+// TestAnsible takes a fleet through its life with examples/ansible.
+func TestAnsible(t *testing.T) {
+	harness.Slow(t, "ansible")
+	f := newFleet(t, 2)
+	const noData = "test ! -e /var/lib/countersign/member.json"
+	const pins = "countersign bundle show | grep -o 'sha256:[0-9a-f]*'"
+
+	t.Log("No cluster is created while a member's host is unreachable.")
+	f.machines["ca-3"].PowerOff()
+	f.fails("admin", playbook("old", ""), "Connection refused")
+	f.fails("admin", playbook("old", "--limit ca-1"), "Connection refused")
+	f.run("ca-1", noData)
+	f.build("ca-3")
+
+	t.Log("Interrupted runs recover after their tokens have expired.")
+	f.interruptPlaybook("ca-2", "countersign", "members")
+	f.run("admin", playbook("old", "--limit members"))
+	f.interruptPlaybook("web-1", "countersign-agent", "web-1")
+	f.run("admin", playbook("old", ""))
+	f.run("api-1", "echo ready >ready; systemd-run -q -d python3 -m http.server -b 127.0.0.1 8080")
+	f.await("web-1", callAPI)
+	roots := f.run("ca-1", pins)
+
+	t.Log("The second run changes nothing.")
+	tokens := f.run("ca-1", "countersign token list -o name")
+	changed := regexp.MustCompile(`changed=[1-9]`).MatchString(f.run("admin", playbook("old", "")))
+	if changed || f.run("ca-1", "countersign token list -o name") != tokens {
+		t.Error("the second run changed something, or created a token")
+	}
+
+	t.Log("An upgrade fails no call.")
+	f.underTraffic(func() { f.run("admin", playbook("new", "")) })
+	for name, unit := range map[string]string{
+		"ca-1": "countersign", "ca-2": "countersign", "ca-3": "countersign",
+		"web-1": "countersign-agent", "api-1": "countersign-agent",
+	} {
+		f.prints(name, "dpkg-query -W countersign", "0.2.0")
+		f.run(name, fmt.Sprintf("test /proc/$(systemctl show --value -p MainPID %s)/exe -ef /usr/bin/%[1]s", unit))
+	}
+
+	t.Log("A first member that has lost its data, or was rebuilt, returns only if it is named.")
+	for _, lose := range []func(){
+		func() { f.run("ca-1", "systemctl stop countersign; rm -r /var/lib/countersign") },
+		func() { f.build("ca-1") },
+	} {
+		lose()
+		f.fails("admin", playbook("new", ""), "-e rejoin=ca-1")
+		f.run("ca-1", noData)
+		f.prints("ca-2", "countersign cluster members", "ca-1")
+		f.run("admin", playbook("new", "--limit ca-1 -e rejoin=ca-1"))
+		f.prints("ca-1", pins, roots)
+	}
+
+	t.Log("A banned machine stays out, even after a rebuild.")
+	f.run("ca-1", "countersign agent ban web-1")
+	tokens = f.run("ca-1", "countersign token list -o name")
+	f.prints("admin", playbook("new", "--limit machines"), "Skipping web-1")
+	f.fails("web-1", callAPI, "curl: (")
+	f.build("web-1")
+	f.prints("admin", playbook("new", "--limit web-1"), "Skipping web-1")
+	if f.run("ca-1", "countersign token list -o name") != tokens {
+		t.Error("the playbook created a token after the ban")
+	}
+}
+
+// interruptPlaybook kills a run when the machine has its token but has not used it. It returns when the token has
+// expired, and the service has been rejected for that.
+func (f *fleet) interruptPlaybook(name, unit, limit string) {
+	f.run(name, fmt.Sprintf(`printf '[Service]\nExecStartPre=sh -c "until [ -e /run/go ]; do sleep 0.2; done"\n' |
+		install -Dm 644 /dev/stdin /run/systemd/system/%s.service.d/hold.conf`, unit))
+	f.run("admin", "systemd-run -q --collect -u playbook -p KillSignal=SIGKILL "+
+		playbook("old", "-e token_ttl=1s --limit "+limit))
+	f.await(name, "systemctl show -p SubState "+unit+" | grep start-pre")
+	f.run("admin", "systemctl stop playbook")
+
+	f.await("ca-1", "countersign token list | grep '"+name+" .*expired'")
+	f.run(name, "touch /run/go")
+	f.await(name, "journalctl -u "+unit+" | grep expired")
+}

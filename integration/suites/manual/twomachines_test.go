@@ -1,0 +1,121 @@
+//go:build integration
+
+package manual
+
+import (
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+const proxyUnit = "countersign-proxy@www-data"
+
+// TestTwoMachines types docs/install/two-machines.md twice, and then takes its machines through their later life.
+func TestTwoMachines(t *testing.T) {
+	harness.TypesManual(t)
+	const page = "docs/install/two-machines.md"
+	var install, relabel []string
+	for _, l := range harness.DutyLines(t) {
+		if l.Page == page {
+			install = append(install, l.Text)
+		} else {
+			relabel = append(relabel, l.Text)
+		}
+	}
+	if len(install) > 12 {
+		t.Errorf("the page has %d lines to type, want at most 12", len(install))
+	}
+	access := harness.TextOf(t, "../examples/ansible/access.yaml")
+	if !strings.Contains(harness.TextOf(t, "../"+page), "# access.yaml\n"+access+"```") {
+		t.Fatal("the page and examples/ansible have different files access.yaml")
+	}
+
+	f := newFleet(t, 1)
+	f.run("admin", "cp /packages/ansible/access.yaml .; "+
+		"install -D /packages/old/*.deb bin/package/countersign_0_amd64.deb")
+	typePage := func() string {
+		for _, line := range install {
+			f.run("admin", line)
+		}
+		return f.processes("countersign countersign-agent "+proxyUnit, "ca-1", "ca-2", "ca-3", "web-1", "api-1")
+	}
+	first := typePage()
+	if typePage() != first {
+		t.Error("typing the page again restarted a service")
+	}
+	f.prints("web-1", callAPI, "ready")
+	f.fails("web-1", "curl -fsS 127.0.0.1:9000/ready", "curl: (5")
+	f.prints("web-1", "countersign init agent --ensure --start -o json", `"changed": false`)
+	f.fails("web-1", "countersign init first --trust-domain example.org --dir other --start", "no systemd service")
+	f.run("web-1", "test ! -e other")
+
+	f.checkUserUnits()
+	f.checkRelabelling(relabel[0], relabel[1])
+	f.checkBan(install[4], relabel[0])
+
+	f.run("web-1", "dpkg -r countersign; test -z \"$(find /etc/systemd/system -name 'countersign*')\"")
+	f.fails("web-1", "systemctl is-active countersign-files@www-data "+proxyUnit, "inactive")
+
+	// The same steps on a rebuilt first member create no CA, and leave no service that could do so later.
+	f.build("ca-1")
+	f.run("ca-1", "dpkg -i /packages/old/*.deb")
+	f.await("admin", "{ "+install[1]+" --wait 2s 2>&1 || true; } | grep 'is already running at'")
+	f.fails("admin", install[1]+" --wait 1s", "stopped and disabled")
+	f.fails("ca-1", "systemctl is-enabled countersign", "disabled")
+	f.run("ca-1", "test ! -e /var/lib/countersign/member.json")
+	f.fails("ca-2", "countersign cluster status --wait 1s", "Stopped waiting")
+}
+
+func (f *fleet) checkUserUnits() {
+	// The reload fails, as it does while the program waits for this unit. The user nobody has no identity.
+	f.run("web-1", `for user in www-data nobody; do
+		echo "{version: 1, folders: [{path: /run/countersign-files-$user, files: [{name: key.pem, holds: [key]}],
+		  reload: [{command: [/bin/false]}]}]}" | tr -d '\t' >/etc/countersign/files-$user.yaml
+		chmod 644 /etc/countersign/files-$user.yaml
+	done
+	echo 'FLAGS=--drain 1s --outbound unix:/run/countersign-proxy-nobody/api=api-1:9443,spiffe://example.org/api' \
+		>/etc/countersign/proxy-nobody.env`)
+	f.prints("web-1", "systemctl enable -q --now countersign-files@www-data; "+
+		"stat -Lc %U /run/countersign-files-www-data/key.pem", "www-data")
+	for _, unit := range []string{"countersign-files@nobody", "countersign-proxy@nobody"} {
+		f.run("web-1", "systemctl start --no-block "+unit)
+		f.await("web-1", "systemctl show -p StatusText "+unit+" | grep 'not ready: .*identity'")
+		f.fails("web-1", "systemctl is-active "+unit, "activating")
+		f.run("web-1", "systemctl stop "+unit)
+	}
+
+	units := "countersign-files@www-data " + proxyUnit
+	before := f.processes(units, "web-1")
+	f.run("web-1", "dpkg -i /packages/new/*.deb; systemctl start countersign-agent; countersign-agent health --wait 1m")
+	if f.processes(units, "web-1") != before {
+		f.t.Error("upgrading the package restarted a user's unit")
+	}
+
+	f.prints("api-1", "systemctl restart "+proxyUnit+"; systemctl show -p ExecStart "+proxyUnit, "--drain 2s")
+	f.run("web-1", callAPI)
+}
+
+func (f *fleet) checkRelabelling(replaceToken, evict string) {
+	const fetch = "runuser -u nobody -- countersign-agent fetch x509"
+	f.run("ca-1", "countersign entry create -s agent:label:team:shop -s unix:user:nobody --id spiffe://example.org/shop")
+	f.underTraffic(func() {
+		f.run("ca-1", replaceToken)
+		f.fails("web-1", fetch, "denied")
+		f.run("ca-1", evict)
+		f.await("web-1", fetch)
+	})
+}
+
+func (f *fleet) checkBan(join, replaceToken string) {
+	// After a reboot, only the persistent key shows that the agent has joined.
+	f.run("ca-1", "countersign agent ban web-1")
+	f.run("web-1", "systemctl stop countersign-agent; rm -r /run/countersign; cp /etc/countersign/agent.token spent")
+	f.fails("admin", strings.Replace(join, "--start", "--start --wait 1s", 1), "is not ready")
+	f.await("web-1", "systemctl show -p StatusText countersign-agent | grep banned")
+	f.fails("web-1", "countersign init agent --ensure --start --wait 2s", "banned")
+	f.run("web-1", "cmp spent /etc/countersign/agent.token")
+
+	f.run("ca-1", replaceToken+" --start")
+	f.await("web-1", callAPI)
+}
