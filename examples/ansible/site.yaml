@@ -91,6 +91,9 @@
 - name: Set up or upgrade the machines
   hosts: machines
   gather_facts: false
+  vars:
+    agents: "{{ (listed.stdout | from_json).agents | selectattr('name', '==', inventory_hostname) | list }}"
+    banned: "{{ agents | map(attribute='banned') | unique | list }}"
   tasks:
     - run_once: true
       delegate_to: "{{ ca }}"
@@ -104,9 +107,7 @@
           register: listed
           changed_when: false
     # A new token would readmit a banned machine, and such a machine could claim that it has never joined.
-    - vars:
-        agents: "{{ (listed.stdout | from_json).agents | selectattr('name', '==', inventory_hostname) | list }}"
-      when: agents | map(attribute='banned') | unique | list == [true]
+    - when: banned == [true]
       block:
         - debug: {msg: "Skipping {{ inventory_hostname }}, because it is banned."}
         - meta: end_host
@@ -118,14 +119,17 @@
       failed_when: agent.rc not in [0, 2] # with 2, it asks for a token
       changed_when: agent.rc == 0 and (agent.stdout | from_json).changed
     - when: agent.rc == 2 or not (agent.stdout | from_json).joined
-      no_log: true
       block:
+        - name: Check that no agent of this name is banned
+          assert: {that: true not in banned, fail_msg: An agent of this name is banned. Join the machine by hand.}
         - name: Create an agent's token
           command: countersign token create --agent --name {{ inventory_hostname }} --label {{ label }} --ttl {{ token_ttl }}
           delegate_to: "{{ ca }}"
           register: token
+          no_log: true
         - name: Store the agent's token
           command: {cmd: countersign init agent --ensure --token-file -, stdin: "{{ token.stdout }}"}
+          no_log: true
     - name: Start the agent
       command: countersign init agent --ensure --start -o json
       register: agent

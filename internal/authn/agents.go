@@ -182,6 +182,9 @@ func NewTokenAdvice(a *identity.Agent) string {
 	if a != nil && a.KubeNode != "" {
 		command += " --kube-node " + shellword.Quote(a.KubeCluster+"/"+a.KubeNode)
 	}
+	if a != nil && a.Name != "" {
+		command += " --name " + shellword.Quote(a.Name)
+	}
 	if a != nil {
 		for _, s := range a.Selectors {
 			if s.Name() == identity.SelectorAgentLabel {
@@ -189,7 +192,8 @@ func NewTokenAdvice(a *identity.Agent) string {
 			}
 		}
 	}
-	return "write a new join token to the agent's join_token_file. To create the token, run: `" + command + "`"
+	return "write a new join token to the agent's join_token_file. It needs the machine's name and labels. To " +
+		"create the token, run: `" + command + "`"
 }
 
 // GoneError tells a banned or evicted agent why it is refused, and its operator what to do. An evicted agent needs only

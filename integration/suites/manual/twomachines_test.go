@@ -113,7 +113,7 @@ func (f *fleet) checkBan(join, replaceToken string) {
 	f.run("web-1", "systemctl stop countersign-agent; rm -r /run/countersign; cp /etc/countersign/agent.token spent")
 	f.fails("admin", strings.Replace(join, "--start", "--start --wait 1s", 1), "is not ready")
 	f.await("web-1", "systemctl show -p StatusText countersign-agent | grep banned")
-	f.fails("web-1", "countersign init agent --ensure --start --wait 2s", "banned")
+	f.fails("web-1", "countersign init agent --ensure --start --wait 2s", "--name web-1 --label role=web")
 	f.run("web-1", "cmp spent /etc/countersign/agent.token")
 
 	f.run("ca-1", replaceToken+" --start")
