@@ -8,7 +8,8 @@ import (
 
 func TestOnlyAUnitsOwnProcessNotifies(t *testing.T) {
 	t.Setenv("NOTIFY_SOCKET", t.TempDir()+"/notify")
-	for pid, want := range map[string]bool{"": true, strconv.Itoa(os.Getpid()): true, strconv.Itoa(os.Getppid()): false} {
+	own, parent := strconv.Itoa(os.Getpid()), strconv.Itoa(os.Getppid())
+	for pid, want := range map[string]bool{"": true, own: true, parent: false} {
 		t.Setenv("SYSTEMD_EXEC_PID", pid)
 		if got := ownNotifier(nil) != nil; got != want {
 			t.Errorf("with SYSTEMD_EXEC_PID=%s it notifies: %t, want %t", pid, got, want)

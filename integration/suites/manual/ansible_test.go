@@ -14,8 +14,8 @@ import (
 // playbook returns the command that runs examples/ansible with the package "old" or "new".
 func playbook(version, flags string) string {
 	return fmt.Sprintf("env -C /packages/ansible LC_ALL=C.UTF-8 ANSIBLE_PYTHON_INTERPRETER=/usr/bin/python3 "+
-		"PYTHONPATH=%[1]q %[1]q/bin/ansible-playbook -i inventory.yaml site.yaml -e package=$(ls /packages/%s/*.deb) %s",
-		cluster.Tool("ansible"), version, flags)
+		"PYTHONPATH=%[1]q %[1]q/bin/ansible-playbook -i inventory.yaml site.yaml "+
+		"-e package=$(ls /packages/%s/*.deb) %s", cluster.Tool("ansible"), version, flags)
 }
 
 // TestAnsible takes a fleet through its life with examples/ansible.

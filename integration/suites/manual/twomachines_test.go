@@ -98,7 +98,8 @@ func (f *fleet) checkUserUnits() {
 
 func (f *fleet) checkRelabelling(replaceToken, evict string) {
 	const fetch = "runuser -u nobody -- countersign-agent fetch x509"
-	f.run("ca-1", "countersign entry create -s agent:label:team:shop -s unix:user:nobody --id spiffe://example.org/shop")
+	f.run("ca-1",
+		"countersign entry create -s agent:label:team:shop -s unix:user:nobody --id spiffe://example.org/shop")
 	f.underTraffic(func() {
 		f.run("ca-1", replaceToken)
 		f.fails("web-1", fetch, "denied")

@@ -167,7 +167,11 @@ func (l Line) Calls(name string) (calls [][]string) {
 			if operator.MatchString(arg) {
 				break
 			}
+			arg, last := strings.CutSuffix(arg, ";")
 			args = append(args, unquote(arg))
+			if last {
+				break
+			}
 		}
 		calls = append(calls, args)
 	}
