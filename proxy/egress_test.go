@@ -18,7 +18,7 @@ var permissiveEgress = egress.Mode{Strict: true, PermissiveEgress: true}
 // TestEgressDecisions calls only the decision, so it dials nothing.
 func TestEgressDecisions(t *testing.T) {
 	t.Parallel()
-	w, _ := newSource(t, newAuthority("example.org"), "")
+	w, _ := newSource(t, newAuthority("example.org"), "db.listed")
 	call := func(answer *Destination) *conn {
 		return &conn{p: w.Proxy, plain: newOutside(netip.MustParseAddrPort("192.0.2.1:443"), answer)}
 	}
@@ -32,6 +32,10 @@ func TestEgressDecisions(t *testing.T) {
 	}
 
 	unreadable := &Destination{Kind: KindOutside, Services: []OutsideService{{}}}
+	unreadableEndpoint := external()
+	unreadableEndpoint.EndpointOf = map[uint16][]OutsideService{443: {{Service: must(mesh.ParseService("db.listed"))}}}
+	disputed := legacyAnswer(KindOutside, allow(web))
+	disputed.Services = append(disputed.Services, legacyAnswer(KindOutside, deny(web)).Services...)
 	for name, c := range map[string]struct {
 		answer                 *Destination
 		restricted, permissive string
@@ -43,6 +47,10 @@ func TestEgressDecisions(t *testing.T) {
 		"a deny":           {legacyAnswer(KindOutside, deny(web)), intention.ReasonDenied, intention.ReasonDenied},
 		"unreadable rules": {unreadable, reasonOutsideRules, reasonOutsideRules},
 		"the mesh":         {&Destination{Kind: KindMesh}, reasonNotOutside, reasonNotOutside},
+
+		"a second Service's deny":           {disputed, intention.ReasonDenied, intention.ReasonDenied},
+		"an endpoint":                       {externalEndpoint(deny(other)), reasonOutside, ""},
+		"an endpoint with unreadable rules": {unreadableEndpoint, reasonOutside, ""},
 	} {
 		check(name, call(c.answer), egress.Mode{PermissiveEgress: true}, "")
 		check(name, call(c.answer), egress.Mode{Strict: true}, c.restricted)
@@ -50,6 +58,12 @@ func TestEgressDecisions(t *testing.T) {
 		if got := call(c.answer).shadow(w.state.Load(), nil, time.Now()).Reason; got != c.restricted {
 			t.Errorf("%s: the record warns of %q, want %q", name, got, c.restricted)
 		}
+	}
+
+	ruled := call(legacyAnswer(KindOutside, allow(web)))
+	ruled.outside().setResolved("db.example.com")
+	if d := ruled.decide(w.state.Load(), nil, time.Now()); d.Verdict != intention.Allowed || d.Rule == nil {
+		t.Errorf("the decision is %+v, want the intention's allow, whatever else lists the call", d)
 	}
 
 	check("a plaintext caller", &conn{p: w.Proxy, plain: &plain{}}, permissiveEgress, reasonStrict)

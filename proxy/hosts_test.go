@@ -16,6 +16,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/mesh"
 )
@@ -227,7 +228,7 @@ func TestHostServerNameHasADeadline(t *testing.T) {
 
 func TestHostsOfAPermissivePod(t *testing.T) {
 	w := newHostWorld(t, "*.example.com:443", Limits{})
-	w.SetStrict(false)
+	w.SetMode(egress.Mode{PermissiveEgress: true}) // The label changes nothing in a permissive namespace.
 	w.point("192.0.2.1", "192.0.2.1")
 	client, server := w.callByName("a.example.com")
 	w.point("192.0.2.9", "192.0.2.1")
