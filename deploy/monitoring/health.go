@@ -18,8 +18,11 @@ func faultCount(title, about, expr string) panel {
 
 // down is 1 for each target that does not answer, in the jobs that have had the gauge within a day. It goes by the job,
 // so that it also finds a target that has never answered, or not for a long time.
+//
+// The chart scrapes two ports of each proxy in one job. The named port is left out, because a dead proxy would count
+// twice, and because a healthy one rejects that scrape until Prometheus is among its readers.
 func down(gauge string) string {
-	return fmt.Sprintf("(1 - (up == 0 and on (job) max_over_time(%s[1d])))", gauge)
+	return fmt.Sprintf(`(1 - (up{endpoint!="cs-proxy-named"} == 0 and on (job) max_over_time(%s[1d])))`, gauge)
 }
 
 // failingProcesses counts the agents or proxies that report 0 for the gauge, or are down.

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/mesh"
 )
 
 type colorStep struct {
@@ -102,8 +103,14 @@ func TestDashboardsInOutages(t *testing.T) {
 	w.addProxies()
 	second := w.Agent()
 	w.targets["agents"] = append(w.targets["agents"], second.Health)
+	w.targets["proxies"] = append(w.targets["proxies"], w.scraper.Address) // both ports in one job, as in the chart
+	w.endpoints = map[string]string{w.scraper.Address: mesh.MetricsPortName}
 	w.watch("")
 	w.awaitColors("while all is well", nil, true)
+
+	w.scraper.Kill()
+	w.Eventually("the named port is down", func() error { return w.has(`up{job="proxies"} == 0`) })
+	w.awaitColors("while only a healthy proxy's named port does not answer", nil, true)
 
 	second.Kill()
 	w.callers["web"].Kill()

@@ -56,6 +56,8 @@ type watchedWorld struct {
 	prometheus string              // its address
 	began      time.Time
 	callers    map[string]*harness.ProxyProcess // outbound proxies to api
+	scraper    *harness.ProxyProcess            // the proxy through which Prometheus reads api's named metrics
+	endpoints  map[string]string                // by address, the port's name that the operator adds as a label
 }
 
 func newWatchedWorld(t *testing.T, members int, serverYAML string, edits ...func(*cluster.Cluster)) *watchedWorld {
@@ -83,7 +85,8 @@ func (w *watchedWorld) addProxies() {
 		w.callers[name] = w.ProxyOf(name, "--outbound", api.Address+","+w.IDOf("api"))
 		w.targets["proxies"] = append(w.targets["proxies"], w.callers[name].Health)
 	}
-	w.targets["services"] = []string{w.ProxyOf("prometheus", "--outbound", byService+","+w.IDOf("api")).Address}
+	w.scraper = w.ProxyOf("prometheus", "--outbound", byService+","+w.IDOf("api"))
+	w.targets["services"] = []string{w.scraper.Address}
 }
 
 // callAPI makes one request on a new connection, whatever comes of it.
@@ -127,8 +130,11 @@ func (w *watchedWorld) watch(rules string) {
 		"rule_files: [rules.yaml]\nscrape_configs:\n"
 	want := 0
 	for job, addresses := range w.targets {
-		config += fmt.Sprintf("- {job_name: %s, static_configs: [{targets: ['%s']}]}\n",
-			job, strings.Join(addresses, "', '"))
+		var groups []string
+		for _, a := range addresses {
+			groups = append(groups, fmt.Sprintf("{targets: ['%s'], labels: {endpoint: '%s'}}", a, w.endpoints[a]))
+		}
+		config += fmt.Sprintf("- {job_name: %s, static_configs: [%s]}\n", job, strings.Join(groups, ", "))
 		want += len(addresses)
 	}
 	harness.WriteFile(w.T, filepath.Join(dir, "rules.yaml"), []byte(rules))
