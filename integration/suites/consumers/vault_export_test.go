@@ -46,7 +46,8 @@ func TestVaultExport(t *testing.T) {
 	v.do(http.MethodPost, "secret/metadata/brief", map[string]any{"delete_version_after": "48h"}, nil)
 	names := []string{"brief", "shop", "shop/db", "shop/payments/key"}
 	for _, name := range append([]string{"deleted"}, names...) {
-		v.do(http.MethodPost, "secret/data/"+name, map[string]any{"data": map[string]any{"of": name}}, nil)
+		data := map[string]any{"id": int64(1e18), "of": name} // jq 1.6 would rewrite this integer as 1e+18
+		v.do(http.MethodPost, "secret/data/"+name, map[string]any{"data": data}, nil)
 	}
 	v.do(http.MethodDelete, "secret/data/deleted", nil, nil)
 
@@ -74,7 +75,8 @@ func TestVaultExport(t *testing.T) {
 		t.Errorf("the import printed %q, want 4 secrets created", got)
 	}
 	for _, name := range names {
-		if got, want := w.MustAdmin("secret", "get", name), `{"of":"`+name+`"}`; got != want {
+		want := `{"id":1000000000000000000,"of":"` + name + `"}`
+		if got := w.MustAdmin("secret", "get", name); got != want {
 			t.Errorf("the secret %s is %q, want %q", name, got, want)
 		}
 	}
