@@ -103,7 +103,7 @@ func lostAlertWarnings(steps []secretimport.Step) (warnings []string) {
 	for _, s := range steps {
 		if s.InheritsShortLife() {
 			warnings = append(warnings, lostAlertWarning(s.Name, time.Until(s.Expires))+
-				` Before then, store a new version with "countersign secret put NAME"`)
+				` Before then, store a new version with "countersign secret put NAME --ttl DURATION"`)
 		}
 	}
 	return warnings

@@ -157,6 +157,9 @@ func (im Importer) Write(ctx context.Context, steps []Step) error {
 		_, err := client.Call(ctx, im.Limit, im.Client.PutSecret, req)
 		return err
 	})
+	if done == 0 && status.Code(err) == codes.InvalidArgument { // the first put runs alone, and was rejected
+		return within(err, "nothing was written")
+	}
 	if err != nil {
 		return within(err, fmt.Sprintf("at least %d of %d secrets were written, so repeat the import for the rest",
 			done, all))
