@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
 )
 
@@ -47,4 +48,25 @@ func TestMaxSecretTTL(t *testing.T) {
 	}
 	b.Refused("printf s3cret | countersign-agent secret put shop/new", "Use --ttl 30d")
 	b.Sh("printf s3cret | countersign-agent secret put shop/new --ttl 30d")
+}
+
+// A database's settings are stored like a secret without an expiry, which the limit must neither reject nor count.
+func TestMaxSecretTTLSparesDatabases(t *testing.T) {
+	t.Parallel()
+	b := harness.NewBroker(t, harness.Bin, 1, "max_secret_ttl: 1m\n")
+	w := &harness.DBWorld{World: b.World}
+	w.Db = harness.NewSQLServer(w, dbcreds.PostgreSQL)
+	w.Db.Empower()
+	b.Refused("printf s3cret | countersign secret put shop/key", "max_secret_ttl")
+
+	w.MustAdmin(w.Db.Add("shop")...)
+	w.MustAdmin("database", "update", "shop", "--ttl", "2h")
+	w.MustAdmin("database", "rotate", "shop")
+	b.Allow("database/shop", "read")
+	b.Sh("countersign-agent exec --secret 'database/shop#url=DATABASE_URL' -- true")
+
+	got := b.Countersign([]string{"COUNTERSIGN_ADMIN_SOCKET=" + b.Members[0].Socket}, "check", "-o", "json").Out
+	if got == "" || strings.Contains(got, "max_secret_ttl") {
+		t.Errorf("check printed %q, want a report that does not mention max_secret_ttl", got)
+	}
 }
