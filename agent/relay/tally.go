@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/hostnames"
 )
 
 // tally adds up traffic by flow and minute. The zero value is empty.
@@ -48,7 +49,7 @@ var folds = []func(*bucket){
 	func(b *bucket) { foldText(&b.Path) },
 	func(b *bucket) { b.minute = 0 },
 	func(b *bucket) {
-		if b.PeerIsAddress() {
+		if hostnames.IsHostOrAddress(&b.Flow) {
 			b.Peer = identity.Folded
 		}
 	},

@@ -25,6 +25,21 @@ func TestPeersHaveTheirOwnRoom(t *testing.T) {
 	}
 }
 
+func TestHostNamesCrowdOutNoCaller(t *testing.T) {
+	crawler := identity.Flow{Kind: identity.TrafficOutside, To: home + "crawler", Peer: identity.Folded}
+	caller := identity.Flow{Peer: "shop/old", To: home + "db"}
+	all := tally{addresses: peerBytes, names: peerBytes - crawler.Size() - caller.Size()}
+	for _, peer := range []string{"a.example.com.", "b.example.com."} {
+		crawler.Peer = peer
+		all.add(identity.Traffic{Flow: crawler, Count: 1})
+	}
+	all.add(identity.Traffic{Flow: caller, Count: 1})
+
+	if len(all.flows) != 2 || all.flows[caller] == nil || all.omitted != 0 {
+		t.Errorf("the tally is %+v, want the caller, one flow for all hosts, and nothing omitted", all)
+	}
+}
+
 func TestFiltersSeeWhoCallsTheOutside(t *testing.T) {
 	const db = home + "countersign/outside/legacy/db"
 	for _, row := range []struct {

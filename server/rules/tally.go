@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/internal/text/prose"
 )
 
@@ -14,7 +15,8 @@ import (
 // so that a scanner cannot crowd out the traffic that a change would break.
 const tallyBytes = 24 << 20
 
-// peerBytes is the room of plaintext flows whose peer has a name, and again of those whose peer is an address.
+// peerBytes is the room of plaintext flows whose peer is a workload or a Service, and again of those whose peer is an
+// address or a host name.
 const peerBytes = 8 << 20
 
 // tally adds up traffic by flow, in bounded memory. The zero value is empty.
@@ -32,11 +34,11 @@ func (t *tally) add(seen identity.Traffic) {
 	}
 	used, room := &t.allowed, tallyBytes
 	switch {
-	case seen.PeerIsAddress() && t.addresses >= peerBytes:
+	case hostnames.IsHostOrAddress(&seen.Flow) && t.addresses >= peerBytes:
 		seen.Peer = identity.Folded
 		t.add(seen)
 		return
-	case seen.PeerIsAddress():
+	case hostnames.IsHostOrAddress(&seen.Flow):
 		used, room = &t.addresses, peerBytes
 	case seen.Peer != "":
 		used, room = &t.names, peerBytes

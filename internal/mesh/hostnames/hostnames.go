@@ -5,6 +5,7 @@ package hostnames
 import (
 	"strings"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 )
 
@@ -29,4 +30,11 @@ func FromPeer(peer string) (name string, ok bool) {
 		return "", false
 	}
 	return mesh.ParseHostName(peer)
+}
+
+// IsHostOrAddress reports whether the flow's peer is a host name or an address. One program can call any number of
+// those, as a crawler does, so they must not crowd workloads and Services out of the records.
+func IsHostOrAddress(f *identity.Flow) bool {
+	_, isHost := FromPeer(f.Peer)
+	return isHost || f.PeerIsAddress()
 }
