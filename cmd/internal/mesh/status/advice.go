@@ -138,8 +138,16 @@ func (x *index) podFindings(n *Namespace) (out []finding) {
 	return out
 }
 
-func otherMeshFindings(n *Namespace) (out []finding) {
-	for _, w := range n.listed.Workloads {
+// otherMeshFindings counts a finished Job only if it had both proxies. Otherwise it ran before its namespace moved.
+func (x *index) otherMeshFindings(n *Namespace) (out []finding) {
+	workloads := slices.Clone(n.listed.Workloads)
+	for _, job := range n.listed.Finished {
+		if allMeshed(job) && x.ranInWindow(job) {
+			workloads = append(workloads, job)
+		}
+	}
+
+	for _, w := range workloads {
 		for _, u := range w.OtherMesh {
 			out = append(out, faultyPods{n.Name + "/" + w.Name, hasOtherMesh, newUnmeshed(u)})
 		}

@@ -73,7 +73,7 @@ func rowOf(f *identity.Flow) row {
 // addUp merges the records into rows. It marks a denial that the same call has outlived.
 func addUp(traffic []identity.Traffic) map[row]*sum {
 	sums, passed := map[row]*sum{}, map[route]span{}
-	byRule, unruled := map[route]span{}, map[route]span{}
+	byRule, listed, unruled := map[route]span{}, map[route]span{}, map[route]span{}
 	for _, t := range traffic {
 		byRules := t.Reason == intention.ReasonDenied || t.Reason == intention.ReasonNoRule
 		if t.Kind == identity.TrafficCut && !byRules && t.Peer == "" {
@@ -93,6 +93,8 @@ func addUp(traffic []identity.Traffic) map[row]*sum {
 		}
 		if allowed && t.Rule != "" {
 			byRule[at] = byRule[at].with(&t)
+		} else if allowed {
+			listed[at] = listed[at].with(&t)
 		}
 		if t.Rule == "" && t.ShadowRule == "" {
 			unruled[at] = unruled[at].with(&t)
@@ -102,6 +104,7 @@ func addUp(traffic []identity.Traffic) map[row]*sum {
 		// Pods or headers may differ, so a call that is allowed and denied by turns must not pass for settled.
 		p := passed[r.route]
 		s.passed, s.passedByRule, s.unruled = p, byRule[r.route].last.After(s.last), unruled[r.route].last
+		s.firstListed = listed[r.route].first
 		if (r.denied || r.strictDenies) && (p.first.After(s.last) || p.last.Sub(s.last) > settleTime) {
 			s.Settled = allowedSince
 		}

@@ -86,6 +86,8 @@ type unlistedCalls struct {
 	hosts    []string
 	others   []mesh.Outside
 	kept     []string // what the annotation lists already
+
+	awaitsNames bool // others would need a star, but may belong to host names that the workload has yet to list
 }
 
 // blockedCall is a call to the outside that no annotation to paste would allow.

@@ -60,3 +60,31 @@ func TestAHostThatOnlySometimesHasTheAddress(t *testing.T) {
 		t.Errorf("the verdict is %s, want %s", got, Blocked)
 	}
 }
+
+// A connection that fails or stays unused has no server name, so a host's addresses appear beside its name.
+func TestNamesComeBeforeAStar(t *testing.T) {
+	w := newWorld()
+	for i := range maxAddresses + 1 {
+		w.outside(fmt.Sprint("192.0.2.", i))
+	}
+	check := func(want string) {
+		t.Helper()
+		var got string
+		for _, o := range Build(w.Input).Namespaces[0].Obstacles {
+			got += o.Paste
+		}
+		if got != want {
+			t.Errorf("the report says to paste %q, want %q", got, want)
+		}
+	}
+	check(`countersign.io/outside: "*:80"`)
+
+	w.outside("db.example.com.")
+	check(`countersign.io/outside-hosts: "db.example.com:80"`)
+
+	w.web.OutsideHosts = []string{"db.example.com:80"}
+	for i := range maxAddresses {
+		w.calledHostAt(fmt.Sprint("192.0.2.", i))
+	}
+	check(`countersign.io/outside: "192.0.2.8/32:80"`)
+}

@@ -23,6 +23,9 @@ import (
 // confirmTime is how long calls to a newly listed name must have passed after the last one that did not.
 const confirmTime = time.Minute
 
+// longestRollout is how long a workload's old pods may go on calling beside its new ones.
+const longestRollout = time.Hour
+
 // outsideCallers returns the workloads whose proxies may have recorded the call.
 func (x *index) outsideCallers(n *Namespace, c *Call) []holder {
 	return slices.DeleteFunc(x.holdersIn(n, c.FromID), func(h holder) bool {
@@ -43,7 +46,7 @@ func (x *index) settledOutside(n *Namespace, c *Call) string {
 		return cmp.Or(c.Settled, "is in the mesh now")
 	case slices.ContainsFunc(callers, holder.GetEgressDiffers), outlastsRollouts(c, callers):
 		return ""
-	case passed && len(callers) == 1:
+	case passed && len(callers) == 1 && x.mayStillPass(callers[0], c):
 		return allowedSince
 	}
 
@@ -68,13 +71,34 @@ func (c *Call) hasPassedSince() bool {
 	return c.passed.first.After(c.Last) || c.passed.last.Sub(c.Last) > confirmTime
 }
 
-// outlastsRollouts reports whether the call lacked an annotation even after all its known callers had their present
-// ones. Whatever those list, they have then not cured it.
-func outlastsRollouts(c *Call, callers []holder) bool {
+// lackedAnnotation reports whether the last denial was only for want of an annotation.
+func (c *Call) lackedAnnotation() bool {
 	unlisted := c.StrictDenies || c.Reason == egress.ReasonNotListed || c.Reason == hostnames.ReasonOtherAddress
-	return unlisted && c.Last.After(c.ruled) && all(callers, func(h holder) bool {
+	return unlisted && c.Last.After(c.ruled)
+}
+
+// mayStillPass reports whether the only caller still has what may have allowed its later calls, because an annotation
+// can be rolled back. A record of an endpoint does not name its Service, so any listed Service may be the one.
+func (x *index) mayStillPass(h holder, c *Call) bool {
+	isUnknownService := func(o mesh.Outside) bool {
+		return o.Service != (mesh.Service{}) && len(x.servicesOf(h.cluster, c.To)) == 0
+	}
+	_, isHost := hostnames.FromPeer(c.To)
+	byEndpoint := !isHost && slices.ContainsFunc(h.listedOthers(), isUnknownService)
+	return !c.lackedAnnotation() || x.lists(h, c, []holder{h}) || byEndpoint
+}
+
+// outlastsRollouts reports whether the call lacked an annotation even after all its known callers had one. Whatever
+// those list, they have then not cured it.
+//
+// Every new pod moves RolledOutAt, so a restart would hide last night's Job if the member does not remember it. But
+// with only one known caller, the records also show since when that caller has listed the destination.
+func outlastsRollouts(c *Call, callers []holder) bool {
+	listedLongBefore := len(callers) == 1 && !c.firstListed.IsZero() && c.Last.Sub(c.firstListed) > longestRollout
+	rolledOutBefore := all(callers, func(h holder) bool {
 		return h.RolledOutAt != nil && c.Last.After(api.TimeFromWire(h.RolledOutAt))
 	})
+	return c.lackedAnnotation() && (listedLongBefore || rolledOutBefore)
 }
 
 // lists reports whether either annotation of one of the call's callers has the destination.
@@ -194,7 +218,25 @@ func (x *index) outsideFindings(n *Namespace, calls []*Call) (out []finding) {
 			}
 		}
 	}
+
+	for key, need := range needs {
+		if names := needs[annotation{key.of, true}]; names != nil {
+			need.awaitsNames = starCovers(need.others, names.hosts)
+		}
+	}
 	return out
+}
+
+// starCovers reports whether the addresses among others are so many that their annotation would open the whole port of
+// one of the hosts. Folded records do not count, because no name can settle them.
+func starCovers(others []mesh.Outside, hosts []string) bool {
+	items := outsideTexts(slices.DeleteFunc(slices.Clone(others), func(o mesh.Outside) bool {
+		return !o.Range.IsValid()
+	}))
+	return slices.ContainsFunc(hosts, func(host string) bool {
+		_, port, _ := strings.Cut(host, ":")
+		return slices.Contains(items, "*:"+port)
+	})
 }
 
 // whyStillDenied explains a call that is not settled, although all its callers list the destination.

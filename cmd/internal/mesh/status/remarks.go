@@ -66,7 +66,7 @@ func noteOfForgottenJobs(since, now time.Time) string {
 		when = "more than " + ago(since, now)
 	}
 	return "Jobs may be missing, because the member does not remember those that ended " + when + ". Before you " +
-		"restrict egress, wait until each CronJob has run again, or check its annotations yourself"
+		"rely on step 2, wait until each CronJob has run again, or check its annotations yourself"
 }
 
 func noteOfEarlierJobs(jobs []string) string {

@@ -177,6 +177,7 @@ type Call struct {
 
 	passed         span      // the same caller's allowed calls to the destination
 	passedByRule   bool      // an intention has allowed one of those since Last
+	firstListed    time.Time // of the first of those that needed no intention
 	ruled, unruled time.Time // of the last call that one of Rules decided, and of the last that no intention did
 
 	unsure bool // a shadow rule or folding hides what strict mode would do with this connection to the outside

@@ -17,14 +17,14 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 		first.Verdict, second.Verdict = Off, Off
 		n.exempt = x.isExempt(n.Cluster, n.Name)
 		if !n.exempt {
-			n.Command, first.Obstacles = labelCommand(n.Name, mesh.Permissive), obstacles(otherMeshFindings(n))
+			n.Command, first.Obstacles = labelCommand(n.Name, mesh.Permissive), obstacles(x.otherMeshFindings(n))
 			x.allowNamespace(n, n.Name)
 		}
 		return
 	}
 
 	strict, restricted := n.Mode == mesh.Strict, n.Egress == Restricted
-	inside := slices.Concat(otherMeshFindings(n), x.podFindings(n), x.needFindings(n),
+	inside := slices.Concat(x.otherMeshFindings(n), x.podFindings(n), x.needFindings(n),
 		x.plainFindings(n, unsettled(n.Plain, strict)))
 	denied := slices.DeleteFunc(unsettled(n.Outside, strict), func(c *Call) bool { return !x.deniesAnyEgress(c) })
 	n.Obstacles = obstacles(inside, x.outsideFindings(n, unsettled(n.Outside, strict)))
@@ -32,6 +32,9 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 	first.Verdict, second.Verdict = Done, Done
 	if restricted {
 		first.Obstacles = obstacles(inside)
+		if slices.ContainsFunc(n.Outside, func(c *Call) bool { return c.Denied }) { // The caller may have been a Job.
+			n.Notes = append(n.Notes, x.jobNotes(n)...)
+		}
 		return
 	}
 

@@ -91,6 +91,18 @@ func TestEachStepHasAVerdict(t *testing.T) {
 		},
 		"an old proxy": {func(w *world) { w.web.IgnoresEgress = onePod("") }, "blocked ready ready", "1 pod too old"},
 		"another mesh": {func(w *world) { w.web.OtherMesh = onePod("Istio") }, "blocked ready blocked", "Istio's"},
+		"a Job with both proxies": {
+			func(w *world) { w.addJob().OtherMesh = onePod("Istio") }, "blocked ready blocked", "Istio's",
+		},
+		"a Job that last ran before the move": {func(w *world) {
+			job := w.addJob()
+			job.OtherMesh, job.Unmeshed, job.Joining = onePod("Istio"), onePod(""), 1
+		}, "ready unknown unknown", ""},
+		"a listed Service that is called by its endpoint": {func(w *world) {
+			w.outside("192.0.2.1")
+			w.web.Outside = []string{"db.old"}
+			w.calledOut(0, "192.0.2.1", flow{})
+		}, "ready ready ready", ""},
 		"another mesh, before ours": {
 			func(w *world) { w.shop.Label, w.web.OtherMesh = "", onePod("Istio") }, "off off off", "Istio's",
 		},
@@ -161,6 +173,23 @@ func TestJobsThatShareAnID(t *testing.T) {
 				func(w *world) { w.calledOut(30*time.Minute, c.peer, flow{ShadowDenied: true}) }, blocked,
 				"another pod or Job",
 			},
+			"a missed Job, and a restart of the Deployment since": {
+				func(w *world) { w.calledOut(5*time.Hour, c.peer, flow{}) }, blocked, "another pod or Job",
+			},
+			"a slow rollout": {func(w *world) { w.calledOut(90*time.Minute, c.peer, flow{}) }, ready, ""},
+			"an annotation in place of an intention": {
+				func(w *world) { w.calledOut(5*time.Hour, c.peer, flow{Rule: "r"}) }, ready, "",
+			},
+			"an annotation that was rolled back": {
+				func(w *world) { w.web.Outside, w.web.OutsideHosts = nil, nil }, blocked, "pod template of shop/web",
+			},
+			"a rollback to other destinations": {func(w *world) {
+				w.web.Outside, w.web.OutsideHosts = []string{"10.0.0.0/8:1"}, []string{"other.test:80"}
+			}, blocked, "pod template of shop/web"},
+			"a new member, after a denial": {func(w *world) {
+				w.shop.Label, w.shop.JobsSince = mesh.Strict, w.web.RolledOutAt
+				w.calledOut(time.Hour, c.peer, flow{Denied: true, Reason: egress.ReasonNotListed})
+			}, "done done strict", "Jobs may be missing"},
 			"a denial that goes on": {func(w *world) {
 				w.shop.Label = mesh.Strict
 				w.calledOut(30*time.Minute, c.peer, flow{Denied: true, Reason: egress.ReasonNotListed})

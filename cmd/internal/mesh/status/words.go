@@ -28,7 +28,7 @@ func (f faultyPods) obstacle() Obstacle {
 	case hasOtherMesh:
 		fault = "with " + f.Reason + "'s proxy"
 		do = "two meshes cannot share a pod. Turn off " + f.Reason + "'s injection before you restart the pod " +
-			"(docs/access/mesh.md#move-from-another-mesh)"
+			"(docs/access/mesh.md#move-from-another-mesh). A Job counts until its next run, unless --since excludes it"
 	case ignoresEgressLabel:
 		fault = "too old for the label " + egress.Label
 	}
@@ -110,6 +110,14 @@ func (f plainPort) obstacle() Obstacle {
 }
 
 func (f *unlistedCalls) obstacle() Obstacle {
+	if f.awaitsNames {
+		return Obstacle{
+			What: f.from + " calls many addresses outside the mesh without a TLS server name",
+			Do: "list the host names first, and run this command again after further calls. The addresses may " +
+				"belong to those names, because a connection that fails or stays unused has no server name",
+		}
+	}
+
 	var advice []string
 	annotation, added := mesh.AnnotationOutside, outsideTexts(f.others)
 	if len(f.hosts) > 0 {
@@ -167,8 +175,8 @@ func (f blockedCall) obstacle() Obstacle {
 			"and reach the full name, and that the address is not that of a pod, Service or node, or a loopback, " +
 			"link-local or cloud metadata address. If the name cannot work, list its CIDR range instead"
 	case callerUnknown:
-		o.Do = "the known workloads with this ID already listed the destination at the time of the last call. Look " +
-			"for another pod or Job with the same service account, and annotate it too. "
+		o.Do = "the known workloads with this ID had listed the destination before the last call. Unless an " +
+			"annotation was missing for a while, another pod or Job has the same service account. Annotate it too. "
 		if isHost {
 			o.Do += "A listed name also fails while DNS, the agent or the members are down. "
 		}
