@@ -90,8 +90,8 @@ func TestCheckNamesStrandedHolders(t *testing.T) {
 func TestCheckBlamesOnlyHoldersFromBeforeTheTaint(t *testing.T) {
 	for when, want := range map[string]string{
 		"before": "warning: partner partner.org, warning: partner (any other reader of url), " +
-			"warning: ACME account shop, warning: agent",
-		"during": "notice: partner (any other reader of url), warning: agent",
+			"warning: ACME account shop, warning: downstream cluster, warning: agent",
+		"during": "notice: partner (any other reader of url), warning: downstream cluster, warning: agent",
 		"after":  "notice: partner (any other reader of url)",
 	} {
 		r := newRotor(t)
@@ -111,6 +111,7 @@ func TestCheckBlamesOnlyHoldersFromBeforeTheTaint(t *testing.T) {
 			r.State.Must(err)
 			r.account(time.Hour, true)
 			r.Node("off")
+			r.below()
 		}
 
 		addHolders("before")
@@ -130,6 +131,21 @@ func TestCheckBlamesOnlyHoldersFromBeforeTheTaint(t *testing.T) {
 		if got := strings.Join(found, ", "); got != want {
 			t.Errorf("holders from %s the rotation: found %q, want %q", when, got, want)
 		}
+	}
+}
+
+func TestRestartKeepsTheWarningAboutReadersAfterATheft(t *testing.T) {
+	for theft, want := range map[bool]string{true: checkup.Warning, false: checkup.Notice} {
+		s, _ := newCompany(t)
+		old := s.Active(x509Kind).ID
+		s.switchRoot()
+		s.State.Must(s.State.TaintAuthority(t.Context(), s.Now, x509Kind, old, time.Second, theft))
+
+		l := s.withHolders()
+		l.Endpoints = map[string]string{identity.ProfileSPIFFE: "url"}
+		l.PartnerFetchTime = func() time.Duration { return time.Hour }
+		l.StartedAt = func() time.Time { return s.Now.Add(time.Second) }
+		s.wantFinding("may keep trusting the tainted root", want)
 	}
 }
 

@@ -77,13 +77,18 @@ func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now tim
 	}
 	sites, _ := l.Downstreams(now)
 	for _, id := range sites {
-		all = append(all, r.judgeDownstream(id, parties[id]))
+		s := r.judgeDownstream(id, parties[id])
+		e, ok := l.Entries.Downstream(id)
+		if ok && s.Stranded && parties[id].SVIDs == 0 && r.endedBefore(e.CreatedAt) {
+			s = Status{Holder: s.Holder, State: CannotKnow, Why: addedLater}
+		}
+		all = append(all, s)
 	}
 	agents := l.Agents()
 	superseded := x509pop.Superseded(agents)
 	for _, a := range agents {
 		s := r.judgeParty(Holder{Kind: Agent, Name: a.ID}, parties[a.ID])
-		if s.Stranded && !r.RootStays && happenedBefore(r.Old.RevokedAt, a.AttestedAt) { // it got the bundle then
+		if s.Stranded && r.endedBefore(a.AttestedAt) { // it got the bundle then
 			s = Status{Holder: s.Holder, State: HasIt}
 		}
 		if s.Stranded && superseded[a.ID] { // there is probably nothing to reconnect
@@ -228,8 +233,8 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 		s.State, s.Why = HasIt, "the root does not change"
 	case h.Kind == Pin:
 		return r.judgePin(h)
-	case happenedBefore(r.Old.RevokedAt, h.since) && !r.RootStays:
-		s.Why = "it was added after the old authority was revoked"
+	case r.endedBefore(h.since):
+		s.Why = addedLater
 		return s
 	case h.Kind == Partner && len(l.Endpoints) == 0:
 		s.Why, s.Stranded = "this member serves no bundle endpoint", true
@@ -241,8 +246,7 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 	case r.Tainted && r.Wait < h.FetchTime && !happenedBefore(r.Old.TaintedAt, h.since):
 		s.Why = "it may keep trusting the tainted root, reject new SVIDs, and be unable to fetch the new root"
 		s.Todo, s.Stranded = "once the new authority signs, "+l.cure(h), true
-		// Nothing records since when there is a bundle endpoint, but opening one takes a restart.
-		if h.unlisted && l.StartedAt != nil && happenedBefore(r.Old.TaintedAt, l.StartedAt()) {
+		if h.unlisted && l.endpointSeemsNewer(r.Old) {
 			s.Presumed = true
 			s.Why = "if there was such a reader before " + r.Old.TaintedAt.UTC().Format(time.RFC3339) + ", " + s.Why
 			s.Todo = "only if there was, " + l.cure(h)
@@ -260,6 +264,26 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 		s.Todo += ". If the key is stolen, " + r.rootRemedy()
 	}
 	return s
+}
+
+// endpointSeemsNewer reports whether the bundle endpoint may have been opened after an authority's taint. Nothing
+// records that, but it takes a restart. After a theft a restart is not enough, because the recovery restarts members
+// too. The cluster must then also have begun to federate since the taint.
+func (l *List) endpointSeemsNewer(old *identity.Authority) bool {
+	if l.StartedAt == nil || !happenedBefore(old.TaintedAt, l.StartedAt()) {
+		return false
+	}
+
+	partners := l.Records.Federations()
+	earlier := func(f identity.Federation) bool { return !happenedBefore(old.TaintedAt, f.CreatedAt) }
+	return !slices.ContainsFunc(partners, earlier) && (old.Hurried || len(partners) > 0)
+}
+
+const addedLater = "it was added after the old authority was revoked"
+
+// endedBefore reports whether the bundle had stopped verifying the old authority's certificates before t.
+func (r *Replacement) endedBefore(t time.Time) bool {
+	return !r.RootStays && happenedBefore(r.Old.RevokedAt, t)
 }
 
 // happenedBefore reports whether an event has happened, and did so before t.
