@@ -214,9 +214,6 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 	case r.State == identity.AuthorityTainted && !d.Compromised:
 		return r, nil
 	case r.State == identity.AuthorityRevoked && r.Hurried && d.Compromised: // the theft was noticed afterwards
-		stolen := *r
-		stolen.Hurried = false
-		return a.replaceAuthority(before, &stolen)
 	case r.State != identity.AuthorityRetiring && r.State != identity.AuthorityTainted:
 		return nil, fmt.Errorf("%w: authority %s is %s, and only a retiring authority can be tainted. "+
 			"Activate another authority first", identity.ErrPrecondition, authorityKey(r), r.State)
@@ -237,7 +234,9 @@ func (a *applier) taintAuthority(d *taintData) (any, error) {
 		}
 	}
 	now := *r
-	now.State, now.TaintedAt, now.Spread = identity.AuthorityTainted, a.now, d.Spread
+	if r.State != identity.AuthorityRevoked {
+		now.State, now.TaintedAt, now.Spread = identity.AuthorityTainted, a.now, d.Spread
+	}
 	now.Hurried = a.level >= level9 && !d.Compromised
 	return a.replaceAuthority(before, &now)
 }

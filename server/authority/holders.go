@@ -105,12 +105,17 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation, d
 	all := countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed)
 	all = slices.Concat(all, s.pinChanges(old, fresh), s.stillTrusted(fresh))
 	for _, a := range s.alsoRevoked(r) {
-		all = append(all, holders.Status{
-			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet,
-			Why: "the members still hold this authority's key, so the rotation taints and revokes it too",
-		})
+		all = append(all, revokedToo(a))
 	}
 	return s.holdersToWire(all, dry)
+}
+
+// revokedToo reports an authority that an emergency revokes although the operator has not named it.
+func revokedToo(a *identity.Authority) holders.Status {
+	return holders.Status{
+		Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet,
+		Why: "the members still hold this authority's key, so the rotation taints and revokes it too",
+	}
 }
 
 // holdersOfTaint reports on the taint of an authority that no longer signs.

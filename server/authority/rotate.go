@@ -483,6 +483,8 @@ func (s *Service) changeState(ctx context.Context, a *identity.Authority, to ide
 func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull time.Duration, _ error) {
 	old, ok := s.findAuthority(r.Kind, r.Old, "")
 	switch {
+	case ok && old.Hurried && r.Compromised: // even if it was revoked just as the theft was reported
+		return 0, s.taint(ctx, &r, old)
 	case !ok, old.State == identity.AuthorityRevoked: // or it expired and was swept
 		if rest := s.alsoRevoked(&r); len(rest) > 0 {
 			r.Old = rest[0].ID
@@ -498,7 +500,7 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 			"another authority, or roll back the rotation",
 			identity.ErrPrecondition, old.ID, old.State)
 	}
-	theftUnrecorded := r.Compromised && (old.Hurried || s.hasCrossCertificates(r.Kind))
+	theftUnrecorded := r.Compromised && s.hasCrossCertificates(r.Kind)
 	if (r.Taint && old.State == identity.AuthorityRetiring) || theftUnrecorded {
 		return 0, s.taint(ctx, &r, old)
 	}
@@ -535,12 +537,18 @@ func (s *Service) rotateRevoke(ctx context.Context, r identity.Rotation) (lull t
 func (s *Service) taint(ctx context.Context, r *identity.Rotation, old *identity.Authority) error {
 	spread := s.spreadOf(s.cfg.Gates.settledUseGate(ctx, old))
 	err := s.changeState(ctx, old, identity.AuthorityTainted, func() error {
-		return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), old.Kind, old.ID, spread, r.Compromised)
+		return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), old.Kind, old.ID, spread, r.Compromised || s.restored(old))
 	})
 	if err == nil {
 		s.WakeRotations()
 	}
 	return err
+}
+
+// restored reports whether a restore has brought back a compromised authority below an upstream. Its taint then counts
+// as a theft, because the record of whether its root must be banned is lost.
+func (s *Service) restored(a *identity.Authority) bool {
+	return len(a.Roots) > 0 && s.cfg.Compromised.Has(a.PublicKey)
 }
 
 // hasCrossCertificates reports whether an earlier root vouches for the active authority.

@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 )
@@ -219,7 +221,7 @@ func (s *Service) TaintAuthority(ctx context.Context,
 			identity.ErrInvalid)
 	}
 	if a, ok := s.findAuthority(kind, req.Id, ""); ok && compromised && a.Hurried && distrust.Compromised(*a) {
-		return s.reportLateTheft(ctx, a, req.DryRun)
+		return s.reportLateTheft(ctx, req, a, use)
 	}
 	// Tainting speeds up a rotation that waits for the old authority's SVIDs.
 	if r, ok := s.rotation(kind); ok && r.Phase == identity.RotationRevoke && (req.Id == "" || req.Id == r.Old) {
@@ -251,10 +253,9 @@ func (s *Service) TaintAuthority(ctx context.Context,
 	}
 	g := s.cfg.Gates.useGate(ctx, a)
 	if !req.DryRun {
-		// A restore has brought such a key back, and has lost the record of whether its root must be banned.
-		revived := len(a.Roots) > 0 && s.cfg.Compromised.Has(a.PublicKey)
+		stolen := compromised || s.restored(a)
 		err = s.changeState(ctx, a, identity.AuthorityTainted, func() error {
-			return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, s.spreadOf(g), compromised || revived)
+			return s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, s.spreadOf(g), stolen)
 		})
 	}
 	out := answer(a, identity.AuthorityTainted, g, req.DryRun)
@@ -263,36 +264,59 @@ func (s *Service) TaintAuthority(ctx context.Context,
 		return out, err
 	}
 	// The taint comes first, so that no rollback can reactivate the authority without --force.
+	if out.Holders, err = s.scheduleRevocation(ctx, req, a, use); err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// scheduleRevocation makes an emergency rotation revoke an authority that no longer signs, and all others like it.
+func (s *Service) scheduleRevocation(ctx context.Context, req *adminv1.AuthorityRequest, a *identity.Authority,
+	use time.Duration) ([]*adminv1.TrustHolder, error) {
 	r, err := s.rotationToRevoke(ctx, a, use)
 	if err != nil {
 		return nil, err
 	}
 	r.Ignore = merged(r.Ignore, req.Ignore)
+
 	affected := s.affectedRotation(&r)
 	started, err := s.submitRotation(ctx, r, r.Revision, req.DryRun)
 	if err != nil {
 		return nil, fmt.Errorf("cannot schedule the revocation of authority %s (%w). Run the command again", a.ID, err)
 	}
-	out.Holders = append(started.Holders, affected...)
-	return out, nil
+	return append(started.Holders, affected...), nil
 }
 
 // reportLateTheft marks an authority as stolen that a hurried rotation has revoked already, so that it counts against
 // its root.
-func (s *Service) reportLateTheft(ctx context.Context, a *identity.Authority,
-	dry bool) (*adminv1.AuthorityResponse, error) {
-	if err := errors.Join(s.checkChangeable(ctx), s.checkUntainted(ctx)); err != nil {
+//
+// That rotation has spared the authorities from earlier renewals. They keep the root in the bundle, where forged
+// certificates still verify, so they are revoked as after any theft. That comes first, because the command can only be
+// repeated until the authority is marked.
+func (s *Service) reportLateTheft(ctx context.Context, req *adminv1.AuthorityRequest, a *identity.Authority,
+	use time.Duration) (*adminv1.AuthorityResponse, error) {
+	if err := errors.Join(checkIgnore(req.Ignore), s.checkChangeable(ctx), s.checkUntainted(ctx)); err != nil {
 		return nil, err
 	}
-	if !dry {
+
+	out := answer(a, a.State, gate{}, req.DryRun)
+	emergency := identity.Rotation{Kind: a.Kind, Phase: identity.RotationRevoke, Compromised: true}
+	if earlier := s.alsoRevoked(&emergency); len(earlier) > 0 {
+		affected, err := s.scheduleRevocation(ctx, req, earlier[0], use)
+		if err != nil {
+			return nil, err
+		}
+		out.Holders = append(affected, holders.ToWire([]holders.Status{revokedToo(earlier[0])})...)
+	} else {
+		out.Holders = s.holdersOfTaint(ctx, a, req.DryRun)
+	}
+
+	if !req.DryRun {
 		rpc.About(ctx, "", audit.Detail{Key: "why", Value: compromiseReason(ctx, a.ID)})
 		if err := s.cfg.State.TaintAuthority(ctx, s.cfg.Now(), a.Kind, a.ID, 0, true); err != nil {
 			return nil, fmt.Errorf("marking authority %s as stolen: %w", a.ID, err)
 		}
 	}
-
-	out := answer(a, a.State, gate{}, dry)
-	out.Holders = s.holdersOfTaint(ctx, a, dry)
 	return out, nil
 }
 

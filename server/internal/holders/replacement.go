@@ -57,7 +57,7 @@ func (r *Replacement) rootRemedy() string {
 		return "replace the upstream's root, and remove the old one from the upstream's roots " +
 			"(docs/operate/upstream-ca.md)"
 	case r.RootKeeper.State == identity.AuthorityActive:
-		return "switch to the upstream's new root: `countersign bundle rotate --taint`"
+		return "switch to the upstream's new root: `countersign authority taint --now`"
 	}
 	return "revoke the authority that keeps the old root in the bundle: `countersign authority taint --now " +
 		r.RootKeeper.ID + "`"
