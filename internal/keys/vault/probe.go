@@ -26,6 +26,26 @@ func (c Config) CheckCredentialFile() (err error) {
 	return err
 }
 
+// doForProbe also tests what the token in memory would hide. The next start needs the credential's file, and Vault may
+// be down or sealed while a limited token is being spared.
+func (c *Client) doForProbe(ctx context.Context, method, path string, in, out any) error {
+	if err := c.cfg.CheckCredentialFile(); err != nil {
+		return fmt.Errorf("%w: %w", ErrLogin, err)
+	}
+
+	result := c.do(ctx, method, path, in, out)
+	if !errors.Is(result, ErrLimited) {
+		return result
+	}
+
+	// This path needs no token. Unlike sys/health, it does not answer with an error on a standby server.
+	err := c.call(ctx, http.MethodGet, "sys/internal/ui/mounts", "", nil, &answer{})
+	if errors.Is(err, ErrUnavailable) {
+		return fmt.Errorf("asking Vault at %s: %w", c, err)
+	}
+	return result
+}
+
 // MayUpdate asks whether the client's token is valid and may write to a path of the engine at mount. It does not call
 // that path. The error is marked probe.NotVerified if the token is valid, but may not ask for its capabilities.
 func (c *Client) MayUpdate(ctx context.Context, mount, path string) error {
@@ -46,6 +66,10 @@ func (c *Client) mayUpdate(ctx context.Context, mount, path string) error {
 		}
 		return c.askCapabilities(ctx, token, mount, path)
 	}
+	if err := c.cfg.CheckCredentialFile(); err != nil {
+		return fmt.Errorf("reading the secret ID: %w", err)
+	}
+
 	token, err := c.login(ctx, "")
 	if err != nil {
 		return err
@@ -87,7 +111,7 @@ func (c *Client) checkUnlimited(ctx context.Context, token string) error {
 
 // ReadPublic is Do for a path that Vault serves to anyone. A probe can read it even if it must not use the token.
 func (c *Client) ReadPublic(ctx context.Context, path string, out any) error {
-	if err := c.Do(ctx, http.MethodGet, path, nil, out); !errors.Is(err, ErrLimited) {
+	if err := c.do(ctx, http.MethodGet, path, nil, out); !errors.Is(err, ErrLimited) {
 		return err
 	}
 	if err := c.call(ctx, http.MethodGet, path, "", nil, &answer{Data: out}); err != nil {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -22,7 +23,9 @@ func probeEcho(t *testing.T, c *Client) error {
 // A token that cannot be renewed is otherwise looked up again and again in the second half of its life.
 func TestLimitedTokenIsLookedUpOnce(t *testing.T) {
 	f := newFake(t)
-	f.handle = func(w http.ResponseWriter, _ *http.Request) bool {
+	var uses int
+	f.handle = func(w http.ResponseWriter, r *http.Request) bool {
+		uses += len(r.Header.Values("X-Vault-Token"))
 		io.WriteString(w, `{"data": {"ttl": 3600, "num_uses": 5}}`)
 		return true
 	}
@@ -31,10 +34,49 @@ func TestLimitedTokenIsLookedUpOnce(t *testing.T) {
 		f.runFor(t, c, 5*time.Minute)
 		wantErr(t, probeEcho(t, c), probe.NotVerified)
 	}
-	if len(f.calls) != 1 {
-		t.Errorf("the calls are %q, want one lookup", f.calls)
+	if uses != 1 {
+		t.Errorf("%d of the calls %q used the token, want one lookup", uses, f.calls)
 	}
 	mustEcho(t, c)
+}
+
+func TestLimitedTokenDoesNotHideASealedVault(t *testing.T) {
+	f, status := newFake(t), http.StatusOK
+	f.handle = func(w http.ResponseWriter, _ *http.Request) bool {
+		w.WriteHeader(status)
+		io.WriteString(w, `{"data": {"num_uses": 5}}`)
+		return true
+	}
+	c := f.client(t)
+	mustEcho(t, c)
+
+	f.set(func() { status = http.StatusForbidden }) // as from a proxy that wants a token for every path
+	wantErr(t, probeEcho(t, c), probe.NotVerified)
+
+	f.set(func() { status = http.StatusServiceUnavailable })
+	if err := probeEcho(t, c); !errors.Is(err, ErrUnavailable) || errors.Is(err, probe.NotVerified) {
+		t.Errorf("got %v from a sealed Vault, want a failure", err)
+	}
+}
+
+func TestProbeFindsAMissingCredentialFile(t *testing.T) {
+	f := newFake(t)
+	byToken, byRole := f.client(t), f.client(t, approle(t, "sid-1"))
+	for file, c := range map[string]*Client{byToken.cfg.TokenFile: byToken, byRole.cfg.AppRole.SecretIDFile: byRole} {
+		if err := probeEcho(t, c); err != nil {
+			t.Fatalf("got %v while the file exists, want a success", err)
+		}
+		if err := os.Remove(file); err != nil {
+			t.Fatal(err)
+		}
+
+		for _, err := range []error{probeEcho(t, c), c.MayUpdate(t.Context(), "pki", "sign")} {
+			if err == nil || !strings.Contains(err.Error(), file) {
+				t.Errorf("got %v, want an error that names %s", err, file)
+			}
+		}
+		mustEcho(t, c)
+	}
 }
 
 func TestOnlyABadCredentialCountsAsRejected(t *testing.T) {

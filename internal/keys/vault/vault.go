@@ -192,6 +192,13 @@ func (c *Client) String() string {
 // data into out, unless that is nil. It logs in first where there is no live token, and once more if the server denies
 // the call, subject to a backoff: see minRelogin. Errors wrap ErrInvalid, ErrDenied, ErrNotFound or ErrUnavailable.
 func (c *Client) Do(ctx context.Context, method, path string, in, out any) error {
+	if probe.Active(ctx) {
+		return c.doForProbe(ctx, method, path, in, out)
+	}
+	return c.do(ctx, method, path, in, out)
+}
+
+func (c *Client) do(ctx context.Context, method, path string, in, out any) error {
 	token, err := c.login(ctx, "")
 	if err == nil {
 		err = c.call(ctx, method, path, token, in, &answer{Data: out})
