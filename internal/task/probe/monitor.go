@@ -147,7 +147,7 @@ func (m *Monitor) follow(ctx context.Context, e *entry) {
 	for ctx.Err() == nil {
 		m.mu.Lock()
 		wait := time.Until(e.due)
-		if e.dependency.OnDemand {
+		if e.dependency.OnDemand && e.result.State != StateFailing {
 			wait = math.MaxInt64
 		}
 		if wait <= 0 && !e.tries.pending() {

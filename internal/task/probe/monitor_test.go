@@ -137,6 +137,19 @@ func TestOnlyChecksTryADependencyOnDemand(t *testing.T) {
 	})
 }
 
+func TestFailureOnDemandIsFollowedUntilItEnds(t *testing.T) {
+	inRig(t, func(r *rig) {
+		r.set(func() { r.list[0].OnDemand, r.err = true, errDown })
+		r.Changed()
+		r.after(time.Hour, StateOK, false, 0)
+		r.checkEverySecond(1)
+		r.after(Grace, StateFailing, true, 4)
+
+		r.set(func() { r.err = nil })
+		r.after(time.Hour, StateOK, false, 1)
+	})
+}
+
 func TestRealUseCountsAsATry(t *testing.T) {
 	inRig(t, func(r *rig) {
 		for range 3 {

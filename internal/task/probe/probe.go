@@ -45,6 +45,7 @@ type Dependency struct {
 	// Local says that Try needs no other service. Every check then calls it, and its failures are Certain.
 	Local bool
 	// OnDemand says that only a check has the dependency tried, because a try would wake a service that may sleep.
+	// A failure is still tried again on schedule, or its alert would outlast the repair.
 	OnDemand bool
 	// Try must use the real client and credentials, must need no further permission, and must change nothing. It
 	// must not spend a credential that has a limited number of uses. It is never called concurrently.
