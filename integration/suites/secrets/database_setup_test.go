@@ -27,6 +27,7 @@ func TestDatabaseSetUp(t *testing.T) {
 			comparesLoginsWithNewOnes(w)
 			endsALoginThatClosesItsDatabase(w)
 			reportsALoginWithoutALease(w)
+			reportsTheSessionOfADroppedLogin(w)
 			worksWithAnEventTrigger(w)
 			adviceCorrectsTheSetUp(w)
 		})
@@ -109,6 +110,21 @@ func reportsALoginWithoutALease(w *harness.DBWorld) {
 	}
 	w.MustAdmin("database", "resume", "shop", "--end-unknown")
 	w.Ended(l, session)
+}
+
+func reportsTheSessionOfADroppedLogin(w *harness.DBWorld) {
+	user := dblogin.Username(dblogin.NewID())
+	w.Db.Root("CREATE ROLE " + user + " LOGIN PASSWORD 'p' IN ROLE app")
+	session := w.Db.Session(user, "p", "shop")
+	w.Db.Ask(session, "SET ROLE app")
+	w.Db.Root("DROP ROLE " + user)
+	w.Db.Ask(session, "SELECT count(*) FROM t")
+	w.Finds("dropped role")
+
+	// adviceCorrectsTheSetUp later shows that the warning is gone.
+	cure := regexp.MustCompile("SELECT pg_terminate_backend[^;]*").FindString(addShop(w, "--replace", "-o", "json"))
+	w.Db.Ask(w.Db.Session("root", "", "shop"), cure)
+	eventuallyFails(w, session, "SELECT 1")
 }
 
 // The trigger fails for the management account, whose search_path lacks the trigger's table.

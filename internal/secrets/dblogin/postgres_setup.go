@@ -13,7 +13,7 @@ const MaintenanceDatabase = "postgres"
 func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 	for _, advise := range []func(context.Context) (*Advice, error){
 		p.adviseOnConnections, p.adviseOnDatabaseLimit, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations,
-		p.adviseOnReplicas, p.adviseOnLargeObjects,
+		p.adviseOnReplicas, p.adviseOnLargeObjects, p.adviseOnDroppedRoles,
 	} {
 		advice, err := advise(ctx)
 		if err != nil {
@@ -144,5 +144,27 @@ func (p *postgres) adviseOnReplicas(ctx context.Context) (*Advice, error) {
 			"privileges of %s after its login is revoked, and can write if that replica is promoted", group),
 		Remedy: fmt.Sprintf("make sure that pg_hba.conf on each replica begins with this line, and remove the line "+
 			"when you promote the replica: `host all +%s all reject`", group),
+	}, nil
+}
+
+// adviseOnDroppedRoles finds the sessions of logins that someone else has dropped. A session that has switched to the
+// group keeps its privileges. PostgreSQL no longer knows whose session it is, so only an administrator can end it.
+func (p *postgres) adviseOnDroppedRoles(ctx context.Context) (*Advice, error) {
+	if p.hasGrantOptions() && !p.asGroup { // these logins cannot switch to the group
+		return nil, nil
+	}
+
+	const sessions = "FROM pg_stat_activity WHERE datname = current_database() " +
+		"AND usesysid IS NOT NULL AND usename IS NULL"
+	found, err := p.finds(ctx, "SELECT 1 "+sessions)
+	if !found {
+		return nil, err
+	}
+	return &Advice{
+		Fault: true,
+		Problem: fmt.Sprintf("a dropped role still has an open session. If that role was a temporary login, the "+
+			"session may still have the privileges of %s", pgQuote(p.target.Group)),
+		Remedy: fmt.Sprintf("to end the sessions of all dropped roles, run this SQL as an administrator in the "+
+			"database %s: `SELECT pg_terminate_backend(pid) %s;`", pgQuote(p.target.Database), sessions),
 	}, nil
 }

@@ -10,7 +10,8 @@ type Advice struct {
 	Problem, Remedy string
 	// Risk says that a revoked login may not be removed, and that the advice goes away once the remedy is applied.
 	Risk bool
-	// Fault says that the application is probably failing already, or will fail under load.
+	// Fault says that the application is probably failing already or will fail under load, or that a login has kept
+	// access that it should have lost.
 	Fault bool
 }
 
