@@ -114,6 +114,24 @@ func TestEnsureAgent(t *testing.T) {
 	expectToken(t, a, first, first, true)
 }
 
+func TestEvictionIsAdvisedOnlyAfterANewToken(t *testing.T) {
+	a := configuredAgent(t, "join_token_file: DIR/token")
+	put(t, a.Dir+"/state/agent.json", "")
+	given := token(t, identity.JoinAgent)
+
+	for _, step := range []struct {
+		replace bool
+		want    string
+	}{{false, "Do not evict"}, {true, "Evict it on a member"}, {true, "already had this token"}} {
+		run := Answers{Role: RoleAgent, Dir: a.Dir, TokenFile: "-", Ensure: !step.replace, ReplaceToken: step.replace}
+		var out strings.Builder
+		_, err := run.Run(t.Context(), strings.NewReader(given), &out, io.Discard)
+		if err != nil || !strings.Contains(out.String(), step.want) {
+			t.Errorf("init printed %q with error %v, want %q", &out, err, step.want)
+		}
+	}
+}
+
 func TestTokenReplacesOnlyARegularFile(t *testing.T) {
 	a := configuredAgent(t, "join_token_file: DIR/link")
 	if err := os.Symlink("agent.yaml", a.Dir+"/link"); err != nil {

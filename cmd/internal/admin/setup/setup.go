@@ -137,7 +137,13 @@ func (a *Answers) checkFlags() (err error) {
 	}
 
 	for i, peer := range a.Peers {
-		a.Peers[i] = withPort(strings.TrimSpace(peer))
+		// Several hosts in one value would be a peer that never answers, and so would not prevent a second CA.
+		peer = strings.TrimSpace(peer)
+		if peer == "" || strings.ContainsAny(peer, " \t\r\n;'\"") {
+			return fmt.Errorf("%w: %.200q in --peers is not a host. Separate the members with commas, as in "+
+				"--peers ca-2,ca-3", identity.ErrInvalid, peer)
+		}
+		a.Peers[i] = withPort(peer)
 	}
 	if a.Dir, err = filepath.Abs(a.Dir); err != nil {
 		return fmt.Errorf("finding --dir: %w", err)

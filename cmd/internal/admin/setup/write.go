@@ -146,10 +146,16 @@ func (a *Answers) reportKept(out io.Writer) {
 	fmt.Fprintln(out, "Kept", a.service().file)
 	switch {
 	case !a.found.joined:
+	case a.ReplaceToken && !a.result.Changed:
+		fmt.Fprint(out, "\nThe machine already had this token, and a token works only once. Before you evict the "+
+			"agent, check on a member\nthat the token is unused:\n\n  countersign token list\n")
 	case a.ReplaceToken:
 		fmt.Fprint(out, "\nA running agent that was evicted or banned now joins again. Any other keeps its ID and "+
-			"labels until you evict it.\nDo that on a member before the token expires: "+
+			"labels while it runs.\nEvict it on a member before the token expires: "+
 			"docs/identities/machines.md#change-a-machines-labels\n")
+	case a.TokenFile != "" && a.Role == RoleAgent: // "token create" has just advised an eviction
+		fmt.Fprintln(out, "This machine has already joined, so the token was not used. Do not evict its agent.\n"+
+			"To relabel or rejoin the machine, use --replace-token instead of --ensure")
 	case a.TokenFile != "":
 		fmt.Fprintln(out, "This machine has already joined, so the token was not used")
 	}
