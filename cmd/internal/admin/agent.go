@@ -81,7 +81,8 @@ Using a new join token admits the machine again. To lift the ban, run:
 				}
 				out, err := nothingReturned(adminv1.NewAdminClient(conn).BanAgent(ctx, req))
 				if err == nil {
-					*out.warnings = awaitBan(ctx, adminv1.NewAdminClient(conn.ClientConnInterface))
+					*out.warnings = append(awaitBan(ctx, adminv1.NewAdminClient(conn.ClientConnInterface)),
+						waysBackIn(ctx, conn.ClientConnInterface, req.Name)...)
 				}
 				return out, err
 			})

@@ -3,11 +3,17 @@ package admin
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
+
+	"google.golang.org/grpc"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // A member that answers has banWait to apply a ban, and is asked again after banPause.
@@ -56,4 +62,38 @@ func membersWithoutBan(st *adminv1.ClusterStatusResponse, index uint64) (warning
 		}
 	}
 	return warnings, lagging
+}
+
+// waysBackIn warns about unused join tokens and later agents with the name of a banned agent. A repeated script or an
+// unfinished relabelling may have left a token on the machine, and the agent uses it as soon as it is banned. The
+// tokens are read first, so that one which is used meanwhile appears as an agent.
+func waysBackIn(ctx context.Context, conn grpc.ClientConnInterface, id string) (warnings []string) {
+	var tokens []*adminv1.JoinToken
+	for page, more := "", true; more; more = page != "" {
+		// The ban is stored, so it does not fail if the caller's role may not list the tokens or the agents.
+		res, _ := adminv1.NewJoinTokensClient(conn).ListJoinTokens(ctx, &adminv1.ListJoinTokensRequest{PageToken: page})
+		tokens, page = append(tokens, res.GetTokens()...), res.GetNextPageToken()
+	}
+	agents, _ := allAgents(ctx, conn, false)
+	i := slices.IndexFunc(agents, func(g *adminv1.Agent) bool { return g.Id == id })
+	if i < 0 || agents[i].Name == "" {
+		return nil
+	}
+	name, joined := agents[i].Name, agents[i].AttestedAt.AsTime()
+
+	for _, t := range tokens {
+		if t.Purpose == identity.JoinAgent && t.Name == name && t.State == "unused" {
+			warnings = append(warnings, fmt.Sprintf("an unused join token is also named %q, and readmits the machine "+
+				"if the machine has it. To revoke it, run: `countersign token revoke %s`", name, shellword.Quote(t.Id)))
+		}
+	}
+	for _, g := range agents {
+		later := g.Id != id && !g.AttestedAt.AsTime().Before(joined)
+		if later && g.Kind == node.KindJoin && g.Name == name && !g.Banned {
+			warnings = append(warnings, fmt.Sprintf("a later agent has joined as %q, and is not banned. If that is "+
+				"the same machine, and you have not rebuilt it, run: `countersign agent ban %s`",
+				name, shellword.Quote(g.Id)))
+		}
+	}
+	return warnings
 }

@@ -172,6 +172,9 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 				warn(cmd, machineSearch{conn, f.local}.doubts(ctx, q, p.printed)...)
 			}
 		}()
+		if q.Follow {
+			warn(cmd, machineSearch{conn, f.local}.doubtsBeforeFollowing(ctx, q)...)
+		}
 		if f.local {
 			return ownRecords(ctx, conn, q, own)
 		}

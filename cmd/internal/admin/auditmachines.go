@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -65,6 +66,19 @@ func (s machineSearch) doubts(ctx context.Context, q *adminv1.AuditQuery, found 
 		}
 	}
 	return warnings
+}
+
+// doubtsBeforeFollowing returns the warnings for a query that will not end. It gives up soon, because the user is
+// waiting for new records.
+func (s machineSearch) doubtsBeforeFollowing(ctx context.Context, q *adminv1.AuditQuery) []string {
+	if q.Who+q.Subject == "" {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+	defer cancel()
+
+	past := &adminv1.AuditQuery{Who: q.Who, Subject: q.Subject, Tail: 1}
+	return s.doubts(ctx, past, !s.matchesNothing(ctx, past))
 }
 
 // idsOnRecord returns the agents that have had a name, the latest first. An agent that acted in the period of the query
