@@ -4,6 +4,8 @@
   any_errors_fatal: true
   run_once: true
   tasks:
+    - name: Check that this is a real run
+      assert: {that: not ansible_check_mode, fail_msg: This playbook does not support --check.}
     # The loop asks every member even under --limit, because a member that is not asked may hold the CA.
     - name: Look for data on every member
       stat: {path: /var/lib/countersign/member.json}
@@ -33,8 +35,11 @@
       block:
         - name: Copy the package
           copy: {src: "{{ package }}", dest: /var/cache/countersign.deb, mode: "0644"}
+        # dpkg would also skip a package that an interrupted run has only unpacked.
         - name: Install the package
-          command: env LC_ALL=C dpkg -i --skip-same-version --force-confold /var/cache/countersign.deb
+          shell: >-
+            if dpkg -s countersign | grep -q '^Status:.* installed$'; then skip=--skip-same-version; fi;
+            LC_ALL=C dpkg -i $skip --force-confold /var/cache/countersign.deb
           register: dpkg
           changed_when: "'Setting up' in dpkg.stdout"
           failed_when: dpkg.rc != 0 or 'still runs the old release' in dpkg.stderr
@@ -74,11 +79,15 @@
           no_log: true
         - name: Join the cluster
           command: countersign init join --ensure --start
+      rescue: &explain
+        - name: Show the error, which no_log hides together with the token
+          fail: {msg: "{{ ansible_failed_result.stderr | default('') or ansible_failed_result.msg }}"}
 
 - name: Upgrade the members, one at a time
   hosts: members
   gather_facts: false
   serial: 1
+  vars: {unit: countersign}
   tasks:
     # systemctl waits for the restart that an upgrade has begun.
     - &healthy
@@ -87,11 +96,19 @@
       changed_when: false
     - *install
     - *healthy
+    - &current
+      name: Check that the service runs the installed program
+      shell: >-
+        test /proc/$(systemctl show --value -p MainPID {{ unit }})/exe -ef /usr/bin/{{ unit }} ||
+        { echo {{ unit }} still runs the old release. Check its configuration, and restart it. >&2; exit 1; }
+      changed_when: false
 
 - name: Set up or upgrade the machines
   hosts: machines
   gather_facts: false
   vars:
+    unit: countersign-agent
+    proxy_env: FLAGS={{ proxy_flags.split() | join(' ') }}
     agents: "{{ (listed.stdout | from_json).agents | selectattr('name', '==', inventory_hostname) | list }}"
     banned: "{{ agents | map(attribute='banned') | unique | list }}"
   tasks:
@@ -130,15 +147,24 @@
         - name: Store the agent's token
           command: {cmd: countersign init agent --ensure --token-file -, stdin: "{{ token.stdout }}"}
           no_log: true
+      rescue: *explain
     - name: Start the agent
       command: countersign init agent --ensure --start -o json
       register: agent
       changed_when: agent.rc == 0 and (agent.stdout | from_json).changed
+    - *current
     - name: Write the proxy's flags
-      copy: {content: "FLAGS={{ proxy_flags }}\n", dest: "/etc/countersign/proxy-{{ proxy_user }}.env", mode: "0644"}
-      register: flags
+      copy: {content: "{{ proxy_env }}\n", dest: "/etc/countersign/proxy-{{ proxy_user }}.env", mode: "0644"}
+    # The file does not tell, because a run may have been interrupted just after writing it.
+    - name: Ask whether the proxy runs with these flags
+      shell: >-
+        grep -qzxF {{ proxy_env | quote }}
+        /proc/$(systemctl show --value -p MainPID countersign-proxy@{{ proxy_user }})/environ
+      register: same_flags
+      changed_when: false
+      failed_when: false
     - name: Start the proxy
       systemd:
         name: countersign-proxy@{{ proxy_user }}
         enabled: true
-        state: "{{ 'restarted' if flags is changed else 'started' }}"
+        state: "{{ 'started' if same_flags.rc == 0 else 'restarted' }}"

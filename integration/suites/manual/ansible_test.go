@@ -35,6 +35,7 @@ func TestAnsible(t *testing.T) {
 	t.Log("Interrupted runs recover after their tokens have expired.")
 	f.interruptPlaybook("ca-2", "countersign", "members")
 	f.run("admin", playbook("old", "--limit members"))
+	f.fails("admin", playbook("old", "--limit web-1 -e token_ttl=soon"), "expected a duration")
 	f.interruptPlaybook("web-1", "countersign-agent", "web-1")
 	f.run("admin", playbook("old", ""))
 	f.run("api-1", "echo ready >ready; systemd-run -q -d python3 -m http.server -b 127.0.0.1 8080")
@@ -57,6 +58,17 @@ func TestAnsible(t *testing.T) {
 		f.prints(name, "dpkg-query -W countersign", "0.2.0")
 		f.run(name, fmt.Sprintf("test /proc/$(systemctl show --value -p MainPID %s)/exe -ef /usr/bin/%[1]s", unit))
 	}
+
+	t.Log("A run finishes what an earlier one has left half done, or says what remains.")
+	f.fails("admin", playbook("new", "--check"), "does not support --check")
+	f.run("web-1", "p=/usr/bin/countersign-agent; cp -p $p $p.new; mv $p.new $p")
+	f.fails("admin", playbook("new", "--limit web-1"), "countersign-agent still runs the old release")
+	f.run("web-1", "p=/etc/countersign/proxy-www-data.env; cp $p wanted; sed -i 's/--same-user //' $p; "+
+		"systemctl restart "+proxyUnit+"; cp wanted $p; dpkg --unpack /packages/new/*.deb")
+	f.await("web-1", "curl -fsS 127.0.0.1:9000/ready")
+	f.run("admin", playbook("new", "--limit web-1"))
+	f.prints("web-1", "dpkg -s countersign", "ok installed")
+	f.fails("web-1", "curl -fsS 127.0.0.1:9000/ready", "curl: (5")
 
 	t.Log("A first member that has lost its data, or was rebuilt, returns only if it is named.")
 	for _, lose := range []func(){
@@ -87,7 +99,7 @@ func TestAnsible(t *testing.T) {
 // expired, and the service has been rejected for that.
 func (f *fleet) interruptPlaybook(name, unit, limit string) {
 	f.run(name, fmt.Sprintf(`printf '[Service]\nExecStartPre=sh -c "until [ -e /run/go ]; do sleep 0.2; done"\n' |
-		install -Dm 644 /dev/stdin /run/systemd/system/%s.service.d/hold.conf`, unit))
+		install -Dm 644 /dev/stdin /run/systemd/system/%s.service.d/hold.conf; systemctl daemon-reload`, unit))
 	f.run("admin", "systemd-run -q --collect -u playbook -p KillSignal=SIGKILL "+
 		playbook("old", "-e token_ttl=1s --limit "+limit))
 	f.await(name, "systemctl show -p SubState "+unit+" | grep start-pre")

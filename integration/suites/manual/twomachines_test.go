@@ -40,6 +40,7 @@ func TestTwoMachines(t *testing.T) {
 		}
 		return f.processes("countersign countersign-agent "+proxyUnit, "ca-1", "ca-2", "ca-3", "web-1", "api-1")
 	}
+	f.run("api-1", "dpkg --unpack /packages/old/*.deb") // an interrupted installation leaves this state
 	first := typePage()
 	if typePage() != first {
 		t.Error("typing the page again restarted a service")
@@ -49,6 +50,10 @@ func TestTwoMachines(t *testing.T) {
 	f.prints("web-1", "countersign init agent --ensure --start -o json", `"changed": false`)
 	f.fails("web-1", "countersign init first --trust-domain example.org --dir other --start", "no systemd service")
 	f.run("web-1", "test ! -e other")
+
+	// The playbook reads the flags of a running proxy in this way.
+	f.run("web-1", `grep -qzxF "$(cat /etc/countersign/proxy-www-data.env)" `+
+		"/proc/$(systemctl show --value -p MainPID "+proxyUnit+")/environ")
 
 	f.checkUserUnits()
 	f.checkRelabelling(relabel[0], relabel[1])
