@@ -372,6 +372,7 @@ func document(t *testing.T) string {
 	b.Write(intro)
 	s, _ := ParseServer("", []byte("version: 1\nname: HOSTNAME\nadvertise: HOSTNAME:8443\n"))
 	a, _ := ParseAgent("", []byte("version: 1\nattest: {kube: {}, x509pop: {}}\ncsi: {}\n"))
+	a.KeyFile = "" // its default depends on the attestation, as its comment says
 	b.WriteString("\n## `countersign server run -c FILE`\n\n| setting | default | meaning |\n| --- | --- | --- |\n")
 	fields(&b, "", reflect.ValueOf(*s), comments)
 	b.WriteString("\n## `countersign-agent run -c FILE`\n\n| setting | default | meaning |\n| --- | --- | --- |\n")
