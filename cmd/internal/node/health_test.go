@@ -108,7 +108,8 @@ func TestHealthWaitsAndPrintsJSON(t *testing.T) {
 		var out, compact bytes.Buffer
 		args := []string{"health", "--address", agent.Listener.Addr().String(), "-o", "json", "--wait", wait}
 		got := cli.Execute(newRoot(), args, &out, io.Discard)
-		if err := json.Compact(&compact, out.Bytes()); got != code || !strings.HasPrefix(compact.String(), want) {
+		err := json.Compact(&compact, out.Bytes())
+		if got != code || !strings.HasPrefix(compact.String(), want) {
 			t.Errorf("--wait %s: got exit code %d and %s (%v), want %d and %s", wait, got, &out, err, code, want)
 		}
 	}

@@ -64,7 +64,8 @@ func all[T any](list []T, holds func(T) bool) bool {
 func readGaps(gaps []string) (since time.Time, missing bool) {
 	for _, gap := range gaps {
 		start, ok := api.ParseLogStartGap(gap)
-		if missing = missing || !ok; start.After(since) {
+		missing = missing || !ok
+		if start.After(since) {
 			since = start
 		}
 	}
