@@ -84,6 +84,7 @@ func (s *rotationReads) Rotations() []identity.Rotation {
 
 // Only the two loops run, so that no change of the state can wake the rotations.
 func TestWiredClockJump(t *testing.T) {
+	const perRound = 3 // one read for each kind, and one for the bans of roots
 	state := &rotationReads{}
 	var uptime atomic.Int64
 	w := newWorld(t, func(c *Config) {
@@ -94,9 +95,9 @@ func TestWiredClockJump(t *testing.T) {
 	var wg sync.WaitGroup
 	t.Cleanup(wg.Wait)
 	wg.Go(func() { w.srv.authority.LeadRotations(t.Context()) })
-	servertest.Eventually(t, "the leader checks both kinds", func() bool { return state.n.Load() == 2 })
+	servertest.Eventually(t, "the leader checks both kinds", func() bool { return state.n.Load() == perRound })
 	uptime.Add(int64(time.Minute)) // a start counts as a jump too
 	w.ahead.Add(int64(24 * time.Hour))
 	wg.Go(func() { w.srv.clock.Run(t.Context()) })
-	servertest.Eventually(t, "the leader checks them again", func() bool { return state.n.Load() == 4 })
+	servertest.Eventually(t, "the leader checks them again", func() bool { return state.n.Load() == 2*perRound })
 }
