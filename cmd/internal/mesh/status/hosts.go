@@ -1,6 +1,7 @@
 package status
 
 import (
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -17,10 +18,12 @@ const calledByName = "a listed host name has this address"
 type hostCalls struct {
 	names  map[route][]string // the exact names that had the address
 	others map[route]bool     // at some call, no listed name had it
+
+	addresses map[route][]netip.Addr // the inverse of names
 }
 
 func newHostCalls(traffic []identity.Traffic) hostCalls {
-	calls := hostCalls{names: map[route][]string{}, others: map[route]bool{}}
+	calls := hostCalls{names: map[route][]string{}, others: map[route]bool{}, addresses: map[route][]netip.Addr{}}
 	for _, t := range traffic {
 		if t.Reason == hostnames.ReasonOtherAddress {
 			calls.others[route{from: t.To, peer: t.Peer, port: t.Port}] = true
@@ -29,6 +32,10 @@ func newHostCalls(traffic []identity.Traffic) hostCalls {
 		if address, ok := strings.CutPrefix(t.Reason, hostnames.ReasonHasAddress); ok && isHost {
 			at := route{from: t.To, peer: address, port: t.Port}
 			calls.names[at] = append(calls.names[at], name)
+
+			at.peer = t.Peer
+			addr, _ := netip.ParseAddr(address) // No range contains an invalid one.
+			calls.addresses[at] = append(calls.addresses[at], addr)
 		}
 	}
 	return calls
@@ -62,14 +69,21 @@ func (x *index) listsHost(h holder, c *Call) bool {
 // so this is known only if later calls have passed, and the workload lists whatever may have let them.
 func (x *index) listsRangeOfHost(h holder, c *Call, callers []holder) bool {
 	own := h.listedOthers()
-	applies := func(o mesh.Outside) bool { return o.Service == (mesh.Service{}) && (o.Port == 0 || o.Port == c.Port) }
-	lacked := func(o mesh.Outside) bool { return applies(o) && !slices.Contains(own, o) }
+	// If a name has allowed the later calls, its annotation may have been rolled back to an unrelated range.
+	for _, addr := range x.hosts.addresses[route{from: c.FromID, peer: c.To, port: c.Port}] {
+		to := netip.AddrPortFrom(addr, c.Port)
+		if !slices.ContainsFunc(own, func(o mesh.Outside) bool { return o.Matches(to, nil) }) {
+			return false
+		}
+	}
+
+	lacked := func(o mesh.Outside) bool { return c.mayBeInRange(o) && !slices.Contains(own, o) }
 	listsNoMore := func(other holder) bool {
 		return !x.listsHost(other, c) && !slices.ContainsFunc(other.listedOthers(), lacked)
 	}
 
 	_, isHost := hostnames.FromPeer(c.To)
-	return isHost && c.hasPassedSince() && slices.ContainsFunc(own, applies) && all(callers, listsNoMore)
+	return isHost && c.hasPassedSince() && slices.ContainsFunc(own, c.mayBeInRange) && all(callers, listsNoMore)
 }
 
 // hostNotes says how to get past the calls by address that a name, listed since, may or may not cover.

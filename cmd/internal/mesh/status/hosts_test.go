@@ -88,3 +88,16 @@ func TestNamesComeBeforeAStar(t *testing.T) {
 	}
 	check(`countersign.io/outside: "192.0.2.8/32:80"`)
 }
+
+func TestARangeReplacesANameOnlyIfItHasItsAddress(t *testing.T) {
+	start := func(w *world) {
+		w.outside("db.example.com.")
+		w.calledHostAt("192.0.2.1")
+	}
+	checkSteps(t, start, map[string]stepCase{
+		"the host's range": {func(w *world) { w.web.Outside = []string{"192.0.2.0/24"} }, "ready ready ready", ""},
+		"a rollback to another range": {
+			func(w *world) { w.web.Outside = []string{"10.0.0.0/8"} }, "ready blocked blocked", "db.example.com:80",
+		},
+	})
+}

@@ -79,13 +79,23 @@ func (c *Call) lackedAnnotation() bool {
 
 // mayStillPass reports whether the only caller still has what may have allowed its later calls, because an annotation
 // can be rolled back. A record of an endpoint does not name its Service, so any listed Service may be the one.
+// A record of a pod or a Service has no address, so a range counts once a call has passed since the last rollout.
 func (x *index) mayStillPass(h holder, c *Call) bool {
 	isUnknownService := func(o mesh.Outside) bool {
 		return o.Service != (mesh.Service{}) && len(x.servicesOf(h.cluster, c.To)) == 0
 	}
 	_, isHost := hostnames.FromPeer(c.To)
 	byEndpoint := !isHost && slices.ContainsFunc(h.listedOthers(), isUnknownService)
-	return !c.lackedAnnotation() || x.lists(h, c, []holder{h}) || byEndpoint
+
+	inCluster := !isHost && !isAddress(c.To) && c.To != identity.Folded
+	byRange := inCluster && slices.ContainsFunc(h.listedOthers(), c.mayBeInRange) &&
+		c.passed.last.After(api.TimeFromWire(h.RolledOutAt))
+	return !c.lackedAnnotation() || x.lists(h, c, []holder{h}) || byEndpoint || byRange
+}
+
+// mayBeInRange reports whether an annotation's item allows some addresses on the call's port.
+func (c *Call) mayBeInRange(o mesh.Outside) bool {
+	return o.Service == (mesh.Service{}) && (o.Port == 0 || o.Port == c.Port)
 }
 
 // outlastsRollouts reports whether the call lacked an annotation even after all its known callers had one. Whatever

@@ -199,6 +199,23 @@ func TestJobsThatShareAnID(t *testing.T) {
 	}
 }
 
+func TestARangeAllowsAPeerInTheCluster(t *testing.T) {
+	const ready, blocked = "ready ready ready", "ready blocked blocked"
+	for _, peer := range []string{"db.old", "old/db"} {
+		start := func(w *world) {
+			w.outside(peer)
+			w.web.Outside, w.web.RolledOutAt = []string{"10.0.0.0/8"}, api.TimeToWire(w.Now.Add(-50*time.Minute))
+			w.calledOut(10*time.Minute, peer, flow{})
+		}
+		checkSteps(t, start, map[string]stepCase{
+			peer + " is called since":   {func(*world) {}, ready, ""},
+			peer + " after a rollout":   {func(w *world) { w.web.RolledOutAt = api.TimeToWire(w.Now) }, blocked, ""},
+			peer + " with another port": {func(w *world) { w.web.Outside = []string{"10.0.0.0/8:1"} }, blocked, ""},
+			peer + " with a Job":        {func(w *world) { w.addJob() }, blocked, ""},
+		})
+	}
+}
+
 func TestEachWorkloadKeepsOnlyItsOwnItems(t *testing.T) {
 	w := newWorld()
 	w.takeFirstStep()
