@@ -48,9 +48,23 @@ func TestLateTheftRevokesEarlierRenewals(t *testing.T) {
 	}
 
 	s.reportTheft(last, false)
+	if r, _ := s.srv.rotation(x509Kind); !strings.Contains(r.Why, last) {
+		t.Errorf("the rotation's reason is %q, want it to name the reported authority %s", r.Why, last)
+	}
 	s.finishEmergency(x509Kind, earlier, last)
 	if !contains(s.srv.bans().ForProxies(s.State.Bundle().X509), s.root.Raw) {
 		t.Error("proxies accept the old root, want them to reject it")
+	}
+}
+
+func TestLateTheftDuringARotationNamesAnAuthorityOnce(t *testing.T) {
+	s, _ := newCompany(t)
+	earlier, stolen := s.renewNow(), s.renewNow()
+	s.revokeHurriedly(stolen)
+	s.begin(x509Kind, func(r *identity.Rotation) { r.Taint = true })
+
+	if got := s.reportTheft(stolen, true).String(); strings.Count(got, earlier) != 1 {
+		t.Errorf("the dry run answers %s, want it to name authority %s once", got, earlier)
 	}
 }
 

@@ -273,7 +273,7 @@ func (s *Service) TaintAuthority(ctx context.Context,
 // scheduleRevocation makes an emergency rotation revoke an authority that no longer signs, and all others like it.
 func (s *Service) scheduleRevocation(ctx context.Context, req *adminv1.AuthorityRequest, a *identity.Authority,
 	use time.Duration) ([]*adminv1.TrustHolder, error) {
-	r, err := s.rotationToRevoke(ctx, a, use)
+	r, err := s.rotationToRevoke(ctx, a, compromiseReason(ctx, req.Compromised), use)
 	if err != nil {
 		return nil, err
 	}
@@ -306,7 +306,11 @@ func (s *Service) reportLateTheft(ctx context.Context, req *adminv1.AuthorityReq
 		if err != nil {
 			return nil, err
 		}
-		out.Holders = append(affected, holders.ToWire([]holders.Status{revokedToo(earlier[0])})...)
+		// If a rotation was running, its report has this authority already.
+		out.Holders = affected
+		if !slices.ContainsFunc(affected, func(h *adminv1.TrustHolder) bool { return h.Name == earlier[0].ID }) {
+			out.Holders = append(out.Holders, holders.ToWire([]holders.Status{revokedToo(earlier[0])})...)
+		}
 	} else {
 		out.Holders = s.holdersOfTaint(ctx, a, req.DryRun)
 	}

@@ -55,13 +55,13 @@ func (s *Service) reusedKeyNote(kind identity.AuthorityKind) string {
 //
 // A kind has one rotation at a time. An ordinary one that has not activated its authority yet gives way, because it may
 // wait for months, and hurrying it would taint the active authority without a reason. Its authority stays prepared.
-func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority,
+func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority, why string,
 	use time.Duration) (identity.Rotation, error) {
 	last, ok := s.rotation(a.Kind)
 	running := ok && !last.Ended()
 	if running && (last.Taint || last.Phase == identity.RotationRevoke) {
 		if !last.Compromised {
-			last.Why = compromiseReason(ctx, a.ID) + s.reusedKeyNote(a.Kind)
+			last.Why = why + s.reusedKeyNote(a.Kind)
 		}
 		return s.hurry(ctx, last, use), nil
 	}
@@ -71,7 +71,7 @@ func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority,
 			identity.ErrUnavailable, a.Kind)
 	}
 	r := s.hurry(ctx, identity.Rotation{
-		Kind: a.Kind, Old: a.ID, New: active.ID, Phase: identity.RotationRevoke, Why: compromiseReason(ctx, a.ID),
+		Kind: a.Kind, Old: a.ID, New: active.ID, Phase: identity.RotationRevoke, Why: why,
 		Revision: last.Revision,
 	}, use)
 	r.StartedAt = r.PhaseAt
