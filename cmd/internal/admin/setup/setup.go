@@ -13,6 +13,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -137,11 +138,11 @@ func (a *Answers) checkFlags() (err error) {
 	}
 
 	for i, peer := range a.Peers {
-		// Several hosts in one value would be a peer that never answers, and so would not prevent a second CA.
+		// A value such as "a b" or "root@a" would be a peer that never answers, and so would not prevent a second CA.
 		peer = strings.TrimSpace(peer)
-		if peer == "" || strings.ContainsAny(peer, " \t\r\n;'\"") {
-			return fmt.Errorf("%w: %.200q in --peers is not a host. Separate the members with commas, as in "+
-				"--peers ca-2,ca-3", identity.ErrInvalid, peer)
+		if !peerCharacters.MatchString(peer) {
+			return fmt.Errorf("%w: %.200q in --peers is not HOST or HOST:PORT. Separate the members with commas, "+
+				"as in --peers ca-2,ca-3", identity.ErrInvalid, peer)
 		}
 		a.Peers[i] = withPort(peer)
 	}
@@ -199,6 +200,9 @@ func (a *Answers) completeMember(ctx context.Context, q *questions) error {
 	a.Advertise = withPort(a.Advertise)
 	return err
 }
+
+// peerCharacters allows names and IP addresses, with or without a port. The configuration's check parses them.
+var peerCharacters = regexp.MustCompile(`^[\w:[][-\w.:%\]]*$`)
 
 // withPort adds the members' default port to an address that has none.
 func withPort(address string) string {
