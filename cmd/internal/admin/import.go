@@ -46,7 +46,7 @@ func importSPIRE() *cobra.Command {
 translate a server.conf or agent.conf into a member's or an agent's configuration instead.
 
 ` + importHelp,
-		Example: `  countersign import spire -f entries.json --parent spiffe://example.org/node=agent:kind:join_token > entries.yaml
+		Example: `  countersign import spire -f entries.json --parent spiffe://example.org/node=agent:label:role:db > entries.yaml
   countersign import spire --config server.conf > server.yaml`,
 	}
 	f := cmd.Flags()
