@@ -77,7 +77,11 @@ Using a new join token admits the machine again. To lift the ban, run:
 			return a.change(cmd, banFlags, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				req := &adminv1.NameRequest{Name: args[0]}
 				if *banFlags.dry {
-					return previewed(adminv1.NewPreviewClient(conn).BanAgent(ctx, req))
+					out, err := previewed(adminv1.NewPreviewClient(conn).BanAgent(ctx, req))
+					if err == nil { // only before the ban is there time to revoke a token that the machine has
+						*out.warnings = append(*out.warnings, waysBackIn(ctx, conn.ClientConnInterface, req.Name)...)
+					}
+					return out, err
 				}
 				out, err := nothingReturned(adminv1.NewAdminClient(conn).BanAgent(ctx, req))
 				if err == nil {

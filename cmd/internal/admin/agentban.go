@@ -70,7 +70,7 @@ func membersWithoutBan(st *adminv1.ClusterStatusResponse, index uint64) (warning
 func waysBackIn(ctx context.Context, conn grpc.ClientConnInterface, id string) (warnings []string) {
 	var tokens []*adminv1.JoinToken
 	for page, more := "", true; more; more = page != "" {
-		// The ban is stored, so it does not fail if the caller's role may not list the tokens or the agents.
+		// A ban does not fail if the caller's role may not list the tokens or the agents.
 		res, _ := adminv1.NewJoinTokensClient(conn).ListJoinTokens(ctx, &adminv1.ListJoinTokensRequest{PageToken: page})
 		tokens, page = append(tokens, res.GetTokens()...), res.GetNextPageToken()
 	}

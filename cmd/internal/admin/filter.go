@@ -45,7 +45,13 @@ func (k recordKind) addFilters(list *cobra.Command) {
 			return err
 		}
 		if f.id != "" || f.owner != "" || len(f.selectors) > 0 {
-			out.Select(cli.Selection{Keep: func(all []cli.Record) ([]int, error) { return f.keep(all), nil }})
+			out.Select(cli.Selection{Keep: func(all []cli.Record) ([]int, error) {
+				byID := filter{id: f.id, pattern: f.pattern}
+				if k.unknown != "" && f.id != "" && len(byID.keep(all)) == 0 {
+					warn(cmd, k.unknown)
+				}
+				return f.keep(all), nil
+			}})
 		}
 		return run(cmd, args)
 	}

@@ -18,13 +18,17 @@ type recordKind struct {
 	owner         bool   // its records have the field managed_by
 	create        string // the command that the alias create stands for
 	delete        string // likewise
+	unknown       string // the warning for an --id that matches no record, if the list has one
 }
+
+const unknownAgent = "--id matches no registered agent. To see the names and IDs, omit --id. To list the evictions, " +
+	"run: `countersign audit query --action admin.evict_agent,agent.forget`"
 
 // recordKinds has a row for each group that lists records.
 var recordKinds = map[string]recordKind{
 	"acme account":  {owner: true},
 	"acme client":   {noun: "client", example: exampleACMEClient},
-	"agent":         {selectors: true, delete: "evict"},
+	"agent":         {selectors: true, delete: "evict", unknown: unknownAgent},
 	"authority":     {noun: "authority", example: "$AUTHORITY_ID"},
 	"bundle":        {},
 	"cluster":       {noun: "member", example: "ca-2", delete: "remove"},
