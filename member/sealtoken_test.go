@@ -87,7 +87,7 @@ func testProbesWithRejectedPIN(t *testing.T, dir string, tok hsmtest.Token) {
 		if err := use(); !hsm.Refused(err) {
 			t.Fatalf("%s got %v, want a rejected PIN", first, err)
 		}
-		rejection := m.withPIN(tok.URI("kek"), func() error { return nil })
+		rejection := errors.Unwrap(m.withPIN(tok.URI("kek"), func() error { return nil })) // without the probe's mark
 		for name, use := range uses {
 			if err := use(); rejection == nil || !errors.Is(err, rejection) {
 				t.Errorf("after %s, %s got %v, want the remembered rejection", first, name, err)
