@@ -39,10 +39,12 @@ demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing
 # Many tests wait more than they compute, so more packages run than there are cores, and the longest start first.
 # By default the race runtime sleeps for a second at the end of every process. GOGC trades memory for CPU time.
 RACE      ?=
-TESTFLAGS ?= -timeout 25m -p $(shell echo $$(($$(nproc) + $(if $(RACE),1,2))))
+TESTFLAGS ?= -timeout 25m -p $(shell echo $$(($$(nproc) + $(if $(RACE),1,3))))
 PACKAGES  ?= ./cmd/internal/admin ./integration ./member ./raft ./server ./...
-GOTEST    ?= $(GO) test $(PACKAGES)
-test: ## Unit and conformance tests (RACE=1 adds the race detector and PKCS#11; it needs a C compiler)
+# The longest simulations are left to RACE=1, and to CI, which sets its own GOTEST.
+LONG      := EveryCredentialAtEveryDoor|Simulation|CrashAroundTheRecord|LateHeartbeatsStartNoElection|RemoveDead
+GOTEST    ?= $(GO) test $(PACKAGES) $(if $(RACE),,-skip '^Test($(LONG))$$')
+test: ## Unit and conformance tests (RACE=1 adds the race detector, PKCS#11 and the longest simulations; it needs a C compiler)
 	$(if $(RACE)$(filter -race,$(TESTFLAGS)),CGO_ENABLED=1 )GOGC=$${GOGC:-300} GORACE="atexit_sleep_ms=0 $$GORACE" $(GOTEST) $(if $(RACE),-race )$(TESTFLAGS)
 
 # PGO=1 optimizes by a CPU profile, which compiles everything again. Only a release and its measurements default to it.
