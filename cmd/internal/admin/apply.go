@@ -30,7 +30,7 @@ too. A directory is searched recursively for files that end in .yaml, .yml or .j
 
   entries:
     - spiffe_id: spiffe://example.org/web
-      selectors: [k8s:ns:shop, k8s:sa:web]
+      selectors: [k8s:cluster:main, k8s:ns:shop, k8s:sa:web]
   intentions:
     - {from: spiffe://example.org/web, to: spiffe://example.org/api, action: allow, ports: [8080]}
   secret_policies:

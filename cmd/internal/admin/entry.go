@@ -111,7 +111,7 @@ func entryCreate(a *admin) *cobra.Command {
 	var f entryFlags
 	cmd := &cobra.Command{
 		Use: "create", Short: "Create an entry", Args: cobra.NoArgs,
-		Example: `  countersign entry create -s k8s:ns:prod -s k8s:sa:web --id spiffe://example.org/web --dns web.prod.svc
+		Example: `  countersign entry create -s k8s:cluster:main -s k8s:ns:prod -s k8s:sa:web --id spiffe://example.org/web --dns web.prod.svc
   countersign entry create -s k8s:cluster:edge --id 'spiffe://example.org/edge/{k8s:ns}/{k8s:sa}'
   countersign entry create -s k8s:cluster:main -s k8s:ns:ops -s k8s:sa:deployer --id spiffe://example.org/deployer --admin-role operator
   countersign entry create -s unix:user:postgres -s agent:label:role:db --id spiffe://example.org/db --x509-ttl 30m`,

@@ -275,6 +275,7 @@ func (w *consumerWorld) recipes(page string, places ...string) *consumerRecipes 
 	w.Must(os.Chmod(root, 0o755))
 	r := &consumerRecipes{w, page, string(text), map[string]string{
 		pageDomain: w.TrustDomain, pagePartnerDomain: partnerDomain, "/run/countersign/agent.sock": w.Node.Socket,
+		"k8s:cluster:main": "k8s:cluster:test",
 	}}
 	harness.DeclarePlaces(w.T, r.places)
 	for _, place := range places {

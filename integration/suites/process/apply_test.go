@@ -31,6 +31,7 @@ func TestApplyManual(t *testing.T) {
 	})
 	_, example, _ := strings.Cut(harness.TextOf(t, "../docs/admin/apply.md"), "```yaml\n")
 	example, _, _ = strings.Cut(example, "```")
+	example = strings.ReplaceAll(example, "k8s:cluster:main", "k8s:cluster:test")
 	if err := os.Mkdir(filepath.Dir(shop), 0o700); err != nil {
 		t.Fatal(err)
 	}
