@@ -16,26 +16,34 @@ func faultCount(title, about, expr string) panel {
 	})
 }
 
-// down is 1 for each target that does not answer, in the jobs that have had the gauge within a day. It goes by the job,
-// so that it also finds a target that has never answered, or not for a long time.
+// These patterns match the jobs of the chart and the manual. The name of a PodMonitor's job begins with a namespace.
+const (
+	memberJobs = "countersign|(.*/)?countersign-members[^/]*"
+	agentJobs  = "(.*/)?countersign-agent[^/]*"
+	proxyJobs  = "(.*/)?countersign-proxy[^/]*"
+)
+
+// down is 1 for each target that does not answer, in the jobs that match the pattern or have had the gauge within a
+// day. If none of a job's targets answers, only the job's name can tell what they are.
 //
 // The chart scrapes two ports of each proxy in one job. The named port is left out, because a dead proxy would count
 // twice, and because a healthy one rejects that scrape until Prometheus is among its readers.
-func down(gauge string) string {
-	return fmt.Sprintf(`(1 - (up{endpoint!="cs-proxy-named"} == 0 and on (job) max_over_time(%s[1d])))`, gauge)
+func down(jobs, gauge string) string {
+	ours := fmt.Sprintf("(up{job=~%q} or max_over_time(%s[1d]))", jobs, gauge)
+	return `(1 - (up{endpoint!="cs-proxy-named"} == 0 and on (job) ` + ours + "))"
 }
 
 // failingProcesses counts the agents or proxies that report 0 for the gauge, or are down.
-func failingProcesses(title, about, gauge string) panel {
+func failingProcesses(jobs, title, about, gauge string) panel {
 	return faultCount(title, about+" Includes those that do not answer Prometheus.",
-		fmt.Sprintf("sum(1 - %s or %s)", gauge, down(gauge)))
+		fmt.Sprintf("sum(1 - %s or %s)", gauge, down(jobs, gauge)))
 }
 
 // missingMembers has a result while Prometheus lacks the metrics of a member. Service discovery drops a deleted pod,
 // so the query also compares the members that answer with those that the cluster has.
 func missingMembers() string {
 	return "(max by (job) (sum without (role) (countersign_members)) - count by (job) (countersign_ready) > 0 or " +
-		down("countersign_ready") + ")"
+		down(memberJobs, "countersign_ready") + ")"
 }
 
 // memberFaults counts faults that members report. Some are known to only one member, or only to the leader, so a 0

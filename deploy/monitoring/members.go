@@ -45,7 +45,7 @@ func refusals() panel {
 func overview() board {
 	return board{"overview", "Overview", "Whether identity works, and where to look if not.", [][]panel{{
 		membersReady(), membersToSpare(), leaders(), needsCare(),
-		failingProcesses("Disconnected agents", "Their workloads keep their SVIDs until the SVIDs expire.",
+		failingProcesses(agentJobs, "Disconnected agents", "Their workloads keep their SVIDs until the SVIDs expire.",
 			"countersign_agent_connected"),
 		number("Next authority expiry", "Active authorities only. See: countersign authority list", duration,
 			"min("+activeEnd+") - time()", neutral()),

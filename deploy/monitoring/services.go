@@ -41,9 +41,10 @@ func edges() string {
 func services() board {
 	const named = " Scraped from the proxies' --metrics port."
 	return board{"services", "Service graph", "Who calls whom, and what is denied.", [][]panel{{
-		failingProcesses("Proxies not ready", "Proxies that lack an SVID or intentions, or are draining.",
+		failingProcesses(proxyJobs, "Proxies not ready", "Proxies that lack an SVID or intentions, or are draining.",
 			"countersign_proxy_ready"),
-		failingProcesses("Proxies without agent", "They use their last SVID and intentions until the SVID expires.",
+		failingProcesses(proxyJobs, "Proxies without agent",
+			"They use their last SVID and intentions until the SVID expires.",
 			"countersign_proxy_agent_connected"),
 		number("Open connections", "At inbound proxies.", count,
 			`sum(countersign_proxy_open_connections{direction="inbound"})`, neutral()),

@@ -105,7 +105,16 @@ func TestDashboardsInOutages(t *testing.T) {
 	w.targets["agents"] = append(w.targets["agents"], second.Health)
 	w.targets["proxies"] = append(w.targets["proxies"], w.scraper.Address) // both ports in one job, as in the chart
 	w.endpoints = map[string]string{w.scraper.Address: mesh.MetricsPortName}
-	w.watch("")
+
+	// Prometheus has no metric of these jobs, as after an outage of days, while other jobs of each kind are healthy.
+	w.watch("", "countersign-members-east", "countersign/countersign-agent", "countersign-proxy")
+	w.awaitColors("beside jobs that have never answered", map[string]string{
+		"Disconnected agents": "red", "Proxies not ready": "red", "Proxies without agent": "red",
+		"Needs attention": "red", "Members issuing": "green", "Leaders": "green", "Failure tolerance": "green",
+	}, false)
+
+	w.watch("", "countersign/another-product")
+	w.Eventually("the other product is down", func() error { return w.has("up == 0") })
 	w.awaitColors("while all is well", nil, true)
 
 	w.scraper.Kill()

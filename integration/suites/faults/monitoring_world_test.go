@@ -124,7 +124,8 @@ func (w *watchedWorld) addIssuance() {
 }
 
 // watch starts Prometheus with the rules, and waits until it has scraped every target.
-func (w *watchedWorld) watch(rules string) {
+// Each of the deadJobs gets one target that never answers.
+func (w *watchedWorld) watch(rules string, deadJobs ...string) {
 	dir := w.T.TempDir()
 	config := "global: {scrape_interval: 500ms, evaluation_interval: 500ms}\n" +
 		"rule_files: [rules.yaml]\nscrape_configs:\n"
@@ -136,6 +137,9 @@ func (w *watchedWorld) watch(rules string) {
 		}
 		config += fmt.Sprintf("- {job_name: %s, static_configs: [%s]}\n", job, strings.Join(groups, ", "))
 		want += len(addresses)
+	}
+	for _, job := range deadJobs {
+		config += fmt.Sprintf("- {job_name: %s, static_configs: [{targets: ['%s']}]}\n", job, harness.FreeAddress(w.T))
 	}
 	harness.WriteFile(w.T, filepath.Join(dir, "rules.yaml"), []byte(rules))
 	harness.WriteFile(w.T, filepath.Join(dir, "prometheus.yaml"), []byte(config))
