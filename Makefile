@@ -204,7 +204,7 @@ drill: ## The manual's procedures in random order, under real applications (root
 bench: ## Measure what docs/reference/benchmarks.md shows, and say what is short of its bar (BENCH="-only jwt -update")
 	$(GO) run ./integration/bench $(BENCH)
 
-scale: ## The worst day of 1,000 to 100,000 workloads, for docs/install/sizing.md (SCALE="-sizes 10000,1000000")
+scale: ## The worst day of 1,000 to 100,000 workloads, for the benchmarks and the sizing table (SCALE="-sizes 10000,1000000")
 	$(GO) run ./integration/bench scale $(SCALE)
 
 pgo: ## Renew cmd/release.pgo, the CPU profile by which a release is optimized (needs HAProxy, as bench does)

@@ -7,7 +7,7 @@
 //	go run ./integration/bench -only jwt -update  the same, and replaces these rows in the page
 //	go run ./integration/bench -quick             fewer and shorter samples
 //	go run ./integration/bench page               measures nothing, and writes the page from published.json
-//	go run ./integration/bench scale              distant members and the worst day, and writes into docs/install/sizing.md
+//	go run ./integration/bench scale              distant members and the worst day, for the page and the sizing guide
 //
 // If SPIRE_SERVER and SPIRE_AGENT name SPIRE's programs, the rows that compare with SPIRE measure it too. Those that
 // compare with Vault and Envoy need "integration/tools/install vault envoy".

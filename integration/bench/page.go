@@ -77,7 +77,7 @@ func (b *bench) publish(m machine) error {
 	if err := os.WriteFile(filepath.Join(b.root, publishedFile), append(data, '\n'), 0o644); err != nil {
 		return err
 	}
-	page, err := p.render(b.rows)
+	page, err := p.render(b.root, b.rows)
 	if err != nil {
 		return err
 	}
@@ -85,9 +85,14 @@ func (b *bench) publish(m machine) error {
 	return os.WriteFile(filepath.Join(b.root, pageFile), []byte(page), 0o644)
 }
 
-func (p published) render(rows []*row) (string, error) {
+// render returns the new page. It copies the parts that make scale wrote from the current page.
+func (p published) render(root string, rows []*row) (string, error) {
 	t, err := template.New(pageFile).Funcs(template.FuncMap{
 		"table": func(keys ...string) (string, error) { return p.table(rows, keys) },
+		"scale": func(name string) (string, error) {
+			_, part, _, err := cutPage(filepath.Join(root, pageFile), name)
+			return part, err
+		},
 	}).Parse(pageTemplate)
 	if err != nil {
 		return "", err

@@ -32,20 +32,20 @@ type regions struct {
 	lines     [][2]string            // of the table: what was measured, and the figure
 }
 
-// measureRegions runs a new cluster at each distance, and returns the generated part of docs/install/sizing.md.
-func (b *bench) measureRegions(ctx context.Context) (string, error) {
+// measureRegions runs a new cluster at each distance, and returns its part of pageFile.
+func (b *bench) measureRegions(ctx context.Context) ([]pagePart, error) {
 	var all []*regions
 	for _, roundTrip := range []time.Duration{0, 40 * time.Millisecond, 80 * time.Millisecond} {
 		b.say("members %v apart", roundTrip)
 		r := &regions{roundTrip: roundTrip, relays: map[string]*delayRelay{}}
 		if err := r.run(ctx, b); err != nil {
-			return "", fmt.Errorf("with members %v apart: %w", roundTrip, err)
+			return nil, fmt.Errorf("with members %v apart: %w", roundTrip, err)
 		}
 		all = append(all, r)
 	}
 	var part strings.Builder
 	regionsReport(&part, all, b.describe(ctx))
-	return part.String(), nil
+	return []pagePart{{pageFile, regionsPart, part.String()}}, nil
 }
 
 func regionsReport(w io.Writer, all []*regions, m machine) {

@@ -99,7 +99,7 @@ func (m machine) String() string {
 		m.took, m.load, m.steal)
 }
 
-// measuredOn is the sentence that ends a part of docs/install/sizing.md.
+// measuredOn is the sentence that names the machine in a part that make scale writes.
 func (m machine) measuredOn() string {
 	text := fmt.Sprintf("Machine: %s.", m.brief())
 	if m.steal >= busyHost {

@@ -8,7 +8,6 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"testing/fstest"
 	"time"
 
 	"countersign.io/countersign/integration/bench/gauge"
@@ -24,10 +23,7 @@ func wantText(t *testing.T, text string, present bool, parts ...string) {
 }
 
 func TestRunsReplaceTheirOwnRows(t *testing.T) {
-	root := t.TempDir()
-	if err := os.CopyFS(root, fstest.MapFS{pageFile: {}, publishedFile: {Data: []byte("{}")}}); err != nil {
-		t.Fatal(err)
-	}
+	root := copyOfPages(t)
 	run := func(cpu, only string, got map[string]float64) string {
 		b := &bench{rows: table(), results: map[string]*result{}, only: regexp.MustCompile(only), stderr: io.Discard}
 		b.root = root
@@ -57,10 +53,7 @@ func TestRunsReplaceTheirOwnRows(t *testing.T) {
 }
 
 func TestAMeasuredPeerGoesWithItsRun(t *testing.T) {
-	root := t.TempDir()
-	if err := os.CopyFS(root, fstest.MapFS{pageFile: {}, publishedFile: {Data: []byte("{}")}}); err != nil {
-		t.Fatal(err)
-	}
+	root := copyOfPages(t)
 	for _, peer := range []string{"SPIRE 9, same run: 7 us", ""} {
 		b := &bench{root: root, rows: table(), results: map[string]*result{}, only: regexp.MustCompile("jwt")}
 		b.stderr, b.result("jwt").peer = io.Discard, peer
@@ -101,7 +94,7 @@ func TestABusyHostIsToldAndExcusesNothing(t *testing.T) {
 
 func TestThePageShowsEachRowOnce(t *testing.T) {
 	p, err := readPublished("../..")
-	page, renderErr := p.render(table())
+	page, renderErr := p.render("../..", table())
 	text, readErr := os.ReadFile("../../" + pageFile)
 	if err := errors.Join(err, renderErr, readErr); err != nil {
 		t.Fatal(err)
@@ -121,7 +114,7 @@ func TestThePageShowsEachRowOnce(t *testing.T) {
 	if len(p.Rows) > 0 {
 		t.Errorf("%s has figures without a row: %v", publishedFile, p.Rows)
 	}
-	notes := regexp.MustCompile(`\b(moonshot|bars?|SHORT|host took|dirty|commit \w{7,})\b`)
+	notes := regexp.MustCompile(`\b(moonshot|bars?|SHORT|the host took|dirty|commit \w{7,})\b`)
 	if word := notes.FindString(page); word != "" {
 		t.Errorf("the page says %q, which belongs in the terminal", word)
 	}
@@ -142,7 +135,9 @@ func TestScaleReport(t *testing.T) {
 	noLimit := ""
 	report := func(days ...*outcome) string {
 		var w strings.Builder
-		scaleReport(&w, days, auditCost{256, 1024}, noLimit, machine{cores: 2})
+		for _, part := range scaleReport(days, auditCost{256, 1024}, noLimit, machine{cores: 2}) {
+			w.WriteString(part.text)
+		}
 		return w.String()
 	}
 	small := madeUpDay(1000, time.Second/20, 0)
@@ -190,22 +185,6 @@ func TestOnlyABoundGeneratorGetsAnotherTry(t *testing.T) {
 		return o
 	}); o.agents != 5000 {
 		t.Error("a day with an OOM kill was run again")
-	}
-}
-
-func TestReplaceGenerated(t *testing.T) {
-	text, err := os.ReadFile("../../docs/install/sizing.md")
-	file := filepath.Join(t.TempDir(), "page.md")
-	if err := errors.Join(err, os.WriteFile(file, text, 0o600), replaceGenerated(file, dayPart, "one\n"),
-		replaceGenerated(file, regionsPart, "two\n"), replaceGenerated(file, dayPart, "three\n")); err != nil {
-		t.Fatal(err)
-	}
-	text, _ = os.ReadFile(file)
-	wantText(t, string(text), true, "# Size the", generatedBegin(dayPart)+"\nthree\n\n"+generatedEnd,
-		generatedBegin(regionsPart)+"\ntwo\n\n"+generatedEnd, "## What breaks first")
-	err = os.WriteFile(file, []byte(generatedBegin(dayPart)), 0o600)
-	if err != nil || replaceGenerated(file, dayPart, "") == nil {
-		t.Errorf("a page without its end mark was written: %v", err)
 	}
 }
 

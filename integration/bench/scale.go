@@ -7,7 +7,6 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"path/filepath"
 	"runtime"
 	"runtime/debug"
 	"slices"
@@ -25,9 +24,10 @@ const (
 	chartMemory = 1024
 )
 
-const sizingFile = "docs/install/sizing.md"
+// The day also yields the sizing table, which has its own marks in the sizing guide.
+const sizingFile, sizingPart = "docs/install/sizing.md", "sizing"
 
-// The parts of make scale. Each has its own marks in sizingFile.
+// The parts of make scale. Each has its own marks in pageFile.
 const regionsPart, dayPart = "regions", "day"
 
 // startPart is the beginning of the day. It runs only when asked for, and is not published.
@@ -44,7 +44,7 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	most := flags.Int("agents", fleetAgents, "the most agents of a day; fewer carry more workloads each")
 	memory := flags.Int("memory", chartMemory, "each member's memory limit during the day, in `MiB`; 0: none. "+
 		"If no cgroup can be made, the default gives way to none, and any other limit is an error")
-	update := flags.Bool("update", false, "write what was run into "+sizingFile+", as a run without flags does")
+	update := flags.Bool("update", false, "write what was run into the manual, as a run without flags does")
 	flags.StringVar(&b.bin, "bin", "", "the `folder` of a countersign that is built already")
 	if err := flags.Parse(args); err != nil {
 		return 2
@@ -77,18 +77,21 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	}
 	for _, part := range []struct {
 		name string
-		run  func(context.Context) (text string, err error)
+		run  func(context.Context) ([]pagePart, error)
 	}{
 		{regionsPart, b.measureRegions},
-		{dayPart, func(ctx context.Context) (string, error) { return b.measureDays(ctx, plan) }},
+		{dayPart, func(ctx context.Context) ([]pagePart, error) { return b.measureDays(ctx, plan) }},
 	} {
 		if *only != "" && *only != part.name || ctx.Err() != nil {
 			continue
 		}
-		text, partErr := part.run(ctx)
-		fmt.Fprintf(b.stdout, "\n%s", text)
-		if err = errors.Join(err, partErr); text != "" && (*update || len(given) == 0) {
-			err = errors.Join(err, replaceGenerated(filepath.Join(b.root, sizingFile), part.name, text))
+		results, partErr := part.run(ctx)
+		err = errors.Join(err, partErr)
+		for _, result := range results {
+			fmt.Fprintf(b.stdout, "\n%s", result.text)
+			if *update || len(given) == 0 {
+				err = errors.Join(err, result.write(b.root))
+			}
 		}
 	}
 	return exit(b.stderr, cmp.Or(err, ctx.Err()))
@@ -133,12 +136,12 @@ func (p *dayPlan) limitMemory(limit int) error {
 	return nil
 }
 
-// measureDays runs the worst day at each size, and returns the generated part of sizingFile. That names a larger
-// size that failed, and is empty if the first one did.
-func (b *bench) measureDays(ctx context.Context, plan dayPlan) (string, error) {
+// measureDays runs the worst day at each size, and returns its parts of the manual. They name a larger
+// size that failed, and there are none if the first one did.
+func (b *bench) measureDays(ctx context.Context, plan dayPlan) ([]pagePart, error) {
 	audit, err := b.measureAuditCost(ctx)
 	if err != nil {
-		return "", err
+		return nil, err
 	}
 	// Thousands of agents share this process. Its CPU time is scarcer than its memory.
 	debug.SetGCPercent(300)
@@ -163,15 +166,14 @@ func (b *bench) measureDays(ctx context.Context, plan dayPlan) (string, error) {
 		}
 	}
 	if err := cmp.Or(ctx.Err(), days[0].err); err != nil {
-		return "", err
+		return nil, err
 	}
-	var part strings.Builder
-	scaleReport(&part, days, audit, plan.noLimit, b.describe(ctx))
+	parts := scaleReport(days, audit, plan.noLimit, b.describe(ctx))
 	last := days[len(days)-1]
 	for _, line := range last.verdicts() {
 		b.say("%s", line)
 	}
-	return part.String(), last.err
+	return parts, last.err
 }
 
 // verdicts compares a day of 100,000 workloads on 5,000 agents with its bars. Only the terminal shows those.
@@ -235,25 +237,4 @@ func availableMemory() float64 {
 		return 1 << 30 // unknown, so no size is left out
 	}
 	return kib / 1024
-}
-
-const generatedEnd = "<!-- End of what make scale writes. -->\n"
-
-func generatedBegin(part string) string {
-	return "<!-- Written by make scale (" + part + "); do not edit from here to the end mark. -->\n"
-}
-
-// replaceGenerated replaces the text between the marks of one part of a page.
-func replaceGenerated(path, part, text string) error {
-	begin := generatedBegin(part)
-	page, err := os.ReadFile(path)
-	if err != nil {
-		return fmt.Errorf("writing the results: %w", err)
-	}
-	head, rest, _ := strings.Cut(string(page), begin)
-	_, tail, ok := strings.Cut(rest, generatedEnd)
-	if !ok {
-		return fmt.Errorf("writing the results: %s lacks the lines %q and %q", path, begin, generatedEnd)
-	}
-	return os.WriteFile(path, []byte(head+begin+"\n"+text+"\n"+generatedEnd+tail), 0o644)
 }

@@ -65,12 +65,14 @@ func tableHead(w io.Writer, cells ...string) {
 	tableRow(w, slices.Repeat([]string{"---"}, len(cells))...)
 }
 
-// scaleReport writes the day's part of sizingFile. The first day has succeeded, and only the last may have failed.
-// noLimit is the reason if the members had no memory limit.
-func scaleReport(w io.Writer, days []*outcome, audit auditCost, noLimit string, m machine) {
+// scaleReport returns the day's measurements and the sizing table. The first day has succeeded, and only the last
+// may have failed. noLimit is the reason if the members had no memory limit.
+func scaleReport(days []*outcome, audit auditCost, noLimit string, m machine) []pagePart {
 	whole := slices.DeleteFunc(slices.Clone(days), func(o *outcome) bool { return o.err != nil })
-	sizing(w, whole, audit)
-	fmt.Fprintf(w, "\n## The worst day, measured\n\n%s\n", m.measuredOn())
+	largest := figure(float64(whole[len(whole)-1].workloads))
+
+	w := new(strings.Builder)
+	fmt.Fprintln(w, m.measuredOn())
 	if noLimit != "" {
 		fmt.Fprintf(w, "**The members had no memory limit**, because %s.\n\n", noLimit)
 	} else {
@@ -78,7 +80,7 @@ func scaleReport(w io.Writer, days []*outcome, audit auditCost, noLimit string, 
 			mib(days[0].limit))
 	}
 	dayTable(w, whole, m.cores)
-	fmt.Fprintf(w, "**Nothing was lost** up to %s workloads.\n", figure(float64(whole[len(whole)-1].workloads)))
+	fmt.Fprintf(w, "**Nothing was lost** up to %s workloads.\n", largest)
 	for _, o := range days {
 		size := figure(float64(o.workloads))
 		if o.err != nil {
@@ -93,6 +95,12 @@ func scaleReport(w io.Writer, days []*outcome, audit auditCost, noLimit string, 
 			fmt.Fprintf(w, "\nAt %s workloads: %s.\n", size, n)
 		}
 	}
+	fmt.Fprintf(w, "\nIn the sizing table, memory and state are measured.\nCores are computed from the costs at %s "+
+		"workloads, and the audit log from %s bytes per renewal with compression.\n", largest, figure(audit.compressed))
+
+	var guide strings.Builder
+	sizing(&guide, whole, audit)
+	return []pagePart{{pageFile, dayPart, w.String()}, {sizingFile, sizingPart, guide.String()}}
 }
 
 // dayTable shows each step at each size, and whether its cost grows more than the workloads.
@@ -184,19 +192,18 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 // sizing computes what one of three members needs, at the sizes that were run and at larger ones.
 func sizing(w io.Writer, days []*outcome, audit auditCost) {
 	top := days[len(days)-1]
-	fmt.Fprintf(w, "## Sizing\n\nThe figures are for **each of three members**, so that two can carry the fleet, "+
-		"and for SVIDs of one hour.\nMemory and state are measured. Cores are computed from the costs at %s "+
-		"workloads, on a machine where a P-256\nsignature took %.0f us. The audit log is computed from "+
-		"%s bytes per renewal with compression;\n"+
-		"plain files need %.1f times as much.\n\n",
-		figure(float64(top.workloads)), top.step("steady").signature, figure(audit.compressed),
-		audit.plain/audit.compressed)
+	fmt.Fprintf(w, "The figures are for **each of three members**, so that two can carry the fleet, "+
+		"and for SVIDs of one hour.\nThe cores are those of a machine where a P-256 signature takes %.0f us, "+
+		"and those for a start include the steady load.\n"+
+		"The audit log is compressed; plain files need %.1f times as much.\n\n",
+		top.step("steady").signature, audit.plain/audit.compressed)
 	tableHead(w, "workloads", "cores, steady", "cores to start all in a minute", "peak memory", "disk for state",
 		"audit log for 90 days")
 	row := func(name string, workloads int, rest, memory, disk float64) {
 		share, renewals := float64(workloads)/float64(top.workloads), float64(workloads)/(time.Hour/2).Seconds()
 		steady := (rest + renewals*top.perRenewal().Seconds()) / 2
-		start := top.step("start").members.Seconds() * share / 60 / 2
+		// The guide uses these as the CPU request and limit. A small fleet's start alone costs less than the request.
+		start := steady + top.step("start").members.Seconds()*share/60/2
 		tableRow(w, name, figure(max(steady, 0.01)), figure(max(start, 0.01)), mib(memory), mib(disk),
 			mib(renewals*90*86400*audit.compressed/3/(1<<20)))
 	}

@@ -36,7 +36,7 @@ func ManualDuties() []Duty {
 		of("TestRelease", "docs/install/linux.md", "", "#Verify a release"),
 		of("TestRelease", "docs/install/kubernetes-options.md", "", "#From a release"),
 		of("TestManualSuites", "README.md", "", "make test"),
-		of("TestManualSuites", "docs/install/sizing.md", "", "make scale"),
+		of("TestManualSuites", "docs/reference/benchmarks.md", "", "make scale"),
 		of("TestPackage", "docs/install/linux.md", "", "systemctl "),
 		of("TestPackage", "docs/operate/cluster.md", "", "systemctl "),
 		of("TestPackage", "docs/operate/upgrade.md", "", "systemctl "),
