@@ -24,6 +24,7 @@ const searches = {
   "SSO": "admin/login",
   "audit": "admin/audit",
   "replace dead server": "operate/cluster",
+  "all members are down": "fix/members-down",
   "memory disk": "install/sizing",
   "workload gets no certificate": "fix/troubleshooting",
   "Grafana": "operate/monitoring",
@@ -63,6 +64,10 @@ async function trySite(page, site) {
   await page.waitForURL(`${site}docs/operate/backup.html`);
   const restore = page.locator("pre", { hasText: "countersign backup restore" });
   assert.ok(await restore.count(), "the command for a restore is not shown as code");
+
+  await sidebar.getByText("Fix", { exact: true }).first().click();
+  await sidebar.getByRole("link", { name: "When all members are down" }).click();
+  await page.getByRole("heading", { name: "When all members are down" }).waitFor();
 
   const missed = [];
   for (const [words, want] of Object.entries(searches)) {
