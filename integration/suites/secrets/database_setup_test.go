@@ -141,11 +141,44 @@ func worksWithAnEventTrigger(w *harness.DBWorld) {
 	w.MustAdmin("entry", "delete", entry)
 	w.Ended(l, session)
 
-	// A login that will own objects needs default privileges, and no statement sets those without the trigger.
+	// A login that will own objects does without default privileges, unless that would give PUBLIC more.
 	owning := w.Db.Add("shop", "--group", "app", "--ca-file", "", "--no-tls", "--replace", "--act-as-group=false")
+	w.Db.Ask(root, "ALTER DEFAULT PRIVILEGES FOR ROLE app REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
 	w.Refuses("public.note()", owning...)
-	w.Db.Ask(root, "ALTER FUNCTION note SET search_path = public, pg_temp")
-	w.MustAdmin(owning...)
+	w.Db.Ask(root, "ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT EXECUTE ON FUNCTIONS TO PUBLIC")
+	migratesAsItself(w, root, "4", true)
+
+	// This trigger lets a login get default privileges, but would keep it from being dropped.
+	w.Db.Ask(root, `ALTER FUNCTION note SET search_path = public, pg_temp;
+		CREATE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no drops'; END $$;
+		CREATE EVENT TRIGGER forbid ON sql_drop EXECUTE FUNCTION forbid()`)
+	migratesAsItself(w, root, "5", true)
+
+	w.Db.Ask(root, "DROP EVENT TRIGGER forbid")
+	migratesAsItself(w, root, "6", false)
+}
+
+// migratesAsItself adds the database without --act-as-group, and follows a login that creates a table to its end.
+func migratesAsItself(w *harness.DBWorld, root harness.SQLSession, workload string, triggerFails bool) {
+	out := addShop(w, "--replace", "--act-as-group=false", "-o", "json")
+	if strings.Contains(out, "event trigger fails") != triggerFails {
+		w.T.Errorf("database add printed %s, want a warning of the trigger: %t", out, triggerFails)
+	}
+
+	entry, table := w.Entry(workload), "migrated"+workload
+	l, session := w.Login("shop", workload)
+	lacksDefaults := w.Db.Ask(root,
+		"SELECT (count(*) = 0)::text FROM pg_default_acl WHERE defaclrole = '"+l.Username+"'::regrole")
+	if lacksDefaults != fmt.Sprint(triggerFails) {
+		w.T.Errorf("the login lacks default privileges: %s, want %t", lacksDefaults, triggerFails)
+	}
+	w.Db.Ask(session, "CREATE TABLE "+table+" (id serial); GRANT SELECT ON "+table+" TO pg_monitor")
+
+	w.MustAdmin("entry", "delete", entry)
+	w.Ended(l, session)
+	if got := w.Db.Ask(root, "SELECT has_table_privilege('app', '"+table+"', 'INSERT')"); got != "t" {
+		w.T.Errorf("the group may write the dropped login's table: %s, want t", got)
+	}
 }
 
 func adviceCorrectsTheSetUp(w *harness.DBWorld) {

@@ -399,7 +399,18 @@ func (p *postgres) disown(ctx context.Context, user string, first []string, last
 	if err := p.handOverObjects(ctx, user, first...); err != nil {
 		return err
 	}
-	disowning := []string{p.reassignment(user), "DROP OWNED BY " + pgQuote(user)}
+
+	// Unlike the handover, DROP OWNED runs event triggers, so it is left out if it has nothing to remove.
+	remains, err := p.finds(ctx, `SELECT 1 FROM pg_shdepend WHERE refclassid = 'pg_authid'::regclass
+		AND refobjid = (SELECT oid FROM pg_roles WHERE rolname = $1)
+		AND dbid IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())) LIMIT 1`, user)
+	if err != nil {
+		return err
+	}
+	disowning := []string{p.reassignment(user)}
+	if remains {
+		disowning = append(disowning, "DROP OWNED BY "+pgQuote(user))
+	}
 	return p.exec(ctx, slices.Concat(first, disowning, last)...)
 }
 

@@ -24,12 +24,33 @@ func (p *postgres) needsSharing(ctx context.Context) (bool, error) {
 }
 
 // sharing returns the statements after which a login's new objects have the privileges that they would have if the
-// group had created them: all for the group, and the group's default privileges for others.
+// group had created them: all for the group, and the group's default privileges for others. It returns none if an event
+// trigger would make them fail.
 func (p *postgres) sharing(ctx context.Context, user string) ([]string, error) {
+	clauses, err := p.sharingClauses(ctx)
+	if err != nil {
+		return nil, err
+	}
+	blocked, err := p.trySharing(ctx, clauses)
+	if err != nil {
+		return nil, err
+	}
+	if blocked == nil {
+		return alteringDefaults(user, clauses), nil
+	}
+
+	if restricts, err := p.groupRestrictsPublic(ctx); !restricts {
+		return nil, err
+	}
+	return nil, fmt.Errorf("cannot copy the group's default privileges, which restrict PUBLIC: %w", blocked)
+}
+
+// sharingClauses returns what follows ALTER DEFAULT PRIVILEGES in each of those statements.
+func (p *postgres) sharingClauses(ctx context.Context) ([]string, error) {
 	if needed, err := p.needsSharing(ctx); !needed {
 		return nil, err
 	}
-	clauses, err := p.column(ctx, `WITH
+	return p.column(ctx, `WITH
 		kinds(type, kind) AS (VALUES ('r', 'TABLES'), ('S', 'SEQUENCES'), ('f', 'FUNCTIONS'), ('T', 'TYPES'),
 			('n', 'SCHEMAS')
 			UNION ALL SELECT 'L', 'LARGE OBJECTS' WHERE current_setting('server_version_num')::int >= 180000),
@@ -42,10 +63,13 @@ func (p *postgres) sharing(ctx context.Context, user string) ([]string, error) {
 			CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
 			CASE WHEN is_grantable THEN ' WITH GRANT OPTION' END), 3 FROM defaults, aclexplode(defaclacl)
 		ORDER BY 2`, p.target.Group)
-	for i, clause := range clauses {
-		clauses[i] = "ALTER DEFAULT PRIVILEGES FOR ROLE " + pgQuote(user) + " " + clause
+}
+
+func alteringDefaults(user string, clauses []string) (statements []string) {
+	for _, clause := range clauses {
+		statements = append(statements, "ALTER DEFAULT PRIVILEGES FOR ROLE "+pgQuote(user)+" "+clause)
 	}
-	return clauses, err
+	return statements
 }
 
 // attributes returns the options of CREATE ROLE that copy the group's CREATEDB and BYPASSRLS, which are not inherited.

@@ -13,7 +13,7 @@ const MaintenanceDatabase = "postgres"
 func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 	for _, advise := range []func(context.Context) (*Advice, error){
 		p.adviseOnConnections, p.adviseOnDatabaseLimit, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations,
-		p.adviseOnReplicas, p.adviseOnLargeObjects, p.adviseOnDroppedRoles,
+		p.adviseOnReplicas, p.adviseOnLargeObjects, p.adviseOnDroppedRoles, p.adviseOnEventTriggers,
 	} {
 		advice, err := advise(ctx)
 		if err != nil {
