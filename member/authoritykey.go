@@ -44,9 +44,9 @@ func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) 
 			return nil, "", fmt.Errorf("opening ca.key: %w", err)
 		}
 		if m.store.Level() < featurelevel.ExactKeyURI {
-			return watchedSigner{key.Signer, &m.keyCalls}, uri, nil // pinKeys follows
+			return watchedSigner{key.Signer, &m.keyCalls, &m.probes}, uri, nil // pinKeys follows
 		}
-		return watchedSigner{key.Signer, &m.keyCalls}, key.URI, nil
+		return watchedSigner{key.Signer, &m.keyCalls, &m.probes}, key.URI, nil
 	}
 }
 
@@ -104,7 +104,7 @@ func (m *member) openExternalKey(a identity.Authority) (crypto.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return watchedSigner{key.Signer, &m.keyCalls}, nil
+	return watchedSigner{key.Signer, &m.keyCalls, &m.probes}, nil
 }
 
 func (m *member) findExternalKey(ctx context.Context, a *identity.Authority) (*kmskey.Key, error) {

@@ -65,6 +65,9 @@ func (m *member) backUpRevocations(ctx context.Context) {
 // saveBackup writes a backup of this member's state as of now.
 func (m *member) saveBackup(ctx context.Context, w io.Writer) error {
 	_, err := m.writeBackup(ctx, w)
+	if err == nil {
+		m.probes.Accepted(backupKeyID())
+	}
 	return err
 }
 

@@ -6,6 +6,7 @@ import (
 	"io"
 	"time"
 
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/telemetry/stall"
 )
 
@@ -32,10 +33,15 @@ func (m *member) stalls() (out []string) {
 // watchedSigner is a key in an HSM or a KMS whose calls are monitored.
 type watchedSigner struct {
 	crypto.Signer
-	calls *stall.Monitor
+	calls  *stall.Monitor
+	probes *probe.Monitor
 }
 
 func (s watchedSigner) Sign(random io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, error) {
 	defer s.calls.Begin(callToCAKey)()
-	return s.Signer.Sign(random, digest, opts)
+	signature, err := s.Signer.Sign(random, digest, opts)
+	if err == nil {
+		s.probes.Accepted(caKeyID())
+	}
+	return signature, err
 }

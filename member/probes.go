@@ -4,14 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"os"
+	"net"
 	"path/filepath"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/cloudauth"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/member/backups"
@@ -23,6 +23,7 @@ import (
 // This file lists the outside dependencies that a member's settings name. Package server adds those of the records.
 
 func sealKeyID() probe.ID   { return probe.ID{Kind: probe.SealKey, Name: "seal.key"} }
+func caKeyID() probe.ID     { return probe.ID{Kind: probe.CAKey, Name: "ca.key"} }
 func backupDirID() probe.ID { return probe.ID{Kind: probe.Backup, Name: "backup.dir"} }
 func backupKeyID() probe.ID { return probe.ID{Kind: probe.Backup, Name: "backup.key"} }
 func collectorID() probe.ID { return probe.ID{Kind: probe.AuditCollector, Name: "audit.syslog"} }
@@ -39,34 +40,32 @@ func (m *member) dependencies() []probe.Dependency {
 	c := m.c
 	all := []probe.Dependency{{
 		ID: sealKeyID(), Local: isKeyFile(c.Seal.Key), Try: m.trySealKey,
-		Version: fileVersions(pinFile(c.Seal.Key)) + vaultVersion(c.Seal.Vault),
+		Version: m.sealKeyVersion(),
 	}}
 	if c.CA.Key != "" {
-		version := fileVersions(pinFile(c.CA.Key))
+		version := keyVersion(c.CA.Key)
 		for _, a := range m.signingAuthorities() {
 			version += a.ID
 		}
-		all = append(all, probe.Dependency{
-			ID: probe.ID{Kind: probe.CAKey, Name: "ca.key"}, Version: version, Try: m.tryCAKeys,
-		})
+		all = append(all, probe.Dependency{ID: caKeyID(), Version: version, Try: m.tryCAKeys})
 	}
 	if m.backups != nil {
 		all = append(all, probe.Dependency{
 			ID: backupDirID(), Local: !config.IsBucket(c.Backup.Dir),
 			Try:     m.beforeBackup(m.tryBackupDir),
-			Version: fileVersions(c.Backup.CredentialsFile, c.Backup.CAFile),
+			Version: probe.FileVersions(c.Backup.CredentialsFile, c.Backup.CAFile),
 		})
 	}
 	if m.backups != nil && c.Backup.Key != c.Seal.Key {
 		all = append(all, probe.Dependency{
 			ID: backupKeyID(), Local: isKeyFile(c.Backup.Key),
-			Version: fileVersions(pinFile(c.Backup.Key)) + vaultVersion(c.Seal.Vault),
+			Version: keyVersion(c.Backup.Key) + vaultVersion(c.Seal.Vault),
 			Try:     m.beforeBackup(m.tryBackupKey),
 		})
 	}
 	if s := c.Audit.Syslog; s != nil {
 		all = append(all, probe.Dependency{
-			ID: collectorID(), Version: fileVersions(s.CAFile, s.CertFile, s.KeyFile), Try: m.tryCollector,
+			ID: collectorID(), Version: probe.FileVersions(s.CAFile, s.CertFile, s.KeyFile), Try: m.tryCollector,
 		})
 	}
 	return all
@@ -77,9 +76,11 @@ func (m *member) upstreamDependency() probe.UpstreamCA {
 	switch u := m.c.CA.Upstream; {
 	case u.Disk != nil:
 		d.Local = filepath.IsAbs(u.Disk.KeyFile)
-		d.Version = fileVersions(u.Disk.CertFile, u.Disk.RootsFile, pinFile(u.Disk.KeyFile))
+		d.Version = probe.FileVersions(u.Disk.CertFile, u.Disk.RootsFile) + keyVersion(u.Disk.KeyFile)
 	case u.Vault != nil:
 		d.Version = vaultVersion(&u.Vault.Vault)
+	case u.Google != nil:
+		d.Version = probe.FileVersions(cloudauth.GoogleFile(u.Google.Credentials))
 	}
 	return d
 }
@@ -133,7 +134,16 @@ func (m *member) tryCollector(ctx context.Context) error {
 		return err
 	}
 	defer sink.Close()
-	return sink.Write(ctx, nil)
+	return markRejectedCertificate(sink.Write(ctx, nil))
+}
+
+// markRejectedCertificate marks a peer's TLS alert about our certificate. crypto/tls exports only the alert's text.
+func markRejectedCertificate(err error) error {
+	alert, ok := errors.AsType[*net.OpError](err)
+	if ok && alert.Op == "remote error" && strings.Contains(alert.Err.Error(), "certificate") {
+		return probe.Rejected.On(err)
+	}
+	return err
 }
 
 // collectorUsed receives the outcomes of the audit log's own connection.
@@ -141,7 +151,7 @@ func (m *member) collectorUsed(ctx context.Context, err error) {
 	if a := m.c.Audit; a.Syslog.Required || a.File.Off {
 		err = probe.Reported.On(err)
 	}
-	m.probes.Used(ctx, collectorID(), err)
+	m.probes.Used(ctx, collectorID(), markRejectedCertificate(err))
 }
 
 // namesCollector reports whether a problem of the audit log is about the collector. Each names its sink's setting.
@@ -168,24 +178,29 @@ func pinFile(uri string) string {
 	return u.PINSource
 }
 
+// keyVersion follows the files with the PIN or the cloud credentials of a key.
+func keyVersion(uri string) string {
+	return probe.FileVersions(append(cloudauth.Files(uri), pinFile(uri))...)
+}
+
+// sealKeyVersion also follows the keyring if the key is in a cloud, whose credentials may be in no file. A new keyring
+// shows that a real use of the key has succeeded.
+func (m *member) sealKeyVersion() string {
+	version := keyVersion(m.c.Seal.Key) + vaultVersion(m.c.Seal.Vault)
+	if cloudauth.Files(m.c.Seal.Key) != nil {
+		version += probe.FileVersions(m.data.File("keyring"))
+	}
+	return version
+}
+
 func vaultVersion(v *config.Vault) string {
 	switch {
 	case v == nil:
 		return ""
 	case v.AppRole != nil:
-		return fileVersions(v.CAFile, v.AppRole.SecretIDFile)
+		return probe.FileVersions(v.CAFile, v.AppRole.SecretIDFile)
 	case v.Kubernetes != nil:
-		return fileVersions(v.CAFile, sealkey.VaultConfig(v).Kubernetes.TokenPath)
+		return probe.FileVersions(v.CAFile, sealkey.VaultConfig(v).Kubernetes.TokenPath)
 	}
-	return fileVersions(v.CAFile, v.TokenFile)
-}
-
-// fileVersions returns a text that changes with the files, so that a check after a repair does not wait for a backoff.
-func fileVersions(paths ...string) (version string) {
-	for _, path := range paths {
-		if file, err := os.Stat(path); err == nil {
-			version += fmt.Sprintln(path, file.ModTime().UnixNano(), file.Size(), file.Mode())
-		}
-	}
-	return version
+	return probe.FileVersions(v.CAFile, v.TokenFile)
 }

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/cloudauth"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/task/probe"
@@ -22,11 +23,16 @@ import (
 	"countersign.io/countersign/seal"
 )
 
-// probedKeys holds what the probes of keys reuse, because opening a key in a KMS creates a client and logs in.
+// probedKeys holds what the probes of keys reuse, because opening a key in a KMS creates a client and logs in. A
+// cloud's client reads its credentials only once, so the probes discard it after a rejection.
 type probedKeys struct {
 	loggingIn sync.Mutex // held while a probe uses a PIN
 	backup    seal.KEK   // only tryBackupKey uses it
 	signers   sync.Map   // the last *kmskey.Key that was opened, by the URI that was asked for
+
+	// Only trySealKey uses these. Once the member's own client has been rejected, seal takes its place.
+	sealRejected bool
+	seal         seal.KEK
 }
 
 // loginOf names the token and the PIN file of a key in an HSM. Several keys often share one token, which counts their
@@ -56,8 +62,13 @@ func (m *member) withPIN(uri string, try func() error) error {
 
 // trySealKey decrypts the keyring as the next start will.
 func (m *member) trySealKey(ctx context.Context) error {
-	err := m.withPIN(m.c.Seal.Key, func() error { return m.data.CheckKeyring(ctx) })
+	err := m.withPIN(m.c.Seal.Key, func() error { return m.checkKeyring(ctx) })
 	switch {
+	case cloudauth.Rejected(err):
+		m.probed.sealRejected, m.probed.seal = true, nil
+		// The outer error has the advice for a lost key.
+		return probe.Rejected.On(fmt.Errorf("the cloud rejects this member's credentials: %w",
+			cmp.Or(errors.Unwrap(err), err)))
 	case errors.Is(err, vault.ErrLimited):
 		return probe.NotVerified.On(vault.ErrLimited)
 	case errors.Is(err, seal.ErrOpen) && !isKeyFile(m.c.Seal.Key):
@@ -65,6 +76,22 @@ func (m *member) trySealKey(ctx context.Context) error {
 		return fmt.Errorf("%w. If an old version of the key was retired, run \"countersign seal rewrap\" on each "+
 			"affected member, and then save a new backup", cmp.Or(errors.Unwrap(err), err))
 	}
+	return err
+}
+
+func (m *member) checkKeyring(ctx context.Context) error {
+	if !m.probed.sealRejected {
+		return m.data.CheckKeyring(ctx)
+	}
+
+	if m.probed.seal == nil {
+		kek, err := seal.OpenKEK(ctx, m.c.Seal.Key, seal.Options{MustExist: true})
+		if err != nil {
+			return err
+		}
+		m.probed.seal = kek
+	}
+	_, _, err := seal.LoadKeyring(ctx, m.data.File("keyring"), m.probed.seal, m.td)
 	return err
 }
 
@@ -86,6 +113,10 @@ func (m *member) tryBackupKey(ctx context.Context) error {
 		_, err := m.probed.backup.Wrap(ctx, make([]byte, 32), []byte("countersign/1|"+m.c.TrustDomain+"|trial"))
 		return err
 	})
+	if cloudauth.Rejected(err) {
+		m.probed.backup = nil
+		err = probe.Rejected.On(err)
+	}
 
 	missing := errors.Is(err, probe.NotVerified) && !errors.Is(err, vault.ErrLimited)
 	switch {
@@ -178,5 +209,9 @@ func (m *member) trySigner(ctx context.Context, uri string, public crypto.Public
 		}
 		return nil
 	})
+	if cloudauth.Rejected(err) || errors.Is(err, probe.Rejected) {
+		m.probed.signers.Delete(uri)
+		return nil, probe.Rejected.On(err)
+	}
 	return key, err
 }

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/server/authority"
 )
@@ -70,6 +71,9 @@ func (m *member) openUpstreamKey(ctx context.Context, uri string, public crypto.
 	key, err := m.openSigner(ctx, uri, public)
 	if err != nil {
 		return nil, err
+	}
+	if !probe.Active(ctx) {
+		m.probes.Accepted(probe.UpstreamID())
 	}
 	return key.Signer, nil
 }

@@ -65,6 +65,8 @@ type apiServer struct {
 	reviewFailed atomic.Pointer[time.Time]
 	// refusedSince is when the present run of 401s began. It is nil after any other answer.
 	refusedSince atomic.Pointer[time.Time]
+	// recoveries counts the runs of 401s that have ended.
+	recoveries atomic.Uint64
 
 	clientMu sync.Mutex // guards the next three fields; held while the kubeconfig is read, which may be slow
 	current  *apiClient
@@ -122,11 +124,13 @@ func (a *apiServer) client() (*apiClient, error) {
 		return nil, fault
 	}
 	a.tried = now
+	a.endRefusal() // it concerned the previous kubeconfig
 	c, err := newAPIClient(a.kubeconfig)
 	if err != nil {
 		a.current = nil
 		return nil, a.setFault(fmt.Errorf("%w: Kubernetes cluster %q: %v", identity.ErrUnavailable, a.cluster, err))
 	}
+	c.http.Transport = noteAnswers{c.http.Transport, a.noteAnswer}
 	a.current, a.file = c, file
 	return c, a.setFault(nil)
 }

@@ -82,7 +82,7 @@ func (a *apiServer) noteAnswer(status int) {
 	if status == http.StatusUnauthorized {
 		a.refusedSince.CompareAndSwap(nil, new(a.cfg.Now()))
 	} else {
-		a.refusedSince.Store(nil)
+		a.endRefusal()
 	}
 }
 

@@ -3,10 +3,13 @@ package kube
 import (
 	"errors"
 	"fmt"
+	"net/http"
+	"os"
 	"strings"
 	"testing"
 	"time"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 )
 
@@ -48,5 +51,44 @@ func TestProbeDoesNotDelayANewKey(t *testing.T) {
 	c.add(time.Minute)
 	if err := r.ProbeCluster(t.Context(), "home", nil); !strings.Contains(fmt.Sprint(err), "not a JWKS") {
 		t.Errorf("got %v, want the broken endpoint", err)
+	}
+}
+
+func TestProbeOfARejectedKubeconfig(t *testing.T) {
+	c, api := newClock(), newFakeAPI(t)
+	r, path := newRig(t, c.now), api.kubeconfig(t)
+	signer := newIssuer(t, "k1", c.now)
+	k := offline("home", jwksOf(t, signer))
+	k.Kubeconfig, k.TokenReview = path, true
+	r.set(t, k)
+	api.setReview(agree)
+	probeWith := func(code int) (version string) {
+		api.setRefuse("rights", code)
+		err := r.ProbeCluster(t.Context(), "home", nil)
+		if !errors.Is(err, identity.ErrUnavailable) ||
+			errors.Is(err, probe.Rejected) != (code == http.StatusUnauthorized) {
+			t.Fatalf("HTTP %d gives %v, want a failure, and a rejection only for 401", code, err)
+		}
+		return r.CredentialVersion("home")
+	}
+
+	before := probeWith(http.StatusInternalServerError)
+	if probeWith(http.StatusUnauthorized) != before {
+		t.Error("the rejection changed the version, so the probe would not pause")
+	}
+
+	if _, err := r.Verify(t.Context(), signer.token(t)); err != nil {
+		t.Fatalf("real work fails during the pause: %v", err)
+	}
+	if r.CredentialVersion("home") == before {
+		t.Error("an accepted request left the version as it was, so the warning would stay")
+	}
+
+	before = probeWith(http.StatusUnauthorized)
+	if err := os.Chtimes(path, time.Time{}, time.Unix(1, 0)); err != nil {
+		t.Fatal(err)
+	}
+	if r.CredentialVersion("home") == before {
+		t.Error("a new kubeconfig left the version as it was, so the warning would stay")
 	}
 }

@@ -235,6 +235,16 @@ func (m *Monitor) Used(ctx context.Context, id ID, err error) {
 // out of date.
 func (m *Monitor) Retry(id ID) { m.with(id, (*entry).request) }
 
+// Accepted says that a real use has got past authentication. That ends the pause after a rejection, and otherwise does
+// nothing. It is for a use that shows less than Used requires.
+func (m *Monitor) Accepted(id ID) {
+	m.with(id, func(e *entry) {
+		if errors.Is(e.result.Err, Rejected) {
+			e.request()
+		}
+	})
+}
+
 // Result returns what is known about one dependency. That is nothing if the member does not have it.
 func (m *Monitor) Result(id ID) (r Result) {
 	m.with(id, func(e *entry) { r = e.result })

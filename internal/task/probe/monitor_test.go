@@ -124,6 +124,19 @@ func TestRejectedCredentialPausesUntilItChanges(t *testing.T) {
 	})
 }
 
+func TestAcceptedCredentialEndsThePause(t *testing.T) {
+	inRig(t, func(r *rig) {
+		r.Accepted(UpstreamID())
+		r.after(0, StateOK, false, 0)
+
+		r.set(func() { r.err = Rejected.On(errDown) })
+		r.after(Interval, StateFailing, true, 1)
+		r.set(func() { r.err = nil })
+		r.Accepted(UpstreamID())
+		r.after(0, StateOK, false, 1)
+	})
+}
+
 func TestOnlyChecksTryADependencyOnDemand(t *testing.T) {
 	inRig(t, func(r *rig) {
 		r.set(func() { r.list[0].OnDemand, r.list[0].Version = true, "new" })

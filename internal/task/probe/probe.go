@@ -12,6 +12,8 @@ package probe
 import (
 	"context"
 	"errors"
+	"fmt"
+	"os"
 	"time"
 )
 
@@ -135,4 +137,14 @@ func Once(ctx context.Context, try func(context.Context) error) (found string, e
 	defer cancel()
 	err = try(ctx)
 	return found, err
+}
+
+// FileVersions returns a text that changes with the files, so that a check after a repair does not wait for a backoff.
+func FileVersions(paths ...string) (version string) {
+	for _, path := range paths {
+		if file, err := os.Stat(path); err == nil {
+			version += fmt.Sprintln(path, file.ModTime().UnixNano(), file.Size(), file.Mode())
+		}
+	}
+	return version
 }

@@ -1,0 +1,5 @@
+//go:build !azure
+
+package cloudauth
+
+func azureRejected(error) bool { return false }
