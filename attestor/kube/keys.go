@@ -350,6 +350,9 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 	case refused && s.kubeconfig == identity.KubeconfigJoined:
 		return nil, fmt.Errorf("%s returned HTTP %d. To restore access, %s",
 			shown, resp.StatusCode, joinAgain(s.cluster))
+	case resp.StatusCode == http.StatusUnauthorized && s.api != nil && client != s.http:
+		return nil, withCause{fmt.Errorf("%s returned HTTP 401. The credentials in kubeconfig %s were rejected. "+
+			"Renew them", shown, s.kubeconfig), errForbidden}
 	case refused && !s.ofProvider:
 		return nil, fmt.Errorf("%s returned HTTP %d: %w", shown, resp.StatusCode, errForbidden)
 	case resp.StatusCode != http.StatusOK:

@@ -92,3 +92,20 @@ func TestProbeOfARejectedKubeconfig(t *testing.T) {
 		t.Error("a new kubeconfig left the version as it was, so the warning would stay")
 	}
 }
+
+func TestProbeOfKeysTellsARejectionFromAMissingPermission(t *testing.T) {
+	for code, cure := range map[int]string{http.StatusUnauthorized: "Renew them", http.StatusForbidden: "ClusterRole"} {
+		r, api, k := newRig(t, newClock().now), newFakeAPI(t), offline("home", nil)
+		api.mu.Lock()
+		api.jwks = func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(code) }
+		api.mu.Unlock()
+		k.Kubeconfig, k.JWKSURL = api.kubeconfig(t), api.URL+"/openid/v1/jwks"
+		r.set(t, k)
+
+		err := r.ProbeCluster(t.Context(), "home", nil)
+		rejected := code == http.StatusUnauthorized
+		if !strings.Contains(fmt.Sprint(err), cure) || errors.Is(err, probe.Rejected) != rejected {
+			t.Errorf("HTTP %d gives %v, want %q, and a rejection: %t", code, err, cure, rejected)
+		}
+	}
+}
