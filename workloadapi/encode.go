@@ -122,27 +122,46 @@ func (v *views) update(u *identity.Update) *updateView {
 }
 
 // x509 is the answer to FetchX509SVID (Workload API section 5.2.1).
-func (v *views) x509(u *identity.Update) (*message, error) {
+func (v *views) x509(u *identity.Update) (*message, error) { return v.x509After(nil, u) }
+
+// x509Stream returns x509 for the successive updates of one stream. It checks each SVID once, although the SVID is sent
+// again whenever another SVID or a bundle changes. The result is not safe for concurrent use.
+func (v *views) x509Stream() func(*identity.Update) (*message, error) {
+	var checked []identity.X509SVID
+	return func(u *identity.Update) (*message, error) {
+		m, err := v.x509After(checked, u)
+		if err == nil {
+			checked = u.SVIDs
+		}
+		return m, err
+	}
+}
+
+// x509After is x509 for a caller that knows some SVIDs to have passed checkSVID.
+func (v *views) x509After(checked []identity.X509SVID, u *identity.Update) (*message, error) {
 	return v.update(u).x509.get(u, func(u *identity.Update) (protobuf.Message, error) {
 		resp := &workload.X509SVIDResponse{FederatedBundles: map[string][]byte{}}
-		hints, own := uniqueHints{}, map[spiffeid.TrustDomain]bool{}
+		hints, own := uniqueHints{}, map[spiffeid.TrustDomain][]byte{}
 		for i := range u.SVIDs {
 			svid := &u.SVIDs[i]
-			if err := checkSVID(svid); err != nil {
+			if err := checkIfNew(svid, checked); err != nil {
 				return nil, fmt.Errorf("serving the X.509-SVID %s: %w", svid.ID, err)
 			}
-			bundle, err := authorities(u, svid.ID.TrustDomain())
-			if err != nil {
-				return nil, err
+			td := svid.ID.TrustDomain()
+			if own[td] == nil {
+				bundle, err := authorities(u, td)
+				if err != nil {
+					return nil, err
+				}
+				own[td] = bundle
 			}
-			own[svid.ID.TrustDomain()] = true
 			resp.Svids = append(resp.Svids, &workload.X509SVID{
 				SpiffeId: svid.ID.String(), X509Svid: bytes.Join(svid.Chain, nil), X509SvidKey: svid.Key,
-				Bundle: bundle, Hint: hints.claimHint(svid.Hint),
+				Bundle: own[td], Hint: hints.claimHint(svid.Hint),
 			})
 		}
 		for td, b := range u.Bundles {
-			if !own[td] && len(b.X509) > 0 { // some clients refuse the whole answer for an empty one
+			if own[td] == nil && len(b.X509) > 0 { // some clients refuse the whole answer for an empty one
 				resp.FederatedBundles[td.IDString()] = bytes.Join(b.X509, nil)
 			}
 		}
@@ -198,6 +217,17 @@ func authorities(u *identity.Update, td spiffeid.TrustDomain) ([]byte, error) {
 			identity.ErrUnavailable, td.Name())
 	}
 	return bytes.Join(b.X509, nil), nil
+}
+
+// checkIfNew is checkSVID, unless the same SVID is among those that have passed it.
+func checkIfNew(s *identity.X509SVID, checked []identity.X509SVID) error {
+	for i := range checked {
+		old := &checked[i]
+		if old.ID == s.ID && bytes.Equal(old.Key, s.Key) && slices.EqualFunc(old.Chain, s.Chain, bytes.Equal) {
+			return nil
+		}
+	}
+	return checkSVID(s)
 }
 
 // checkSVID refuses to serve what a client would have to refuse (X509-SVID sections 2 and 5.2), so that a fault

@@ -1,11 +1,14 @@
 package workloadapi
 
 import (
+	"fmt"
 	"runtime"
 	"testing"
 
 	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
 	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/identity"
 )
 
 // An update is encoded once, and the encoding lives exactly as long as the update.
@@ -53,5 +56,35 @@ func TestCodecIsProtobuf(t *testing.T) {
 	var same workload.X509SVIDResponse
 	if err := c.Unmarshal(again, &same); err != nil || !proto.Equal(&resp, &same) {
 		t.Errorf("what is not encoded yet: %v", err)
+	}
+}
+
+func TestStreamChecksOnlyNewSVIDs(t *testing.T) {
+	d := newDomain("example.org")
+	var svids []identity.X509SVID
+	for i := range 20 {
+		svids = append(svids, d.svid(fmt.Sprint("/service/", i), ""))
+	}
+	var v views
+	next := v.x509Stream()
+
+	all := testing.AllocsPerRun(10, func() { must(v.x509(d.update(svids...))) })
+	again := testing.AllocsPerRun(10, func() { must(next(d.update(svids...))) })
+	if again > all/2 {
+		t.Errorf("sending the same SVIDs again takes %v allocations, want less than half of %v", again, all)
+	}
+
+	for name, damage := range map[string]func(*identity.X509SVID){
+		"another SVID's certificate": func(s *identity.X509SVID) { s.Chain = svids[1].Chain },
+		"another SVID's ID":          func(s *identity.X509SVID) { s.ID = svids[1].ID },
+		"no key":                     func(s *identity.X509SVID) { s.Key = nil },
+	} {
+		bad := svids[0]
+		damage(&bad)
+		for range 2 { // a failed check must not count as a check
+			if _, err := next(d.update(bad)); err == nil {
+				t.Errorf("an SVID with %s was served", name)
+			}
+		}
 	}
 }

@@ -29,7 +29,7 @@ func (s *Server) FetchX509SVID(_ *workload.X509SVIDRequest,
 	if len(metadata.ValueFromIncomingContext(stream.Context(), identity.OwnRootsKey)) > 0 {
 		return s.updates(stream, s.views.x509OwnRoots)
 	}
-	return s.updates(stream, s.views.x509)
+	return s.updates(stream, s.views.x509Stream())
 }
 
 // FetchX509Bundles streams the X.509 bundles that the caller may use.
