@@ -93,6 +93,13 @@ func NewBundles(old *Bundles, td spiffeid.TrustDomain, own *identity.Bundle,
 		keys[kid] = k
 	}
 	t.JWT = jwtbundle.FromJWTAuthorities(td, keys)
+
+	// Every restart of the members raises the sequence. Whether an issuer chains to the roots depends on those alone.
+	if old != nil && slices.EqualFunc(own.X509, old.Own.X509, bytes.Equal) {
+		old.mu.Lock()
+		defer old.mu.Unlock()
+		maps.Copy(t.issuers, old.issuers)
+	}
 	return t, nil
 }
 

@@ -97,3 +97,22 @@ func TestExtendedRootIsNoNewCluster(t *testing.T) {
 		}
 	}
 }
+
+func TestIssuerIsVerifiedOncePerSetOfRoots(t *testing.T) {
+	i := newIssuance()
+	chain := [][]byte{i.ca.Issuer.Raw}
+	first := must(i.bundles.issuer(chain, i.now))
+
+	restarted := i.ca.Bundle()
+	restarted.Sequence++
+	next := must(NewBundles(i.bundles, td, restarted, nil))
+	if must(next.issuer(chain, i.now)).pool != first.pool {
+		t.Error("the issuer was verified again, although only the sequence has changed")
+	}
+
+	rotated := agenttest.NewCA().Bundle()
+	rotated.Sequence = restarted.Sequence + 1
+	if _, err := must(NewBundles(next, td, rotated, nil)).issuer(chain, i.now); err == nil {
+		t.Error("the issuer is still accepted after its root has left the bundle")
+	}
+}
