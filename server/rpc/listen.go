@@ -286,6 +286,11 @@ func (l *Listener) serve(s *stranger, first bool) error {
 	if s.element == nil { // it was evicted during its first message, so it must not evict another
 		return errLeft
 	}
+	// A member that stops keeps its port open for Raft. Nobody would take this connection after its handshake.
+	if !first && l.agents.closed() && l.guests.closed() {
+		s.tcp.Close() // or the client would report TLS's alert for an internal error
+		return net.ErrClosed
+	}
 	if l.served.Len() >= l.cfg.MaxStrangers {
 		gives := l.served.Front().Value.(*stranger)
 		if time.Since(gives.since) < l.cfg.ServedFor {
@@ -450,6 +455,15 @@ func (q *queue) put(ctx context.Context, c *conn) bool {
 	case <-ctx.Done():
 	}
 	return false
+}
+
+func (q *queue) closed() bool {
+	select {
+	case <-q.done:
+		return true
+	default:
+		return false
+	}
 }
 
 // Accept waits for the next connection.

@@ -16,6 +16,7 @@ import (
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/origins"
 )
@@ -234,5 +235,30 @@ func TestOperators(t *testing.T) {
 		if rootOrSelf(uid) != want {
 			t.Errorf("uid %d: want %t", uid, want)
 		}
+	}
+}
+
+func TestStoppingMemberSpendsNoHandshakeOnAgents(t *testing.T) {
+	w := newWorldOn(t, ListenConfig{})
+	go w.port.Run(t.Context())
+	handshake := func(alpn string) error {
+		c, err := tls.Dial("tcp", w.port.Addr().String(),
+			&tls.Config{InsecureSkipVerify: true, NextProtos: []string{alpn, ALPN}})
+		if err == nil {
+			c.Close()
+		}
+		return err
+	}
+	if err := handshake(ALPN); err != nil {
+		t.Fatalf("an agent's handshake before the stop: %v", err)
+	}
+
+	w.port.Agents().Close()
+	w.port.Guests().Close()
+	if handshake(ALPN) == nil {
+		t.Error("an agent got a handshake for a connection that nobody accepts")
+	}
+	if err := handshake(api.ALPNRaft); err != nil {
+		t.Errorf("a member's handshake during the stop: %v", err)
 	}
 }
