@@ -117,6 +117,18 @@ func (a *Agent) attestByToken(ctx context.Context, members memberOrder, join *jo
 // canReattest reports whether the agent could be readmitted without an SVID and without an operator.
 func (a *Agent) canReattest() bool { return a.cfg.Credential.reusable() || a.keyFile.ID() != "" }
 
+// tokenHasNewAddress reports whether the agent's join token names a member that the link does not try yet.
+func (a *Agent) tokenHasNewAddress() bool {
+	join, ok := a.cfg.Credential.(*joinToken)
+	if !ok {
+		return false
+	}
+
+	token, err := join.read()
+	known := a.link.Addresses()
+	return err == nil && slices.ContainsFunc(token.Addresses, func(s string) bool { return !slices.Contains(known, s) })
+}
+
 // maxRefused multiplies the backoff of an agent that needs a new join token.
 const maxRefused = 6
 

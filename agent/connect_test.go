@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/internal/link"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -151,4 +152,51 @@ func TestBusyMember(t *testing.T) {
 			t.Errorf("the next was tried %v after it", waited)
 		}
 	})
+}
+
+// An agent tries its credential in every fourth failed round, unless that would only repeat the refused connections.
+func TestAttestationDuringAnOutage(t *testing.T) {
+	for name, row := range map[string]struct {
+		hangsUp bool // as a member does that rejects the agent's SVID
+		inToken []string
+		attests bool
+	}{
+		"no host answers":             {},
+		"a host hangs up":             {hangsUp: true, attests: true},
+		"the token has a new address": {inToken: []string{"new:1"}, attests: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.memoryMember("a")
+			cfg, _ := c.keeping(t)
+			token := must(cfg.Credential.(*joinToken).read())
+			token.Addresses = cfg.Servers
+			cfg.Credential = JoinTokens(func() (node.Token, error) { return token, nil })
+			a := must(New(cfg))
+			a.keyFile.Open()
+			defer a.keyFile.Close()
+			if err := a.attest(t.Context(), link.AttemptTimeout); err != nil {
+				t.Fatal(err)
+			}
+			a.link.Keep(nil)
+
+			var dials atomic.Int32
+			a.link.Dialer().Connect = func(context.Context, string, string) (net.Conn, error) {
+				dials.Add(1)
+				if !row.hangsUp {
+					return nil, errors.New("connection refused")
+				}
+				conn, other := net.Pipe()
+				return conn, other.Close()
+			}
+			token.Addresses = append(row.inToken, cfg.Servers...)
+			_, err := a.link.Connect(t.Context(), link.AttemptTimeout, 0)
+			dials.Store(0)
+
+			err = a.notConnected(t.Context(), err, 3, false)
+			if attests := dials.Load() > 0; attests != row.attests || err == nil {
+				t.Errorf("%s: tried to attest: %t, error: %v; want %t and an error", name, attests, err, row.attests)
+			}
+		})
+	}
 }

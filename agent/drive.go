@@ -123,6 +123,10 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 	if !fault.Refused(err) && !early && !(a.canReattest() && rounds%4 == 3) {
 		return err
 	}
+	// An attestation would fail at the same addresses, unless a new join token names others.
+	if a.link.ReachedNoHost() && !a.tokenHasNewAddress() {
+		return err
+	}
 	again := a.attest(ctx, link.ConnectTimeout(rounds))
 	switch {
 	case again == nil:

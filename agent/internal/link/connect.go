@@ -38,6 +38,8 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 		err  error
 	}
 	timeout += slack
+	patience := l.patience(slack)
+	l.lastRound.Store(nil)
 	var second *Session // a lagging member, used if no other answers
 	var enough <-chan time.Time
 	addrs, kept := l.Addresses(), l.kept.Swap(nil)
@@ -48,12 +50,12 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 	attempts, cancel := context.WithTimeout(ctx, timeout+time.Duration(len(addrs))*Stagger)
 	queue, pending := slices.Clone(addrs), 0
 	begun := time.Now()
-	var reached *atomic.Bool // by the last attempt
+	var reached []*atomic.Bool // by each attempt
 	launch := func() {
 		addr, host, conn := queue[0], new(atomic.Bool), kept
 		queue, pending, kept = queue[1:], pending+1, nil
 		host.Store(conn != nil)
-		reached = host
+		reached = append(reached, host)
 		go func() {
 			s, err := l.open(attempts, addr, conn, timeout, host)
 			if err != nil {
@@ -105,7 +107,7 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 			}
 			last[r.addr], failed, next = r.err, append(failed, r.addr), true
 		case <-beside.C:
-			next = !reached.Load() || time.Since(begun) >= BusyAfter+slack
+			next = !reached[len(reached)-1].Load() || time.Since(begun) >= patience
 			if next && time.Since(begun) < timeout/2 { // the rest is for the next member in any case
 				next = !pace.Behind()
 			}
@@ -124,6 +126,10 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 	if second != nil {
 		return second, nil
 	}
+
+	l.lastRound.Store(&failedRound{
+		reachedHost: slices.ContainsFunc(reached, (*atomic.Bool).Load), timedOut: time.Since(begun) >= timeout,
+	})
 	var errs []error
 	for _, addr := range addrs {
 		if fault.Refused(last[addr]) {
@@ -152,6 +158,12 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 	reached *atomic.Bool) (_ *Session, err error) {
 	ctx, stop := context.WithTimeout(ctx, timeout)
 	defer stop()
+	defer func() {
+		if err != nil && ctx.Err() != nil {
+			err = fmt.Errorf("%w: no answer within %v: %w", identity.ErrUnavailable, timeout, err)
+		}
+	}()
+
 	begun := time.Now()
 	s := &Session{
 		Addr: addr, ConnectedAs: l.cfg.Own(), patient: l.Slack() > 0, link: l, done: make(chan struct{}),
@@ -159,9 +171,17 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 	}
 	if kept != nil {
 		s.Conn, s.patient = kept.ClientConn, kept.patient
-	} else if s.Conn, err = l.dialAs(addr, s.ConnectedAs, timeout, reached); err != nil {
-		return nil, err
+	} else {
+		dial, closeUnused, err := dialAhead(ctx, addr, l.dialFunc(reached))
+		if err != nil {
+			return nil, err
+		}
+		defer closeUnused()
+		if s.Conn, err = l.newClient(addr, l.tlsAs(s.ConnectedAs), dial, timeout, timeout); err != nil {
+			return nil, err
+		}
 	}
+
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context
 	sctx, s.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -172,23 +192,47 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 	if err != nil {
 		attempt()
 		s.Close()
-		if ctx.Err() != nil {
-			err = fmt.Errorf("%w: no answer within %v: %w", identity.ErrUnavailable, timeout, err)
-		}
 		return nil, err
 	}
 	l.AdmittedAfter(time.Since(begun))
 	return s, nil
 }
 
-// dialAs is like dial for a connection on which the agent presents own. A sidecar presents no certificate.
+// dialAhead connects to addr, and returns a dialFunc whose first call takes that connection. In an outage most attempts
+// end here, and building a gRPC client for each would cost several times as much as the refused connection.
+func dialAhead(ctx context.Context, addr string, dial dialFunc) (_ dialFunc, closeUnused func(), _ error) {
+	conn, err := dial(ctx, addr)
+	if err != nil {
+		return nil, nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
+	}
+
+	var taken atomic.Bool
+	closeUnused = func() {
+		if !taken.Swap(true) {
+			conn.Close()
+		}
+	}
+	return func(ctx context.Context, addr string) (net.Conn, error) {
+		if !taken.Swap(true) {
+			return conn, nil
+		}
+		return dial(ctx, addr)
+	}, closeUnused, nil
+}
+
+// dialAs is like Dial for a connection on which the agent presents own.
 func (l *Link) dialAs(addr string, own *trust.AgentSVID, timeout time.Duration,
 	reached *atomic.Bool) (*grpc.ClientConn, error) {
+	return l.Dial(addr, l.tlsAs(own), timeout, reached)
+}
+
+// tlsAs configures a handshake in which the agent presents own. A sidecar presents no certificate.
+func (l *Link) tlsAs(own *trust.AgentSVID) *tls.Config {
 	var present func() *trust.AgentSVID
 	if l.cfg.PodToken == nil {
 		present = func() *trust.AgentSVID { return own }
 	}
-	return l.Dial(addr, trust.ClientTLS(l.cfg.Anchors, present), timeout, reached)
+	return trust.ClientTLS(l.cfg.Anchors, present)
 }
 
 // Dial returns a new connection. timeout bounds its handshake. reached, unless nil, is set once a host answers at

@@ -99,6 +99,8 @@ type Link struct {
 	fleet   atomic.Uint32             // how many agents the cluster has
 	kept    atomic.Pointer[Attesting] // see Keep
 
+	lastRound atomic.Pointer[failedRound] // nil unless the last Connect has failed
+
 	mu               sync.Mutex // guards what follows, and is never held while a function of cfg runs
 	sess             *Session
 	reason           error           // why there is none; nil until every member was tried

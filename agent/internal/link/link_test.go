@@ -67,11 +67,13 @@ type member struct {
 	healthv1.UnimplementedHealthServer
 	revision uint64
 	frozen   bool
+	readyAt  time.Time     // it holds its streams until then
 	roots    [][]byte      // of its first push
 	ca       *agenttest.CA // nil: the cluster's
 }
 
 func (m *member) Sync(stream nodev1.Node_SyncServer) error {
+	retry.Sleep(stream.Context(), time.Until(m.readyAt))
 	full := &nodev1.State{Bundles: &nodev1.State_Bundles{}, Members: &nodev1.State_Members{}}
 	if m.roots != nil {
 		full.Bundles.Own = &workloadv1.Bundle{X509Authorities: m.roots}
