@@ -348,10 +348,16 @@ func (s *Service) endDefaultID(ctx context.Context, k *identity.KubeCluster) err
 	return s.addKubeCluster(ctx, req)
 }
 
+// addKubeCluster logs the warnings that a command would print.
 func (s *Service) addKubeCluster(ctx context.Context, req *adminv1.KubeCluster) error {
 	return s.cfg.RPC.AsSelf(ctx, adminv1.Admin_AddKubeCluster_FullMethodName, req,
 		func(ctx context.Context) (any, error) {
-			return s.cfg.Operator.AddKubeCluster(ctx, req)
+			added, err := s.cfg.Operator.AddKubeCluster(ctx, req)
+			for _, text := range added.GetWarnings() {
+				s.cfg.Log.Warn("registered the members' Kubernetes cluster with a warning",
+					"kube_cluster", req.Name, "warning", text)
+			}
+			return added, err
 		})
 }
 

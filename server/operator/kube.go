@@ -40,9 +40,6 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 			return adminv1.Admin_AddKubeCluster_FullMethodName, req
 		},
 		Plan: func(ctx context.Context, r *effects.Report, old, next *cluster) (write.Write[cluster], error) {
-			if old == nil && next != nil {
-				p.warnOfSharedEntries(r, next.Name)
-			}
 			if next != nil {
 				return p.after.planKube(ctx, r, options, old, *next)
 			}
@@ -87,6 +84,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 		r.WarnAll(warning.Unreachable, troubles)
 	}
 	s.describeKube(r, old, &k)
+	effects.Examine(r, old, &k, func(k *identity.KubeCluster) { s.warnOfTwins(r, k) })
 	if old != nil && !options.KeyReplaced {
 		keys = keys.Replacing(pubkeys.OfKube(old))
 		k.CAPEM, k.JWKS = keys.CA, keys.JWKS
@@ -141,9 +139,6 @@ func (s *Service) describeKube(r *effects.Report, old, k *identity.KubeCluster) 
 		r.Summarize("Kubernetes cluster %s would be registered", k.Name)
 	} else {
 		r.Summarize("Kubernetes cluster %s would be replaced", k.Name)
-	}
-	if k.Kubeconfig == "" && !s.cfg.State.Interests()[k.Name].Empty() {
-		r.Summarize("some entries select pod labels or owners in this cluster, and cannot match without a kubeconfig")
 	}
 	if k.DefaultID == "" {
 		r.Summarize("a pod without an entry has no identity")
@@ -284,7 +279,7 @@ func (s *Service) checkUsable(k identity.KubeCluster) error {
 	if err := v.SetClusters([]identity.KubeCluster{k}); errors.Is(err, identity.ErrInvalid) {
 		return err
 	}
-	if v.SetClusters(others) != nil {
+	if errors.Is(v.SetClusters(others), identity.ErrInvalid) {
 		return nil // an existing fault would be blamed on this registration
 	}
 	if err := v.SetClusters(append(others, k)); errors.Is(err, identity.ErrInvalid) {

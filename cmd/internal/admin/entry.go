@@ -30,6 +30,7 @@ spiffe://TRUST-DOMAIN/ns/NAMESPACE/sa/SERVICEACCOUNT.
 
 Selectors: ` + strings.Join(identity.SelectorNames(), ", ") + `.
 Placeholders such as {k8s:ns} in the ID, the DNS names and the common name are filled from the workload's selectors.
+Without k8s:cluster:NAME, an entry matches the pods of every Kubernetes cluster. The chart's default name is main.
 
 An ENTRY-ID may be shortened to a unique prefix: update and delete need at least 12 characters.
 The SPIFFE ID of an entry also names it, if no other entry has that.`,

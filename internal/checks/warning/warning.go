@@ -28,6 +28,7 @@ const (
 	DefaultIdentity   Name = "default-identity"
 	IDChanged         Name = "id-changed"
 	SelectorsWidened  Name = "selectors-widened"
+	AnyCluster        Name = "any-cluster"
 	HoldersUnmatched  Name = "holders-unmatched"
 	GivesAuthority    Name = "gives-authority"
 	ChosenNames       Name = "chosen-names"
@@ -67,6 +68,7 @@ const (
 // Kube clusters, identity providers, role bindings and ACME accounts.
 const (
 	Unreachable    Name = "unreachable"
+	SameIssuer     Name = "same-issuer"
 	KeysDropped    Name = "keys-dropped"
 	AnyTenant      Name = "any-tenant"
 	LoginSettings  Name = "login-settings"
@@ -103,13 +105,13 @@ func Names() []Name {
 	return []Name{
 		Managed, Expired, ExpiryExtended, AccessRemains, Redundant, SimilarStays, ListReplaced, NoFederation,
 		BlockedID, Misspelled, OwnRoleLost, RoleRaised, KubernetesKey, DatabaseDefiner,
-		DefaultIdentity, IDChanged, SelectorsWidened, HoldersUnmatched,
+		DefaultIdentity, IDChanged, SelectorsWidened, AnyCluster, HoldersUnmatched,
 		GivesAuthority, ChosenNames, LastSecurityEntry, ReservedID, NeverMatches, MatchesNobody, BadPlaceholder,
 		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,
 		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, ForeignID, BanSpreads, BanLifted,
 		CannotRejoin, RevocationLifted,
-		Unreachable, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries, NoLogin,
-		NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults, ScopeRolesEnd,
-		ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,
+		Unreachable, SameIssuer, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries,
+		NoLogin, NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults,
+		ScopeRolesEnd, ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,
 	}
 }

@@ -134,6 +134,7 @@ type plan struct {
 	matchedBy []identity.Selector                     // the last search for entries
 	matched   []*identity.Entry                       // and its result
 	teams     *teams                                  // of judgeStranding
+	kubeNames []string                                // of kubeClusterNames
 
 	federating federatingEntries // the cache of examineObstacles
 }
@@ -153,7 +154,7 @@ func (p *plan) judge(c view.Change) Report {
 	} else if old, next, ok := view.As[secret.Policy](c); ok {
 		p.changePolicy(old, next)
 	} else if old, next, _ := view.As[identity.KubeCluster](c); next != nil {
-		p.compareScopeDefaults(old, next)
+		p.changeKubeCluster(old, next)
 	} else if old, next, _ := view.As[identity.Agent](c); next != nil {
 		p.banAgent(old)
 	} else if old != nil {

@@ -36,6 +36,7 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	}
 	p.compareDefaults(old, e)
 	Examine(&p.Report, old, e, p.examineEntry)
+	Examine(&p.Report, old, e, p.examineCrossing)
 }
 
 // reserveID warns if an admin or downstream entry takes its SPIFFE ID from other entries that issue it today.

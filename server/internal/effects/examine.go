@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
@@ -57,18 +58,22 @@ func (f *findings) summarize(ctx context.Context, plural string) {
 	}
 }
 
-// ExamineEntries reports the stored entries that cannot match, or that give nothing.
+// ExamineEntries reports the stored entries that cannot match, that give nothing, or that cross Kubernetes clusters.
 func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 	if p == nil {
 		return
 	}
 	f := p.newFindings(ctx, x)
 	f.surplusNamed = map[string]bool{}
+	var crossing []*identity.Entry
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
 		page, next := p.index.Entries(after, 1000)
 		for _, e := range page {
 			if e.Expired(f.now) || f.skips(e) {
 				continue
+			}
+			if f.crossesClusters(e) {
+				crossing = append(crossing, e)
 			}
 			if f.examineEntry(e); len(f.Warnings) > 0 {
 				f.flush(ctx, e,
@@ -80,6 +85,7 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 		after = next
 	}
 	f.summarize(ctx, "entries")
+	f.reportCrossing(ctx, crossing)
 }
 
 // ExamineRules reports the stored intentions that have no effect, or that override others.

@@ -154,6 +154,7 @@ func (p *plan) examineSelectors(e *identity.Entry) {
 	if len(p.Warnings) == before { // otherwise the same slip would be named twice
 		p.examineAgentKind(e)
 		p.examineReferences(e)
+		p.examineLabelSelectors(e)
 	}
 }
 

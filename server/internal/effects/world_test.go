@@ -119,10 +119,16 @@ func newWorld(t *testing.T, level uint32, stored ...string) *world {
 	return w
 }
 
-// store makes a change, or reads "secret NAME", "definer NAME AGENT" or "agent KIND SEGMENT/NAME [NODE]".
+// store makes a change, or reads "cluster NAME", "secret NAME", "definer NAME AGENT" or
+// "agent KIND SEGMENT/NAME [NODE]".
 func (w *world) store(text string) {
 	w.t.Helper()
 	switch words := strings.Fields(text); words[0] {
+	case "cluster":
+		_, err := w.state.PutKubeCluster(w.t.Context(), identity.KubeCluster{
+			Name: words[1], Issuer: "https://" + words[1], Audience: "a", JWKS: []byte(`{"keys":[]}`),
+		}, false)
+		w.state.Must(err)
 	case "secret":
 		w.secrets = append(w.secrets, words[1])
 	case "definer":

@@ -69,7 +69,8 @@ var Kinds = []Kind{
 	{"nodes", "", "agents that lack something on their node, such as the container engine or a privilege"},
 	{"sds", "", "agents that rejected a call from Envoy or Istio in the last ten minutes, because it lacked the " +
 		"SPIFFE header"},
-	{"entries", "countersign entry list", "entries that have no effect, and workloads that match too many entries"},
+	{"entries", "countersign entry list",
+		"entries that have no effect or cross Kubernetes clusters, and workloads that match too many entries"},
 	{"powers", "countersign entry list -o wide",
 		"admin entries and role bindings that are too broad, or that grant no role"},
 	{"scopes", "countersign scope list",

@@ -1,0 +1,38 @@
+package operator
+
+import (
+	"slices"
+
+	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/server/internal/effects"
+)
+
+// warnOfTwins warns if a Kubernetes cluster seems to be registered under another name too. A join and the members' own
+// registration are rejected in that case, but only if they come last.
+func (s *Service) warnOfTwins(r *effects.Report, k *identity.KubeCluster) {
+	for _, other := range s.cfg.State.KubeClusters() {
+		if other.Name != k.Name && acceptSameTokens(&other, k) {
+			r.Warn(warning.SameIssuer, "Kubernetes cluster %s has the same issuer and audience, and the same signing "+
+				"key or kubeconfig. A token that fits two registrations is rejected, so the pods of both get no "+
+				"SVIDs. Keep only one registration, or give each its own audience", other.Name)
+		}
+	}
+}
+
+// acceptSameTokens goes by the records alone, so it does not compare keys that the members have to fetch.
+func acceptSameTokens(a, b *identity.KubeCluster) bool {
+	sameIssuer := slices.ContainsFunc(a.Issuers(), func(issuer string) bool {
+		return slices.Contains(b.Issuers(), issuer)
+	})
+	if !sameIssuer || a.Audience != b.Audience {
+		return false
+	}
+
+	hasKeys := func(k *identity.KubeCluster) bool { return len(k.JWKS) > 0 || len(k.Credential.JWKS) > 0 }
+	if hasKeys(a) && hasKeys(b) {
+		return !kube.OtherKeys(a, b)
+	}
+	return a.Kubeconfig != "" && !a.Joined() && a.Kubeconfig == b.Kubeconfig
+}
