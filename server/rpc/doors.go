@@ -56,7 +56,7 @@ const recheckInterval = time.Second
 
 // whileAdmitted runs a stream, and ends it when its caller's credential no longer counts. There are too many agents
 // for that, so their handlers ask again when the state changes.
-func (s *Server) whileAdmitted(ctx context.Context, row *Row, who Caller, method string, limited bool,
+func (s *Server) whileAdmitted(ctx context.Context, row *Row, who *Caller, method string, limited bool,
 	run func(context.Context) error) error {
 	door := row.doorFor(who.Kind)
 	switch door {
@@ -76,7 +76,7 @@ func (s *Server) whileAdmitted(ctx context.Context, row *Row, who Caller, method
 				return
 			case <-tick.C:
 			}
-			_, set, err := s.admit(ctx, who, door, method, row.Role)
+			_, set, err := s.admit(ctx, *who, door, method, row.Role)
 			if err == nil && limited != (set != nil) {
 				err = fmt.Errorf("%w: the roles of %s changed during the request. Try again",
 					identity.RefusedNoRole, who.ID)

@@ -72,27 +72,53 @@ func (s *Server) call(ctx context.Context, method string, req any, next grpc.Una
 	return resp, a.request, nil
 }
 
+// stream stays on the stack of every open stream, and a member has one for each agent. So the steps before and after
+// the handler, which need many copies of the Caller, are functions of their own.
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-	who, start := callerOf(ss.Context()), time.Now()
-	ctx, a := s.beginAudit(ss.Context(), who, info.FullMethod)
-	ss.SetTrailer(metadata.Pairs(api.RequestIDKey, a.request))
-	who.request = a.request
-	c, set, err := s.admitCall(ctx, a, who, info.FullMethod, nil)
-	if err == nil && (a.row.Mode == AuditRead || a.row.Mode == AuditBestEffort) {
-		err = s.recordOutcome(ctx, a, nil, nil) // a read is recorded before the first message leaves
-	}
+	o, err := s.beginStream(ss, info.FullMethod)
 	if err == nil {
-		err = s.whileAdmitted(ctx, &a.row, who, info.FullMethod, set != nil, func(ctx context.Context) error {
-			return s.serveStream(&callStream{ss, WithCall(ctx, c)}, set, &a.row, info.FullMethod,
+		row := &o.record.row
+		err = s.whileAdmitted(o.ctx, row, &o.who, info.FullMethod, o.set != nil, func(ctx context.Context) error {
+			return s.serveStream(&callStream{ss, ctx}, o.set, row, info.FullMethod,
 				func(ss grpc.ServerStream) error { return next(srv, ss) })
 		})
 	}
-	if _, done := err.(reported); !done && (err != nil || a.row.Mode == AuditChange) {
-		err = errors.Join(err, s.recordOutcome(ctx, a, nil, err))
+	return s.endStream(o, err)
+}
+
+// openStream is what the interceptor keeps while a stream runs.
+type openStream struct {
+	ctx    context.Context
+	who    Caller
+	record *callRecord
+	set    scope.Set // see admit
+	start  time.Time
+}
+
+// beginStream admits a stream. Its first result is for endStream, even after an error.
+func (s *Server) beginStream(ss grpc.ServerStream, method string) (*openStream, error) {
+	who, start := callerOf(ss.Context()), time.Now()
+	ctx, a := s.beginAudit(ss.Context(), who, method)
+	ss.SetTrailer(metadata.Pairs(api.RequestIDKey, a.request))
+	who.request = a.request
+
+	c, set, err := s.admitCall(ctx, a, who, method, nil)
+	if err == nil && (a.row.Mode == AuditRead || a.row.Mode == AuditBestEffort) {
+		err = s.recordOutcome(ctx, a, nil, nil) // a read is recorded before the first message leaves
 	}
-	s.timeCall(a, who, info.FullMethod, start, nil, nil, err)
+	return &openStream{ctx: WithCall(ctx, c), who: who, record: a, set: set, start: start}, err
+}
+
+// endStream records how a stream ended, and returns the error for its caller.
+func (s *Server) endStream(o *openStream, err error) error {
+	a := o.record
+	if _, done := err.(reported); !done && (err != nil || a.row.Mode == AuditChange) {
+		err = errors.Join(err, s.recordOutcome(o.ctx, a, nil, err))
+	}
+
+	s.timeCall(a, o.who, a.method, o.start, nil, nil, err)
 	if err != nil {
-		return s.Report(who, info.FullMethod, err)
+		return s.Report(o.who, a.method, err)
 	}
 	return nil
 }
