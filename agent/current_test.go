@@ -12,6 +12,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/network/failover"
 )
 
@@ -22,10 +23,66 @@ func setHealth(service string, serving bool, members ...*member) {
 	}
 	for _, m := range members {
 		m.health.SetServingStatus(service, status)
+		if service == failover.CurrentService && m.c.sendsCurrent {
+			m.sendCurrent(serving)
+		}
 	}
 }
 
+func (m *member) sendCurrent(current bool) {
+	m.set(func() {
+		m.current = current
+		for stream := range m.streams {
+			stream <- &nodev1.SyncResponse{Current: &current}
+		}
+	})
+}
+
+func TestHealthIsWatchedOnlyAtAnEarlierRelease(t *testing.T) {
+	for sendsCurrent, want := range map[bool]int32{true: 0, false: 1} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.sendsCurrent = sendsCurrent
+			m := c.memoryMember("a")
+			run(t, c.config())
+			synctest.Wait()
+
+			if got := m.watches.Load(); got != want {
+				t.Errorf("status on the stream: %t: got %d health watches, want %d", sendsCurrent, got, want)
+			}
+		})
+	}
+}
+
+func TestLeavingAMemberThatWasCutOffBeforeTheAgentConnected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.agents, c.sendsCurrent = 1, true
+		cutOff, other := c.memoryMember("a"), c.memoryMember("b")
+		setHealth(failover.CurrentService, false, cutOff, other)
+		a := run(t, c.config())
+		synctest.Wait()
+		if a.Status().Member == other.addr {
+			cutOff, other = other, cutOff
+		}
+
+		setHealth(failover.CurrentService, true, other)
+		for range 20 { // a busy stream repeats the status, which must not put off the search
+			cutOff.sendCurrent(false)
+			time.Sleep(100 * time.Millisecond)
+		}
+		if got := a.Status().Member; got != other.addr {
+			t.Errorf("the agent is at %q, want %q", got, other.addr)
+		}
+	})
+}
+
 func TestLeavingAMemberThatIsOutOfDate(t *testing.T) {
+	t.Run("status on the stream", func(t *testing.T) { leaveOutOfDate(t, true) })
+	t.Run("health watch", func(t *testing.T) { leaveOutOfDate(t, false) })
+}
+
+func leaveOutOfDate(t *testing.T, sendsCurrent bool) {
 	lose := func(members ...*member) { setHealth(failover.CurrentService, false, members...) }
 	regain := func(members ...*member) { setHealth(failover.CurrentService, true, members...) }
 	election := func(lasts time.Duration) func(own, b, c *member) {
@@ -57,7 +114,7 @@ func TestLeavingAMemberThatIsOutOfDate(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
-				c.agents = 1
+				c.agents, c.sendsCurrent = 1, sendsCurrent
 				all := []*member{c.memoryMember("a"), c.memoryMember("b"), c.memoryMember("c")}
 				c.grant("web", web())
 				cfg := c.config()
@@ -90,7 +147,7 @@ func TestLeavingAMemberThatIsOutOfDate(t *testing.T) {
 func TestLargeFleetLeavesWithinFiveSeconds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.agents = 5000
+		c.agents, c.sendsCurrent = 5000, true
 		all := []*member{c.memoryMember("a"), c.memoryMember("b"), c.memoryMember("c")}
 		a := run(t, c.config())
 		synctest.Wait()

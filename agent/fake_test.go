@@ -68,6 +68,8 @@ type cluster struct {
 	followErr error    // what they are told
 	endErr    error    // ends streams at push(nil); nil: a ban
 
+	sendsCurrent bool // the members send their status on the stream, which those up to 0.7.0 do not
+
 	revokedSVID []byte // an agent that shows this certificate is refused
 	ca          *agenttest.CA
 
@@ -166,8 +168,10 @@ type member struct {
 
 	health     *grpchealth.Server
 	signsAhead atomic.Int64 // the error of the dates in its SVIDs
+	watches    atomic.Int32 // open streams of its health service
 
 	mu        sync.Mutex
+	current   bool
 	hangSync  bool
 	hangRenew bool
 	hangJWT   bool
@@ -257,6 +261,12 @@ func (h *health) Check(ctx context.Context, req *healthv1.HealthCheckRequest) (*
 		<-ctx.Done()
 	}
 	return h.Server.Check(ctx, req)
+}
+
+func (h *health) Watch(req *healthv1.HealthCheckRequest, stream healthv1.Health_WatchServer) error {
+	h.m.watches.Add(1)
+	defer h.m.watches.Add(-1)
+	return h.Server.Watch(req, stream)
 }
 
 func (m *member) set(f func()) { m.mu.Lock(); defer m.mu.Unlock(); f() }
@@ -432,6 +442,9 @@ func (m *member) sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1
 	first := m.c.state()
 	m.c.mu.Unlock()
 	m.set(func() { first.Revision -= m.lag })
+	if m.c.sendsCurrent {
+		m.set(func() { first.Current = new(m.current) })
+	}
 	if err := stream.Send(first); err != nil {
 		return err
 	}

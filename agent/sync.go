@@ -41,7 +41,7 @@ type syncStream struct {
 func (a *Agent) receive(s *syncStream) error {
 	defer s.relay.Close()
 	for {
-		m, err := s.Stream.Recv()
+		m, err := s.Receive()
 		if err != nil {
 			return api.FromStatus(err)
 		}

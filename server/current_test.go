@@ -8,6 +8,7 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/server/servertest"
 )
@@ -29,6 +30,30 @@ func TestDownstreamLearnsThatAMemberHasNoLeader(t *testing.T) {
 		resp, err := c.Check(servertest.Context(t), &healthv1.HealthCheckRequest{Service: row.service})
 		if resp.GetStatus() != row.want {
 			t.Errorf("%q after %v without a leader: got %v (%v), want %v", row.service, row.stale, resp, err, row.want)
+		}
+	}
+}
+
+func TestAgentLearnsOnItsStreamThatAMemberHasNoLeader(t *testing.T) {
+	w := newWorld(t).start(t)
+	_, cert := w.agent(t, "a", "")
+	w.stale.Store(int64(followedStaleness))
+
+	stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{TakesCurrent: true}}})
+	m, err := stream.Recv()
+	if m.GetState() == nil || m.Current == nil || *m.Current {
+		t.Fatalf("the first message is %v (%v), want the state of a member that is not current", m, err)
+	}
+
+	w.stale.Store(0)
+	w.srv.refreshHealth()
+	for !m.GetCurrent() {
+		if m, err = stream.Recv(); err != nil {
+			t.Fatalf("waiting for the member to be current again: %v", err)
 		}
 	}
 }

@@ -88,6 +88,7 @@ const startHold = 2500 * time.Millisecond
 // they have a leader. If they refused, each agent would pay for a handshake with every member in every round.
 func (s *Server) readyAfterStart() error {
 	<-s.started
+	s.refreshHealth() // the stream's first message says whether this member is current
 	return s.Ready()
 }
 
@@ -156,6 +157,7 @@ func (s *Server) refreshHealth() {
 		st = healthv1.HealthCheckResponse_NOT_SERVING
 	}
 	s.health.SetServingStatus(failover.CurrentService, st)
+	s.push.SetCurrent(st == healthv1.HealthCheckResponse_SERVING)
 }
 
 // followedStaleness is how long a member may be without a leader before agents and downstream clusters look for

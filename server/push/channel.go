@@ -38,6 +38,8 @@ type channel struct {
 	turn      chan struct{} // held during a Send; senders get it in order
 	reporting atomic.Bool   // a report is not answered yet
 
+	sentCurrent *bool // the status in the last message, or nil; guarded by turn
+
 	// Guarded by ruleIndex.mu.
 	holder  *holder // nil until the first message about rules or traffic
 	subs    map[string]*subscription
@@ -75,11 +77,19 @@ type transfer struct {
 
 // Send is safe for concurrent use.
 func (c *channel) Send(m *nodev1.SyncResponse) error {
+	return c.inTurn(func() error {
+		m.BundleSequence = c.service.cfg.State.Bundle().Sequence
+		c.stampCurrent(m)
+		return c.BidiStreamingServer.Send(m)
+	})
+}
+
+// inTurn runs send while no other goroutine sends on the stream.
+func (c *channel) inTurn(send func() error) error {
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
-		m.BundleSequence = c.service.cfg.State.Bundle().Sequence
-		return c.BidiStreamingServer.Send(m)
+		return send()
 	case <-c.Context().Done():
 		return c.Context().Err()
 	}

@@ -106,6 +106,7 @@ type Service struct {
 	records recorder
 	refused refusedKeys
 
+	current     currentStatus
 	redirected  redirects
 	revocations revocations
 }

@@ -53,6 +53,7 @@ type Session struct {
 	// takesRevocations is set before the hub has the session. revocations belongs to the stream's sender.
 	takesRevocations bool
 	readsStamps      bool
+	takesCurrent     bool
 	revocations      delta.Sender
 	// federates counts the workloads that federate with each trust domain. granted holds until when a trust domain
 	// counts for a new SVID that is not in watches yet. Both are guarded by hub.mu.
@@ -94,7 +95,7 @@ func newSession(agentID, version string) *Session {
 // greet takes from a Hello what agents and sidecars have in common. Call it before the hub has the session.
 func (s *Session) greet(hello *nodev1.Hello) {
 	s.takesRevocations, s.mail.revocations = hello.GetTakesRevocations(), hello.GetTakesRevocations()
-	s.readsStamps = hello.GetReadsStamps()
+	s.readsStamps, s.takesCurrent = hello.GetReadsStamps(), hello.GetTakesCurrent()
 	s.revocations.Digests = hello.GetRevocationDigests()
 	s.claimedMark = hello.GetHighestMark()
 }

@@ -49,41 +49,61 @@ func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncReques
 // Sync is an agent's one stream. It ends when the agent is banned or evicted, when the SVID of its connection
 // expires, and when this member cannot issue: the agent is then better off at another.
 func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) error {
-	who := rpc.CallOf(stream.Context())
-	hello, err := s.receiveHello(stream, "Sync")
-	if err != nil {
-		return err
-	}
-	if err := s.redirectIfCrowded(who.Agent.ID); err != nil {
-		return err
-	}
-	sess, err := s.hub.openSession(who.Caller, who.Agent.ID, hello)
+	sess, hello, err := s.openSync(stream)
 	if err != nil {
 		return err
 	}
 	s.agentChanged()
 	defer s.agentChanged()
 	defer s.hub.RemoveSession(sess)
+
+	if err := s.admitAgent(stream.Context(), sess, hello); err != nil {
+		return err
+	}
+	defer func() { s.cfg.Log.Info("agent disconnected", "agent", sess.agentID, "address", sess.caller.Addr) }()
+
+	return s.serveStream(stream, sess, func() time.Time { return sess.caller.ServedUntil() }, rpc.ErrExpired)
+}
+
+// openSync reads the Hello and opens the agent's session. This step and the next are functions of their own, because
+// the variables of Sync take stack space for as long as the agent is connected.
+func (s *Service) openSync(
+	stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) (*Session, *nodev1.Hello, error) {
+	who := rpc.CallOf(stream.Context())
+	hello, err := s.receiveHello(stream, "Sync")
+	if err != nil {
+		return nil, nil, err
+	}
+	if err := s.redirectIfCrowded(who.Agent.ID); err != nil {
+		return nil, nil, err
+	}
+
+	sess, err := s.hub.openSession(who.Caller, who.Agent.ID, hello)
+	return sess, hello, err
+}
+
+// admitAgent takes the steps between the opening of a session and its first message.
+func (s *Service) admitAgent(ctx context.Context, sess *Session, hello *nodev1.Hello) error {
+	who := rpc.CallOf(ctx)
 	// Check again now that the hub has the session. A ban since the first check would not have ended it.
 	if _, err := s.cfg.Access.LiveAgent(who.Caller); err != nil {
 		return err
 	}
+
 	sess.agentTag = origin.AgentTag(who.Agent)
 	if s.keepsEndedSVIDs(who.Agent, hello) || s.missedOwnRevocation(sess, hello) {
 		sess.outdatedUntil = s.hub.steady().Add(firstReport)
 	}
-	s.catchUp(stream.Context(), hello)
+	s.catchUp(ctx, hello)
 	if s.cfg.AgentHasSeen != nil {
-		s.cfg.AgentHasSeen(stream.Context(), who.Agent.ID, hello.Revision, hello.BundleSequence)
+		s.cfg.AgentHasSeen(ctx, who.Agent.ID, hello.Revision, hello.BundleSequence)
 	}
 	if s.cfg.AgentHello != nil {
 		s.cfg.AgentHello(who.Agent.ID, hello)
 	}
 	s.noteRefusedKeys(who.Caller, hello.CompromisedKeys)
 	s.cfg.Log.Info("agent connected", "agent", who.Agent.ID, "version", hello.Version, "address", who.Addr)
-	defer s.cfg.Log.Info("agent disconnected", "agent", who.Agent.ID, "address", who.Addr)
-
-	return s.serveStream(stream, sess, who.ServedUntil, rpc.ErrExpired)
+	return nil
 }
 
 // serveStream receives and sends until either fails or the session ends. At until it returns over. Each direction
@@ -94,7 +114,10 @@ func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest
 	c := &channel{BidiStreamingServer: stream, service: s, session: sess, turn: make(chan struct{}, 1)}
 	defer c.close()
 	s.revocations.begun.Do(func() { s.awaitBlocks(slices.Collect(s.revocations.current().All())) })
-	received, sent := make(chan error, 1), make(chan error, 1)
+
+	received, sent, told := make(chan error, 1), make(chan error, 1), make(chan error, 1)
+	statusChanged := s.current.changed.Changed()
+	var nextChange <-chan struct{}
 	go func() { received <- s.receiveLoop(c, sess) }()
 	expiry := rpc.NewExpiry(s.cfg.Now, until)
 	defer expiry.Stop()
@@ -108,6 +131,14 @@ func (s *Service) serveStream(stream grpc.BidiStreamingServer[nodev1.SyncRequest
 				return err
 			}
 			wake = sess.wake
+		case <-statusChanged:
+			statusChanged, nextChange = nil, s.current.changed.Changed() // before the sender reads the status
+			go func() { told <- c.sendCurrent() }()
+		case err := <-told:
+			if err != nil {
+				return err
+			}
+			statusChanged = nextChange
 		case err := <-received:
 			return err
 		case <-sess.done:

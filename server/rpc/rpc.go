@@ -146,7 +146,7 @@ func New(cfg Config) (*Server, error) {
 			Time: 10 * time.Second, Timeout: 5 * time.Second,
 		}
 	}
-	// A sidecar needs three streams: one for updates, one to watch this member's health, and one for its calls.
+	// A sidecar needs three streams: one for updates, one to ask for this member's health, and one for its calls.
 	s.Guests = s.newGRPC(handshaken{}, MaxGuestMessage, 3, brief(GuestGrace), grpc.StatsHandler(wiper{}))
 	s.Candidates = s.newGRPC(handshaken{}, MaxGuestMessage, 2, brief(firstFrame))
 	return s, nil

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/agent/pace"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -40,14 +41,13 @@ func (s *Session) watchMember(ctx context.Context) {
 	stop := func() {}
 	backoff := retry.Backoff{Min: time.Second, Max: time.Minute}
 	for {
-		err := failover.Watch(ctx, s.Conn, func(current bool) bool {
+		err := s.followCurrent(ctx, func(current bool) {
 			stop()
 			if !current {
 				search, cancel := context.WithCancel(ctx)
 				stop = cancel
 				searching.Go(func() { s.search(search) })
 			}
-			return true
 		})
 		stop()
 		// Other errors would only repeat. For example, a member of 0.6.0 denies the watch to a sidecar.
@@ -56,6 +56,41 @@ func (s *Session) watchMember(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// followCurrent reports each change of the member's status until it fails or ctx ends. A member up to 0.7.0 does not
+// send its status on the session's stream, and so needs a second one.
+func (s *Session) followCurrent(ctx context.Context, report func(current bool)) error {
+	if s.current == nil {
+		return failover.Watch(ctx, s.Conn, func(current bool) bool {
+			report(current)
+			return true
+		})
+	}
+
+	for {
+		select {
+		case current := <-s.current:
+			report(current)
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// noteCurrent passes on a change of the member's status, and does not block. Every message repeats the status, and a
+// repetition must not restart the search.
+func (s *Session) noteCurrent(m *nodev1.SyncResponse) {
+	if s.current == nil || m.Current == nil || *m.Current == !s.outOfDate {
+		return
+	}
+
+	s.outOfDate = !*m.Current
+	select {
+	case <-s.current:
+	default:
+	}
+	s.current <- *m.Current
 }
 
 // search tries to replace the session until ctx ends, which it also does when the replacement is adopted.

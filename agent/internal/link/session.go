@@ -35,6 +35,10 @@ type Session struct {
 	first       *nodev1.SyncResponse    // the state, until it is adopted
 
 	replacement chan *Session // see Replacement
+	// current holds the latest change of the member's status that watchMember has not taken. It is nil if the stream
+	// does not carry the status.
+	current   chan bool
+	outOfDate bool // the status in the last message; owned by the stream's receiver
 
 	done chan struct{} // closed when the stream has ended
 	why  error         // set before done is closed
@@ -54,6 +58,7 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 	l := s.link
 	hello := &nodev1.Hello{Version: l.cfg.Version, KubeNode: l.cfg.KubeNode, Hostname: l.cfg.Hostname}
 	hello.Revision, hello.BundleSequence = l.known()
+	hello.TakesCurrent = true
 	if l.cfg.RevocationDigests != nil {
 		hello.TakesRevocations, hello.RevocationDigests = true, l.cfg.RevocationDigests()
 		hello.ReadsStamps = true
@@ -89,7 +94,26 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 	}
 	known, _ := l.known()
 	s.lags.Store(m.Revision < known && !l.IsNewHistory(m))
+	if m.Current != nil {
+		s.current = make(chan bool, 1)
+		s.noteCurrent(m)
+	}
 	return m, nil
+}
+
+// Receive returns the stream's next update. It takes the member's status from each message before that is applied.
+func (s *Session) Receive() (*nodev1.SyncResponse, error) {
+	for {
+		m, err := s.Stream.Recv()
+		if err != nil {
+			return nil, err
+		}
+
+		s.noteCurrent(m)
+		if m.Message != nil || m.Current == nil {
+			return m, nil
+		}
+	}
 }
 
 // TakeFirst returns the full state with which the member opened the stream. Call it once, before start.

@@ -554,6 +554,7 @@ type Hello struct {
 	KernelLacks  uint32 `protobuf:"varint,50,opt,name=kernel_lacks,json=kernelLacks,proto3" json:"kernel_lacks,omitempty"` // what the mesh needs and the node's kernel does not have: see kernel.Features
 	// Whether the agent would attest by a certificate (x509pop) next time. Agents up to 0.6.0 leave it out.
 	HasCertificate *bool `protobuf:"varint,51,opt,name=has_certificate,json=hasCertificate,proto3,oneof" json:"has_certificate,omitempty"`
+	TakesCurrent   bool  `protobuf:"varint,52,opt,name=takes_current,json=takesCurrent,proto3" json:"takes_current,omitempty"` // see SyncResponse.current; agents up to 0.7.0 watch the health service instead
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -696,6 +697,13 @@ func (x *Hello) GetKernelLacks() uint32 {
 func (x *Hello) GetHasCertificate() bool {
 	if x != nil && x.HasCertificate != nil {
 		return *x.HasCertificate
+	}
+	return false
+}
+
+func (x *Hello) GetTakesCurrent() bool {
+	if x != nil {
+		return x.TakesCurrent
 	}
 	return false
 }
@@ -955,6 +963,10 @@ type SyncResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Revision       uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	BundleSequence uint64                 `protobuf:"varint,30,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // read after any revision in this message, with which it makes a position
+	// What the health service says of "countersign.current" as this message leaves. It is in every message after
+	// Hello.takes_current, so a change overtakes the updates that wait. If none waits, it comes without any other field.
+	// Members up to 0.7.0 leave it out.
+	Current *bool `protobuf:"varint,31,opt,name=current,proto3,oneof" json:"current,omitempty"`
 	// Types that are valid to be assigned to Message:
 	//
 	//	*SyncResponse_State
@@ -1010,6 +1022,13 @@ func (x *SyncResponse) GetBundleSequence() uint64 {
 		return x.BundleSequence
 	}
 	return 0
+}
+
+func (x *SyncResponse) GetCurrent() bool {
+	if x != nil && x.Current != nil {
+		return *x.Current
+	}
+	return false
 }
 
 func (x *SyncResponse) GetMessage() isSyncResponse_Message {
@@ -2507,7 +2526,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x06report\x18\x06 \x01(\v2\x1b.countersign.node.v1.ReportH\x00R\x06report\x12N\n" +
 	"\x0frevocations_ack\x18\a \x01(\v2#.countersign.node.v1.RevocationsAckH\x00R\x0erevocationsAck\x12H\n" +
 	"\vcertificate\x18\b \x01(\v2$.countersign.node.v1.NodeCertificateH\x00R\vcertificateB\t\n" +
-	"\amessage\"\xcd\x04\n" +
+	"\amessage\"\xf2\x04\n" +
 	"\x05Hello\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x1b\n" +
 	"\tkube_node\x18\x02 \x01(\tR\bkubeNode\x12\x14\n" +
@@ -2525,7 +2544,8 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\rseen_revision\x18\x1f \x01(\x04R\fseenRevision\x12!\n" +
 	"\fhighest_mark\x18  \x01(\x04R\vhighestMark\x12!\n" +
 	"\fkernel_lacks\x182 \x01(\rR\vkernelLacks\x12,\n" +
-	"\x0fhas_certificate\x183 \x01(\bH\x00R\x0ehasCertificate\x88\x01\x01B\x12\n" +
+	"\x0fhas_certificate\x183 \x01(\bH\x00R\x0ehasCertificate\x88\x01\x01\x12#\n" +
+	"\rtakes_current\x184 \x01(\bR\ftakesCurrentB\x12\n" +
 	"\x10_has_certificate\"\x11\n" +
 	"\x0fShowCertificate\"=\n" +
 	"\x0fNodeCertificate\x12\x14\n" +
@@ -2556,17 +2576,20 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\tauthority\x18\x01 \x01(\tR\tauthority\x12\x14\n" +
 	"\x05svids\x18\x02 \x01(\rR\x05svids\x120\n" +
 	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05untilB\x1f\n" +
-	"\x1d_seconds_since_missing_header\"\xd6\x03\n" +
+	"\x1d_seconds_since_missing_header\"\x81\x04\n" +
 	"\fSyncResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
-	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\x122\n" +
+	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\x12\x1d\n" +
+	"\acurrent\x18\x1f \x01(\bH\x01R\acurrent\x88\x01\x01\x122\n" +
 	"\x05state\x18\x02 \x01(\v2\x1a.countersign.node.v1.StateH\x00R\x05state\x128\n" +
 	"\achanged\x18\x03 \x01(\v2\x1c.countersign.node.v1.ChangedH\x00R\achanged\x122\n" +
 	"\x05rules\x18\x04 \x01(\v2\x1a.countersign.node.v1.RulesH\x00R\x05rules\x12;\n" +
 	"\brecorded\x18\x05 \x01(\v2\x1d.countersign.node.v1.RecordedH\x00R\brecorded\x12D\n" +
 	"\vrevocations\x18\x06 \x01(\v2 .countersign.mesh.v1.RevocationsH\x00R\vrevocations\x12Q\n" +
 	"\x10show_certificate\x18\a \x01(\v2$.countersign.node.v1.ShowCertificateH\x00R\x0fshowCertificateB\t\n" +
-	"\amessage\"\xe7\x04\n" +
+	"\amessageB\n" +
+	"\n" +
+	"\b_current\"\xe7\x04\n" +
 	"\x05State\x12<\n" +
 	"\abundles\x18\x01 \x01(\v2\".countersign.node.v1.State.BundlesR\abundles\x12<\n" +
 	"\amembers\x18\x02 \x01(\v2\".countersign.node.v1.State.MembersR\amembers\x12\x16\n" +

@@ -1,0 +1,58 @@
+//go:build integration
+
+package upgrade
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+
+	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+// TestAgentLeavesACutOffMember covers both ways in which an agent learns that its member has lost the leader: on its
+// stream, and by the health watch if either side is of 0.7.0. The agent can reach that member all the time.
+func TestAgentLeavesACutOffMember(t *testing.T) {
+	t.Parallel()
+	harness.NeedPrograms(t, "ip")
+	last := harness.BuildRelease(t, harness.LastCommit)
+	for name, bin := range map[string]struct{ members, agent string }{
+		"same release":    {harness.Bin, harness.Bin},
+		"earlier agent":   {harness.Bin, last},
+		"earlier members": {last, harness.Bin},
+	} {
+		t.Run(name, func(t *testing.T) {
+			network, err := cluster.NewNet(int(harness.Networks.Add(1)))
+			if err != nil {
+				t.Skipf("no network namespaces here: %v", err)
+			}
+			t.Cleanup(network.Close)
+			w := harness.NewWorldOf(t, bin.members, 3, "", func(c *cluster.Cluster) { c.Net = network })
+			w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/me")...)
+			w.Bin = bin.agent
+			a := w.Agent()
+			w.Serves(a)
+
+			cutOff := w.ConnectedTo()
+			for _, m := range w.Members {
+				if m == cutOff {
+					continue
+				}
+				if err := errors.Join(network.Cut(m.Name, cutOff.Name), network.Cut(cutOff.Name, m.Name)); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			w.Eventually("the agent moves to another member", func() error {
+				for _, m := range w.Members {
+					if agents, _ := w.Metric(m.Health, "countersign_agents_connected"); m != cutOff && agents == 1 {
+						return nil
+					}
+				}
+				return fmt.Errorf("it is still at %s", cutOff.Name)
+			})
+			w.Serves(a)
+		})
+	}
+}
