@@ -119,7 +119,8 @@ The command then waits for the first agent. If none connects, it warns with the 
 complete, so it exits with 0, even with --strict.
 
 Run it again to repair a join, to change values, or to upgrade the agents. It keeps the values, addresses and default ID
-that you do not give again. --replace reads the API server's address and CA from the kubeconfig again.`,
+that you do not give again. That includes an image or its tag, so give the new one to upgrade.
+--replace reads the API server's address and CA from the kubeconfig again.`,
 		Example: `  countersign kube join edge --server ca.example.org:8443 -f values.yaml
   countersign kube join edge --members-in hub --server ca.example.org:8443 --api-server https://edge.example.org:6443`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
@@ -199,6 +200,7 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 	}
 	if !o.RegisterOnly {
 		preview.Effects = append(preview.Effects, "Agents would be installed in "+b.where())
+		preview.Effects = append(preview.Effects, plan.KeptImages...)
 	}
 	if stop, err := b.stopAtPreview(a, cmd, preview, plan.Warnings); stop {
 		return err
@@ -228,6 +230,9 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 		if warning != "" {
 			res.Warnings = append(res.Warnings, warning)
 		}
+	}
+	for _, note := range plan.KeptImages {
+		cli.Messagef(cmd.ErrOrStderr(), "%s", note)
 	}
 	warn(cmd, res.Warnings...)
 	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(nil, res) })

@@ -42,6 +42,7 @@ type Plan struct {
 	// Registration lacks only its token.
 	Registration *adminv1.KubeCluster
 	Warnings     []string
+	KeptImages   []string      // a note for each image that an earlier join has chosen
 	objects      []byte        // none with RegisterOnly
 	wait         time.Duration // before they are applied
 	hadAgents    bool
@@ -221,6 +222,7 @@ func (c *Cluster) render(ctx context.Context, p *Plan, o *Options, values map[st
 	}
 	p.objects, p.Warnings = slices.Concat(p.objects, []byte("---\n"), record, rendered), deploy.Warnings(chart)
 	p.Warnings = append(p.Warnings, withoutEffect(values)...)
+	p.KeptImages = keptImages(rendered, values, o.Values)
 	return nil
 }
 
