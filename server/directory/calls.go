@@ -18,6 +18,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
@@ -120,13 +121,26 @@ func (v *view) importStates() (out []*memberv1.ImportState) {
 			Cluster: v.cluster, Namespace: s.Namespace, Name: s.Name, Calls: v.recentCalls(s),
 		}
 		if fault := v.importFault(s); fault != nil {
-			state.Cause, state.Cure = fault.Cause, fault.Cure
+			state.Cause, state.Cure, state.Unwatched = fault.Cause, fault.Cure, v.unwatchedSource(s)
 		}
 		if state.Cause != "" || len(state.Calls) > 0 {
 			out = append(out, state)
 		}
 	}
 	return out
+}
+
+// unwatchedSource returns the cluster of this trust domain whose exports an import cannot follow, or nothing.
+func (v *view) unwatchedSource(s *service) string {
+	if !s.byName() {
+		return ""
+	}
+	from := s.imports.from
+	known, own := v.sources[from], from.Partner == "" || from.Partner == v.cfg.TrustDomain.Name()
+	if own && !known.invalid && (known.fault != nil || known.stale) {
+		return from.Cluster
+	}
+	return ""
 }
 
 // ImportStates tells another member about the imports of the clusters that this one watches.
@@ -159,12 +173,14 @@ type importName struct {
 type importHealth struct {
 	fault     *imports.Fault
 	faultFrom string // the member
+	unwatched string // see unwatchedSource
 	calls     map[uint32]*memberv1.ImportState_Calls
 }
 
 func (h *importHealth) add(member string, state *memberv1.ImportState) {
 	if state.Cause != "" && (h.fault == nil || member < h.faultFrom) {
 		h.fault, h.faultFrom = &imports.Fault{Cause: state.Cause, Cure: state.Cure}, member
+		h.unwatched = state.Unwatched
 	}
 	for _, c := range state.Calls {
 		sum := cmp.Or(h.calls[c.Port], c)
@@ -218,8 +234,8 @@ func (h *importHealth) verdict() *imports.Fault {
 	return verdict
 }
 
-// brokenImports asks all members. Both callers report the silent ones for other reasons.
-func (s *Service) brokenImports(ctx context.Context) map[importName]*imports.Fault {
+// importHealths asks all members. Its callers report the silent ones for other reasons.
+func (s *Service) importHealths(ctx context.Context) map[importName]*importHealth {
 	all := map[importName]*importHealth{}
 	take := func(member string, state *memberv1.ImportState) {
 		name := importName{state.Cluster, mesh.Service{Name: state.Name, Namespace: state.Namespace}}
@@ -242,6 +258,14 @@ func (s *Service) brokenImports(ctx context.Context) map[importName]*imports.Fau
 			},
 		}.AskAll(ctx, s.cfg.Self, s.cfg.Members, take)
 	}
+	return all
+}
+
+func (s *Service) brokenImports(ctx context.Context) map[importName]*imports.Fault {
+	return brokenAmong(s.importHealths(ctx))
+}
+
+func brokenAmong(all map[importName]*importHealth) map[importName]*imports.Fault {
 	broken := map[importName]*imports.Fault{}
 	for name, health := range all {
 		if fault := health.verdict(); fault != nil {
@@ -256,13 +280,17 @@ func (s *Service) examineImports(ctx context.Context, x *checkup.Report) {
 	if !slices.ContainsFunc(s.cfg.State.KubeClusters(), watchable) {
 		return
 	}
-	broken := s.brokenImports(ctx)
+	all := s.importHealths(ctx)
+	broken := brokenAmong(all)
 	for _, name := range slices.SortedFunc(maps.Keys(broken), func(a, b importName) int {
 		return cmp.Or(strings.Compare(a.cluster, b.cluster), strings.Compare(a.String(), b.String()))
 	}) {
 		where := fmt.Sprintf("import %s in kube cluster %s", name.Service, name.cluster)
 		finding.Add(x, checkup.Warning, place.KubeCluster(name.cluster).Called(where),
 			broken[name].Cause, broken[name].Cure)
+		if h := all[name]; h.unwatched != "" && broken[name] == h.fault { // failed calls are a problem of their own
+			finding.SetCause(x, cause.Effect, place.KubeCluster(h.unwatched).String())
+		}
 	}
 }
 

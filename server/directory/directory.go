@@ -19,10 +19,12 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -274,11 +276,15 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		if complete {
 			effect = "answers the mesh's service lookups with stale data"
 		}
-		for _, fault := range faults {
+		if len(faults) > 0 { // an API server that is down fails the watch of every resource
+			if others := len(faults) - 1; others > 0 {
+				effect += " (" + prose.Count(others, "more error", "more errors") + " not shown)"
+			}
 			finding.Add(x, checkup.Warning, place.KubeCluster(name),
-				fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(fault)),
+				fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(faults[0])),
 				"fix the reported error. If the Kubernetes cluster does not use the mesh, this finding clears ten "+
 					"minutes after the last lookup")
+			finding.SetCause(x, cause.Effect, place.KubeCluster(name).String())
 		}
 		views[name].examineGateway(x)
 	}

@@ -62,13 +62,15 @@ func (*ImportStatesRequest) Descriptor() ([]byte, []int) {
 }
 
 type ImportState struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Cluster       string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
-	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
-	Cause         string                 `protobuf:"bytes,4,opt,name=cause,proto3" json:"cause,omitempty"` // of a fault that shows without any call; empty: none
-	Cure          string                 `protobuf:"bytes,5,opt,name=cure,proto3" json:"cure,omitempty"`
-	Calls         []*ImportState_Calls   `protobuf:"bytes,6,rep,name=calls,proto3" json:"calls,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Cluster   string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Namespace string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Name      string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	Cause     string                 `protobuf:"bytes,4,opt,name=cause,proto3" json:"cause,omitempty"` // of a fault that shows without any call; empty: none
+	Cure      string                 `protobuf:"bytes,5,opt,name=cure,proto3" json:"cure,omitempty"`
+	Calls     []*ImportState_Calls   `protobuf:"bytes,6,rep,name=calls,proto3" json:"calls,omitempty"`
+	// The Kubernetes cluster of this trust domain whose exports are stale or missing, if that is the cause.
+	Unwatched     string `protobuf:"bytes,7,opt,name=unwatched,proto3" json:"unwatched,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -145,6 +147,13 @@ func (x *ImportState) GetCalls() []*ImportState_Calls {
 	return nil
 }
 
+func (x *ImportState) GetUnwatched() string {
+	if x != nil {
+		return x.Unwatched
+	}
+	return ""
+}
+
 // The times are ages, so that the members' clocks do not matter.
 type ImportState_Calls struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -219,14 +228,15 @@ var File_api_member_v1_imports_proto protoreflect.FileDescriptor
 const file_api_member_v1_imports_proto_rawDesc = "" +
 	"\n" +
 	"\x1bapi/member/v1/imports.proto\x12\x15countersign.member.v1\x1a\x1egoogle/protobuf/duration.proto\"\x15\n" +
-	"\x13ImportStatesRequest\"\xe1\x02\n" +
+	"\x13ImportStatesRequest\"\xff\x02\n" +
 	"\vImportState\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x12\n" +
 	"\x04name\x18\x03 \x01(\tR\x04name\x12\x14\n" +
 	"\x05cause\x18\x04 \x01(\tR\x05cause\x12\x12\n" +
 	"\x04cure\x18\x05 \x01(\tR\x04cure\x12>\n" +
-	"\x05calls\x18\x06 \x03(\v2(.countersign.member.v1.ImportState.CallsR\x05calls\x1a\x9b\x01\n" +
+	"\x05calls\x18\x06 \x03(\v2(.countersign.member.v1.ImportState.CallsR\x05calls\x12\x1c\n" +
+	"\tunwatched\x18\a \x01(\tR\tunwatched\x1a\x9b\x01\n" +
 	"\x05Calls\x12\x12\n" +
 	"\x04port\x18\x01 \x01(\rR\x04port\x121\n" +
 	"\x06worked\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06worked\x121\n" +
