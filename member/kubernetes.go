@@ -46,6 +46,7 @@ func (m *member) homeConfig() home.Settings {
 		Troubles: m.controlFaults.List,
 	}
 	if h.Forms {
+		h.Namespace = k.Namespace
 		h.Data, h.Unclaimed, h.Claim = control.BundleData, m.data.Unclaimed, m.data.Claim
 		h.Rival = func(err error) {
 			select {

@@ -57,8 +57,9 @@ func decisionMetrics() []metrics.Def {
 		{Name: "countersign_kube_clusters", Help: "Registered Kubernetes clusters."},
 		{Name: "countersign_kube_cluster_faults",
 			Help: "Registered Kubernetes clusters with a fault: tokens (none can be verified), " +
-				"keys (not fetched the last time), api (not asked or watched the last time).",
-			Labels: label("part", "tokens", "keys", "api")},
+				"keys (not fetched the last time), api (not asked or watched the last time), " +
+				"pin (a joined cluster's CA pin has stopped working, or will at the next rotation).",
+			Labels: label("part", "tokens", "keys", "api", "pin")},
 		{Name: "countersign_kube_pods",
 			Help: "Pods that are known to exist, in Kubernetes clusters whose pods are watched."},
 		{Name: "countersign_kube_home_faults",
@@ -146,6 +147,7 @@ func (m *member) collectKube(set metrics.Sink) {
 	for _, part := range []string{"tokens", "keys", "api"} {
 		set("countersign_kube_cluster_faults", float64(faults[part]), part)
 	}
+	set("countersign_kube_cluster_faults", float64(m.server.PinFaults()), "pin")
 	set("countersign_kube_pods", float64(pods))
 	set("countersign_kube_home_faults", float64(len(m.server.HomeTroubles())))
 	if m.webhook != nil {

@@ -53,7 +53,7 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("intentions", records(s.rules.Examine)),
 		checks.New("secrets", records(s.secrets.Examine)),
 		checks.New("databases", records(s.databases.Examine)),
-		checks.New("kube-clusters", cluster(s.operator.ExamineKubeClusters)),
+		checks.New("kube-clusters", cluster(s.operator.ExamineKubeClusters), member(s.rereadPins)),
 		checks.New("providers", member(s.providers.Examine)),
 		checks.New("acme", records(s.accounts.Examine)),
 		checks.New("kube-home", cluster(s.home.Examine)),
@@ -70,6 +70,13 @@ func (s *Server) checks() []checkup.Check { return s.declaredChecks().Runnable()
 
 func (s *Server) checksForOtherMember() []checkup.Check {
 	return s.declaredChecks().ForOtherMember().Runnable()
+}
+
+// rereadPins brings the other members' metrics up to date. The member that was asked has just read the pins.
+func (s *Server) rereadPins(ctx context.Context, _ *checkup.Report) {
+	if rollcall.IsAlone(ctx) {
+		s.joined.RereadPins()
+	}
 }
 
 // examineMesh must follow the check kube-clusters, which learns which joined clusters have the mesh.

@@ -9,6 +9,7 @@ func (s *Server) newHolders() *holders.List {
 		Settings: c.Authority.Holders, TrustDomain: c.TrustDomain.Name(), Agents: s.access.ActiveAgents,
 		Entries: c.State, Records: c.State, Endpoints: map[string]string{}, PartnerFetchTime: s.partners.PublishAhead,
 		Foreign: c.State.Foreign, StartedAt: s.clock.StartedAt,
+		CompleteJoins: func(message string) string { return s.joined.CompleteJoins(message) },
 	}
 	for _, e := range c.Federation.Endpoints {
 		l.Endpoints[e.Profile] = e.URL

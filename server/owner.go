@@ -52,6 +52,9 @@ func (s *Server) TimeInDoubt() bool { return s.clock.TimeInDoubt() }
 // UpstreamEnds returns when the first certificate above the active x509 authority expires; zero: there is none.
 func (s *Server) UpstreamEnds() time.Time { return s.authority.UpstreamEnds() }
 
+// PinFaults counts the joined Kubernetes clusters whose CA pin has stopped working, or may stop at the next rotation.
+func (s *Server) PinFaults() int { return s.joined.PinFaults() }
+
 // PartnersUnread counts the partners whose last refresh failed; 0 unless this member leads.
 func (s *Server) PartnersUnread() int { return s.partners.Unread() }
 

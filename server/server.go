@@ -180,6 +180,11 @@ func (s *Server) Run(ctx context.Context) error {
 	g.Go(func() error { return s.keeper.run(ctx, s.membership.WakeSeal) })
 	g.Go(func() error { s.losses.Run(ctx); return nil })
 	g.Go(func() error { s.runProbes(ctx); return nil })
+	g.Go(func() error {
+		<-s.started // a state that is being replayed has deleted clusters and old tokens
+		s.joined.RunPins(ctx)
+		return nil
+	})
 	g.Go(func() error { s.anchors.Run(ctx); return nil })
 	g.Go(func() error { endStart(ctx, s.Ready, s.started); return nil })
 	g.Go(func() error {
@@ -256,6 +261,9 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	}
 	if clusters {
 		s.issuance.LoadClusters()
+	}
+	if bundle || clusters {
+		s.joined.Wake()
 	}
 	if facts {
 		s.cfg.Pods.SetInterest(s.cfg.State.Interests())

@@ -218,7 +218,7 @@ func (s *Server) makeServices() (err error) {
 	if pods := adapt.KeyComparerOf(c.Pods); pods != nil && whole != nil {
 		s.joined = joined.New(joined.Config{
 			Self: c.Self, State: whole, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Record: s.rpc.Record,
-			SameKeys: pods.SameKeys,
+			SameKeys: pods.SameKeys, MembersNamespace: c.Home.Namespace,
 		})
 	}
 	s.operator = operator.New(operator.Config{

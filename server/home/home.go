@@ -83,6 +83,8 @@ type Settings struct {
 	// Forms says that the members are pods that form the cluster by themselves: they are admitted by their tokens, and
 	// find the bundle in the ConfigMap that the leader makes.
 	Forms bool
+	// Namespace is that of the members' pods. It is empty without Forms.
+	Namespace string
 	// Data encodes a bundle for the ConfigMap. Forms requires it.
 	Data func(*identity.Bundle) (map[string]string, error)
 	// Unclaimed reports whether this member bootstrapped the cluster and has not yet ruled out a rival cluster. Until

@@ -47,6 +47,7 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 	}
 	finding.DefaultSubjects(out.Findings)
 	s.nameAgents(out.Findings)
+	s.completeJoins(out)
 	return out, nil
 }
 

@@ -1,17 +1,13 @@
 package operator
 
 import (
-	"bytes"
 	"context"
-	"crypto/x509"
 	"slices"
 	"sync"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/peers"
 )
@@ -22,9 +18,8 @@ func (s *Service) assessJoined(ctx context.Context) map[string][]joined.Finding 
 	if s.cfg.Joined == nil || !slices.ContainsFunc(s.cfg.State.KubeClusters(), isJoined) {
 		return nil
 	}
-	pin, _ := s.caPin() // without an authority no pin is judged, and another check reports that
 	return s.cfg.Joined.Assess(ctx, joined.Facts{
-		Agents: s.agentsByCluster(ctx), Pin: pin, Accepts: s.pinVerifies,
+		Agents:   s.agentsByCluster(ctx),
 		Sidecars: sync.OnceValue(func() []string { return s.sidecarClusters(ctx) }),
 	})
 }
@@ -41,6 +36,11 @@ func (s *Service) sidecarClusters(ctx context.Context) (names []string) {
 func (s *Service) addJoined(ctx context.Context, statuses []*adminv1.KubeClusterStatus) {
 	findings := s.assessJoined(ctx)
 	for _, st := range statuses {
+		for _, messages := range [][]string{st.Problems, st.Warnings} {
+			for i := range messages {
+				messages[i] = s.cfg.Joined.CompleteJoins(messages[i])
+			}
+		}
 		for _, f := range findings[st.Name] {
 			if f.Blocks {
 				st.Problems = append(st.Problems, f.What)
@@ -48,6 +48,17 @@ func (s *Service) addJoined(ctx context.Context, statuses []*adminv1.KubeCluster
 				st.Warnings = append(st.Warnings, f.What)
 			}
 		}
+	}
+}
+
+// completeJoins makes each "kube join" that a report suggests fit this installation.
+func (s *Service) completeJoins(report *adminv1.ExamineResponse) {
+	complete := s.cfg.Joined.CompleteJoins
+	for _, f := range report.Findings {
+		f.What, f.Todo = complete(f.What), complete(f.Todo)
+	}
+	for _, d := range report.Dependencies {
+		d.Detail = complete(d.Detail)
 	}
 }
 
@@ -67,24 +78,4 @@ func (s *Service) agentsByCluster(ctx context.Context) map[string]joined.Agents 
 		all[a.KubeCluster] = of
 	}
 	return all
-}
-
-// pinVerifies reports whether an agent that has nothing but this pin accepts the members.
-func (s *Service) pinVerifies(pin string) bool {
-	for _, a := range s.cfg.State.Authorities() {
-		if a.Kind != identity.AuthorityX509 || a.State != identity.AuthorityActive {
-			continue
-		}
-		var shown []*x509.Certificate
-		for _, der := range slices.Concat([][]byte{a.Cert}, a.Chain, a.Roots, crosscert.Of(&a, s.cfg.State.Foreign())) {
-			if c, err := x509.ParseCertificate(der); err == nil { // the store has checked them
-				shown = append(shown, c)
-			}
-		}
-		trusted := node.PinnedRoots(shown, pin, s.cfg.Now())
-		return slices.ContainsFunc(trusted, func(c *x509.Certificate) bool {
-			return bytes.Equal(c.RawSubjectPublicKeyInfo, a.PublicKey)
-		})
-	}
-	return false
 }

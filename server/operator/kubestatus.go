@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/text/shellword"
@@ -136,12 +137,16 @@ func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 		}
 		for _, what := range describeByMember(st.warningsWithoutProbe(ctx)) {
 			finding.Add(x, checkup.Warning, where, what, todo)
+			finding.SetCause(x, cause.Effect, where.String())
 		}
 	}
 	findings := s.assessJoined(ctx)
 	for _, name := range slices.Sorted(maps.Keys(findings)) {
 		for _, f := range findings[name] {
 			finding.Add(x, f.Severity, place.KubeCluster(name), f.What, f.Todo)
+			if f.Link != "" {
+				finding.SetCause(x, f.Link, place.KubeCluster(name).String())
+			}
 		}
 	}
 	s.examineTerminating(x)

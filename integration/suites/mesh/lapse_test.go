@@ -53,9 +53,10 @@ func TestJoinedClusterRecoversFromALapse(t *testing.T) {
 	// Deleting the account has the effect of an expired token. The members notice it when they open their watches anew.
 	west.m.OK("kubectl -n countersign delete serviceaccount countersign-joined")
 	// The API server caches a good token for some seconds, and watches that began in that time would last for minutes.
-	east.eventually("check says that the token is refused", func() error {
+	east.eventually("check says that the token is refused, and where --members-in goes", func() error {
 		out, err := east.Admin(east.Ctx, "check", "-o", "json")
-		if !strings.Contains(fmt.Sprint(out, err), "rejects the members' token") {
+		said := fmt.Sprint(out, err)
+		if !strings.Contains(said, "rejects the members' token") || !strings.Contains(said, "join west --members-in ") {
 			return errors.Join(err, errors.New(out))
 		}
 		return nil

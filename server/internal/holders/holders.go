@@ -108,6 +108,8 @@ type List struct {
 	PartnerFetchTime func() time.Duration // required with Records
 	// StartedAt returns when this member began to serve Endpoints; nil: it always has.
 	StartedAt func() time.Time
+	// CompleteJoins is that of joined.Service; nil: "kube join" needs no flags.
+	CompleteJoins func(string) string
 }
 
 // Downstreams returns the IDs of the downstream clusters, and whether it has left one out because its entry expired.

@@ -232,7 +232,7 @@ func (l *List) judgeSilent(r *Replacement, h Holder) Status {
 	case r.keepsRoot() && (h.Kind == Pin || !r.changesCertificate()): // a CA pin names only the key
 		s.State, s.Why = HasIt, "the root does not change"
 	case h.Kind == Pin:
-		return r.judgePin(h)
+		return l.judgePin(r, h)
 	case r.endedBefore(h.since):
 		s.Why = addedLater
 		return s
@@ -299,15 +299,19 @@ func (l *List) cure(h Holder) string {
 		"domain's admins, who pass it to: `countersign federation update " + l.TrustDomain + " --invite -`"
 }
 
-func (r *Replacement) judgePin(h Holder) Status {
+func (l *List) judgePin(r *Replacement, h Holder) Status {
 	s := Status{Holder: h, State: CannotKnow}
 	join := "join the cluster again: `countersign kube join " + shellword.Quote(h.Name) + "`"
+	if l.CompleteJoins != nil {
+		join = l.CompleteJoins(join)
+	}
+
 	switch {
 	case !r.Old.RetiredAt.IsZero() && h.revision > r.Old.Revision:
 		s.Why, s.Todo = "the cluster was registered after the authority changed",
 			"if Helm or a GitOps tool installs its agents, update agent.caPin"
 	case r.Tainted || (len(r.Old.Roots) > 0 && !r.CrossSigned):
-		s.Why = "new agents in that cluster may trust only the old root, and reject the members"
+		s.Why = "agents on that cluster's new or rebooted nodes may trust only the old root, and reject the members"
 		s.Todo, s.Stranded = "when the rotation is done, "+join, true
 	default:
 		s.Why, s.Todo = "a CA pin only works for three rotations", "before the fourth rotation, "+join

@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
@@ -33,6 +34,8 @@ type Finding struct {
 	Severity   string // of package checkup
 	What, Todo string
 	Blocks     bool // new pods get no identity, or cannot start
+	// Link is a kind of package cause, if the finding is about the members' access to the API server.
+	Link string
 }
 
 // Agents is what the members know of one cluster's agents.
@@ -49,9 +52,6 @@ type Facts struct {
 	Agents map[string]Agents // by cluster
 	// Sidecars asks the members for the clusters of which they serve a pod without an agent.
 	Sidecars func() []string
-	// Pin is that of the active root, and Accepts reports whether an agent with another can still verify the members.
-	Pin     string
-	Accepts func(pin string) bool
 }
 
 // Assess returns the findings of each joined cluster, by its name. It asks their API servers.
@@ -70,6 +70,7 @@ func (s *Service) Assess(ctx context.Context, facts Facts) map[string][]Finding 
 			again := "join the cluster again: `countersign kube join " + shellword.Quote(k.Name) + "`"
 			a := assessment{k: &k, facts: &facts, now: s.cfg.Now(), again: again}
 			a.run(ctx, s)
+			a.reportPin(s.roots(), s.lastPin(k.Name))
 			mu.Lock()
 			defer mu.Unlock()
 			all[k.Name] = a.findings
@@ -103,6 +104,12 @@ func (a *assessment) block(severity, what, todo string) {
 	a.findings = append(a.findings, Finding{Severity: severity, What: what, Todo: todo, Blocks: true})
 }
 
+// link sets the Link of the finding that was just added.
+func (a *assessment) link(kind string) { a.findings[len(a.findings)-1].Link = kind }
+
+// onlyRegister follows a cure that is to give the members a new token.
+const onlyRegister = ". For agents that Helm or a GitOps tool installs, add --register-only"
+
 // blind is what follows from a lapse.
 const blind = ". The mesh fails for new pods and addresses, and the members cannot see pod labels or deleted pods. " +
 	"All of the cluster's pods will be rejected once its signing keys change"
@@ -113,10 +120,13 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 	switch {
 	case len(c.SealedToken) == 0:
 		a.block(checkup.Error, "the members have no token for the cluster's API server, so its pods get no identities",
-			"run: `countersign kube join "+shellword.Quote(a.k.Name)+"`")
+			"run: `countersign kube join "+shellword.Quote(a.k.Name)+"`"+onlyRegister)
+		a.link(cause.Origin)
 		return
 	case !a.now.Before(c.ExpiresAt):
-		a.block(checkup.Error, "the members' token for the cluster's API server expired at "+end+blind, a.again)
+		a.block(checkup.Error, "the members' token for the cluster's API server expired at "+end+blind,
+			a.again+onlyRegister)
+		a.link(cause.Origin)
 		return
 	}
 	in, need, err := a.askCluster(ctx, s)
@@ -126,16 +136,21 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 	}
 	switch {
 	case errors.Is(err, errcode.ErrJoinLapsed):
-		a.block(checkup.Error, "the cluster's API server rejects the members' token"+blind, a.again)
+		a.block(checkup.Error, "the cluster's API server rejects the members' token"+blind, a.again+onlyRegister)
+		a.link(cause.Origin)
 		return
 	case err != nil:
 		a.add(checkup.Warning, "cannot check the cluster's CA pin and mesh: "+checkup.Reason(err),
 			"fix the cause. No action is needed if the cluster is switched off and comes back before "+end)
+		a.link(cause.Effect)
 	}
 	if a.now.Sub(c.IssuedAt) >= overdueAfter(c) {
 		a.add(checkup.Warning, "the leader cannot renew the members' token for the cluster's API server. The token "+
 			"expires at "+end,
 			"see the leader's log for the reason. If the service account or its permissions were removed, "+a.again)
+		if err != nil {
+			a.link(cause.Effect)
+		}
 	}
 	if in.agents || !in.described {
 		a.judgeAgents(&in, need)
@@ -150,20 +165,19 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 	}
 	defer clear(token)
 	api := kube.Joined{Cluster: a.k, Token: token}
-	if in, err = readInstallation(ctx, api, a.k.Credential.Account); err != nil {
+	if in, err = s.readAndKeepPin(ctx, api); err != nil {
 		return in, need, err
 	}
 	if !in.described {
-		a.add(checkup.Notice, "the members cannot read the cluster's ConfigMap countersign-joined, for example "+
-			"because it was joined with 0.4.0. They cannot check its CA pin or mesh, and may not notice deleted "+
-			"service accounts",
+		a.add(checkup.Notice, "the members cannot read the cluster's ConfigMap countersign-joined. It is missing, "+
+			"as after a join with 0.4.0, or they lack the permission to get it. They cannot check the cluster's CA "+
+			"pin or mesh, and may not notice deleted service accounts",
 			"upgrade the chart in that cluster, or "+a.again)
 		return in, need, nil
 	}
 	if !in.changed.After(a.k.Credential.IssuedAt) { // otherwise the members may have asked for another lifetime
 		a.judgeLife(in.tokenLife)
 	}
-	a.judgePin(in.pin)
 	if need, err = in.readDemand(ctx, api); err != nil {
 		return in, need, err
 	}
@@ -179,7 +193,8 @@ func (a *assessment) judgeLife(wanted time.Duration) {
 		a.add(checkup.Notice, fmt.Sprintf("the API server shortened the lifetime of the members' token from %s to "+
 			"%s. After an outage longer than that, the cluster must be joined again", inWords(wanted), inWords(life)),
 			"raise the API server's --service-account-max-token-expiration. If you cannot, as on EKS, accept the "+
-				"limit: `countersign kube join "+shellword.Quote(a.k.Name)+" --token-ttl "+inWords(life)+"`")
+				"limit: `countersign kube join "+shellword.Quote(a.k.Name)+" --token-ttl "+inWords(life)+"`. "+
+				"With Helm or a GitOps tool, set joinedTokenSeconds instead")
 	}
 }
 
@@ -189,21 +204,6 @@ func inWords(d time.Duration) string {
 		return fmt.Sprintf("%.0fm", d.Minutes())
 	}
 	return fmt.Sprintf("%.0fh", d.Hours())
-}
-
-func (a *assessment) judgePin(pin string) {
-	todo := "if Helm or a GitOps tool installs the agents, set agent.caPin to " + a.facts.Pin + ". Otherwise, " +
-		a.again
-	switch {
-	case pin == "", a.facts.Pin == "", pin == a.facts.Pin:
-	case a.facts.Accepts(pin):
-		a.add(checkup.Notice, "the agents' CA pin is for an earlier root, and a CA pin survives only three root "+
-			"rotations", todo)
-	default:
-		a.block(checkup.Error, "the agents' CA pin does not match the members' root, so agents on new nodes cannot "+
-			"connect",
-			todo)
-	}
 }
 
 func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *installation, need demand) error {

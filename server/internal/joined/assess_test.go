@@ -71,9 +71,6 @@ func TestAssess(t *testing.T) {
 		edit func(*world)
 		want string
 	}{
-		{with(`"caPin": "new"`), ""},
-		{with(`"caPin": "old"`), "notice: the agents' CA pin is for an earlier root"},
-		{with(`"caPin": "tainted"`), "error: the agents' CA pin does not match"},
 		{withEndpoint("true"), ""},
 		{withEndpoint("false"), "error: no pod serves the mesh webhook"},
 		{labelled(withEndpoint("true")), ""},

@@ -41,11 +41,15 @@ type Config struct {
 	Record     func(context.Context, ...audit.Event) error
 	// SameKeys is that of kube.Verifier.
 	SameKeys func(*identity.KubeCluster) string
+	// MembersNamespace is the namespace of the members' pods. It is empty if the members are not pods.
+	MembersNamespace string
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
 	KubeClusters() []identity.KubeCluster
+	Authorities() []identity.Authority
+	Foreign() []identity.Foreign
 	// RenewKubeCredential must fail unless the cluster is still registered at that revision.
 	RenewKubeCredential(ctx context.Context, name string, revision uint64, c identity.KubeCredential) error
 }
@@ -54,10 +58,19 @@ type State interface {
 type Service struct {
 	cfg    Config
 	meshes atomic.Pointer[[]string] // see MeshClusters
+
+	wake   retry.Signal  // of RunPins
+	checks atomic.Uint64 // counts the calls of RereadPins
+	reads  atomic.Uint64 // see pinReading.order
+
+	mu   sync.Mutex
+	pins map[string]pinReading // by cluster
 }
 
 // New starts nothing.
-func New(cfg Config) *Service { return &Service{cfg: cfg} }
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, wake: retry.NewSignal(), pins: map[string]pinReading{}}
+}
 
 // Admit checks that this member reaches the API server of a cluster that is being joined. With a token, it also gives k
 // its credential. That token is not kept.

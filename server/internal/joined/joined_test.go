@@ -37,6 +37,9 @@ type world struct {
 	twin     string
 	facts    Facts
 
+	authorities []identity.Authority // the active one first
+	foreign     []identity.Foreign
+
 	mu      sync.Mutex
 	now     time.Time
 	life    time.Duration        // the most that the API server grants
@@ -50,8 +53,7 @@ func newWorld(t *testing.T) *world {
 	w := &world{now: time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC), life: 24 * time.Hour, kid: "one"}
 	w.tokens = map[string]time.Time{firstToken: w.now.Add(10 * time.Minute)}
 	w.facts = Facts{
-		Agents: map[string]Agents{"edge": {Connected: 1}}, Pin: "new",
-		Accepts: func(pin string) bool { return pin == "old" }, Sidecars: func() []string { return nil },
+		Agents: map[string]Agents{"edge": {Connected: 1}}, Sidecars: func() []string { return nil },
 	}
 	w.install(`"tokenSeconds": "86400"`)
 	api := httptest.NewUnstartedServer(w)
@@ -131,6 +133,10 @@ func (w *world) install(items string) {
 }
 
 func (w *world) KubeClusters() []identity.KubeCluster { return []identity.KubeCluster{w.k} }
+
+func (w *world) Authorities() []identity.Authority { return w.authorities }
+
+func (w *world) Foreign() []identity.Foreign { return w.foreign }
 
 func (w *world) RenewKubeCredential(_ context.Context, _ string, _ uint64, c identity.KubeCredential) error {
 	w.k.Credential = c
