@@ -30,14 +30,14 @@ const sizingFile, sizingPart = "docs/install/sizing.md", "sizing"
 // The parts of make scale. Each has its own marks in pageFile.
 const regionsPart, dayPart = "regions", "day"
 
-// startPart is the beginning of the day. It runs only when asked for, and is not published.
-const startPart = "start"
+// These parts are the day up to the step of the same name. They run only when asked for, and are not published.
+const startPart, changePart = "start", "change"
 
 // scale measures members that are far apart, and the worst day at each size. It returns the exit code.
 func (b *bench) scale(ctx context.Context, args []string) int {
 	flags := flag.NewFlagSet("bench scale", flag.ContinueOnError)
 	flags.SetOutput(b.stderr)
-	only := flags.String("only", "", "run one `part`: "+regionsPart+", "+dayPart+" or "+startPart)
+	only := flags.String("only", "", "run one `part`: "+regionsPart+", "+dayPart+", "+startPart+" or "+changePart)
 	nice := flags.Int("nice", niceSteps, "with -only start: how many `steps` of priority the members are below the "+
 		"agents; a negative number needs root")
 	list := flags.String("sizes", defaultSizes, "the day's numbers of workloads, ascending")
@@ -51,16 +51,16 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	}
 	sizes, err := parseSizes(*list)
 	if err != nil || flags.NArg() > 0 || *most < 1 || *memory < 0 ||
-		!slices.Contains([]string{"", regionsPart, dayPart, startPart}, *only) {
+		!slices.Contains([]string{"", regionsPart, dayPart, startPart, changePart}, *only) {
 		fmt.Fprintf(b.stderr, "want -sizes with ascending numbers from 20, -agents from 1, -memory from 0, "+
-			"-only %s, %s or %s, and no arguments\n", regionsPart, dayPart, startPart)
+			"-only %s, %s, %s or %s, and no arguments\n", regionsPart, dayPart, startPart, changePart)
 		return 2
 	}
 	given := map[string]bool{}
 	flags.Visit(func(f *flag.Flag) { given[f.Name] = true })
 	delete(given, "bin")
 	plan := dayPlan{sizes: sizes, agents: *most}
-	if *only == "" || *only == dayPart {
+	if *only == "" || *only == dayPart || *only == changePart {
 		if err := plan.limitMemory(*memory); err != nil && given["memory"] {
 			return exit(b.stderr, fmt.Errorf("-memory %d: %w; run as root, or with -memory 0", *memory, err))
 		} else if err != nil {
@@ -74,6 +74,9 @@ func (b *bench) scale(ctx context.Context, args []string) int {
 	if *only == startPart {
 		b.nice = *nice
 		return exit(b.stderr, b.measureStart(ctx, plan))
+	}
+	if *only == changePart {
+		return exit(b.stderr, b.measureChange(ctx, plan))
 	}
 	for _, part := range []struct {
 		name string
@@ -108,6 +111,27 @@ func (b *bench) measureStart(ctx context.Context, plan dayPlan) error {
 			o.agents, b.nice, s.took.Seconds(), float64(s.dials)/float64(o.agents), atMost(o.slowestAudit))
 	}
 	return o.err
+}
+
+// measureChange runs the day at each size until every entry has changed.
+func (b *bench) measureChange(ctx context.Context, plan dayPlan) error {
+	debug.SetGCPercent(300) // as in measureDays
+	debug.SetMemoryLimit(int64(availableMemory()/2) << 20)
+
+	for _, size := range plan.sizes {
+		o := b.runDay(ctx, plan.groups, size, min(size/perNode, plan.agents), 1,
+			"create", "start", "rest", "member", "change")
+		if o.err != nil {
+			return o.err
+		}
+
+		s := o.step("change")
+		perEntry := us(s.members) / float64(o.workloads)
+		fmt.Fprintf(b.stdout, "Change of %d entries on %d agents: %.0f s; members' CPU: %.1f s, "+
+			"or %.0f us (%.1f sig) for each entry\n",
+			o.workloads, o.agents, s.took.Seconds(), s.members.Seconds(), perEntry, perEntry/s.signature)
+	}
+	return nil
 }
 
 // dayPlan says which days to run.
