@@ -64,6 +64,49 @@ func TestSlowEditsAreNoFlood(t *testing.T) {
 	})
 }
 
+func TestFloodGoesOnWhileEditsAreSlowedDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 0, 0)
+		c.edit(floodEdits, floodPeriod)
+
+		told := 0
+		for range 2 * maxGather / time.Second {
+			c.change("one", shorter)
+			c.edit(busyEdits, time.Second)
+			if c.loneIsTold() {
+				told++
+				c.issue(c.lone, 0, "one")
+			}
+		}
+		if told != 2 {
+			t.Errorf("the agent was told %d times in %v, want twice", told, 2*maxGather)
+		}
+	})
+}
+
+func TestLongerFloodOutlastsLongerPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 0, 0)
+		for _, x := range []struct{ length, endsAfter time.Duration }{
+			{time.Minute, maxPause}, {pauseShare * time.Second, time.Second}, {floodPeriod, floodPeriod},
+		} {
+			c.edit(floodEdits, x.length)
+			c.change("one", shorter)
+
+			c.edit(busyEdits-2, x.endsAfter-floodPeriod)
+			if c.loneIsTold() {
+				t.Errorf("a flood of %v ended before a pause of %v", x.length, x.endsAfter)
+			}
+
+			c.edit(busyEdits-2, floodPeriod)
+			if !c.loneIsTold() {
+				t.Errorf("a flood of %v goes on after a pause of %v", x.length, x.endsAfter)
+			}
+			c.issue(c.lone, 0, "one")
+		}
+	})
+}
+
 func TestEndlessFloodStallsNoChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCrowd(t, 0, 0)
