@@ -69,7 +69,7 @@ func (c Config) byLastingKey(leaf *x509.Certificate) (spiffeid.ID, bool, error) 
 }
 
 // parseAndVerify is verify for certificates in DER.
-func (c Config) parseAndVerify(raw [][]byte, roots x509bundle.Source) (spiffeid.ID, error) {
+func (c Config) parseAndVerify(raw [][]byte, roots x509bundle.Source, parsed *chainCache) (spiffeid.ID, error) {
 	certs := make([]*x509.Certificate, len(raw))
 	for i, der := range raw {
 		var err error
@@ -77,12 +77,12 @@ func (c Config) parseAndVerify(raw [][]byte, roots x509bundle.Source) (spiffeid.
 			return spiffeid.ID{}, fmt.Errorf("parsing the peer's certificate: %w", err)
 		}
 	}
-	return c.verify(certs, roots)
+	return c.verify(certs, roots, parsed)
 }
 
 // verify is x509svid.Verify at the member's own time, restricted to this cluster. Downstream clusters share our roots
 // and can sign any name in the trust domain, including a member's.
-func (c Config) verify(certs []*x509.Certificate, roots x509bundle.Source) (spiffeid.ID, error) {
+func (c Config) verify(certs []*x509.Certificate, roots x509bundle.Source, parsed *chainCache) (spiffeid.ID, error) {
 	now := time.Now
 	if c.Now != nil {
 		now = c.Now
@@ -94,7 +94,7 @@ func (c Config) verify(certs []*x509.Certificate, roots x509bundle.Source) (spif
 	if chains, err = c.unrevoked(chains); err != nil {
 		return id, fmt.Errorf("%w, so the certificate of %s is rejected", err, id)
 	}
-	own, err := c.lineages()
+	own, err := c.lineages(parsed)
 	if err != nil {
 		return id, err
 	}
@@ -132,7 +132,7 @@ func (c Config) unrevoked(chains [][]*x509.Certificate) ([][]*x509.Certificate, 
 
 // lineages returns the chains that members of this cluster may present: this member's, and those of members that use an
 // older or newer authority.
-func (c Config) lineages() ([][]*x509.Certificate, error) {
+func (c Config) lineages(parsed *chainCache) ([][]*x509.Certificate, error) {
 	own, err := c.Certificate()
 	if err != nil {
 		return nil, fmt.Errorf("this member has no certificate: %w", err)
@@ -148,6 +148,22 @@ func (c Config) lineages() ([][]*x509.Certificate, error) {
 			}
 		}
 	}
+	return parsed.parse(ders)
+}
+
+// chainCache parses this cluster's own chains once per change, and not for each handshake.
+type chainCache struct {
+	last atomic.Pointer[[][]*x509.Certificate]
+}
+
+func (c *chainCache) parse(ders [][][]byte) ([][]*x509.Certificate, error) {
+	same := func(chain []*x509.Certificate, raw [][]byte) bool {
+		return slices.EqualFunc(chain, raw, func(x *x509.Certificate, b []byte) bool { return bytes.Equal(x.Raw, b) })
+	}
+	if last := c.last.Load(); last != nil && slices.EqualFunc(*last, ders, same) {
+		return *last, nil
+	}
+
 	var out [][]*x509.Certificate
 	for _, chain := range ders {
 		var parsed []*x509.Certificate
@@ -160,6 +176,7 @@ func (c Config) lineages() ([][]*x509.Certificate, error) {
 		}
 		out = append(out, parsed)
 	}
+	c.last.Store(&out)
 	return out, nil
 }
 
@@ -168,6 +185,7 @@ func (c Config) lineages() ([][]*x509.Certificate, error) {
 // and by the table of calls.
 func Server(c Config) *tls.Config {
 	roots := &bundleSource{td: c.TrustDomain, current: c.Bundle}
+	parsed := new(chainCache)
 	return &tls.Config{
 		MinVersion:     tls.VersionTLS13,
 		NextProtos:     []string{rpc.ALPN, api.ALPNRaft, api.ALPNAdmin, api.ALPNMember},
@@ -193,7 +211,7 @@ func Server(c Config) *tls.Config {
 			if cs.NegotiatedProtocol == api.ALPNAdmin { // the only place that accepts a person's SVID
 				certs = append([]*x509.Certificate{identity.AcceptAdminOnly(certs[0])}, certs[1:]...)
 			}
-			_, err = c.verify(certs, roots)
+			_, err = c.verify(certs, roots, parsed)
 			return err
 		},
 	}
@@ -203,6 +221,7 @@ func Server(c Config) *tls.Config {
 // id, if not empty, is the one member it accepts.
 func Member(c Config, id string) *tls.Config {
 	roots := &bundleSource{td: c.TrustDomain, current: c.Bundle}
+	parsed := new(chainCache)
 	return &tls.Config{
 		MinVersion:           tls.VersionTLS13,
 		NextProtos:           []string{api.ALPNRaft},
@@ -220,7 +239,7 @@ func Member(c Config, id string) *tls.Config {
 					}
 				}
 			}
-			got, err := c.parseAndVerify(raw, roots)
+			got, err := c.parseAndVerify(raw, roots, parsed)
 			if err != nil {
 				return c.unknownMember(id, err)
 			}
