@@ -20,6 +20,7 @@ func (v *view) loadEntry(r *entryRecord) {
 
 func (v *view) addEntry(r *entryRecord) {
 	v.entries.Add(r.Created, &r.Entry)
+	v.longestX509, v.longestJWT = max(v.longestX509, r.X509TTL), max(v.longestJWT, r.JWTTTL)
 	if r.Downstream {
 		all := append(slices.Clone(v.downstream[r.SPIFFEID]), r)
 		slices.SortFunc(all, compareExpiry)
@@ -80,6 +81,13 @@ func (s *Store) Interests() map[string]identity.Interest {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.view.entries.Interests()
+}
+
+// LongestEntryTTLs returns the longest SVID lifetimes that any entry has had since the state was opened or restored.
+func (s *Store) LongestEntryTTLs() (x509, jwt time.Duration) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.view.longestX509, s.view.longestJWT
 }
 
 // DownstreamIDs returns the SPIFFE IDs that downstream entries have, sorted.

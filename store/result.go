@@ -49,15 +49,11 @@ func refusal(err error) (raw []byte, ok bool) {
 	return nil, false
 }
 
+// success encodes a result without a code.
 func success(data any) ([]byte, error) {
-	if data == nil {
-		return []byte("{}"), nil
-	}
-	raw, err := json.Marshal(data)
-	if err != nil {
-		return nil, err
-	}
-	return json.Marshal(result{Data: raw})
+	return json.Marshal(struct {
+		Data any `json:"data,omitempty"`
+	}{data})
 }
 
 // decodeResult gives back the data, or an error that wraps the sentinel again. Fields it does not know are

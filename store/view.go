@@ -43,6 +43,8 @@ type view struct {
 	known  *known               // the saved trust; nil once the state has caught up with it
 	cached map[kind][]cachedRow // the tables that declare notify, each sorted by key
 
+	longestX509, longestJWT time.Duration // see LongestEntryTTLs
+
 	sum     recordSum
 	digests []indexedDigest // of the latest commands, in order
 }

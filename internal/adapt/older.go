@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
@@ -140,6 +141,15 @@ func (o older) Level() uint32 {
 		return has.Level()
 	}
 	return 0
+}
+
+func (o older) LongestEntryTTLs() (x509, jwt time.Duration) {
+	if has, ok := o.given.(interface {
+		LongestEntryTTLs() (x509, jwt time.Duration)
+	}); ok {
+		return has.LongestEntryTTLs()
+	}
+	return o.scanTTLs()
 }
 
 func (o older) Members() []identity.Member {

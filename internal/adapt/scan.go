@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"iter"
 	"slices"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
@@ -45,6 +46,17 @@ func (o older) scanEntries(wanted func(spiffeID string) bool) iter.Seq[*identity
 		}
 	}
 	return slices.Values(found)
+}
+
+func (o older) scanTTLs() (x509, jwt time.Duration) {
+	if state, ok := o.given.(interface {
+		Entries(after string, limit int) ([]*identity.Entry, string)
+	}); ok {
+		for e := range pages.All(state.Entries) {
+			x509, jwt = max(x509, e.X509TTL), max(jwt, e.JWTTTL)
+		}
+	}
+	return x509, jwt
 }
 
 func (o older) scanDownstreams(id string) (found []*identity.Entry) {

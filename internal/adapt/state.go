@@ -9,6 +9,7 @@ package adapt
 import (
 	"context"
 	"iter"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
@@ -38,6 +39,7 @@ type State interface {
 	LeftRoots() []identity.LeftRoot
 	PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
 	Level() uint32
+	LongestEntryTTLs() (x509, jwt time.Duration)
 	Members() []identity.Member
 	Provider(name string) (*identity.Provider, bool)
 	Providers() []identity.Provider

@@ -33,7 +33,7 @@ type State interface {
 
 // NewLedger returns a ledger that continues from cfg.Until. Call Save before signing anything.
 func NewLedger(cfg Config) *Ledger {
-	l := &Ledger{cfg: cfg, until: maps.Clone(cfg.Until), sent: map[string]time.Time{}}
+	l := &Ledger{cfg: resolve(cfg), until: maps.Clone(cfg.Until), sent: map[string]time.Time{}}
 	if l.until == nil {
 		l.until = map[string]time.Time{unknown: cfg.Now().Add(identity.MaxX509TTL).UTC()}
 	}
@@ -45,7 +45,7 @@ func NewLedger(cfg Config) *Ledger {
 // reports: all JWT-SVIDs, and the X.509-SVIDs of agentless callers. It is written to disk before signing. It rounds the
 // expiry up, so that most signatures need no write.
 type Ledger struct {
-	cfg Config
+	cfg needs
 
 	mu    sync.Mutex
 	until map[string]time.Time // by authority ID or unknown; equals the copy on disk
@@ -170,27 +170,21 @@ func (l *Ledger) LongestTTL(kind identity.AuthorityKind) time.Duration {
 }
 
 func (l *Ledger) scanTTLs() {
-	for after, more := "", true; more; more = after != "" {
-		var page []*identity.Entry
-		page, after = l.cfg.State.Entries(after, 1000)
-		l.noteTTLs(page...)
-	}
+	l.noteTTLs(l.cfg.State.LongestEntryTTLs())
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.scanned = true
 }
 
-// noteTTLs records the SVID lifetimes of the entries.
-func (l *Ledger) noteTTLs(entries ...*identity.Entry) {
+// noteTTLs records the SVID lifetimes of an entry.
+func (l *Ledger) noteTTLs(x509, jwt time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.longest == nil {
 		l.longest = map[identity.AuthorityKind]time.Duration{}
 	}
-	for _, e := range entries {
-		l.longest[identity.AuthorityX509] = max(l.longest[identity.AuthorityX509], e.X509TTL)
-		l.longest[identity.AuthorityJWT] = max(l.longest[identity.AuthorityJWT], e.JWTTTL)
-	}
+	l.longest[identity.AuthorityX509] = max(l.longest[identity.AuthorityX509], x509)
+	l.longest[identity.AuthorityJWT] = max(l.longest[identity.AuthorityJWT], jwt)
 }
 
 // Apply notes the lifetimes of new and changed entries.
@@ -199,7 +193,7 @@ func (l *Ledger) Apply(changes []identity.Change) {
 	for _, c := range changes {
 		reset = reset || c.Reset
 		if c.NewEntry != nil {
-			l.noteTTLs(c.NewEntry)
+			l.noteTTLs(c.NewEntry.X509TTL, c.NewEntry.JWTTTL)
 		}
 	}
 	if reset {
