@@ -6,19 +6,19 @@ import "time"
 // a message, a request and an audit write of its own, and that work would slow down the edits. So minor changes gather
 // during such a flood, and each agent then asks for few batches.
 //
-// A flood takes less to go on than to begin. When the gathered changes are told, the agents' requests slow down the
-// edits. If that ended the flood, each further edit would be told at once, which would keep the edits too slow to begin
-// another.
+// A flood outlasts a short pause, such as for a snapshot. Otherwise every agent would ask at each pause, and those
+// requests would prolong it. Edits that stay slow do end the flood, because the members may be short of CPU, and
+// gathering would then give them more requests at once than they can answer in time.
 
 const (
-	// floodEdits within one floodPeriod begin a flood. A period with fewer than busyEdits is part of a pause.
-	floodEdits  = 50
-	busyEdits   = 5
-	floodPeriod = 250 * time.Millisecond
-	// A pause ends a flood when it has lasted for maxPause, or for the flood's length divided by pauseShare. So a long
-	// flood outlasts a snapshot or an election, and the changes of a short one hardly wait.
-	maxPause   = 3 * time.Second
-	pauseShare = 8
+	// floodEdits within one floodPeriod begin a flood, and lastingEdits in each period keep it going.
+	floodEdits   = 50
+	lastingEdits = floodEdits / 2
+	floodPeriod  = 250 * time.Millisecond
+	// Each period with floodEdits adds reserveStep to a reserve, which makes up for the edits that later periods lack.
+	// So the changes of a short flood hardly wait. maxReserve lasts for a pause of three seconds.
+	reserveStep = 3
+	maxReserve  = 12 * lastingEdits
 	// maxGather is how long a minor change waits for the end of a flood.
 	maxGather = 30 * time.Second
 )
@@ -28,8 +28,7 @@ type flood struct {
 	edits    int  // in this period
 	counting bool // a timer ends the period
 	on       bool
-	length   time.Duration         // of the flood, in whole periods
-	pause    time.Duration         // since its last busy period
+	reserve  int
 	waiting  map[*Session]struct{} // that were not put in line
 	since    time.Time             // when the first of them began to wait
 }
@@ -58,16 +57,13 @@ func (f *flood) gather(s *Session) bool {
 
 // judgePeriod decides whether the flood goes on after the period that has just ended.
 func (f *flood) judgePeriod() {
-	f.length += floodPeriod
-	f.pause += floodPeriod
-	if f.edits >= busyEdits {
-		f.pause = 0
+	if f.edits >= floodEdits {
+		f.reserve = min(f.reserve+reserveStep, maxReserve)
+	} else if f.edits < lastingEdits {
+		f.reserve = max(f.reserve-(lastingEdits-f.edits), 0)
 	}
-	f.edits = 0
 
-	if !f.on || f.pause >= min(maxPause, (f.length-f.pause)/pauseShare) {
-		f.on, f.length, f.pause = false, 0, 0
-	}
+	f.on, f.edits = f.reserve > 0, 0
 }
 
 func (h *hub) endPeriod() {

@@ -72,7 +72,7 @@ func TestFloodGoesOnWhileEditsAreSlowedDown(t *testing.T) {
 		told := 0
 		for range 2 * maxGather / time.Second {
 			c.change("one", shorter)
-			c.edit(busyEdits, time.Second)
+			c.edit(lastingEdits, time.Second)
 			if c.loneIsTold() {
 				told++
 				c.issue(c.lone, 0, "one")
@@ -88,21 +88,39 @@ func TestLongerFloodOutlastsLongerPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCrowd(t, 0, 0)
 		for _, x := range []struct{ length, endsAfter time.Duration }{
-			{time.Minute, maxPause}, {pauseShare * time.Second, time.Second}, {floodPeriod, floodPeriod},
+			{time.Minute, 3 * time.Second}, {8 * time.Second, time.Second}, {time.Second, floodPeriod},
 		} {
-			c.edit(floodEdits, x.length)
+			c.edit(floodEdits, x.length-floodPeriod)
 			c.change("one", shorter)
+			c.edit(floodEdits, floodPeriod)
 
-			c.edit(busyEdits-2, x.endsAfter-floodPeriod)
+			c.edit(0, x.endsAfter-floodPeriod)
 			if c.loneIsTold() {
 				t.Errorf("a flood of %v ended before a pause of %v", x.length, x.endsAfter)
 			}
 
-			c.edit(busyEdits-2, floodPeriod)
+			c.edit(0, floodPeriod)
 			if !c.loneIsTold() {
 				t.Errorf("a flood of %v goes on after a pause of %v", x.length, x.endsAfter)
 			}
 			c.issue(c.lone, 0, "one")
+		}
+	})
+}
+
+// A starved cluster commits a large batch now and then. Its changes must not pile up.
+func TestRareBatchesKeepNoFloodGoing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 0, 0)
+		c.edit(floodEdits, time.Minute)
+		c.change("one", shorter)
+
+		for range 5 {
+			c.edit(floodEdits, floodPeriod)
+			c.edit(0, 3*floodPeriod)
+		}
+		if !c.loneIsTold() {
+			t.Error("the change still waits after five seconds of slow edits")
 		}
 	})
 }
