@@ -38,8 +38,7 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 		err  error
 	}
 	timeout += slack
-	patience := l.patience(slack)
-	l.lastRound.Store(nil)
+	l.reachedNoHost.Store(false)
 	var second *Session // a lagging member, used if no other answers
 	var enough <-chan time.Time
 	addrs, kept := l.Addresses(), l.kept.Swap(nil)
@@ -50,14 +49,14 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 	attempts, cancel := context.WithTimeout(ctx, timeout+time.Duration(len(addrs))*Stagger)
 	queue, pending := slices.Clone(addrs), 0
 	begun := time.Now()
-	var reached []*atomic.Bool // by each attempt
+	var launched []*progress
 	launch := func() {
-		addr, host, conn := queue[0], new(atomic.Bool), kept
+		addr, p, conn := queue[0], new(progress), kept
 		queue, pending, kept = queue[1:], pending+1, nil
-		host.Store(conn != nil)
-		reached = append(reached, host)
+		p.reached.Store(conn != nil)
+		launched = append(launched, p)
 		go func() {
-			s, err := l.open(attempts, addr, conn, timeout, host)
+			s, err := l.open(attempts, addr, conn, timeout, p)
 			if err != nil {
 				if attempts.Err() == nil {
 					l.Demote(addr)
@@ -107,7 +106,7 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 			}
 			last[r.addr], failed, next = r.err, append(failed, r.addr), true
 		case <-beside.C:
-			next = !reached[len(reached)-1].Load() || time.Since(begun) >= patience
+			next = !launched[len(launched)-1].worthWaiting(time.Since(begun), slack)
 			if next && time.Since(begun) < timeout/2 { // the rest is for the next member in any case
 				next = !pace.Behind()
 			}
@@ -127,9 +126,7 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 		return second, nil
 	}
 
-	l.lastRound.Store(&failedRound{
-		reachedHost: slices.ContainsFunc(reached, (*atomic.Bool).Load), timedOut: time.Since(begun) >= timeout,
-	})
+	l.reachedNoHost.Store(!slices.ContainsFunc(launched, func(p *progress) bool { return p.reached.Load() }))
 	var errs []error
 	for _, addr := range addrs {
 		if fault.Refused(last[addr]) {
@@ -152,10 +149,9 @@ func (l *Link) Reconnect(ctx context.Context, s *Session, timeout time.Duration,
 	return l.Connect(ctx, timeout, l.BackgroundSlack())
 }
 
-// open connects to a member as the agent, unless kept is such a connection, and waits for its state. For reached see
-// Dial.
+// open connects to a member as the agent, unless kept is such a connection, and waits for its state.
 func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout time.Duration,
-	reached *atomic.Bool) (_ *Session, err error) {
+	p *progress) (_ *Session, err error) {
 	ctx, stop := context.WithTimeout(ctx, timeout)
 	defer stop()
 	defer func() {
@@ -172,7 +168,7 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 	if kept != nil {
 		s.Conn, s.patient = kept.ClientConn, kept.patient
 	} else {
-		dial, closeUnused, err := dialAhead(ctx, addr, l.dialFunc(reached))
+		dial, closeUnused, err := dialAhead(ctx, addr, l.dialFunc(&p.reached))
 		if err != nil {
 			return nil, err
 		}
@@ -181,6 +177,9 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 			return nil, err
 		}
 	}
+
+	stopAsking := l.askIfStarting(ctx, s.Conn, p)
+	defer stopAsking()
 
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context

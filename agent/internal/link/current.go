@@ -153,7 +153,7 @@ func (s *Session) tryReplacement(ctx context.Context, addr string, await bool, t
 		conn.Close()
 		return
 	}
-	next, err := l.open(ctx, addr, &Attesting{ClientConn: conn, patient: patient}, timeout, nil)
+	next, err := l.open(ctx, addr, &Attesting{ClientConn: conn, patient: patient}, timeout, new(progress))
 	if err != nil {
 		l.cfg.Log.Debug("could not move to a member that is up to date", "member", addr, "error", err)
 		return

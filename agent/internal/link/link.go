@@ -99,7 +99,7 @@ type Link struct {
 	fleet   atomic.Uint32             // how many agents the cluster has
 	kept    atomic.Pointer[Attesting] // see Keep
 
-	lastRound atomic.Pointer[failedRound] // nil unless the last Connect has failed
+	reachedNoHost atomic.Bool // see ReachedNoHost
 
 	mu               sync.Mutex // guards what follows, and is never held while a function of cfg runs
 	sess             *Session

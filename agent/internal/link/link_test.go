@@ -67,6 +67,7 @@ type member struct {
 	healthv1.UnimplementedHealthServer
 	revision uint64
 	frozen   bool
+	starting bool          // it tells probes that it is not ready
 	readyAt  time.Time     // it holds its streams until then
 	roots    [][]byte      // of its first push
 	ca       *agenttest.CA // nil: the cluster's
@@ -88,7 +89,10 @@ func (m *member) Check(ctx context.Context, _ *healthv1.HealthCheckRequest) (*he
 		<-ctx.Done()
 		return nil, status.Error(codes.DeadlineExceeded, "frozen")
 	}
-	return &healthv1.HealthCheckResponse{}, nil
+	if m.starting {
+		return &healthv1.HealthCheckResponse{Status: healthv1.HealthCheckResponse_NOT_SERVING}, nil
+	}
+	return &healthv1.HealthCheckResponse{Status: healthv1.HealthCheckResponse_SERVING}, nil
 }
 
 // linkTo serves the members as m0:1, m1:1 and so on, and returns a link that tries the first before the others.

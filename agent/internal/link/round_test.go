@@ -17,32 +17,23 @@ import (
 func refuse(context.Context, string, string) (net.Conn, error) { return nil, syscall.ECONNREFUSED }
 
 func TestConnectionsWhileMembersStart(t *testing.T) {
-	freeze := func(context.Context, string, string) (net.Conn, error) {
-		conn, _ := net.Pipe()
-		return conn, nil
-	}
 	for name, row := range map[string]struct {
-		before   func(context.Context, string, string) (net.Conn, error) // in the previous round
 		outage   bool
 		election time.Duration
 		want     int32
 	}{
-		"all were stopped":         {refuse, true, 2 * time.Second, 1},
-		"the start takes too long": {refuse, true, startingFor + time.Second, 3},
-		"they were frozen":         {freeze, true, 2 * time.Second, 3},
-		"a failover":               {refuse, false, 2 * time.Second, 3},
+		"all were stopped":         {true, 2 * time.Second, 1},
+		"the start takes too long": {true, startingFor + time.Second, 3},
+		"a failover":               {false, 2 * time.Second, 3},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			m := &member{}
+			m := &member{starting: true}
 			l := linkTo(t, m, m, m)
-			connect := l.dialer.Connect
-			l.dialer.Connect = row.before
-			_, err := l.Connect(t.Context(), ConnectTimeout(0), 0)
 			if row.outage {
-				l.Down(err)
+				l.Down(identity.ErrUnavailable)
 			}
-			synctest.Wait()
 
+			connect := l.dialer.Connect
 			var connections atomic.Int32
 			l.dialer.Connect = func(ctx context.Context, network, addr string) (net.Conn, error) {
 				connections.Add(1)
@@ -58,12 +49,43 @@ func TestConnectionsWhileMembersStart(t *testing.T) {
 	}
 }
 
+// The outage may have been that of the agent's own network, and then the other members are ready.
+func TestHungMemberGetsNoLongerWaitAfterAnOutage(t *testing.T) {
+	for name, row := range map[string]struct{ noHandshake, noProbe bool }{
+		"in the handshake":   {noHandshake: true},
+		"in every call":      {noProbe: true},
+		"only in the stream": {},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			l := linkTo(t, &member{frozen: row.noProbe, readyAt: time.Now().Add(time.Hour)}, &member{})
+			connect := l.dialer.Connect
+			l.dialer.Connect = refuse
+			_, err := l.Connect(t.Context(), ConnectTimeout(0), 0)
+			l.Down(err)
+			synctest.Wait()
+
+			l.dialer.Connect = func(ctx context.Context, network, addr string) (net.Conn, error) {
+				if row.noHandshake && addr == "m0:1" {
+					conn, _ := net.Pipe()
+					return conn, nil
+				}
+				return connect(ctx, network, addr)
+			}
+			begun := time.Now()
+			must(l.Connect(t.Context(), ConnectTimeout(1), 0)).Close()
+			if took := time.Since(begun); took != BusyAfter {
+				t.Errorf("a member that hangs %s delayed the session by %v, want %v", name, took, BusyAfter)
+			}
+		})
+	}
+}
+
 func TestRefusedConnectionNeedsNoClient(t *testing.T) {
 	l := linkTo(t, &member{})
 	l.dialer.Connect = refuse
 
 	var err error
-	attempt := testing.AllocsPerRun(20, func() { _, err = l.open(t.Context(), "m0:1", nil, time.Hour, nil) })
+	attempt := testing.AllocsPerRun(20, func() { _, err = l.open(t.Context(), "m0:1", nil, time.Hour, new(progress)) })
 	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
 		t.Errorf("error = %v, want an unavailable member and the cause", err)
 	}
