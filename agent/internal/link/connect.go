@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // waitForCurrent is how long the agent waits for other members after a lagging one has answered.
@@ -202,7 +203,7 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 func dialAhead(ctx context.Context, addr string, dial dialFunc) (_ dialFunc, closeUnused func(), _ error) {
 	conn, err := dial(ctx, addr)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
+		return nil, nil, errcode.Flatten(err) // Connect says once that the members are unavailable
 	}
 
 	var taken atomic.Bool

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net"
-	"strings"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -84,11 +83,12 @@ func TestRefusedConnectionNeedsNoClient(t *testing.T) {
 	l := linkTo(t, &member{})
 	l.dialer.Connect = refuse
 
-	var err error
-	attempt := testing.AllocsPerRun(20, func() { _, err = l.open(t.Context(), "m0:1", nil, time.Hour, new(progress)) })
-	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), "connection refused") {
-		t.Errorf("error = %v, want an unavailable member and the cause", err)
+	const want = "unavailable: member m0:1: connection refused"
+	if _, err := l.Connect(t.Context(), time.Hour, 0); !errors.Is(err, identity.ErrUnavailable) || err.Error() != want {
+		t.Errorf("error = %v, want %s", err, want)
 	}
+
+	attempt := testing.AllocsPerRun(20, func() { _, _ = l.open(t.Context(), "m0:1", nil, time.Hour, new(progress)) })
 	client := testing.AllocsPerRun(20, func() { must(l.dialAs("m0:1", nil, time.Hour, nil)).Close() })
 	if attempt >= client {
 		t.Errorf("a refused attempt has %v allocations, want fewer than the %v of an unused client", attempt, client)
