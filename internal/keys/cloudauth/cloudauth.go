@@ -22,6 +22,13 @@ func awsRejected(err error) bool {
 	if !errors.As(err, &answer) {
 		return false
 	}
+
+	// Only the text tells a wrong clock from a wrong key. The same credential works once the clock is right.
+	text := err.Error()
+	if strings.Contains(text, "Signature expired") || strings.Contains(text, "Signature not yet current") {
+		return false
+	}
+
 	switch strings.TrimSuffix(answer.ErrorCode(), "Exception") {
 	case "UnrecognizedClient", "InvalidClientTokenId", "InvalidSignature", "SignatureDoesNotMatch", "ExpiredToken",
 		"InvalidIdentityToken", "IDPRejectedClaim":

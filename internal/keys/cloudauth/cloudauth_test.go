@@ -26,6 +26,23 @@ func TestOnlyABadCredentialIsRejected(t *testing.T) {
 	}
 }
 
+type signatureError string
+
+func (e signatureError) Error() string   { return string(e) }
+func (signatureError) ErrorCode() string { return "InvalidSignatureException" }
+
+func TestWrongClockIsNoRejection(t *testing.T) {
+	for err, want := range map[signatureError]bool{
+		"Signature expired: 20270102T100000Z":         false,
+		"Signature not yet current: 20270102T120000Z": false,
+		"the signature does not match":                true,
+	} {
+		if got := Rejected(fmt.Errorf("signing: %w", err)); got != want {
+			t.Errorf("Rejected(%v) = %t, want %t", err, got, want)
+		}
+	}
+}
+
 func TestFiles(t *testing.T) {
 	t.Setenv("AWS_WEB_IDENTITY_TOKEN_FILE", "/aws")
 	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", "/google")
