@@ -156,6 +156,29 @@ func worksWithAnEventTrigger(w *harness.DBWorld) {
 
 	w.Db.Ask(root, "DROP EVENT TRIGGER forbid")
 	migratesAsItself(w, root, "6", false)
+
+	keepsChangedDefaultsUntilTheTriggerWorks(w, root)
+}
+
+func keepsChangedDefaultsUntilTheTriggerWorks(w *harness.DBWorld, root harness.SQLSession) {
+	w.Db.Ask(root, "ALTER FUNCTION note RESET search_path")
+	migrationEntry, nextEntry := w.Entry("7"), w.Entry("8")
+	migration, session := w.Login("shop", "7")
+	w.Db.Ask(session, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+
+	// Each new login begins with an attempt at the handover.
+	next, nextSession := w.Login("shop", "8")
+	w.MustAdmin("entry", "delete", nextEntry)
+	w.Ended(next, nextSession)
+
+	w.Db.Ask(root, "ALTER FUNCTION note SET search_path = public, pg_temp")
+	w.MustAdmin("entry", "delete", migrationEntry)
+	w.Ended(migration, session)
+	const query = "SELECT count(*) FROM pg_default_acl WHERE defaclrole = 'app'::regrole AND defaclobjtype = 'f'"
+	if w.Db.Ask(root, query) != "1" {
+		w.T.Error("the group did not get the migration's REVOKE, so PUBLIC can call its new functions")
+	}
+	w.Db.Ask(root, "ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT EXECUTE ON FUNCTIONS TO PUBLIC")
 }
 
 // migratesAsItself adds the database without --act-as-group, and follows a login that creates a table to its end.

@@ -165,6 +165,9 @@ func (p *postgres) handOverDefaults(ctx context.Context, user string, first ...s
 			return err
 		}
 		statements := append(slices.Clone(first), unlessRefused(commenting(login.User, login.Now)))
+		if slices.ContainsFunc(changes, func(d roleDefault) bool { return d[0] != "SET" }) {
+			statements = append(statements, runTriggers)
+		}
 		for i, d := range changes {
 			if s := names.statement(p.target.Group, d, i >= len(removed)); s != "" {
 				statements = append(statements, unlessRefused(s))

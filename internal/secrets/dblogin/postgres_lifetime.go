@@ -61,7 +61,9 @@ func (p *postgres) extend(ctx context.Context, user string, life time.Duration) 
 // the rules for what a login gets.
 func (p *postgres) isCurrent(ctx context.Context, user string) (bool, error) {
 	// A new login would get the changes that this one has made to its own defaults.
-	if err := p.handOverDefaults(ctx, user, quickly); err != nil {
+	if err := p.handOverDefaults(ctx, user, quickly); raisedByTrigger(err) {
+		return false, nil
+	} else if err != nil {
 		return false, err
 	}
 	model := Username(NewID())
