@@ -63,7 +63,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 	if err := identity.CheckKubeCluster(s.cfg.TrustDomain, &k); err != nil {
 		return nil, err
 	}
-	if err := cmp.Or(s.checkUsable(k), s.checkKubeconfigKept(old, &k)); err != nil {
+	if err := cmp.Or(s.checkUsable(old, k), s.checkKubeconfigKept(old, &k)); err != nil {
 		return nil, namesCluster{err}
 	}
 	keys, leftOut, err := pubkeys.OfKube(&k).Accept()
@@ -268,7 +268,7 @@ func registrationError(name string, err error) error {
 
 // checkUsable tries the registration on a scratch verifier, so that the operator learns at once of an unreadable JWKS
 // or an issuer that two clusters share. It accepts faults that can heal, such as a missing kubeconfig.
-func (s *Service) checkUsable(k identity.KubeCluster) error {
+func (s *Service) checkUsable(old *identity.KubeCluster, k identity.KubeCluster) error {
 	v, err := s.scratchVerifier()
 	if err != nil {
 		return err
@@ -279,13 +279,28 @@ func (s *Service) checkUsable(k identity.KubeCluster) error {
 	if err := v.SetClusters([]identity.KubeCluster{k}); errors.Is(err, identity.ErrInvalid) {
 		return err
 	}
-	if errors.Is(v.SetClusters(others), identity.ErrInvalid) {
+	if keepsIssuersAndKeys(old, &k) || errors.Is(v.SetClusters(others), identity.ErrInvalid) {
 		return nil // an existing fault would be blamed on this registration
 	}
-	if err := v.SetClusters(append(others, k)); errors.Is(err, identity.ErrInvalid) {
+	return onlyInvalid(v.SetClusters(append(others, k)))
+}
+
+// onlyInvalid drops the faults that can heal from the joined errors of SetClusters. Another cluster's unreadable
+// kubeconfig would hide the reason for a rejection.
+func onlyInvalid(err error) error {
+	var all interface{ Unwrap() []error }
+	if !errors.As(err, &all) {
 		return err
 	}
-	return nil
+	heals := func(fault error) bool { return !errors.Is(fault, identity.ErrInvalid) }
+	return errors.Join(slices.DeleteFunc(slices.Clone(all.Unwrap()), heals)...)
+}
+
+// keepsIssuersAndKeys reports whether k has the issuers of old, and has keys if old had any. Such a replacement cannot
+// make tokens ambiguous. It must pass beside a conflict that is already stored, or nobody could repair a join there.
+func keepsIssuersAndKeys(old, k *identity.KubeCluster) bool {
+	hasKeys := func(k *identity.KubeCluster) bool { return k.Joined() || len(k.JWKS) > 0 || k.JWKSURL != "" }
+	return old != nil && slices.Equal(old.Issuers(), k.Issuers()) && (hasKeys(k) || !hasKeys(old))
 }
 
 // ListKubeClusters lists all on one page: there are few.

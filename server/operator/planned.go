@@ -8,6 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/server/internal/effects"
 )
 
@@ -49,6 +50,10 @@ func (p Planned) CheckKubeCluster(ctx context.Context, old *identity.KubeCluster
 	req *adminv1.KubeCluster) (otherKeys bool, warnings []string, _ error) {
 	var r effects.Report
 	k := api.KubeClusterFromWire(req)
+	if old == nil && len(p.present.cfg.State.KubeClusters()) > 0 { // other callers get this warning from the Planner
+		r.WarnOfFurtherCluster(k.Name, pages.All(p.after.cfg.State.Entries), p.present.cfg.Now())
+	}
+
 	_, err := p.KubeClusters(req).Plan(ctx, &r, old, k)
 	return old != nil && kube.OtherKeys(old, k), r.Texts(), err
 }

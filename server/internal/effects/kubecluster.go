@@ -3,8 +3,10 @@ package effects
 import (
 	"context"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
@@ -36,22 +38,30 @@ func (p *plan) warnOfSharedEntries(added *identity.KubeCluster) {
 		return
 	}
 
-	var shared []*identity.Entry
+	var stored []*identity.Entry
 	all, _ := p.view.Entries("", 0)
 	for _, e := range all {
-		if e.Expired(p.now) || !selectsPodsOfAnyCluster(e) {
-			continue
-		}
 		// An entry that the same files create has a warning of its own.
-		if _, stored := p.view.Before.Entry(e.ID); stored {
+		if _, ok := p.view.Before.Entry(e.ID); ok {
+			stored = append(stored, e)
+		}
+	}
+	p.WarnOfFurtherCluster(added.Name, slices.Values(stored), p.now)
+}
+
+// WarnOfFurtherCluster warns if the pods of a new Kubernetes cluster can match entries that name no cluster.
+func (r *Report) WarnOfFurtherCluster(name string, entries iter.Seq[*identity.Entry], now time.Time) {
+	var shared []*identity.Entry
+	for e := range entries {
+		if !e.Expired(now) && selectsPodsOfAnyCluster(e) {
 			shared = append(shared, e)
 		}
 	}
 	if len(shared) > 0 {
-		p.Warn(warning.SelectorsWidened, "the pods of %s can also match %s without a cluster selector, such as %s "+
+		r.Warn(warning.SelectorsWidened, "the pods of %s can also match %s without a cluster selector, such as %s "+
 			"for %s. If that is not intended, limit each entry to a cluster: `countersign entry update %[3]s "+
 			"--add-selector k8s:cluster:NAME`",
-			added.Name, prose.Count(len(shared), "entry", "entries"), shared[0].ID, shared[0].SPIFFEID)
+			name, prose.Count(len(shared), "entry", "entries"), shared[0].ID, shared[0].SPIFFEID)
 	}
 }
 
@@ -83,8 +93,8 @@ func (f *findings) reportCrossing(ctx context.Context, entries []*identity.Entry
 		fmt.Sprintf("pods in different Kubernetes clusters (%s) can get the same ID from %s: %s",
 			Some(f.kubeClusterNames()), prose.Count(len(entries), "entry", "entries"), strings.Join(listed, ", ")),
 		"if that is not intended, limit each entry to one cluster, which takes its ID from the pods of the others. "+
-			"Change a managed entry in its file or resource. For any other, run: `countersign entry update ID "+
-			"--add-selector k8s:cluster:NAME`")
+			"Change a managed entry in its file or resource, and apply a file with --prune. For any other entry, run: "+
+			"`countersign entry update ID --add-selector k8s:cluster:NAME`")
 	finding.ShowToScope(ctx, f.report)
 }
 

@@ -1,0 +1,83 @@
+package operator
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/api"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/idptest"
+)
+
+// kubeRecords is a state with the given clusters and entries, which nothing has validated.
+type kubeRecords struct {
+	State
+	clusters []identity.KubeCluster
+	entries  []*identity.Entry
+}
+
+func (s kubeRecords) KubeClusters() []identity.KubeCluster {
+	return append([]identity.KubeCluster(nil), s.clusters...)
+}
+
+func (s kubeRecords) Entries(string, int) ([]*identity.Entry, string) { return s.entries, "" }
+
+func serviceWith(t *testing.T, records kubeRecords) *Service {
+	t.Helper()
+	cfg := newRotor(t).srv.cfg.Config
+	records.State = cfg.State
+	cfg.State = records
+	return New(cfg)
+}
+
+func TestCheckKubeClusterWarnsOfEntriesWithoutACluster(t *testing.T) {
+	type cluster = identity.KubeCluster
+	keys := idptest.New(t).JWKS()
+	main := cluster{Name: "main", Issuer: "https://main.test", Audience: "a", JWKS: keys}
+	west := cluster{Name: "west", Issuer: "https://west.test", Audience: "a", JWKS: keys}
+
+	for name, c := range map[string]struct {
+		clusters []cluster
+		old      *cluster
+		selector identity.Selector
+		warns    bool
+	}{
+		"second cluster":     {[]cluster{main}, nil, "k8s:ns:shop", true},
+		"first cluster":      {nil, nil, "k8s:ns:shop", false},
+		"replacement":        {[]cluster{main, west}, &west, "k8s:ns:shop", false},
+		"entry of a cluster": {[]cluster{main}, nil, "k8s:cluster:main", false},
+	} {
+		entries := []*identity.Entry{{ID: "web", Selectors: []identity.Selector{c.selector}}}
+		s := serviceWith(t, kubeRecords{clusters: c.clusters, entries: entries})
+		_, got, err := s.alone().CheckKubeCluster(t.Context(), c.old, api.KubeClusterToWire(&west))
+		if err != nil || strings.Contains(strings.Join(got, "\n"), "can also match 1 entry") != c.warns {
+			t.Errorf("%s: got %q, %v; want a warning: %t", name, got, err, c.warns)
+		}
+	}
+}
+
+func TestOnlyANewConflictOfIssuersIsRejected(t *testing.T) {
+	type cluster = identity.KubeCluster
+	keys := idptest.New(t).JWKS()
+	keyed := func(name, issuer string) *cluster { return &cluster{Name: name, Issuer: issuer, JWKS: keys} }
+	keyless := func(name, issuer string) *cluster {
+		return &cluster{Name: name, Issuer: issuer, Kubeconfig: "/nowhere", TokenReview: true}
+	}
+
+	for name, c := range map[string]struct {
+		other, old, next *cluster
+		want             error
+	}{
+		"stored conflict": {keyless("a", "same"), keyed("b", "same"), keyed("b", "same"), nil},
+		"added keys":      {keyless("a", "same"), keyless("b", "same"), keyed("b", "same"), nil},
+		"new cluster":     {keyless("a", "same"), nil, keyed("b", "same"), identity.ErrInvalid},
+		"new issuer":      {keyless("a", "same"), keyed("b", "own"), keyed("b", "same"), identity.ErrInvalid},
+		"removed keys":    {keyed("a", "same"), keyed("b", "same"), keyless("b", "same"), identity.ErrInvalid},
+	} {
+		s := serviceWith(t, kubeRecords{clusters: []cluster{*c.other}})
+		if err := s.checkUsable(c.old, *c.next); !errors.Is(err, c.want) || errors.Is(err, identity.ErrUnavailable) {
+			t.Errorf("%s: got %v, want only %v", name, err, c.want)
+		}
+	}
+}
