@@ -65,26 +65,13 @@ func decodeCommand(raw []byte) (command, error) {
 
 // decodeStrict refuses fields that this version does not know: ignoring one that a newer version acts on would
 // make the states differ.
-func decodeStrict(raw []byte, v any) error { return new(strictDecoder).decode(raw, v) }
-
-// strictDecoder is decodeStrict for many values in a row. A json.Decoder for each record of a table would leave more
-// garbage than the records themselves. It must not be used again after an error.
-type strictDecoder struct {
-	input bytes.Reader
-	json  *json.Decoder
-}
-
-func (d *strictDecoder) decode(raw []byte, v any) error {
-	d.input.Reset(raw)
-	if d.json == nil {
-		d.json = json.NewDecoder(&d.input)
-		d.json.DisallowUnknownFields()
-	}
-
-	if err := d.json.Decode(v); err != nil {
+func decodeStrict(raw []byte, v any) error {
+	d := json.NewDecoder(bytes.NewReader(raw))
+	d.DisallowUnknownFields()
+	if err := d.Decode(v); err != nil {
 		return err
 	}
-	if _, err := d.json.Token(); err != io.EOF {
+	if _, err := d.Token(); err != io.EOF {
 		return errors.New("unexpected data after the JSON value")
 	}
 	return nil

@@ -95,14 +95,13 @@ func (tb *table[T]) get(t state, key string) (*T, error) {
 	if raw == nil {
 		return nil, nil
 	}
-	return tb.decode(new(strictDecoder), []byte(key), raw)
+	return tb.decode([]byte(key), raw)
 }
 
 // each decodes the table in key order.
 func (tb *table[T]) each(t state, f func(*T)) error {
-	var d strictDecoder
 	return tb.in(t).ForEach(func(key, raw []byte) error {
-		r, err := tb.decode(&d, key, raw)
+		r, err := tb.decode(key, raw)
 		if err == nil {
 			f(r)
 		}
@@ -115,9 +114,9 @@ func (tb *table[T]) all(t state) (out []*T, err error) {
 	return out, err
 }
 
-func (tb *table[T]) decode(d *strictDecoder, key, raw []byte) (*T, error) {
+func (tb *table[T]) decode(key, raw []byte) (*T, error) {
 	r := new(T)
-	if err := d.decode(raw, r); err != nil {
+	if err := decodeStrict(raw, r); err != nil {
 		return nil, fmt.Errorf("reading %s %q: %w", tb.bucket, key, err)
 	}
 	return r, nil
