@@ -51,6 +51,9 @@ func comparesLoginsWithNewOnes(w *harness.DBWorld) {
 			w.T.Errorf("after %s, the login is current: %v (%v), want %v", change, got, err, want)
 		}
 		w.Must(s.Extend(w.Ctx, id, time.Hour))
+		if strings.Contains(change, "EVENT TRIGGER") { // it would prevent the login's drop
+			w.Db.Ask(root, "DROP EVENT TRIGGER fail")
+		}
 		w.Must(s.Drop(w.Ctx, id))
 	}
 	try("ALTER ROLE app CREATEDB", false)
@@ -60,6 +63,9 @@ func comparesLoginsWithNewOnes(w *harness.DBWorld) {
 	try("GRANT pg_monitor TO $login", false)
 	try("GRANT pg_monitor TO app", true)
 	try("ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT INSERT ON TABLES TO PUBLIC", true)
+	try(`ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT UPDATE ON TABLES TO PUBLIC;
+		CREATE FUNCTION fail() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;
+		CREATE EVENT TRIGGER fail ON ddl_command_end EXECUTE FUNCTION fail()`, false)
 
 	// Release 0.5.0 gave a login default privileges even if its group could not create objects.
 	const oldDefaults = "ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT SELECT ON TABLES TO PUBLIC"
@@ -165,9 +171,13 @@ func keepsChangedDefaultsUntilTheTriggerWorks(w *harness.DBWorld, root harness.S
 	migrationEntry, nextEntry := w.Entry("7"), w.Entry("8")
 	migration, session := w.Login("shop", "7")
 	w.Db.Ask(session, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+	w.Db.Ask(session, "ALTER ROLE CURRENT_USER SET work_mem = '9MB'")
 
 	// Each new login begins with an attempt at the handover.
 	next, nextSession := w.Login("shop", "8")
+	if got := w.Db.Ask(nextSession, "SHOW work_mem"); got != "9MB" {
+		w.T.Errorf("the next login's work_mem is %s, want the migration's 9MB despite the trigger", got)
+	}
 	w.MustAdmin("entry", "delete", nextEntry)
 	w.Ended(next, nextSession)
 

@@ -33,13 +33,18 @@ const (
 	) lines(line))`
 
 	// changedDefaults finds the group's logins whose defaults differ from their comment: $2, or any if that is empty.
-	// The bounds keep a login from breaking the broker's connection with a huge answer.
+	// The bounds keep a login from breaking the broker's connection with a huge answer. Changed settings come first,
+	// so that the logins that an event trigger holds up cannot crowd them out.
 	changedDefaults = `SELECT json_build_object('User', rolname, 'Was', was, 'Now', now) FROM (
 		SELECT rolname, description AS was, ` + defaultsOfRole + ` AS now FROM pg_roles r
 		JOIN pg_shdescription ON objoid = r.oid AND classoid = 'pg_authid'::regclass
 		WHERE rolname ~ '^cs_[a-z2-7]{26}$' AND $2 IN ('', rolname::text)
 			AND split_part(description, chr(10), 1) = ` + defaultsHeader + ` OFFSET 0
-	) logins WHERE was <> now AND octet_length(was) + octet_length(now) < 128 * 1024 LIMIT 5`
+	) logins WHERE was <> now AND octet_length(was) + octet_length(now) < 128 * 1024
+	ORDER BY substring(was, ` + settingLines + `) IS NOT DISTINCT FROM substring(now, ` + settingLines + `) LIMIT 5`
+
+	// settingLines matches all settings of a description.
+	settingLines = `E'(?:\n\\["SET"[^\n]*)+'`
 
 	// handOverBatch is how many logins one attempt hands over.
 	handOverBatch = 5
@@ -153,31 +158,65 @@ func (p *postgres) handOverDefaults(ctx context.Context, user string, first ...s
 	if err != nil {
 		return err
 	}
+
+	var blocked error
 	for _, row := range rows {
 		var login struct{ User, Was, Now string }
 		if err := json.Unmarshal([]byte(row), &login); err != nil {
 			return err
 		}
-		removed := onlyIn(login.Was, login.Now)
-		changes := slices.Concat(removed, onlyIn(login.Now, login.Was))
-		names, err := p.namesOf(ctx, changes)
-		if err != nil {
+
+		// Settings run no event triggers, so they must not wait for default privileges that a trigger holds up.
+		between := withSettingsOf(login.Was, login.Now)
+		if err := p.repeatChanges(ctx, login.User, login.Was, between, first); err != nil {
 			return err
 		}
-		statements := append(slices.Clone(first), unlessRefused(commenting(login.User, login.Now)))
-		if slices.ContainsFunc(changes, func(d roleDefault) bool { return d[0] != "SET" }) {
-			statements = append(statements, runTriggers)
-		}
-		for i, d := range changes {
-			if s := names.statement(p.target.Group, d, i >= len(removed)); s != "" {
-				statements = append(statements, unlessRefused(s))
-			}
-		}
-		if err := p.exec(ctx, statements...); err != nil {
+		if err := p.repeatChanges(ctx, login.User, between, login.Now, first); raisedByTrigger(err) {
+			blocked = err
+		} else if err != nil {
 			return err
 		}
 	}
-	return nil
+	return blocked
+}
+
+// withSettingsOf returns a description with the settings of the other one in place of its own.
+func withSettingsOf(one, other string) string {
+	isSetting := func(line string) bool { return strings.HasPrefix(line, `["SET"`) }
+	lines := slices.DeleteFunc(strings.Split(one, "\n"), isSetting)
+	for line := range strings.SplitSeq(other, "\n") {
+		if isSetting(line) {
+			lines = append(lines, line)
+		}
+	}
+
+	slices.Sort(lines) // the header sorts first
+	return strings.Join(lines, "\n")
+}
+
+// repeatChanges gives the group the difference between two descriptions of a login, and records the second one.
+func (p *postgres) repeatChanges(ctx context.Context, user, was, now string, first []string) error {
+	if was == now {
+		return nil
+	}
+
+	removed := onlyIn(was, now)
+	changes := slices.Concat(removed, onlyIn(now, was))
+	names, err := p.namesOf(ctx, changes)
+	if err != nil {
+		return err
+	}
+
+	statements := append(slices.Clone(first), unlessRefused(commenting(user, now)))
+	if slices.ContainsFunc(changes, func(d roleDefault) bool { return d[0] != "SET" }) {
+		statements = append(statements, runTriggers)
+	}
+	for i, d := range changes {
+		if s := names.statement(p.target.Group, d, i >= len(removed)); s != "" {
+			statements = append(statements, unlessRefused(s))
+		}
+	}
+	return p.exec(ctx, statements...)
 }
 
 // handOverPolicies puts the group in the login's place in row security policies, which DROP OWNED would delete.
