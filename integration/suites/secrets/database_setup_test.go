@@ -56,6 +56,16 @@ func comparesLoginsWithNewOnes(w *harness.DBWorld) {
 		}
 		w.Must(s.Drop(w.Ctx, id))
 	}
+
+	// This trigger runs only when the group loses its last default privilege.
+	w.Db.Ask(root, "ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT SELECT ON TABLES TO PUBLIC")
+	try(`ALTER DEFAULT PRIVILEGES FOR ROLE $login REVOKE SELECT ON TABLES FROM PUBLIC;
+		CREATE FUNCTION audit() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE undefined_table; END $$;
+		CREATE EVENT TRIGGER fail ON sql_drop EXECUTE FUNCTION audit()`, false)
+	if w.Db.Ask(root, "SELECT count(*) FROM pg_default_acl WHERE defaclrole = 'app'::regrole") != "0" {
+		w.T.Error("the group did not get the login's REVOKE after the trigger was removed")
+	}
+
 	try("ALTER ROLE app CREATEDB", false)
 	try("ALTER ROLE app NOCREATEDB", false)
 	try("ALTER ROLE app SET search_path = public, \"$user\"", false)

@@ -208,12 +208,9 @@ func (p *postgres) repeatChanges(ctx context.Context, user, was, now string, fir
 	}
 
 	statements := append(slices.Clone(first), unlessRefused(commenting(user, now)))
-	if slices.ContainsFunc(changes, func(d roleDefault) bool { return d[0] != "SET" }) {
-		statements = append(statements, runTriggers)
-	}
 	for i, d := range changes {
 		if s := names.statement(p.target.Group, d, i >= len(removed)); s != "" {
-			statements = append(statements, unlessRefused(s))
+			statements = append(statements, unlessRefusedItself(s))
 		}
 	}
 	return p.exec(ctx, statements...)

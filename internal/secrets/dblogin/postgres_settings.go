@@ -67,10 +67,13 @@ func (s setting) set(role string) string {
 
 // unlessRefused wraps a statement so that it does nothing if the broker may not run it, or if it names something that
 // is invalid or gone. A failure that may pass, such as a timeout, still ends the transaction.
-func unlessRefused(statement string) string {
+func unlessRefused(statement string) string { return onRefusal(statement, "NULL") }
+
+// onRefusal wraps a statement so that such a refusal runs a handler in PL/pgSQL.
+func onRefusal(statement, handler string) string {
 	return "DO " + pgLiteral("BEGIN EXECUTE "+pgLiteral(statement)+"; EXCEPTION WHEN "+
 		"syntax_error_or_access_rule_violation OR data_exception OR invalid_schema_name OR invalid_catalog_name OR "+
-		"invalid_grant_operation OR feature_not_supported OR cant_change_runtime_param THEN NULL; END")
+		"invalid_grant_operation OR feature_not_supported OR cant_change_runtime_param THEN "+handler+"; END")
 }
 
 // settingsOf returns a role's settings.
