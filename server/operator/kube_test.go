@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
+	"countersign.io/countersign/server/internal/effects"
 )
 
 // kubeRecords is a state with the given clusters and entries, which nothing has validated.
@@ -78,6 +79,32 @@ func TestOnlyANewConflictOfIssuersIsRejected(t *testing.T) {
 		s := serviceWith(t, kubeRecords{clusters: []cluster{*c.other}})
 		if err := s.checkUsable(c.old, *c.next); !errors.Is(err, c.want) || errors.Is(err, identity.ErrUnavailable) {
 			t.Errorf("%s: got %v, want only %v", name, err, c.want)
+		}
+	}
+}
+
+func TestAJoinedClustersKeyUnderAnotherIssuerWarns(t *testing.T) {
+	type cluster = identity.KubeCluster
+	keys := idptest.New(t).JWKS()
+	joined := cluster{Name: "west", Issuer: "https://west.test", Audience: "a", Kubeconfig: identity.KubeconfigJoined}
+	joined.Credential.JWKS = keys
+	added := cluster{Name: "west", Issuer: "https://west.test", Audience: "a", JWKS: keys}
+
+	for name, c := range map[string]struct {
+		stored, next cluster
+		warns        bool
+	}{
+		"same key":     {joined, cluster{Name: "twin", Audience: "a", JWKS: keys}, true},
+		"own key":      {joined, cluster{Name: "twin", Audience: "a", JWKS: idptest.New(t).JWKS()}, false},
+		"own audience": {joined, cluster{Name: "twin", Audience: "b", JWKS: keys}, false},
+		"replacement":  {joined, cluster{Name: "west", Audience: "a", JWKS: keys}, false},
+		"not joined":   {added, cluster{Name: "twin", Audience: "a", JWKS: keys}, false},
+	} {
+		var r effects.Report
+		c.next.Issuer = "https://twin.test"
+		serviceWith(t, kubeRecords{clusters: []cluster{c.stored}}).warnOfTwins(&r, &c.next)
+		if got := strings.Join(r.Texts(), "\n"); strings.Contains(got, "cannot be joined again") != c.warns {
+			t.Errorf("%s: got %q, want a warning: %t", name, got, c.warns)
 		}
 	}
 }

@@ -13,12 +13,24 @@ import (
 // registration are rejected in that case, but only if they come last.
 func (s *Service) warnOfTwins(r *effects.Report, k *identity.KubeCluster) {
 	for _, other := range s.cfg.State.KubeClusters() {
-		if other.Name != k.Name && acceptSameTokens(&other, k) {
+		switch {
+		case other.Name == k.Name:
+		case acceptSameTokens(&other, k):
 			r.Warn(warning.SameIssuer, "Kubernetes cluster %s has the same issuer and audience, and the same signing "+
 				"key or kubeconfig. A token that fits two registrations is rejected, so the pods of both get no "+
 				"SVIDs. Keep only one registration, or give each its own audience", other.Name)
+		case blocksJoin(k, &other):
+			r.Warn(warning.SameIssuer, "the joined Kubernetes cluster %s has the same audience and signing key. It "+
+				"then cannot be joined again, which replaces its CA pin and upgrades its agents. Give each cluster "+
+				"its own signing key or audience", other.Name)
 		}
 	}
+}
+
+// blocksJoin reports whether k makes the next join of other fail. A join rejects a shared key whatever the issuers are.
+func blocksJoin(k, other *identity.KubeCluster) bool {
+	comparesKeys := len(k.JWKS) > 0 && len(other.Credential.JWKS) > 0
+	return comparesKeys && k.Audience == other.Audience && !kube.OtherKeys(other, k)
 }
 
 // acceptSameTokens goes by the records alone, so it does not compare keys that the members have to fetch.
