@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 	"strings"
@@ -115,7 +116,7 @@ func (d *drill) checkRecovery() {
 			d.fault("check at %s finds nothing, although %v", m.name, broken)
 		}
 	}
-	if advised := d.followAdvice(true); d.cure() || advised {
+	if advised := d.followAdvice(true); d.cure(map[string]bool{}) || advised {
 		broken = d.awaitTraffic()
 	}
 	if broken != nil {
@@ -139,17 +140,20 @@ func (d *drill) allMembers() []*machine {
 var endUnknownLogins = regexp.MustCompile(`countersign database resume \S+ --end-unknown`)
 
 // cure runs the commands that check prints, as they are and where they are printed. It reports whether there were any.
-func (d *drill) cure() (ran bool) {
+// It skips the findings in tried, because a cure must work the first time, and adds the others.
+func (d *drill) cure(tried map[string]bool) (ran bool) {
+	earlier := maps.Clone(tried)
 	for _, m := range d.allMembers() {
 		found, err := d.unexpectedFindings(m)
 		d.must(err)
 		for _, f := range found {
 			d.note("check at %s: %s", m.name, f)
 			command := cmp.Or(endUnknownLogins.FindString(f.Todo), f.Command)
-			if command == "" {
+			key := m.name + " " + f.Check
+			if command == "" || earlier[key] {
 				continue
 			}
-			ran = true
+			ran, tried[key] = true, true
 			m.runCure(command)
 		}
 	}
@@ -173,8 +177,15 @@ func (d *drill) checkIsQuiet() {
 	if d.within(patience/10, quiet) == nil {
 		return
 	}
-	d.cure()
-	if err := d.within(patience, quiet); err != nil {
+
+	tried := map[string]bool{}
+	d.cure(tried)
+	err := d.within(patience, quiet)
+	// A downstream cluster that was still reconnecting may have replaced its authority since, and now needs a backup.
+	if err != nil && d.cure(tried) {
+		err = d.within(patience, quiet)
+	}
+	if err != nil {
 		d.fault("all applications work and the cures have run, but check fails: %v", err)
 	}
 }
