@@ -188,6 +188,16 @@ tests:
     promql_expr_test:
       - {eval_time: 40m, expr: *firing, exp_samples: [{labels: '{alertname="CountersignNeedsCare"}', value: 3}]}
 
+  - name: a joined cluster's CA pin needs care until it is replaced
+    interval: 1m
+    input_series:
+      - *ready
+      - {series: 'countersign_kube_cluster_faults{job="kube", part="api"}', values: 0x60}
+      - {series: 'countersign_kube_cluster_faults{job="kube", part="pin"}', values: 1x40 0x19}
+    promql_expr_test:
+      - {eval_time: 40m, expr: *firing, exp_samples: [{labels: '{alertname="CountersignNeedsCare"}', value: 1}]}
+      - {eval_time: 55m, expr: *firing, exp_samples: []}
+
   - name: a node is cut off until its SVIDs have ended
     interval: 1m
     input_series:
