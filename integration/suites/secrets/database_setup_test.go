@@ -24,6 +24,7 @@ func TestDatabaseSetUp(t *testing.T) {
 			w := newDBWorld(t, engine)
 			w.Db.Root(`CREATE ROLE app; ALTER DATABASE shop OWNER TO app;
 				ALTER ROLE broker CREATEROLE CREATEDB; GRANT app TO broker WITH ADMIN OPTION`)
+			tellsATriggerFromARefusal(w)
 			comparesLoginsWithNewOnes(w)
 			endsALoginThatClosesItsDatabase(w)
 			reportsALoginWithoutALease(w)
@@ -31,6 +32,43 @@ func TestDatabaseSetUp(t *testing.T) {
 			worksWithAnEventTrigger(w)
 			adviceCorrectsTheSetUp(w)
 		})
+	}
+}
+
+func tellsATriggerFromARefusal(w *harness.DBWorld) {
+	s, err := dblogin.Open(w.Ctx, dblogin.Target{
+		Engine: dblogin.PostgreSQL, Address: "127.0.0.1:" + w.Db.Port(), Database: "shop", User: "broker", Group: "app",
+		NoTLS: true,
+	}, harness.BrokerPassword)
+	w.Must(err)
+	defer s.Close()
+	root := w.Db.Session("root", "", "shop")
+
+	for _, tag := range []string{"ALTER POLICY", "REVOKE"} {
+		id := dblogin.NewID()
+		w.Must(s.Claim(w.Ctx, id))
+		w.Must(s.Create(w.Ctx, dblogin.Login{Password: dblogin.NewPassword(), Life: time.Hour, Connections: 1}))
+
+		// The management account cannot use the schema "closed", so it has to skip the REVOKE there.
+		w.Db.Ask(root, strings.NewReplacer("$login", dblogin.Username(id), "$tag", tag).Replace(`
+			CREATE SCHEMA closed; GRANT CREATE ON SCHEMA closed TO app;
+			CREATE TABLE closed.ledger(); ALTER TABLE closed.ledger OWNER TO $login;
+			CREATE TABLE ledger(); ALTER TABLE ledger OWNER TO $login;
+			GRANT ALL ON ledger, closed.ledger TO app; REVOKE DELETE ON ledger, closed.ledger FROM $login;
+			CREATE POLICY own ON ledger TO $login USING (true);
+			CREATE FUNCTION closed.f() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE undefined_table; END $$;
+			CREATE EVENT TRIGGER fail ON ddl_command_end WHEN TAG IN ('$tag') EXECUTE FUNCTION closed.f()`))
+		if s.Drop(w.Ctx, id) == nil {
+			w.T.Errorf("the login was dropped although a trigger fails on %s", tag)
+		}
+
+		w.Db.Ask(root, "DROP EVENT TRIGGER fail")
+		w.Must(s.Drop(w.Ctx, id))
+		if w.Db.Ask(root, `SELECT count(*) FROM pg_policies WHERE tablename = 'ledger' AND roles = '{app}'
+			AND NOT has_table_privilege('app', 'ledger', 'DELETE')`) != "1" {
+			w.T.Errorf("a failing trigger on %s made the group lose the policy or the REVOKE", tag)
+		}
+		w.Db.Ask(root, "DROP TABLE ledger; DROP SCHEMA closed CASCADE")
 	}
 }
 

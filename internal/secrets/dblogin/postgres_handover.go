@@ -210,7 +210,7 @@ func (p *postgres) repeatChanges(ctx context.Context, user, was, now string, fir
 	statements := append(slices.Clone(first), unlessRefused(commenting(user, now)))
 	for i, d := range changes {
 		if s := names.statement(p.target.Group, d, i >= len(removed)); s != "" {
-			statements = append(statements, unlessRefusedItself(s))
+			statements = append(statements, unlessRefused(s))
 		}
 	}
 	return p.exec(ctx, statements...)
@@ -238,16 +238,17 @@ func (p *postgres) handOverPolicies(ctx context.Context, user string, first ...s
 // never have been granted. Schemas come last, because a new owner needs CREATE on them.
 //
 // Another handover may commit before these statements run. A table's REVOKE is then skipped, because it would also
-// take the privileges on columns that the group has just got from the login.
+// take the privileges on columns that the group has just got from the login. Each REVOKE follows its condition and a
+// semicolon.
 const reassigning = `WITH objects(oid, owner, acl, name, last) AS (
 		SELECT oid, relowner, relacl, CASE relkind WHEN 'S' THEN 'SEQUENCE ' ELSE 'TABLE ' END || oid::regclass, false
 			FROM pg_class
 		UNION ALL SELECT oid, proowner, proacl, 'ROUTINE ' || oid::regprocedure, false FROM pg_proc
 		UNION ALL SELECT oid, typowner, typacl, 'TYPE ' || oid::regtype, false FROM pg_type
 		UNION ALL SELECT oid, nspowner, nspacl, 'SCHEMA ' || oid::regnamespace, true FROM pg_namespace)
-	(SELECT CASE WHEN o.name NOT LIKE 'TABLE %' THEN revoking ELSE format('DO %L', format(
-		'BEGIN IF EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = %s AND relowner = %s) THEN %s; END IF; END',
-		o.oid, login.oid, revoking)) END, CASE WHEN last THEN 3 ELSE 1 END
+	(SELECT CASE WHEN o.name NOT LIKE 'TABLE %' THEN 'true' ELSE
+		format('EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = %s AND relowner = %s)', o.oid, login.oid)
+		END || ';' || revoking, CASE WHEN last THEN 3 ELSE 1 END
 	FROM pg_roles login, pg_roles g, objects o, aclexplode(o.acl) held,
 		format('REVOKE %s ON %s FROM %I', held.privilege_type, o.name,
 			CASE WHEN last THEN g.rolname ELSE pg_get_userbyid(held.grantee) END) revoking
@@ -268,7 +269,8 @@ func (p *postgres) handOverObjects(ctx context.Context, user string, first ...st
 	}
 	for i, s := range statements {
 		if !strings.HasPrefix(s, "REASSIGN ") { // its object may be gone by now
-			statements[i] = unlessRefused(s)
+			condition, revoking, _ := strings.Cut(s, ";")
+			statements[i] = unlessRefusedWhen(condition, revoking)
 		}
 	}
 	return p.exec(ctx, slices.Concat(first, statements)...)

@@ -67,13 +67,20 @@ func (s setting) set(role string) string {
 
 // unlessRefused wraps a statement so that it does nothing if the broker may not run it, or if it names something that
 // is invalid or gone. A failure that may pass, such as a timeout, still ends the transaction.
-func unlessRefused(statement string) string { return onRefusal(statement, "NULL") }
+// So does an event trigger's error, or the group would never get a change such as a migration's REVOKE.
+func unlessRefused(statement string) string { return unlessRefusedWhen("true", statement) }
 
-// onRefusal wraps a statement so that such a refusal runs a handler in PL/pgSQL.
-func onRefusal(statement, handler string) string {
-	return "DO " + pgLiteral("BEGIN EXECUTE "+pgLiteral(statement)+"; EXCEPTION WHEN "+
-		"syntax_error_or_access_rule_violation OR data_exception OR invalid_schema_name OR invalid_catalog_name OR "+
-		"invalid_grant_operation OR feature_not_supported OR cant_change_runtime_param THEN "+handler+"; END")
+// unlessRefusedWhen also skips the statement if an SQL condition is false. The context of an error quotes the statement
+// and has a line for the enclosing block, so any further line comes from a trigger. The statement must therefore not be
+// a block itself.
+func unlessRefusedWhen(condition, statement string) string {
+	return "DO " + pgLiteral(fmt.Sprintf(`DECLARE trace text; BEGIN
+		IF %s THEN EXECUTE %s; END IF;
+	EXCEPTION WHEN syntax_error_or_access_rule_violation OR data_exception OR invalid_schema_name
+		OR invalid_catalog_name OR invalid_grant_operation OR feature_not_supported OR cant_change_runtime_param THEN
+		GET STACKED DIAGNOSTICS trace = PG_EXCEPTION_CONTEXT;
+		IF cardinality(string_to_array(trace, chr(10))) > %d THEN RAISE; END IF;
+	END`, condition, pgLiteral(statement), strings.Count(statement, "\n")+2))
 }
 
 // settingsOf returns a role's settings.

@@ -13,16 +13,6 @@ import (
 // A login's default privileges can be neither set nor removed without running the database's event triggers. If a
 // trigger fails, logins do without them, and the group gets its privileges on a new object only with the handover.
 
-// unlessRefusedItself is unlessRefused, except that an event trigger's error ends the transaction. Otherwise the group
-// would never get a change such as a migration's REVOKE from PUBLIC. The context of an error quotes the statement and
-// has a line for the enclosing block, so any further line comes from a trigger.
-func unlessRefusedItself(statement string) string {
-	return onRefusal(statement, fmt.Sprintf(`DECLARE trace text; BEGIN
-		GET STACKED DIAGNOSTICS trace = PG_EXCEPTION_CONTEXT;
-		IF cardinality(string_to_array(trace, chr(10))) > %d THEN RAISE; END IF;
-	END`, strings.Count(statement, "\n")+2))
-}
-
 // trySharing gives a role the default privileges and removes them again, in a transaction that it rolls back. blocked
 // is the error of an event trigger. The removal counts too, because logins that cannot be dropped use up the limit.
 func (p *postgres) trySharing(ctx context.Context, clauses []string) (blocked, err error) {
