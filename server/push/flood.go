@@ -5,20 +5,11 @@ import "time"
 // A controller that edits thousands of entries does not go node by node. If each edit were told at once, it would cost
 // a message, a request and an audit write of its own, and that work would slow down the edits. So minor changes gather
 // during such a flood, and each agent then asks for few batches.
-//
-// A flood outlasts a short pause, such as for a snapshot. Otherwise every agent would ask at each pause, and those
-// requests would prolong it. Edits that stay slow do end the flood, because the members may be short of CPU, and
-// gathering would then give them more requests at once than they can answer in time.
 
 const (
-	// floodEdits within one floodPeriod begin a flood, and lastingEdits in each period keep it going.
-	floodEdits   = 50
-	lastingEdits = floodEdits / 2
-	floodPeriod  = 250 * time.Millisecond
-	// Each period with floodEdits adds reserveStep to a reserve, which makes up for the edits that later periods lack.
-	// So the changes of a short flood hardly wait. maxReserve lasts for a pause of three seconds.
-	reserveStep = 3
-	maxReserve  = 12 * lastingEdits
+	// floodEdits within one floodPeriod begin a flood. It ends with the first period that has fewer.
+	floodEdits  = 50
+	floodPeriod = 250 * time.Millisecond
 	// maxGather is how long a minor change waits for the end of a flood.
 	maxGather = 30 * time.Second
 )
@@ -28,7 +19,6 @@ type flood struct {
 	edits    int  // in this period
 	counting bool // a timer ends the period
 	on       bool
-	reserve  int
 	waiting  map[*Session]struct{} // that were not put in line
 	since    time.Time             // when the first of them began to wait
 }
@@ -55,22 +45,11 @@ func (f *flood) gather(s *Session) bool {
 	return true
 }
 
-// judgePeriod decides whether the flood goes on after the period that has just ended.
-func (f *flood) judgePeriod() {
-	if f.edits >= floodEdits {
-		f.reserve = min(f.reserve+reserveStep, maxReserve)
-	} else if f.edits < lastingEdits {
-		f.reserve = max(f.reserve-(lastingEdits-f.edits), 0)
-	}
-
-	f.on, f.edits = f.reserve > 0, 0
-}
-
 func (h *hub) endPeriod() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	f := &h.flood
-	f.judgePeriod()
+	f.on, f.edits = f.edits >= floodEdits, 0
 	if f.counting = f.on; f.counting {
 		time.AfterFunc(floodPeriod, h.endPeriod)
 	}

@@ -64,67 +64,6 @@ func TestSlowEditsAreNoFlood(t *testing.T) {
 	})
 }
 
-func TestFloodGoesOnWhileEditsAreSlowedDown(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t, 0, 0)
-		c.edit(floodEdits, floodPeriod)
-
-		told := 0
-		for range 2 * maxGather / time.Second {
-			c.change("one", shorter)
-			c.edit(lastingEdits, time.Second)
-			if c.loneIsTold() {
-				told++
-				c.issue(c.lone, 0, "one")
-			}
-		}
-		if told != 2 {
-			t.Errorf("the agent was told %d times in %v, want twice", told, 2*maxGather)
-		}
-	})
-}
-
-func TestLongerFloodOutlastsLongerPause(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t, 0, 0)
-		for _, x := range []struct{ length, endsAfter time.Duration }{
-			{time.Minute, 3 * time.Second}, {8 * time.Second, time.Second}, {time.Second, floodPeriod},
-		} {
-			c.edit(floodEdits, x.length-floodPeriod)
-			c.change("one", shorter)
-			c.edit(floodEdits, floodPeriod)
-
-			c.edit(0, x.endsAfter-floodPeriod)
-			if c.loneIsTold() {
-				t.Errorf("a flood of %v ended before a pause of %v", x.length, x.endsAfter)
-			}
-
-			c.edit(0, floodPeriod)
-			if !c.loneIsTold() {
-				t.Errorf("a flood of %v goes on after a pause of %v", x.length, x.endsAfter)
-			}
-			c.issue(c.lone, 0, "one")
-		}
-	})
-}
-
-// A starved cluster commits a large batch now and then. Its changes must not pile up.
-func TestRareBatchesKeepNoFloodGoing(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t, 0, 0)
-		c.edit(floodEdits, time.Minute)
-		c.change("one", shorter)
-
-		for range 5 {
-			c.edit(floodEdits, floodPeriod)
-			c.edit(0, 3*floodPeriod)
-		}
-		if !c.loneIsTold() {
-			t.Error("the change still waits after five seconds of slow edits")
-		}
-	})
-}
-
 func TestEndlessFloodStallsNoChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCrowd(t, 0, 0)
