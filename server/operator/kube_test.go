@@ -9,11 +9,12 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/store/storetest"
 )
 
 // kubeRecords is a state with the given clusters and entries, which nothing has validated.
 type kubeRecords struct {
-	State
+	*storetest.State
 	clusters []identity.KubeCluster
 	entries  []*identity.Entry
 }
@@ -26,8 +27,9 @@ func (s kubeRecords) Entries(string, int) ([]*identity.Entry, string) { return s
 
 func serviceWith(t *testing.T, records kubeRecords) *Service {
 	t.Helper()
-	cfg := newRotor(t).srv.cfg.Config
-	records.State = cfg.State
+	r := newRotor(t)
+	cfg := r.srv.cfg.Config
+	records.State = r.State
 	cfg.State = records
 	return New(cfg)
 }

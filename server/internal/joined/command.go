@@ -13,8 +13,7 @@ const defaultNamespace = "countersign"
 // suggest that command, as do members of earlier releases, and they know only the cluster's name. A command that is
 // already complete stays as it is. s may be nil.
 func (s *Service) CompleteJoins(message string) string {
-	const join = "`countersign kube join "
-	if s == nil || !strings.Contains(message, join) {
+	if s == nil || !strings.Contains(message, " kube join ") {
 		return message
 	}
 
@@ -26,7 +25,7 @@ func (s *Service) CompleteJoins(message string) string {
 
 	for _, k := range s.cfg.State.KubeClusters() {
 		namespace, _, _ := strings.Cut(k.Credential.Account, "/")
-		bare := join + shellword.Quote(k.Name)
+		bare := "`countersign kube join " + shellword.Quote(k.Name)
 		complete := bare + namespaceFlag("--namespace", namespace) + members
 		for _, next := range []string{"`", " --replace", " --token-ttl"} {
 			message = strings.ReplaceAll(message, bare+next, complete+next)
