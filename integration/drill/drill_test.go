@@ -66,8 +66,10 @@ func releaseBefore(commit string) string {
 		return harness.FourthCommit
 	case harness.SixthCommit:
 		return harness.FifthCommit
-	case harness.LastCommit:
+	case harness.SeventhCommit:
 		return harness.SixthCommit
+	case harness.LastCommit:
+		return harness.SeventhCommit
 	}
 	return harness.LastCommit
 }

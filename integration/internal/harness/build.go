@@ -39,10 +39,13 @@ const FifthCommit = "6bdd17a5"
 // SixthCommit is release 0.6.0. Its level is 7.
 const SixthCommit = "c4a58e27"
 
-// LastCommit is the newest release, 0.7.0, and LastLevel is its level. The working tree may have the same level.
+// SeventhCommit is release 0.7.0. Its level is 8.
+const SeventhCommit = "43fe5269"
+
+// LastCommit is the newest release, 0.8.0, and LastLevel is its level. The working tree may have the same level.
 const (
-	LastCommit = "43fe5269"
-	LastLevel  = 8
+	LastCommit = "a2de080e"
+	LastLevel  = 9
 )
 
 var errNotInClone = errors.New("the commit is not in this clone (a shallow one, or no git)")

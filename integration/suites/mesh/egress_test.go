@@ -14,13 +14,10 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// beforeEgressLabel is the commit of 0.7.0, the last release that ignores the label.
-const beforeEgressLabel = "43fe5269"
-
 // TestEgressLabel has what TestGuideToStrict leaves out: an agent that hangs, and the programs of an older release.
 func TestEgressLabel(t *testing.T) {
 	harness.Slow(t)
-	released := harness.BuildRelease(t, beforeEgressLabel)
+	released := harness.BuildRelease(t, harness.SeventhCommit) // the last release that ignores the label
 	p := newMeshCluster(t, "example.org")
 	p.installMesh()
 	egressWithoutAgent(p.namespace("depot", "strict"))

@@ -16,11 +16,17 @@ import (
 func TestAgentLeavesACutOffMember(t *testing.T) {
 	t.Parallel()
 	harness.NeedPrograms(t, "ip")
-	last := harness.BuildRelease(t, harness.LastCommit)
+	t.Run("the last release", func(t *testing.T) {
+		leavesACutOffMember(t, harness.BuildRelease(t, harness.LastCommit))
+	})
+	t.Run("0.7.0", func(t *testing.T) { leavesACutOffMember(t, harness.BuildRelease(t, harness.SeventhCommit)) })
+}
+
+func leavesACutOffMember(t *testing.T, old string) {
 	for name, bin := range map[string]struct{ members, agent string }{
 		"same release":    {harness.Bin, harness.Bin},
-		"earlier agent":   {harness.Bin, last},
-		"earlier members": {last, harness.Bin},
+		"earlier agent":   {harness.Bin, old},
+		"earlier members": {old, harness.Bin},
 	} {
 		t.Run(name, func(t *testing.T) {
 			network, err := cluster.NewNet(int(harness.Networks.Add(1)))

@@ -10,7 +10,7 @@ import (
 
 var allReleases = []string{
 	harness.OldCommit, harness.SecondCommit, harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit,
-	harness.SixthCommit, harness.LastCommit,
+	harness.SixthCommit, harness.SeventhCommit, harness.LastCommit,
 }
 
 // fromRecentReleases runs a test with the programs and the level of the last release, and as a slow test with those of
@@ -23,5 +23,5 @@ func fromRecentReleases(t *testing.T, test func(t *testing.T, old string, oldLev
 		})
 	}
 	run("the last release", harness.LastCommit, harness.LastLevel)
-	run("0.6.0", harness.SixthCommit, 7)
+	run("0.7.0", harness.SeventhCommit, 8)
 }
