@@ -53,6 +53,8 @@ type apiServer struct {
 	issuerHistory           issuerHistory
 	wants                   atomic.Pointer[interest] // nil: entries name no facts
 
+	vaultReviews vaultReviews
+
 	// registered is the record of a cluster that is registered with a kubeconfig.
 	registered atomic.Pointer[identity.KubeCluster]
 
@@ -96,6 +98,7 @@ type apiClient struct {
 func newAPIServer(cfg Config, cluster, kubeconfig string) *apiServer {
 	a := &apiServer{cfg: cfg, cluster: cluster, kubeconfig: kubeconfig, pods: newPodSet(cfg.MaxTombstones)}
 	a.own = &keySource{cfg: cfg, cluster: cluster, url: ownKeys, kubeconfig: kubeconfig, api: a}
+	a.vaultReviews = newVaultReviews()
 	a.namespaces.clear()
 	a.replicaSets.clear()
 	return a
@@ -309,6 +312,13 @@ const reviewRight = "create on tokenreviews.authentication.k8s.io (ClusterRole s
 
 // review submits the token to a TokenReview and compares the result with the token's claims.
 func (c *cluster) review(ctx context.Context, t *token) error {
+	if t.vault != nil {
+		return c.reviewForVault(ctx, t)
+	}
+	return c.askForReview(ctx, t)
+}
+
+func (c *cluster) askForReview(ctx context.Context, t *token) error {
 	client, err := c.api.client()
 	if err != nil {
 		return fmt.Errorf("verifying service account token: %w", err)
@@ -316,9 +326,13 @@ func (c *cluster) review(ctx context.Context, t *token) error {
 	rctx, cancel := context.WithTimeout(ctx, c.api.cfg.RequestTimeout)
 	defer cancel()
 	raw := string(t.raw)
-	ask := &authv1.TokenReview{Spec: authv1.TokenReviewSpec{Token: raw, Audiences: []string{c.Audience}}}
+	ask := &authv1.TokenReview{Spec: authv1.TokenReviewSpec{Token: raw, Audiences: []string{t.audienceAt(c)}}}
+	request := client.review.Post().Resource("tokenreviews").Body(ask)
+	if t.vault != nil {
+		request.Throttle(nil) // the client's own limit is the agents' budget
+	}
 	var answer authv1.TokenReview
-	if err := client.review.Post().Resource("tokenreviews").Body(ask).Do(rctx).Into(&answer); err != nil {
+	if err := request.Do(rctx).Into(&answer); err != nil {
 		err = c.api.failure(client, "asking for a TokenReview", reviewRight, err, raw)
 		if ctx.Err() == nil { // a caller that gave up says nothing about the API server
 			c.api.setReviewFault(err)
@@ -345,22 +359,24 @@ func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
 				"been deleted",
 			c.Name, why)
 	}
-	if !slices.Contains(s.Audiences, c.Audience) {
+	if audience := t.audienceAt(c); !slices.Contains(s.Audiences, audience) {
 		return refused(badAudience, "the API server of Kubernetes cluster %q did not confirm that the token is for "+
 			"audience %q",
-			c.Name, c.Audience)
+			c.Name, audience)
 	}
 	k := &t.claims.Kubernetes
+	pod, node := t.claims.binding()
+	noPod := !t.claims.namesPod() && len(s.User.Extra[extraPodUID]) == 0
 	for _, f := range []struct {
 		what, claim string
 		review      []string
 		optional    bool
 	}{
 		{"user name", t.claims.username(), []string{s.User.Username}, false},
-		{"pod name", k.Pod.Name, s.User.Extra[extraPodName], false},
-		{"pod UID", k.Pod.UID, s.User.Extra[extraPodUID], false},
-		{"node name", k.Node.Name, s.User.Extra[extraNodeName], false},
-		{"node UID", k.Node.UID, s.User.Extra[extraNodeUID], k.Node.UID == ""},
+		{"pod name", pod.Name, s.User.Extra[extraPodName], noPod},
+		{"pod UID", pod.UID, s.User.Extra[extraPodUID], noPod},
+		{"node name", node.Name, s.User.Extra[extraNodeName], noPod},
+		{"node UID", node.UID, s.User.Extra[extraNodeUID], node.UID == ""},
 		{
 			"service account UID", k.ServiceAccount.UID, []string{s.User.UID},
 			k.ServiceAccount.UID == "" || s.User.UID == "",

@@ -288,7 +288,7 @@ func (v *Verifier) KnownFacts(cluster, namespace, podUID string) ([]identity.Sel
 
 // Facts returns, as selectors, those facts of the claims' pod that entries refer to. On a cache miss it asks the API
 // server. An error wraps identity.ErrUnavailable if the facts cannot be determined, and identity.ErrUnauthenticated if
-// the pod is gone.
+// the pod is gone. The claims of a service account without a pod have only the labels of their namespace.
 //
 // A cluster without a kubeconfig has no facts. An entry that needs facts never matches there, and does not keep a pod
 // from matching other entries.
@@ -322,6 +322,9 @@ func (a *apiServer) facts(ctx context.Context, c *Claims, client *apiClient) ([]
 	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)
 	defer cancel()
 	pod := a.pods.facts(c.PodUID, want, now)
+	if c.PodUID == "" && c.ServiceAccount != "" {
+		pod = &facts{}
+	}
 	if pod == nil {
 		m, err := a.getObject(ctx, client, "pods", c.Namespace, c.PodName)
 		if apierrors.IsNotFound(err) || err == nil && string(m.UID) != c.PodUID {

@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -27,7 +28,7 @@ func TestTokenMustNameItsAccountPodAndNode(t *testing.T) {
 		k.Pod, k.Node = &ref{Name: "web", UID: "1"}, &ref{Name: "node", UID: "2"}
 		row.edit(c)
 		c.Subject = c.username()
-		err := c.checkForm()
+		err := cmp.Or(c.checkForm(), c.checkBinding())
 		if (err == nil) != (row.rejection == "") || !strings.Contains(fmt.Sprint(err), row.rejection) {
 			t.Errorf("%s: got the error %v, want the rejection %q", name, err, row.rejection)
 		}

@@ -59,7 +59,7 @@ func (c *cluster) signers() *keySource {
 func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time, refusal error) (*cluster, error) {
 	var candidates []*cluster
 	for _, c := range set.all {
-		if c.fault == nil && c.signers() != nil && c.Audience != "" && t.claims.Audience.Contains(c.Audience) &&
+		if c.fault == nil && c.signers() != nil && t.audienceAt(c) != "" &&
 			!slices.Contains(c.Issuers(), t.claims.Issuer) {
 			candidates = append(candidates, c)
 		}
@@ -89,7 +89,7 @@ func (set *clusterSet) findBySigner(ctx context.Context, t *token, now time.Time
 	if len(fits) == 0 {
 		return nil, refusal
 	}
-	if fits[0].TokenReview { // the token will be sent to its API server
+	if t.needsReview(fits[0]) { // the token will be sent to its API server
 		if c, err := set.signedByOther(ctx, t, fits[0], now, refusal); c != nil || err != nil {
 			return c, err
 		}
@@ -119,8 +119,9 @@ func (set *clusterSet) signedByOther(ctx context.Context, t *token, fit *cluster
 	}
 	var others []*other
 	var wg sync.WaitGroup
+	ownAudience := t.audienceAt(fit) == fit.Audience // any cluster may have tokens for a further audience
 	for _, c := range set.all {
-		if c == fit || c.Audience == "" || !t.claims.Audience.Contains(c.Audience) {
+		if c == fit || (ownAudience && t.audienceAt(c) == "") {
 			continue
 		}
 		o := &other{cluster: c, keys: c.signers()}

@@ -2,7 +2,8 @@
 // (a JWKS, held offline or fetched), by a TokenReview, or by both. The token must be meant for Countersign and be bound
 // to a pod and a node, and the pod must not be gone or finished.
 //
-// The same Verifier checks the tokens of other OpenID Connect issuers, such as CI systems: see providers.go.
+// The same Verifier checks the tokens of other OpenID Connect issuers, such as CI systems: see providers.go. The port
+// for Vault's clients can accept further tokens: see vault.go.
 //
 // The package never keeps or logs a pod's token. Errors contain only the claims that name things (issuer,
 // audience, namespace, pod), quoted and shortened.

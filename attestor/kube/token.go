@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 )
 
 // leeway is how far the clocks of a member and an API server may be apart.
@@ -53,6 +54,7 @@ type token struct {
 	sum   [sha256.Size]byte      // of raw
 	jws   *jose.JSONWebSignature // nil if known
 	known bool                   // the contents come from Verifier.known
+	vault *vaultlogin.Settings   // nil unless it is shown at the port for Vault's clients
 	*contents
 }
 
@@ -65,7 +67,23 @@ type contents struct {
 
 // read is parseToken, but does not parse a token again that was accepted lately. Parsing depends on nothing but the
 // bytes, and takes longer than all other checks of a known token together.
-func (v *Verifier) read(in []byte) (*token, error) {
+//
+// The cache also holds tokens that only the port for Vault's clients has accepted, so a hit says nothing about the
+// binding or the audience.
+func (v *Verifier) read(in []byte) (*token, error) { return requireBinding(v.readUnbound(in)) }
+
+func requireBinding(t *token, err error) (*token, error) {
+	if err != nil {
+		return nil, err
+	}
+	if err := t.claims.checkBinding(); err != nil {
+		return nil, err
+	}
+	return t, nil
+}
+
+// readUnbound is read for a token that need not be bound to a pod.
+func (v *Verifier) readUnbound(in []byte) (*token, error) {
 	t, err := newToken(in)
 	if err != nil {
 		return nil, err
@@ -126,7 +144,7 @@ func parseToken(in []byte) (*token, error) {
 	if err != nil {
 		return nil, err
 	}
-	return t.parse()
+	return requireBinding(t.parse())
 }
 
 // newToken returns a token without contents.
@@ -205,8 +223,33 @@ func isDNSLabel(s string) bool { return len(s) <= 63 && isDNSName(s) && !strings
 func isDNSName(s string) bool  { return len(s) <= 253 && nameForm.MatchString(s) }
 func isUID(s string) bool      { return len(s) <= 128 && uidForm.MatchString(s) }
 
-// checkForm makes sure that every claim that is used later is there, has the form that Kubernetes gives it, and
-// agrees with the subject.
+func (c *tokenClaims) namesPod() bool { return c.Kubernetes.Pod != nil }
+
+// checkBinding makes sure that the token names a pod and its node.
+func (c *tokenClaims) checkBinding() error {
+	switch k := &c.Kubernetes; {
+	case k.Pod == nil || k.Pod.Name == "" || k.Pod.UID == "":
+		return refused(notBound, "the token is not bound to a pod. %s", bindHint)
+	case k.Node == nil || k.Node.Name == "":
+		return refused(notBound,
+			"the token does not name the pod's node. Only Kubernetes 1.30 or later puts the node into pod-bound tokens")
+	}
+	return nil
+}
+
+// binding returns the token's pod and that pod's node. What the token does not name is empty.
+func (c *tokenClaims) binding() (pod, node ref) {
+	if k := &c.Kubernetes; k.Pod != nil {
+		pod = *k.Pod
+		if k.Node != nil {
+			node = *k.Node
+		}
+	}
+	return pod, node
+}
+
+// checkForm makes sure that the claims have the form that Kubernetes gives them, and agree with the subject. Only those
+// that checkBinding requires may be missing.
 func (c *tokenClaims) checkForm() error {
 	k := &c.Kubernetes
 	switch {
@@ -217,28 +260,22 @@ func (c *tokenClaims) checkForm() error {
 	case k.Namespace == "" || k.ServiceAccount.Name == "":
 		return refused(badForm, "this is not a Kubernetes service account token (no kubernetes.io claim). %s",
 			bindHint)
-	case k.Pod == nil || k.Pod.Name == "" || k.Pod.UID == "":
-		return refused(notBound, "the token is not bound to a pod. %s", bindHint)
-	case k.Node == nil || k.Node.Name == "":
-		return refused(notBound,
-			"the token does not name the pod's node. Only Kubernetes 1.30 or later puts the node into pod-bound tokens")
 	}
+	pod, node := c.binding()
 	for _, f := range []struct {
 		what, value string
 		form        func(string) bool
 	}{
 		{"namespace", k.Namespace, isDNSLabel},
 		{"service account", k.ServiceAccount.Name, isDNSName},
-		{"pod name", k.Pod.Name, isDNSName},
-		{"pod UID", k.Pod.UID, isUID},
-		{"node name", k.Node.Name, isDNSName},
+		{"pod name", pod.Name, isDNSName},
+		{"pod UID", pod.UID, isUID},
+		{"node name", node.Name, isDNSName},
+		{"node UID", node.UID, isUID},
 	} {
-		if !f.form(f.value) {
+		if f.value != "" && !f.form(f.value) {
 			return refused(badForm, "the token's %s %s is malformed", f.what, short(f.value))
 		}
-	}
-	if k.Node.UID != "" && !isUID(k.Node.UID) {
-		return refused(badForm, "the token's node UID %s is malformed", short(k.Node.UID))
 	}
 	if c.Subject != c.username() {
 		return refused(badForm, "the token's subject %s does not match its service account %s",
@@ -289,9 +326,10 @@ func (c *tokenClaims) explainExpiry(refusal error, now time.Time) error {
 // proven turns the claims, once verified, into what callers see.
 func (c *tokenClaims) proven(cluster string) *Claims {
 	k := &c.Kubernetes
+	pod, node := c.binding()
 	return &Claims{
 		Cluster: cluster, Namespace: k.Namespace, ServiceAccount: k.ServiceAccount.Name,
-		PodName: k.Pod.Name, PodUID: k.Pod.UID, NodeName: k.Node.Name, NodeUID: k.Node.UID,
+		PodName: pod.Name, PodUID: pod.UID, NodeName: node.Name, NodeUID: node.UID,
 		ExpiresAt: c.Expiry.Time(),
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/prose"
 )
 
@@ -47,6 +48,11 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	if err != nil {
 		return nil, err
 	}
+	return v.proveAt(ctx, c, t, live)
+}
+
+// proveAt runs the checks that follow once the token's cluster is found.
+func (v *Verifier) proveAt(ctx context.Context, c *cluster, t *token, live bool) (*Claims, error) {
 	if !live && c.keys == nil {
 		return nil, fmt.Errorf(
 			"verifying service account token: %w: the token has expired or is not valid yet, so Kubernetes "+
@@ -57,18 +63,17 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	if err := c.checkGone(claims); err != nil {
 		return nil, err
 	}
-	if c.TokenReview && live {
+	if t.needsReview(c) && live {
 		if err := c.review(ctx, t); err != nil {
 			return nil, t.claims.explainExpiry(err, v.cfg.Now())
 		}
-	}
-	if c.Joined() && live {
+	} else if c.Joined() && live {
 		if err := c.reviewJoined(ctx, t); err != nil {
 			return nil, t.claims.explainExpiry(err, v.cfg.Now())
 		}
 	}
 	// This is needed even after a TokenReview, which accepts the token of a finished pod.
-	if c.api != nil {
+	if c.api != nil && t.claims.namesPod() {
 		if err := c.checkPod(ctx, claims); err != nil {
 			return nil, err
 		}
@@ -79,6 +84,8 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 	}
 	if live {
 		v.remember(t)
+	}
+	if live && t.restrictionAt(c) == vaultlogin.Unrestricted { // no other token shows that pods can get SVIDs
 		c.outcomes.accept(v.cfg.Now())
 	}
 	return claims, nil
@@ -89,7 +96,7 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 	var candidates []*cluster
 	registered := set.byIssuer[t.claims.Issuer]
 	for _, c := range registered {
-		if c.Audience != "" && t.claims.Audience.Contains(c.Audience) {
+		if t.audienceAt(c) != "" {
 			candidates = append(candidates, c)
 		}
 	}
@@ -105,7 +112,9 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 			wanted = append(wanted, fmt.Sprintf("%q", c.Audience))
 		}
 		slices.Sort(wanted)
-		t.noteAudience(ctx, registered, now)
+		if t.vault == nil { // a Vault client's audience is no reason to change the registration
+			t.noteAudience(ctx, registered, now)
+		}
 		return nil, refused(badAudience,
 			"the token is for audience %s, not for %s. Set the audience of the pod's serviceAccountToken volume",
 			short(strings.Join(t.claims.Audience, " ")), strings.Join(slices.Compact(wanted), " or "))
