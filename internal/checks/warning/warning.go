@@ -67,6 +67,8 @@ const (
 
 // Kube clusters, identity providers, role bindings and ACME accounts.
 const (
+	APIServerAudience Name = "api-server-audience"
+
 	Unreachable    Name = "unreachable"
 	SameIssuer     Name = "same-issuer"
 	KeysDropped    Name = "keys-dropped"
@@ -110,6 +112,7 @@ func Names() []Name {
 		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,
 		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, ForeignID, BanSpreads, BanLifted,
 		CannotRejoin, RevocationLifted,
+		APIServerAudience,
 		Unreachable, SameIssuer, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries,
 		NoLogin, NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults,
 		ScopeRolesEnd, ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,

@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
@@ -29,6 +30,17 @@ func (p *plan) changeKubeCluster(old, k *identity.KubeCluster) {
 	}
 	Examine(&p.Report, old, k, p.examineLabelEntries)
 	Examine(&p.Report, old, k, p.examineIssuers)
+	Examine(&p.Report, old, k, p.examineAudience)
+}
+
+// examineAudience warns if the tokens that pods have for their API server would give SVIDs.
+func (p *plan) examineAudience(k *identity.KubeCluster) {
+	if vaultlogin.IsAPIServerAudience(k, k.Audience) {
+		p.Warn(warning.APIServerAudience, "%q looks like the audience of the API server. Any service that receives a "+
+			"pod's default token could get the pod's SVIDs and guarded secrets, and agents and members would receive "+
+			"credentials for Kubernetes. Use an audience such as countersign. For Vault clients, set %s instead",
+			k.Audience, vaultlogin.AudiencesSetting)
+	}
 }
 
 // warnOfSharedEntries warns when a further Kubernetes cluster is added. Entries that were written for the only cluster
