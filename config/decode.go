@@ -77,6 +77,8 @@ func (d *decoder) value(n *yaml.Node, v reflect.Value, path string) {
 		d.section(n, v, path)
 	case v.Kind() == reflect.Slice:
 		d.list(n, v, path)
+	case v.Kind() == reflect.Map:
+		d.mapping(n, v, path)
 	case n.Kind != yaml.ScalarNode:
 		d.bad(n, path, "%s: expected one value, not a list or a section. Put quotes around text that begins with [ "+
 			"or {",
@@ -169,6 +171,32 @@ func (d *decoder) advice(name string, section reflect.Type, path string) string 
 		return "perhaps " + typed.Or(near)
 	}
 	return "expected " + typed.Or(keysOf(section))
+}
+
+// mapping reads a setting whose keys the user chooses. Unlike those of a section, they are taken as they are written.
+func (d *decoder) mapping(n *yaml.Node, v reflect.Value, path string) {
+	if n.Kind != yaml.MappingNode {
+		d.bad(n, path, "%s: expected indented \"name: value\" lines below it, not a list or a single value", path)
+		return
+	}
+	pairs, err := yamlfile.Pairs(n)
+	if err != nil {
+		d.bad(n, path, "%s: %v", path, err)
+		return
+	}
+
+	v.Set(reflect.MakeMap(v.Type()))
+	for i := 0; i < len(pairs) && d.steps <= maxSteps; i++ {
+		pair := pairs[i]
+		switch key := reflect.ValueOf(pair.Key.Value); {
+		case !v.MapIndex(key).IsValid():
+			item := reflect.New(v.Type().Elem()).Elem()
+			d.value(pair.Value, item, path)
+			v.SetMapIndex(key, item)
+		case !pair.Merged:
+			d.bad(pair.Key, path, "%s has %.60q twice. Remove one of the two", path, pair.Key.Value)
+		}
+	}
 }
 
 // list also accepts one item in place of a list.

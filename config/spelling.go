@@ -65,7 +65,7 @@ func isWordList(path string) bool {
 	switch withoutIndexes(path) {
 	case "servers", "cluster.peers", "ca.upstream.countersign.servers", "public.tls.acme.hosts", "drafts.broker.allow",
 		"kubernetes.agent_accounts", "kubernetes.mesh.pull_secrets", "kubernetes.mesh.metrics_readers",
-		"folders.files.holds", "shared_addresses":
+		"folders.files.holds", "shared_addresses", "vault_api.kube_account_tokens", "vault_api.providers":
 		return true
 	}
 	return false

@@ -43,6 +43,8 @@ func settings(t reflect.Type, path string) map[string]any {
 		return settings(t.Elem(), path)
 	case t.Kind() == reflect.Slice:
 		return map[string]any{"type": []string{"array", "null"}, "items": settings(t.Elem(), path+"[]")}
+	case t.Kind() == reflect.Map:
+		return map[string]any{"type": []string{"object", "null"}, "additionalProperties": settings(t.Elem(), path+"[]")}
 	case t.Kind() == reflect.Bool:
 		return map[string]any{"type": []string{"boolean", "string", "null"}}
 	case t.Kind() == reflect.String:

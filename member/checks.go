@@ -64,6 +64,9 @@ func (m *member) checks() []checkup.Check {
 			})(ctx, x)
 			examineMachineRoots(x, m.c.Name, m.machineRoots, rootsDigest(m.c.X509Pop.CAFile))
 		}),
+		ofMember("vault-logins", func(_ context.Context, x *checkup.Report) {
+			examineVaultLogins(x, vaultLogins(&m.c.VaultAPI), m.store.KubeCluster, m.store.Provider)
+		}),
 		ofMember("kek-here", ofFiles(files.ExamineKeyDisks)),
 		ofMember("files", ofFiles(files.ExaminePermissions)),
 	}
@@ -273,6 +276,7 @@ func sharedSettings(c *config.Server) map[string]string {
 	if c.MaxSecretTTL > 0 {
 		all["max_secret_ttl"] = typed.Format(c.MaxSecretTTL)
 	}
+	maps.Copy(all, sharedVaultSettings(&c.VaultAPI))
 	maps.DeleteFunc(all, func(_, value string) bool { return value == "" })
 	return all
 }

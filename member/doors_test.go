@@ -2,6 +2,7 @@ package member
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"net/http"
 	"os"
@@ -97,11 +98,11 @@ var withdrawals = []struct {
 // withdraw it. testdata/doors.txt has the doors that admit it, where that differs from the first section. A door with a
 // question mark says that it cannot tell. Review each line that -update changes.
 func TestEveryCredentialAtEveryDoor(t *testing.T) {
-	listed := []string{tenantID("late", "listed")}
+	names := []string{"late"}
 	for i := range withdrawals {
-		listed = append(listed, tenantID(fmt.Sprint("t", i), "listed"))
+		names = append(names, fmt.Sprint("t", i))
 	}
-	w, ctx := newDoorWorld(t, listed), t.Context()
+	w, ctx := newDoorWorld(t, names), t.Context()
 	first, last := w.members[0], w.members[2]
 	w.ok(first.store.Writer(first.node).PutDatabase(ctx, secret.Database{Name: leaseDatabase}))
 	w.ok(adminv1.NewSecretsClient(w.socket).SetSecretPolicy(ctx,
@@ -144,6 +145,7 @@ func TestEveryCredentialAtEveryDoor(t *testing.T) {
 			t.Fatalf("before any withdrawal, tenant %s is admitted at %q", x.name, got)
 		}
 	}
+	kept.checkVaultTokensGiveNoSVID()
 
 	for i, way := range withdrawals {
 		way.do(tenants[i])
@@ -251,15 +253,8 @@ func (x *tenant) admitting(m *testMember, c *credential) string {
 			}))
 		}},
 		{"broker", func() error { return x.askAboutBroker(ctx, m, c) }},
-		{"vault", func() error {
-			switch code, _, _ := x.vault(m, c.cert, c.bearer, "auth/token/lookup-self", ""); code {
-			case http.StatusOK:
-				return nil
-			case http.StatusServiceUnavailable:
-				return api.ToStatus(identity.ErrUnavailable)
-			}
-			return errRefused
-		}},
+		{"vault", func() error { return x.askVault(m, c.cert, c.bearer, "auth/token/lookup-self", "") }},
+		{"login", func() error { return x.askVault(m, nil, "", "auth/any/login", loginBody(c.podToken)) }},
 		{"lease", func() error {
 			if x.leaseStands(m, c.lease) {
 				return nil
@@ -271,7 +266,8 @@ func (x *tenant) admitting(m *testMember, c *credential) string {
 	var wg sync.WaitGroup
 	for i, d := range doors {
 		// An agent shows its workloads' evidence, and without a certificate there is no connection for admins.
-		if d.name == "issuance" && c.podToken == "" || i < 2 && c.cert == nil {
+		needsToken := d.name == "issuance" || d.name == "login"
+		if (needsToken && c.podToken == "") || (i < 2 && c.cert == nil) {
 			continue
 		}
 		wg.Go(func() { answers[i] = x.awaitVerdict(ctx, m, d.name, d.try) })
@@ -281,6 +277,42 @@ func (x *tenant) admitting(m *testMember, c *credential) string {
 		return strings.Join(admitted, " ")
 	}
 	return "-"
+}
+
+func (x *tenant) askVault(m *testMember, cert *tls.Certificate, token, path, body string) error {
+	switch code, _, _ := x.vault(m, cert, token, path, body); code {
+	case http.StatusOK:
+		return nil
+	case http.StatusServiceUnavailable:
+		return api.ToStatus(identity.ErrUnavailable)
+	}
+	return errRefused
+}
+
+// checkVaultTokensGiveNoSVID logs in with tokens of the agents' own account, which puts them into the cache that the
+// ports share. It then shows them for node attestation, and through an agent. The survey cannot try the former,
+// because an attestation changes the agent's record.
+func (x *tenant) checkVaultTokensGiveNoSVID() {
+	x.ok(x.api().CreateEntry(x.t.Context(), &adminv1.Entry{
+		SpiffeId: tenantID(x.name, "agent"), Selectors: []string{"k8s:cluster:" + x.watched.name, "k8s:sa:agent"},
+	}))
+	conn := x.dial(x.members[0], x.agent, "h2")
+	defer conn.Close()
+
+	for kind, token := range map[string]string{
+		"a further audience": x.watched.accountToken("agent", "vault", true),
+		"no pod":             x.watched.accountToken("agent", "countersign", false),
+	} {
+		x.loggedIn(kind, token)
+		if _, err := x.attestWith(token); status.Code(err) != codes.Unauthenticated {
+			x.t.Errorf("attestation with a token for %s: %v, want a rejection", kind, err)
+		}
+		_, err := workloadv1.NewWorkloadClient(conn).IssueJWT(x.t.Context(),
+			&workloadv1.IssueJWTRequest{Evidence: &workloadv1.Evidence{Token: token}, Audience: []string{"a"}})
+		if status.Code(err) != codes.Unauthenticated {
+			x.t.Errorf("an agent's request with a token for %s: %v, want a rejection", kind, err)
+		}
+	}
 }
 
 // awaitVerdict tries a door again while the member says that it cannot tell, as a client does. On a busy machine that

@@ -42,7 +42,7 @@ type credential struct {
 	kind     string
 	cert     *tls.Certificate
 	bearer   string // for Vault's port
-	podToken string // for issuance
+	podToken string // for issuance, and for a login at Vault's port
 	lease    string
 }
 
@@ -224,22 +224,30 @@ func (w *doorWorld) persist(call func() error) {
 	w.must(err)
 }
 
-func (x *tenant) attest() *tls.Certificate {
+func (x *tenant) attest() (svid *tls.Certificate) {
+	x.persist(func() (err error) {
+		svid, err = x.attestWith(x.watched.podToken("agent"))
+		return err
+	})
+	return svid
+}
+
+func (x *tenant) attestWith(token string) (*tls.Certificate, error) {
 	conn := x.dial(x.members[0], nil, "h2")
 	defer conn.Close()
 	key, public := x.newKey()
-	var res *nodev1.AttestResponse
-	x.persist(func() error {
-		stream, err := nodev1.NewNodeClient(conn).Attest(x.t.Context())
-		x.must(err)
-		x.must(stream.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: &nodev1.AttestRequest_Begin{
-			PublicKey: public, KubeCluster: x.watched.name,
-			Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: x.watched.podToken("agent")},
-		}}}))
-		res, err = stream.Recv()
-		return err
-	})
-	return x.certificate(key, res.GetSvid().Chain...)
+	stream, err := nodev1.NewNodeClient(conn).Attest(x.t.Context())
+	x.must(err)
+	x.must(stream.Send(&nodev1.AttestRequest{Step: &nodev1.AttestRequest_Begin_{Begin: &nodev1.AttestRequest_Begin{
+		PublicKey: public, KubeCluster: x.watched.name,
+		Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: token},
+	}}}))
+
+	res, err := stream.Recv()
+	if err != nil {
+		return nil, err
+	}
+	return x.certificate(key, res.GetSvid().Chain...), nil
 }
 
 // issue gets an X.509-SVID through an agent, or without one.
@@ -308,6 +316,13 @@ func (x *tenant) vaultToken(cert *tls.Certificate, path, body string) string {
 	return token
 }
 
+func loginBody(token string) string { return fmt.Sprintf(`{"jwt": %q}`, token) }
+
+// loggedIn returns a workload's token together with a Vault token for it.
+func (x *tenant) loggedIn(kind, token string) *credential {
+	return &credential{kind: kind, podToken: token, bearer: x.vaultToken(nil, "auth/any/login", loginBody(token))}
+}
+
 func (x *tenant) awaitPods(members ...*testMember) {
 	for _, m := range members {
 		until(x.t, m.c.Name+" sees the pods", func() bool {
@@ -343,9 +358,13 @@ func (x *tenant) obtainCredentials() {
 		{kind: "ACME certificate", cert: x.orderByACME()},
 		{kind: "JWT-SVID of a pod", bearer: tokens.Svids[0].Token},
 		{kind: "Vault token for an SVID", bearer: x.vaultToken(served, "auth/cert/login", "")},
+		x.loggedIn("token of a pod", alone),
+		x.loggedIn("token of a pod, for Vault", x.watched.accountToken("alone", "vault", true)),
+		x.loggedIn("token of an account", x.watched.accountToken("alone", "countersign", false)),
+		x.loggedIn("token of a CI job", x.ci.token(map[string]any{"sub": "job", "tenant": "7"})),
 		{
-			kind: "token of a pod", podToken: alone,
-			bearer: x.vaultToken(nil, "auth/kubernetes/login", fmt.Sprintf(`{"jwt": %q}`, alone)),
+			kind:     "token of a person",
+			podToken: x.sso.token(map[string]any{"sub": "u-1", "email": x.person(), "groups": []string{"ops"}}),
 		},
 		{kind: "SVID of an agent", cert: x.agent},
 		{kind: "SVID of a member", cert: member},

@@ -25,6 +25,7 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	authv1 "k8s.io/api/authentication/v1"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
@@ -42,8 +43,8 @@ type doorWorld struct {
 	brokersAgent *tls.Certificate
 }
 
-// newDoorWorld makes the IDs admins by the members' configuration.
-func newDoorWorld(t *testing.T, listed []string) *doorWorld {
+// newDoorWorld names the tenants' admins, clusters and providers in the members' configuration.
+func newDoorWorld(t *testing.T, tenants []string) *doorWorld {
 	t.Helper()
 	w := &doorWorld{acmeWorld: &acmeWorld{t: t, dir: shortDir(t)}}
 	web := httptest.NewTLSServer(nil) // for its certificate
@@ -53,9 +54,15 @@ func newDoorWorld(t *testing.T, listed []string) *doorWorld {
 	certFile := w.write("web.pem", pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: web.Certificate().Raw}))
 	keyFile := w.write("web.key", pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}))
 	common := "shared_addresses: [127.0.0.1]\nadmin:\n  ids:\n"
-	for _, id := range listed {
-		common += "  - {id: " + id + ", role: operator}\n"
+	var audiences, clusters, providers string
+	for _, name := range tenants {
+		common += "  - {id: " + tenantID(name, "listed") + ", role: operator}\n"
+		audiences += name + "-watched: [vault], "
+		clusters += name + "-watched, "
+		providers += name + "-ci, " + name + "-sso, "
 	}
+	vault := fmt.Sprintf("cert_file: %s, key_file: %s, kube_audiences: {%s}, kube_account_tokens: [%s], "+
+		"providers: [%s]", certFile, keyFile, audiences, clusters, providers)
 	t.Cleanup(func() {
 		for i := range w.members {
 			w.stop(i)
@@ -63,7 +70,7 @@ func newDoorWorld(t *testing.T, listed []string) *doorWorld {
 	})
 	for i := range 3 {
 		more := common + fmt.Sprintf("acme_server: {listen: %q, url: 'https://ca.test:9443'}\n"+
-			"vault_api: {listen: %q, cert_file: %s, key_file: %s}\n", freeAddress(t), freeAddress(t), certFile, keyFile)
+			"vault_api: {listen: %q, %s}\n", freeAddress(t), freeAddress(t), vault)
 		if i > 0 {
 			token, err := w.members[0].adminClient(t).CreateToken(t.Context(),
 				&adminv1.CreateTokenRequest{Purpose: identity.JoinServer})
@@ -244,12 +251,40 @@ func (i tokenIssuer) token(more map[string]any) string {
 func (i tokenIssuer) podUID(name string) string { return i.name + "-" + name }
 
 // podToken is that of a pod on the node n1, which is named as its service account.
-func (i tokenIssuer) podToken(name string) string {
+func (i tokenIssuer) podToken(name string) string { return i.accountToken(name, "countersign", true) }
+
+func (i tokenIssuer) accountToken(name, audience string, bound bool) string {
 	named := func(name, uid string) map[string]string { return map[string]string{"name": name, "uid": uid} }
-	return i.token(map[string]any{"sub": "system:serviceaccount:shop:" + name, "kubernetes.io": map[string]any{
-		"namespace": "shop", "serviceaccount": named(name, "sa"), "pod": named(name, i.podUID(name)),
-		"node": named("n1", "n1"),
-	}})
+	claim := map[string]any{"namespace": "shop", "serviceaccount": named(name, "sa")}
+	if bound {
+		claim["pod"], claim["node"] = named(name, i.podUID(name)), named("n1", "n1")
+	}
+	return i.token(map[string]any{"sub": "system:serviceaccount:shop:" + name, "aud": audience, "kubernetes.io": claim})
+}
+
+// review answers a TokenReview by the token's signature.
+func (i tokenIssuer) review(body io.Reader) (r authv1.TokenReview) {
+	var claims struct {
+		Subject    string `json:"sub"`
+		Kubernetes struct {
+			Pod map[string]string `json:"pod"`
+		} `json:"kubernetes.io"`
+	}
+	_ = json.NewDecoder(body).Decode(&r) // an empty token is rejected below
+	token, err := jwt.ParseSigned(r.Spec.Token, []jose.SignatureAlgorithm{jose.ES256})
+	if err != nil || token.Claims(i.key.Public(), &claims) != nil {
+		return r
+	}
+
+	r.Status.Authenticated, r.Status.Audiences, r.Status.User.Username = true, r.Spec.Audiences, claims.Subject
+	if pod := claims.Kubernetes.Pod; pod != nil {
+		const extra = "authentication.kubernetes.io/"
+		r.Status.User.Extra = map[string]authv1.ExtraValue{
+			extra + "pod-name": {pod["name"]}, extra + "pod-uid": {pod["uid"]},
+			extra + "node-name": {"n1"}, extra + "node-uid": {"n1"},
+		}
+	}
+	return r
 }
 
 // apiServer lists the pods of a kube cluster. All but the first end when ended is closed. It returns a kubeconfig.
@@ -265,6 +300,8 @@ func (i tokenIssuer) apiServer(ended <-chan struct{}, pods ...string) string {
 	s := httptest.NewTLSServer(http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 		rw.Header().Set("Content-Type", "application/json")
 		switch out := json.NewEncoder(rw); {
+		case strings.HasSuffix(r.URL.Path, "/tokenreviews"):
+			_ = out.Encode(i.review(r.Body))
 		case r.URL.Path != "/api/v1/pods":
 			http.NotFound(rw, r)
 		case !r.URL.Query().Has("watch"):

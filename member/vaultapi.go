@@ -10,10 +10,12 @@ import (
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/secrets"
@@ -32,16 +34,30 @@ func (m *member) connectVaultPort() (err error) {
 	}
 	service := vaultSecrets{
 		m.server.Secrets(), m.server.CountReason, m.server.Credentials(), m.node.ReadBarrier, m.hooks.now,
+		vaultLogins(&c),
 	}
 	leases, writer := vaultLeases{service, m.server.Databases()}, m.store.Writer(m.node)
 	m.vaultPort.Handler, err = vaultapi.New(vaultapi.Config{
 		TrustDomain: m.td, Audience: c.Audience, TokenTTL: c.TokenTTL, TokenMaxTTL: c.TokenMaxTTL, Origins: m.origins,
-		KVMount: c.KVMount, DatabaseMount: c.DatabaseMount, TransitMount: c.TransitMount,
+		KVMount: c.KVMount, KVMounts: orZero(c.KVMounts), DatabaseMount: c.DatabaseMount, TransitMount: c.TransitMount,
 		Service: service, Transit: service.transit, Leases: leases, Renewals: vaultRenewals{leases, m.store, writer},
 		Revocations: vaultRevocations{service, m.store, writer}, Authorities: m.store.Authorities,
 		Seal: m.sealForAll, Open: m.openUndropped, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
 	})
 	return err
+}
+
+func vaultLogins(c *config.VaultAPI) vaultlogin.Settings {
+	return vaultlogin.Settings{
+		Audiences: orZero(c.KubeAudiences), AccountTokens: orZero(c.KubeAccountTokens), Providers: orZero(c.Providers),
+	}
+}
+
+func orZero[T any](p *T) (value T) {
+	if p != nil {
+		value = *p
+	}
+	return value
 }
 
 // vaultSecrets is the vaultapi.Service.
@@ -51,6 +67,7 @@ type vaultSecrets struct {
 	credentials *authn.Checker
 	catchUp     func(context.Context) error
 	now         func() time.Time
+	logins      vaultlogin.Settings
 }
 
 func whoIs(c vaultapi.Caller) audit.Who {
@@ -82,7 +99,7 @@ func (v vaultSecrets) principal(ctx context.Context, c vaultapi.Caller) (context
 
 func (v vaultSecrets) establish(ctx context.Context, c vaultapi.Caller) (p secrets.Principal, err error) {
 	if c.PodToken != "" {
-		return v.secrets.PodPrincipal(ctx, c.PodToken)
+		return v.secrets.VaultPrincipal(ctx, c.PodToken, v.logins)
 	}
 	svid := authn.Principal{
 		ID: c.ID, Authority: c.Authority, Issued: c.Issued, Expires: c.Expires, Origin: origin.Origin{Basis: c.Basis},

@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
@@ -43,7 +45,13 @@ var sharedSettings = []sharedSetting{
 	{"public", checkup.Notice, "Federated trust domains cannot fetch the bundle from a member without this setting"},
 	{"acme_server", checkup.Notice, "ACME clients cannot renew at a member without this setting"},
 	{"vault_api", checkup.Notice, "Vault clients cannot use a member without this setting"},
+	{vaultlogin.AudiencesSetting, checkup.Warning, vaultLoginsDiffer},
+	{vaultlogin.AccountTokensSetting, checkup.Warning, vaultLoginsDiffer},
+	{vaultlogin.ProvidersSetting, checkup.Warning, vaultLoginsDiffer},
+	{"vault_api.kv_mounts", checkup.Warning, "Which secret a Vault client reads depends on which member it reaches"},
 }
+
+const vaultLoginsDiffer = "Whether a Vault client is accepted depends on which member it reaches"
 
 // examineSettings compares the members' shared settings.
 func examineSettings(_ context.Context, x *checkup.Report) {
@@ -60,7 +68,8 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 		}
 		for _, id := range ids {
 			unknown := s.name == machineRootsSetting && value(id) == ""
-			if value(id) != value(ids[model]) && !unknown {
+			portClosed := strings.HasPrefix(s.name, "vault_api.") && x.Infos[id].Settings["vault_api"] == ""
+			if value(id) != value(ids[model]) && !unknown && !portClosed {
 				finding.Add(x, s.severity, place.Member(id),
 					fmt.Sprintf("the setting %s is %s on this member, but %s on %s. %s",
 						s.name, shown(id), shown(ids[model]), ids[model], s.consequence),

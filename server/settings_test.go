@@ -12,6 +12,7 @@ func TestExamineSettings(t *testing.T) {
 	type settings = map[string]string
 	syslog, disk := settings{"audit.syslog": "set"}, settings{"ca.upstream": "disk"}
 	roots := settings{machineRootsSetting: "one"}
+	logins := settings{"vault_api": "set", "vault_api.providers": "ci"}
 	for name, c := range map[string]struct {
 		a, b settings
 		want []string
@@ -23,6 +24,8 @@ func TestExamineSettings(t *testing.T) {
 		"another upstream":     {disk, settings{"ca.upstream": "vault"}, []string{"warning member b"}},
 		"a port on one member": {settings{"vault_api": "set"}, settings{}, []string{"notice member b"}},
 		"other machine roots":  {roots, settings{machineRootsSetting: "two"}, []string{"warning member b"}},
+		"other Vault logins":   {logins, settings{"vault_api": "set"}, []string{"warning member b"}},
+		"logins, and no port":  {logins, settings{}, []string{"notice member b"}},
 		"unknown roots":        {roots, settings{}, nil},
 		"of a later version":   {settings{"unknown": "set"}, settings{}, nil},
 	} {

@@ -245,6 +245,7 @@ func (s *Server) makeServices() (err error) {
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope:   secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
 		ProveUntil: s.issuance.ProveUntil, Writes: handedOut, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
+		ProveForVault: s.issuance.ProveForVault,
 		Reserved: secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
 				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {

@@ -25,7 +25,8 @@ type credential struct {
 	ID        string `json:"id"`     // of a pod: its first identity at the login, which grants nothing
 	Serial    string `json:"serial,omitempty"`
 	Authority string `json:"authority,omitempty"` // the ID of the one that signed the SVID
-	// PodToken is verified again at every request, so that a token ends with its pod's identity.
+	// PodToken is the token of a pod, a service account or an identity provider. It is verified again at every request,
+	// so that a login ends with its workload's identity, and counts only at members whose settings accept it.
 	PodToken string `json:"pod_token,omitempty"`
 	From     int64  `json:"from,omitempty"` // in Unix seconds
 	Until    int64  `json:"until"`
@@ -62,10 +63,7 @@ func (h *Handler) authenticate(r *request) error {
 	case token == "":
 		c, err = h.fromCertificate(r)
 	case strings.HasPrefix(token, tokenPrefix):
-		// Verifying a pod's token may cost a request to an API server, whose capacity the agents share.
-		if c, err = h.openToken(token); err == nil && c.PodToken != "" {
-			err = h.limits.countStranger(r.caller.Addr, h.cfg.Now())
-		}
+		c, err = h.openToken(token)
 	default:
 		c, err = h.fromJWT(r, token)
 	}
@@ -140,69 +138,6 @@ func (h *Handler) sealToken(c credential) (string, error) {
 		return "", fmt.Errorf("encrypting a token: %w", err)
 	}
 	return tokenPrefix + base64.RawURLEncoding.EncodeToString(sealed), nil
-}
-
-// login exchanges an SVID or a pod's token for a token. It ignores the role, because policies name identities, and any
-// token in the header, which clients keep sending after its end.
-func (h *Handler) login(r *request) (*envelope, error) {
-	if err := r.only(http.MethodPost); err != nil {
-		return nil, err
-	}
-	if err := h.limits.countStranger(r.caller.Addr, h.cfg.Now()); err != nil {
-		return nil, err
-	}
-	var body struct {
-		JWT string `json:"jwt"`
-	}
-	if err := r.decode(&body, MaxBody); err != nil {
-		return nil, err
-	}
-	shown := strings.TrimSpace(body.JWT) // it often comes from a file
-	if shown == "" && r.path != "auth/cert/login" {
-		return nil, refusal{http.StatusBadRequest, "missing jwt"}
-	}
-	var c credential
-	var err error
-	switch r.path {
-	case "auth/cert/login":
-		c, err = h.fromCertificate(r)
-	case "auth/jwt/login":
-		c, err = h.fromJWT(r, shown)
-	default:
-		c, err = h.fromPod(r, shown)
-	}
-	if err == nil {
-		h.limitLife(&c)
-		err = h.admit(r, c)
-	}
-	if svid := r.caller; err == nil && c.PodToken == "" {
-		svid.Until = time.Time{}
-		_, err = h.cfg.Service.Identify(r.Context(), svid)
-	}
-	var token string
-	if err == nil {
-		token, err = h.sealToken(c)
-	}
-	if err != nil {
-		h.cfg.Service.Note(r.caller, c.ID, err)
-		return nil, err
-	}
-	h.cfg.Service.Note(r.caller, c.ID, nil)
-	return h.granted(token, c), nil
-}
-
-func (h *Handler) fromPod(r *request, token string) (credential, error) {
-	pod := r.caller
-	pod.PodToken = token
-	ids, err := h.cfg.Service.Identify(r.Context(), pod)
-	if err != nil {
-		return credential{}, err
-	}
-	if len(ids) == 0 {
-		return credential{}, fmt.Errorf("%w: the pod has no identity", identity.ErrDenied)
-	}
-	until := podTokenExpiry(token).Unix()
-	return credential{Method: "kubernetes", ID: ids[0], PodToken: token, Until: until}, nil
 }
 
 // granted describes a token. It is always called renewable, because some clients only log in again after a renewal has

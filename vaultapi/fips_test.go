@@ -11,7 +11,7 @@ func TestFIPS(t *testing.T) {
 	if !fipstest.Strict(t) {
 		return
 	}
-	if at := podTokenExpiry(fipstest.Token(t)); !at.IsZero() {
+	if at := peek(fipstest.Token(t)).Expiry.Time(); !at.IsZero() {
 		t.Errorf("a token without claims expires at %v", at)
 	}
 	h := &Handler{cfg: Config{Authorities: func() []identity.Authority { return nil }}}

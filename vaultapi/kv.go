@@ -2,6 +2,7 @@ package vaultapi
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -20,22 +21,46 @@ import (
 // maxListed bounds the names that one LIST walks, because Vault's has no pages.
 const maxListed = 100_000
 
-// kv serves version 2 of the KV engine, for reading.
-func (h *Handler) kv(r *request, path string) (*envelope, error) {
-	kind, name, _ := strings.Cut(path, "/")
+// kvMount is a KV engine.
+type kvMount struct {
+	path   string // without a slash at its end
+	prefix string // of the names of its secrets; empty for all secrets
+}
+
+func kvMountsOf(cfg Config) (all []kvMount, _ error) {
+	prefixes := cfg.KVMounts
+	if len(prefixes) == 0 {
+		prefixes = map[string]string{cmp.Or(cfg.KVMount, "secret"): secret.Root}
+	} else if cfg.KVMount != "" {
+		return nil, fmt.Errorf("%w: KVMount and KVMounts are both set", identity.ErrInvalid)
+	}
+
+	for path, prefix := range prefixes {
+		if !strings.HasSuffix(prefix, "/") {
+			return nil, fmt.Errorf("%w: the prefix %q of mount %q must end in /", identity.ErrInvalid, prefix, path)
+		}
+		all = append(all, kvMount{strings.TrimSuffix(path, "/"), strings.TrimPrefix(prefix, secret.Root)})
+	}
+	return all, nil
+}
+
+// kv serves version 2 of the KV engine, for reading. Every check applies to the name with the mount's prefix.
+func (h *Handler) kv(r *request, mount kvMount, path string) (*envelope, error) {
+	kind, inMount, _ := strings.Cut(path, "/")
+	name := mount.prefix + inMount
 	switch {
 	case r.verb != http.MethodGet && r.verb != "LIST":
 		return nil, refusal{http.StatusForbidden,
 			"permission denied: this API is read-only, so writes are not supported. Use \"countersign secret " +
 				"put NAME\" instead"}
 	case kind == "metadata" && r.verb == "LIST":
-		return h.list(r, name)
-	case kind == "subkeys", kind == "config" && name == "":
+		return h.list(r, mount.prefix+strings.TrimSuffix(inMount, "/"))
+	case kind == "subkeys", kind == "config" && inMount == "":
 		return nil, refusal{http.StatusBadRequest,
 			"unsupported path: the KV engine supports only data/NAME and metadata/NAME"}
 	case kind != "data" && kind != "metadata":
 		return nil, refusal{http.StatusNotFound, fmt.Sprintf(
-			"invalid path for a versioned K/V secrets engine: use %s/data/NAME or %[1]s/metadata/NAME", h.cfg.KVMount)}
+			"invalid path for a versioned K/V secrets engine: use %s/data/NAME or %[1]s/metadata/NAME", mount.path)}
 	case r.verb == "LIST":
 		return nil, r.only(http.MethodGet)
 	case secret.Reserved(name): // a read of KV must not make a login

@@ -15,3 +15,34 @@ func TestFieldsOfASavedFile(t *testing.T) {
 		}
 	}
 }
+
+func TestSeveralMounts(t *testing.T) {
+	w := newWorld(t)
+	w.cfg.KVMounts = map[string]string{"kv": "apps/", "team/infra/": "infra/", "logins": "database/"}
+	w.Handler = must(New(w.cfg))
+	w.values = map[string]string{
+		"apps/db": "one", "infra/db": "two", "apps/database/orders": "three", "database/orders": "s3cret",
+		"db": "s3cret", "apps": "s3cret", "apps2/db": "s3cret",
+	}
+
+	token := w.goodJWT()
+	w.expect(200, `"one"`, "GET kv/data/db", token)
+	w.expect(200, `"two"`, "GET team/infra/data/db", token)
+	w.expect(200, `"three"`, "GET kv/data/database/orders", token)
+	w.expect(200, "current_version", "GET kv/metadata/database/orders", token)
+	w.expect(200, `["database/","db"]`, "LIST kv/metadata", token)
+	w.expect(200, `["orders"]`, "LIST kv/metadata/database/", token)
+	w.expect(200, `"path":"team/infra/"`, "GET sys/internal/ui/mounts/team/infra/db", token)
+	w.expect(400, "unsupported path", "GET kv/config", token)
+	w.expect(404, "kv/, logins/, team/infra/", "GET secret/data/db", token)
+	for _, line := range []string{
+		"GET kv/data", "GET kv/data/", "GET kv/data/../db", "GET logins/data/orders", "LIST logins/metadata",
+	} {
+		w.expect(404, "[]", line, token)
+	}
+
+	w.cfg.KVMount = "secret"
+	if _, err := New(w.cfg); err == nil {
+		t.Error("KVMount was accepted beside KVMounts")
+	}
+}

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// Logins, pods' tokens, and SVIDs that this member has not verified yet, per second and address (one /64 for IPv6).
+	// Logins, and SVIDs that this member has not verified yet, per second and address (one /64 for IPv6).
 	strangerRate, strangerBurst = 20, 100
 	// Requests per second of one identity. Each may cost an audit record.
 	callerRate, callerBurst = 1000, 2000
@@ -30,12 +30,13 @@ const (
 var errRate = fmt.Errorf("%w: too many requests", identity.ErrExhausted)
 
 type limits struct {
-	strangers buckets[netip.Addr]
-	origins   *origins.Policy
-	callers   buckets[string]
-	tokens    *rate.Limiter
-	logged    *rate.Limiter
-	slots     chan struct{}
+	strangers    buckets[netip.Addr]
+	origins      *origins.Policy
+	callers      buckets[string]
+	tokens       *rate.Limiter
+	logged       *rate.Limiter
+	loginsLogged *rate.Limiter // apart from logged, so that rejected logins do not hide our own faults
+	slots        chan struct{}
 }
 
 func newLimits(policy *origins.Policy) *limits {
@@ -44,7 +45,7 @@ func newLimits(policy *origins.Policy) *limits {
 		origins:   policy,
 		callers:   buckets[string]{rate: callerRate, burst: callerBurst},
 		tokens:    rate.NewLimiter(tokenRate, tokenBurst), logged: rate.NewLimiter(1, 10),
-		slots: make(chan struct{}, maxVerifications),
+		slots: make(chan struct{}, maxVerifications), loginsLogged: rate.NewLimiter(1, 10),
 	}
 }
 

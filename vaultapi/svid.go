@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
@@ -168,16 +167,21 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 	return c, nil
 }
 
-// podTokenExpiry returns when a pod's token ends, which the Service must have verified. It is zero if the token does
-// not say.
-func podTokenExpiry(token string) time.Time {
+// unverified is what a JWT says about itself. Before it is verified, that may only select the verifier.
+type unverified struct {
+	jwt.Claims
+	keyID string
+}
+
+// peek returns the zero value for a malformed token.
+func peek(token string) unverified {
 	parsed, err := fips.ParseToken(jwt.ParseSigned, token, []jose.SignatureAlgorithm{
 		jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512,
 		jose.EdDSA,
 	})
 	var claims jwt.Claims
 	if err != nil || parsed.UnsafeClaimsWithoutVerification(&claims) != nil {
-		return time.Time{}
+		return unverified{}
 	}
-	return claims.Expiry.Time()
+	return unverified{claims, parsed.Headers[0].KeyID}
 }

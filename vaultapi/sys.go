@@ -51,15 +51,18 @@ func (h *Handler) sealStatus(r *request) (any, error) {
 // mounts describes the engines, by path.
 func (h *Handler) mounts() map[string]object {
 	all := map[string]object{}
-	for kind, name := range map[string]string{
-		"kv": h.cfg.KVMount, "database": h.cfg.DatabaseMount, "transit": h.cfg.TransitMount,
-	} {
+	add := func(kind, name string, options any) {
 		all[name+"/"] = object{
-			"path": name + "/", "type": kind, "options": nil, "accessor": name, "description": "", "local": false,
+			"path": name + "/", "type": kind, "options": options, "accessor": name, "description": "", "local": false,
 			"seal_wrap": false,
 		}
 	}
-	all[h.cfg.KVMount+"/"]["options"] = object{"version": "2"}
+
+	add("database", h.cfg.DatabaseMount, nil)
+	add("transit", h.cfg.TransitMount, nil)
+	for _, m := range h.kvMounts {
+		add("kv", m.path, object{"version": "2"})
+	}
 	return all
 }
 

@@ -48,7 +48,7 @@ func TestTransitPaths(t *testing.T) {
 func TestOtherLoginsAreNamedUnsupported(t *testing.T) {
 	w := newWorld(t)
 	for _, path := range []string{"approle/login", "userpass/login/me", "team/kubernetes/login"} {
-		w.expect(404, "this login is not supported", "POST auth/"+path)
+		w.expect(400, "are not supported", "POST auth/"+path)
 	}
 	w.expect(403, `["permission denied"]`, "GET secret/data/auth/a/login")
 }

@@ -1,5 +1,6 @@
-// Package vaultapi lets clients of Vault and OpenBao read secrets. It establishes who calls (auth.go, svid.go) and
-// translates paths and answers (kv.go, leases.go, transit.go, sys.go). It makes no access decision and stores nothing.
+// Package vaultapi lets clients of Vault and OpenBao read secrets. It establishes who calls (auth.go, login.go,
+// svid.go) and translates paths and answers (kv.go, leases.go, transit.go, sys.go). It makes no access decision and
+// stores nothing.
 //
 // This package is kept working, but is not meant for new programs.
 package vaultapi
@@ -13,9 +14,10 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net/http"
 	"net/netip"
-	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -42,10 +44,7 @@ const reconnectBefore = 2 * time.Minute
 // invalidToken is Vault's text for a token that has ended. Vault Agent logs in again only when it sees this.
 const invalidToken = "2 errors occurred:\n\t* permission denied\n\t* invalid token\n\n"
 
-// otherLogin matches the login of any method, such as auth/approle/login or auth/userpass/login/NAME.
-var otherLogin = regexp.MustCompile(`^auth/.+/login(/|$)`)
-
-// Caller is a client with either a verified SVID or the token of a pod.
+// Caller is a client with either a verified SVID or the token of a pod, a service account or an identity provider.
 type Caller struct {
 	ID        spiffeid.ID
 	Serial    string         // of the X.509-SVID, in hex
@@ -109,6 +108,8 @@ type Config struct {
 	KVMount, DatabaseMount, TransitMount string
 	Leases                               Leases  // nil: leases can be neither renewed nor revoked
 	Transit                              Transit // nil: every use of a key is denied
+	// KVMounts replaces KVMount by several paths. Each serves the secrets under its prefix, which must end in a slash.
+	KVMounts map[string]string
 	// Revocations may be nil. Only this Handler then refuses a token that was revoked through it.
 	Revocations Revocations
 	Renewals    Renewals      // nil: a renewal answers with the time that is left
@@ -118,6 +119,7 @@ type Config struct {
 // Handler serves Vault's HTTP API. Its port must request client certificates, and need not verify them.
 type Handler struct {
 	cfg      Config
+	kvMounts []kvMount
 	limits   *limits
 	verified verified
 	revoked  revoked
@@ -132,10 +134,13 @@ func New(cfg Config) (*Handler, error) {
 			"set. This is a bug in the calling program",
 			identity.ErrInvalid)
 	}
-	cfg.KVMount = strings.TrimSuffix(cmp.Or(cfg.KVMount, "secret"), "/")
+	kvMounts, err := kvMountsOf(cfg)
+	if err != nil {
+		return nil, fmt.Errorf("creating the Vault-compatible API: %w", err)
+	}
 	cfg.DatabaseMount = strings.TrimSuffix(cmp.Or(cfg.DatabaseMount, "database"), "/")
 	cfg.TransitMount = strings.TrimSuffix(cmp.Or(cfg.TransitMount, "transit"), "/")
-	return &Handler{cfg: cfg, limits: newLimits(cfg.Origins)}, nil
+	return &Handler{cfg: cfg, kvMounts: kvMounts, limits: newLimits(cfg.Origins)}, nil
 }
 
 // request is an HTTP request in Vault's terms.
@@ -243,20 +248,17 @@ func (h *Handler) route(r *request) (any, error) {
 		return nil, refusal{http.StatusServiceUnavailable,
 			"this member is temporarily unavailable. Try again, or use another member"}
 	}
-	switch r.path {
-	case "auth/cert/login", "auth/jwt/login", "auth/kubernetes/login":
+	if loginPath.MatchString(r.path) {
 		return h.login(r)
-	}
-	if otherLogin.MatchString(r.path) {
-		return nil, refusal{http.StatusNotFound, "no handler for route: this login is not supported; " +
-			"use auth/cert/login, auth/jwt/login or auth/kubernetes/login"}
 	}
 	r.byToken = r.bearer() != ""
 	if err := h.authenticate(r); err != nil {
 		return nil, err
 	}
-	if rest, ok := below(r.path, h.cfg.KVMount); ok {
-		return h.kv(r, rest)
+	for _, m := range h.kvMounts {
+		if rest, ok := below(r.path, m.path); ok {
+			return h.kv(r, m, rest)
+		}
 	}
 	if rest, ok := below(r.path, h.cfg.DatabaseMount); ok {
 		return h.database(r, rest)
@@ -274,8 +276,8 @@ func (h *Handler) route(r *request) (any, error) {
 		}
 		return h.token(r, rest)
 	}
-	return nil, refusal{http.StatusNotFound, fmt.Sprintf("no handler for route: the mounts here are %s/, %s/ and %s/",
-		h.cfg.KVMount, h.cfg.DatabaseMount, h.cfg.TransitMount)}
+	return nil, refusal{http.StatusNotFound, "no handler for route: the mounts here are " +
+		strings.Join(slices.Sorted(maps.Keys(h.mounts())), ", ")}
 }
 
 // below reports whether a path is the folder or lies in it, and returns the rest.
@@ -345,6 +347,10 @@ func (h *Handler) report(r *request, err error) (int, object) {
 	}
 	if !isOwn && status >= http.StatusInternalServerError && h.limits.logged.AllowN(h.cfg.Now(), 1) {
 		level = slog.LevelWarn
+	}
+	rejected := errors.Is(err, identity.ErrUnauthenticated) || errors.Is(err, identity.ErrDenied)
+	if rejected && loginPath.MatchString(r.path) && h.limits.loginsLogged.AllowN(h.cfg.Now(), 1) {
+		level = max(level, slog.LevelInfo) // the client is not told the reason, so an admin must be able to find it
 	}
 	// The path stays out of the log: some of Vault's paths hold a token.
 	h.cfg.Log.Log(r.Context(), level, "rejected a request from a Vault client",

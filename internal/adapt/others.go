@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/state/anchor"
 )
 
@@ -26,6 +27,7 @@ var (
 type Pods interface {
 	Callbacks(ctx context.Context, cluster, kubeconfig string) ([]kube.Callback, error)
 	VerifyTerminating(ctx context.Context, agent *identity.Agent, pod string, expired []byte) (*kube.Claims, error)
+	VerifyForVault(context.Context, string, vaultlogin.Settings) (*kube.Claims, vaultlogin.Restriction, error)
 }
 
 // PodsOf is like StateOf.
@@ -48,6 +50,16 @@ func (o older) VerifyTerminating(ctx context.Context, agent *identity.Agent, pod
 		return has.VerifyTerminating(ctx, agent, pod, expired)
 	}
 	return nil, nil
+}
+
+func (o older) VerifyForVault(ctx context.Context, token string,
+	settings vaultlogin.Settings) (*kube.Claims, vaultlogin.Restriction, error) {
+	if has, ok := o.given.(interface {
+		VerifyForVault(context.Context, string, vaultlogin.Settings) (*kube.Claims, vaultlogin.Restriction, error)
+	}); ok {
+		return has.VerifyForVault(ctx, token, settings)
+	}
+	return nil, 0, errors.ErrUnsupported
 }
 
 // PodSpecs is issuance.PodSpecs.

@@ -179,16 +179,16 @@ func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (
 	err = markToken(err)
 	span.End(err)
 	if err != nil && !s.VerifierCurrent() {
-		return nil, fmt.Errorf(
-			"%w: this member is still loading a change to the registered Kubernetes clusters. Try again, or ask "+
-				"another member",
-			identity.ErrUnavailable)
+		return nil, errVerifierBehind
 	}
 	if err != nil && who != rpc.Agent {
 		err = rpc.Withhold(err, "verifying the service account token: "+kube.Reason(err))
 	}
 	return claims, err
 }
+
+var errVerifierBehind = fmt.Errorf("%w: this member is still loading a change to the registered Kubernetes clusters. "+
+	"Try again, or ask another member", identity.ErrUnavailable)
 
 // markToken gives the verifier's error its reason.
 func markToken(err error) error {

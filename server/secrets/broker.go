@@ -12,6 +12,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/rpc"
@@ -50,7 +51,7 @@ func (s *Service) entitle(ctx context.Context, p Principal) (_ Principal, err er
 	p.Still = func() (ids []string, err error) {
 		if who.Agent != nil {
 			_, err = s.cfg.Access.LiveAgent(who.Caller)
-		} else {
+		} else if p.restriction != vaultlogin.AccountToken {
 			err = s.cfg.Access.CheckPod(access.PodID(sel))
 		}
 		if err == nil {

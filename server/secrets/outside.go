@@ -8,6 +8,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/rpc"
 )
@@ -62,6 +63,34 @@ func (s *Service) NoteLease(ctx context.Context, p Principal, action audit.Actio
 	e.Subjects = append([]string{rpc.ShortText(secret.DatabasePrefix + database)}, p.IDs...)
 	e.Details = audit.Details{{Key: "lease", Value: rpc.ShortText(id)}}
 	s.cfg.Audit.Note(kind, e)
+}
+
+// VaultPrincipal finds the identities of a token at the port for Vault's clients. The caller limits the rate, and
+// records a refusal.
+func (s *Service) VaultPrincipal(ctx context.Context, token string, settings vaultlogin.Settings) (Principal, error) {
+	if err := s.cfg.Ready(); err != nil {
+		return Principal{}, err
+	}
+
+	ctx = rpc.WithCall(ctx, rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}})
+	proof, until, err := s.cfg.ProveForVault(ctx, token, settings)
+	if err != nil {
+		return Principal{}, err
+	}
+	return s.entitle(ctx, Principal{Selectors: proof.Selectors, Until: until, restriction: proof.Restriction})
+}
+
+// checkRestriction denies a name that the principal's token cannot get, although the policies allow it.
+func (p *Principal) checkRestriction(name string, d secret.Decision) error {
+	switch {
+	case p.restriction != vaultlogin.Unrestricted && d.Guarded:
+		return fmt.Errorf("%w: %s is guarded, so the client must log in with an SVID, or with a pod's token for the "+
+			"audience that its Kubernetes cluster is registered with", identity.ErrDenied, name)
+	case p.restriction == vaultlogin.AccountToken && secret.Reserved(name):
+		return fmt.Errorf("%w: a token that names no pod cannot use %s. The client must log in with an SVID or a "+
+			"pod's token", identity.ErrDenied, name)
+	}
+	return nil
 }
 
 // PodPrincipal takes the issuing walk for a pod's token that came without an agent and outside gRPC. The caller limits

@@ -15,6 +15,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/issuance"
@@ -112,6 +114,9 @@ func (s *Service) Authorize(p Principal, name string, c secret.Capability) (Gran
 		// The same words for a denial and for no policy, because a denial would hint at what exists.
 		return Grant{}, fmt.Errorf("%w: no policy allows %s to %s %s. To see why, run: `%s`",
 			identity.RefusedNoPolicy, nameIDs(p.IDs), c, name, checkCommand(p.IDs, name, c))
+	}
+	if err := p.checkRestriction(name, d); err != nil {
+		return Grant{}, err
 	}
 	return Grant{Principal: p, Name: name, Capability: c, ID: d.ID, Policy: d.Policy.Key(), Revision: d.Revision}, nil
 }
@@ -213,6 +218,9 @@ func (s *Service) event(ctx context.Context, p *Principal, action audit.Action, 
 		e.Who = p.Who
 	}
 	e.Workload = issuance.WorkloadOf(p.Selectors)
+	if p.restriction == vaultlogin.AccountToken { // it has no pod to be named by
+		e.Workload = append(e.Workload, "k8s:sa:"+origin.Value(p.Selectors, "k8s:sa"))
+	}
 	return e
 }
 
@@ -344,7 +352,7 @@ func (s *Service) List(ctx context.Context, p Principal, prefix, after string) (
 			return nil, err
 		}
 		for _, name := range page {
-			if !s.decide(p.IDs, name, secret.List).Allowed {
+			if d := s.decide(p.IDs, name, secret.List); !d.Allowed || p.checkRestriction(name, d) != nil {
 				continue
 			}
 			if len(out.Names) == listPage { // the store's own cursor could be a hidden name

@@ -14,6 +14,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
@@ -39,6 +40,8 @@ type Config struct {
 	Envelope secret.Envelope
 	// ProveUntil is that of issuance.Service. If it is nil, Issuer.Prove is used, and evidence sets no end.
 	ProveUntil func(context.Context, rpc.Call, *workloadv1.Evidence) ([]identity.Selector, time.Time, error)
+	// ProveForVault is that of issuance.Service. Only VaultPrincipal needs it.
+	ProveForVault func(context.Context, string, vaultlogin.Settings) (vaultlogin.Proof, time.Time, error)
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// ScanLog is that of rules.Service.
@@ -83,6 +86,8 @@ type Principal struct {
 	Still func() ([]string, error)
 
 	revision uint64 // of the state just before IDs were found; 0: they do not come from the state
+	// restriction is that of its token at the port for Vault's clients.
+	restriction vaultlogin.Restriction
 }
 
 // Grant says that the policies let a principal do one thing. Only Authorize makes one.

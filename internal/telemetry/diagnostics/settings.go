@@ -48,6 +48,14 @@ func (s Settings) add(path, key string, v reflect.Value) {
 		for i := range v.Len() {
 			s.add(path, fmt.Sprintf("%s[%d]", key, i), v.Index(i))
 		}
+	case reflect.Map:
+		if !listed(path) {
+			s[key] = hidden
+			return
+		}
+		for name, item := range v.Seq2() {
+			s.add(path, fmt.Sprintf("%s[%v]", key, show(path, name)), item)
+		}
 	default:
 		s[key] = show(path, v)
 	}

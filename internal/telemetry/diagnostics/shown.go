@@ -34,6 +34,7 @@ var shownWhole = []string{
 	"public.tls.acme.http_listen", "public.tls.acme.eab_key_file", "federation.web_ca_file",
 	"oidc.publish.credentials_file", "oidc.publish.ca_file", "vault_api.listen", "vault_api.cert_file",
 	"vault_api.key_file", "vault_api.audience", "vault_api.kv_mount", "vault_api.database_mount",
+	"vault_api.kv_mounts", "vault_api.kube_audiences", "vault_api.kube_account_tokens", "vault_api.providers",
 	"vault_api.transit_mount", "acme_server.listen", "acme_server.cert_file", "acme_server.key_file",
 	"acme_server.resolver", "acme_server.http_port", "acme_server.tls_port", "acme_server.redirect_hosts",
 	// Agents.

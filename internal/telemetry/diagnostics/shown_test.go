@@ -24,6 +24,11 @@ func fill(v reflect.Value) {
 	case reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		fill(v.Index(0))
+	case reflect.Map:
+		item := reflect.New(v.Type().Elem()).Elem()
+		fill(item)
+		v.Set(reflect.MakeMap(v.Type()))
+		v.SetMapIndex(reflect.ValueOf("0"), item)
 	case reflect.String:
 		v.SetString("https://me:s3cret@a.test/s3cret?s3cret")
 	case reflect.Int, reflect.Int64:

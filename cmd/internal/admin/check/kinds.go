@@ -93,6 +93,8 @@ var Kinds = []Kind{
 			"with a joined cluster's agents, CA pin, token or mesh; pods that would lose their identity while they " +
 			"terminate"},
 	{"kube-home", "countersign status", "operations that fail in the Kubernetes cluster where the members run"},
+	{"vault-logins", "countersign kube list -o wide",
+		"settings for the logins of Vault clients that cannot work, or that accept tokens for an API server"},
 	{"kube-settings", "countersign kube list -o wide",
 		"chart values or settings that differ from the registration of the members' Kubernetes cluster"},
 	{"resources-off", "countersign entry list -o wide",

@@ -1,0 +1,119 @@
+package vaultapi
+
+import (
+	"fmt"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+var (
+	// loginPath matches the login of a method at any mount, such as auth/kubernetes/prod/login.
+	loginPath = regexp.MustCompile(`^auth/.+/login(/|$)`)
+	// otherMethod matches a path in which a segment names one of Vault's methods other than cert.
+	otherMethod = regexp.MustCompile(
+		`/(alicloud|approle|aws|azure|cf|gcp|github|jwt|kerberos|kubernetes|ldap|oci|oidc|okta|radius|userpass)/`)
+)
+
+var errNoCredential = refusal{http.StatusBadRequest, "missing jwt: log in with a token in the field jwt, or with a " +
+	"client certificate and no other credential. Other methods, such as AppRole and passwords, are not supported"}
+
+// login exchanges an SVID or a workload's token for a Vault token. It ignores the role, because policies name
+// identities, and any token in the header, which clients keep sending after its end.
+func (h *Handler) login(r *request) (*envelope, error) {
+	if err := r.only(http.MethodPost); err != nil {
+		return nil, err
+	}
+	if err := h.limits.countStranger(r.caller.Addr, h.cfg.Now()); err != nil {
+		return nil, err
+	}
+	var body object
+	if err := r.decode(&body, MaxBody); err != nil {
+		return nil, err
+	}
+
+	c, err := h.fromLogin(r, body)
+	if err == nil {
+		h.limitLife(&c)
+		err = h.admit(r, c)
+	}
+	if svid := r.caller; err == nil && c.PodToken == "" {
+		svid.Until = time.Time{}
+		_, err = h.cfg.Service.Identify(r.Context(), svid)
+	}
+	var token string
+	if err == nil {
+		token, err = h.sealToken(c)
+	}
+
+	h.cfg.Service.Note(r.caller, c.ID, err)
+	if err != nil {
+		return nil, err
+	}
+	return h.granted(token, c), nil
+}
+
+// fromLogin chooses one verifier by the credential, and never tries a second one.
+func (h *Handler) fromLogin(r *request, body object) (credential, error) {
+	var token string
+	for name, value := range body {
+		if text, _ := value.(string); name == "jwt" || (token == "" && strings.EqualFold(name, "jwt")) {
+			token = strings.TrimSpace(text) // it often comes from a file
+		}
+	}
+	if token == "" && r.asksForCertificateLogin(body) {
+		return h.fromCertificate(r)
+	}
+	if token == "" {
+		return credential{}, fmt.Errorf("%w: %w", identity.ErrUnauthenticated, errNoCredential)
+	}
+
+	claimed := peek(token)
+	ownKey := slices.ContainsFunc(h.cfg.Authorities(), func(a identity.Authority) bool { return a.ID == claimed.keyID })
+	if ownKey || (claimed.Issuer == "" && strings.HasPrefix(claimed.Subject, "spiffe://")) {
+		return h.fromJWT(r, token)
+	}
+	return h.fromWorkloadToken(r, token, claimed)
+}
+
+// asksForCertificateLogin reports whether a login without a JWT shows no sign of another credential.
+//
+// The certificate may be that of a proxy in front of the port. A client whose token file is empty, or that sends a
+// password, must not get the proxy's identity. A certificate login sends at most the field name. Only at
+// auth/cert/login, where the client's intent is plain, may it also send a role and empty fields.
+func (r *request) asksForCertificateLogin(body object) bool {
+	explicit := r.path == "auth/cert/login"
+	for name, value := range body {
+		harmless := name == "role" || value == nil || value == ""
+		if name != "name" && !(explicit && harmless) {
+			return false
+		}
+	}
+
+	scheme, _, _ := strings.Cut(r.Header.Get("Authorization"), " ")
+	inHeader := scheme != "" && !strings.EqualFold(scheme, "Bearer") // as Kerberos sends it
+	return explicit || (!inHeader && !otherMethod.MatchString(r.path) && strings.HasSuffix(r.path, "/login"))
+}
+
+// fromWorkloadToken has the Service verify the token of a service account or an identity provider.
+func (h *Handler) fromWorkloadToken(r *request, token string, claimed unverified) (credential, error) {
+	workload := r.caller
+	workload.PodToken = token
+	ids, err := h.cfg.Service.Identify(r.Context(), workload)
+	if err != nil {
+		return credential{}, err
+	}
+	if len(ids) == 0 {
+		return credential{}, fmt.Errorf("%w: the workload has no identity", identity.ErrDenied)
+	}
+
+	c := credential{Method: "jwt", ID: ids[0], PodToken: token, Until: claimed.Expiry.Time().Unix()}
+	if strings.HasPrefix(claimed.Subject, "system:serviceaccount:") {
+		c.Method = "kubernetes"
+	}
+	return c, nil
+}
