@@ -50,7 +50,7 @@ const (
 	DefaultAudience     = "countersign"
 )
 
-// LoadServer reads, completes and checks a member's file.
+// LoadServer reads, completes and checks a member's file, together with the shared file that it names.
 func LoadServer(path string) (*Server, error) {
 	data, err := read(path)
 	if err != nil {
@@ -84,12 +84,13 @@ func read(path string) ([]byte, error) {
 	return data, nil
 }
 
-// ParseServer parses a member's file; name is for messages.
+// ParseServer parses a member's file, and reads its shared_file from the disk; name is for messages.
 func ParseServer(name string, data []byte) (*Server, error) {
 	var c Server
 	d := decode(data, &c)
 	d.blameFile(c.Version, reflect.TypeFor[Agent](), "an agent. This file looks like a configuration for "+
 		"\"countersign-agent run\"")
+	d.mergeShared(&c)
 	c.complete()
 	return &c, d.report(name, c.check())
 }

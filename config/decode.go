@@ -29,6 +29,10 @@ type decoder struct {
 	lines  map[string]int // of the keys that are written, by path
 	faults []fault
 	steps  int
+
+	settings    []string       // the keys of lines that are not sections
+	sharedFile  string         // empty unless a shared file was merged
+	sharedLines map[string]int // like lines, for that file
 }
 
 // Decode reads a YAML file of settings into the struct that into points to, as the programs read their own files. The
@@ -144,6 +148,9 @@ func (d *decoder) setting(key, value *yaml.Node, name string, v reflect.Value, p
 		d.bad(key, path, "%s is empty. Give it a value, or %s", path, fields[i].ifEmpty)
 	default:
 		d.lines[path] = key.Line
+		if !fields[i].isSection() {
+			d.settings = append(d.settings, path)
+		}
 		d.value(value, v, path)
 	}
 }

@@ -14,17 +14,23 @@ import (
 // fault is one thing that is wrong with a file.
 type fault struct {
 	key  string // the setting or section that it is about
+	file string // empty unless it is in the shared file
 	line int    // 0: unknown
 	text string
 	// alone is set if the setting's value is wrong whatever the other settings say.
 	alone bool
+	empty bool // the file has no settings at all
 }
 
 func (f fault) String() string {
-	if f.line == 0 {
-		return f.text
+	text := f.text
+	if f.line != 0 {
+		text = fmt.Sprintf("line %d: %s", f.line, text)
 	}
-	return fmt.Sprintf("line %d: %s", f.line, f.text)
+	if f.file != "" {
+		text = f.file + ": " + text
+	}
+	return text
 }
 
 // faults collects what is wrong, each with the field and what to do.
@@ -75,7 +81,7 @@ func (d *decoder) report(name string, checked *faults) error {
 	}
 	out := faults{slices.Clone(d.faults)}
 	for _, f := range checked.list {
-		line, written := d.lines[f.key]
+		file, line, written := d.locate(f.key)
 		// What could not be read may be just what a check misses.
 		if len(d.faults) > 0 && (!f.alone || !written || has(d.faults, f.key) || has(d.faults, "")) {
 			continue
@@ -85,10 +91,12 @@ func (d *decoder) report(name string, checked *faults) error {
 		}) {
 			continue
 		}
-		f.line = line
+		f.file, f.line = file, line
 		out.list = append(out.list, f)
 	}
-	slices.SortStableFunc(out.list, func(a, b fault) int { return cmp.Compare(uint(a.line-1), uint(b.line-1)) })
+	slices.SortStableFunc(out.list, func(a, b fault) int {
+		return cmp.Or(cmp.Compare(a.file, b.file), cmp.Compare(uint(a.line-1), uint(b.line-1)))
+	})
 	if err := out.err(); err != nil {
 		return fmt.Errorf("configuration %s:\n%w", name, err)
 	}

@@ -28,6 +28,9 @@ type Server struct {
 	Advertise   string `yaml:"advertise"`    // host:port by which the others reach it
 	AdminSocket string `yaml:"admin_socket"` // for operators on this machine: root and the member's own user
 	Health      string `yaml:"health"`       // host:port of /live, /ready and /metrics, plain HTTP
+	// the absolute path of a file with more settings, of which every member has a copy. Sections merge, but no setting
+	// may be in both files (docs/install/linux.md#share-settings-between-members). It is not meant for the chart
+	SharedFile string `yaml:"shared_file" empty:"remove the line"`
 	// IP addresses or CIDR ranges of load balancers and NAT gateways through which many clients reach this member;
 	// their per-address limits are 16 times as high
 	SharedAddresses []string `yaml:"shared_addresses"`

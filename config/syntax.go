@@ -34,7 +34,7 @@ func parse(data []byte) (string, *yaml.Node, *fault) {
 		root = doc.Content[0]
 	}
 	if root == nil {
-		return "", nil, &fault{text: "the file is empty. It needs at least the line \"version: 1\""}
+		return "", nil, &fault{text: "the file is empty. It needs at least the line \"version: 1\"", empty: true}
 	}
 	return text, root, nil
 }

@@ -5,6 +5,7 @@ package admin
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"sync"
 
@@ -16,6 +17,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
+	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/member"
 )
@@ -33,6 +35,11 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 		faults, doubts := member.Preflight(dryrun.Begin(ctx, v.Prepared...), r.Member, v.Writable)
 		if err := otlp.Validate(r.Member.Traces); err != nil {
 			faults = append(faults, err)
+		}
+		if shared := r.Member.SharedFile; shared != "" { // root has read it, but the member's user must too
+			if _, err := input.ReadFile(shared, 1<<20); err != nil {
+				faults = append(faults, fmt.Errorf("shared_file: %w. Let the member's user read the file", err))
+			}
 		}
 		return r.Judge(faults, doubts, v.Exact)
 	})

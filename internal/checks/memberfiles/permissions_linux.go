@@ -47,6 +47,9 @@ func (f fileCheck) examinePermissions() {
 	if path, err := filepath.Abs(f.ConfigPath); err == nil && f.ConfigPath != "" && !durable.IsStdin(f.ConfigPath) {
 		f.writableByOthers(path, "Anyone who can change the configuration controls the member")
 	}
+	if c.SharedFile != "" {
+		f.writableByOthers(c.SharedFile, "Anyone who can change the configuration controls the member")
+	}
 	f.requirePrivate(c.DataDir, "The directory holds all of the member's data")
 	for _, name := range []string{"keyring", "member.json", "authorities.json", "kek"} {
 		f.requirePrivate(filepath.Join(c.DataDir, name), "The file holds the member's keys or identity")

@@ -6,7 +6,7 @@ var shownWhole = []string{
 	"version", "trust_domain", "health", "log.level", "log.format", "traces.sample_ratio", "traces.ca_file",
 	"traces.headers_file",
 	// Members.
-	"name", "data_dir", "listen", "advertise", "admin_socket", "shared_addresses", "join_token_file",
+	"name", "data_dir", "listen", "advertise", "admin_socket", "shared_addresses", "shared_file", "join_token_file",
 	"ca.jwt_algorithm", "ca.rotation", "ca.upstream.disk.cert_file", "ca.upstream.disk.key_file",
 	"ca.upstream.disk.roots_file", "ca.upstream.vault.ca_file", "ca.upstream.vault.namespace",
 	"ca.upstream.vault.token_file", "ca.upstream.vault.approle.mount", "ca.upstream.vault.approle.secret_id_file",
