@@ -1,11 +1,14 @@
 package agent
 
 import (
+	"crypto/x509"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/agent/internal/state"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
+	"countersign.io/countersign/attestor/node"
 )
 
 // Admitted reports whether the file at path is that of an agent that is on record by its lasting key: it can start
@@ -16,6 +19,33 @@ func Admitted(path string) bool {
 	}
 	f, _, err := state.ReadKeyFile(path)
 	return err == nil && f.SPIFFEID != ""
+}
+
+// SavedPins returns the CA pins of the roots that the key file at path holds, or nil if it cannot read them.
+func SavedPins(path string) (pins []string) {
+	f, _, err := state.ReadKeyFile(path)
+	if err != nil {
+		return nil
+	}
+	saved := f.Bundles()
+	if saved == nil {
+		return nil
+	}
+
+	for _, der := range saved.Own.X509 {
+		if root, err := x509.ParseCertificate(der); err == nil {
+			pins = append(pins, node.Pin(root.RawSubjectPublicKeyInfo))
+		}
+	}
+	return pins
+}
+
+// domainFiles returns the files in which an agent with a join token saves a trust domain that is not configured.
+func (c *Config) domainFiles() []string {
+	if _, join := c.Credential.(*joinToken); !join || !c.TrustDomain.IsZero() {
+		return nil
+	}
+	return slices.DeleteFunc([]string{c.KeyFile, c.StateDir}, func(path string) bool { return path == "" })
 }
 
 // completeFromKeyFile completes the configuration from the key file of an earlier run. The file with the join token may

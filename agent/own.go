@@ -169,6 +169,7 @@ func (a *Agent) firstContact() trust.Anchors {
 	return trust.Anchors{
 		Domain: a.trustDomain(), Bundles: a.newest(), AllowExpired: true, Pin: a.contactPin(), Roots: a.cfg.Roots,
 		Saved: saved, Compromised: &a.compromised, Revoked: a.cfg.Revoked, Clock: &a.clock,
+		DomainFiles: a.cfg.domainFiles(),
 	}
 }
 

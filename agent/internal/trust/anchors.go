@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -37,6 +38,8 @@ type Anchors struct {
 	Revoked func() ([][]byte, error)
 	// Clock is the node's. It may be nil.
 	Clock *hostclock.Clock
+	// DomainFiles are the files in which Domain is saved. They only appear in an error.
+	DomainFiles []string
 }
 
 // verify checks the chain that a member presented, leaf first, and returns the member's ID. It tolerates ordinary clock
@@ -56,8 +59,8 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 			"the server's address", identity.ErrUnauthenticated, id)
 	}
 	if !c.Domain.IsZero() && id.TrustDomain() != c.Domain {
-		return none, fmt.Errorf("%w: the server has the SPIFFE ID %s, which is not in trust domain %q",
-			identity.ErrUnauthenticated, id, c.Domain)
+		return none, fmt.Errorf("%w: the server has the SPIFFE ID %s, which is not in trust domain %q%s",
+			identity.ErrUnauthenticated, id, c.Domain, c.moveAdvice())
 	}
 	if c.Revoked != nil {
 		published, err := c.Revoked()
@@ -110,6 +113,15 @@ func (c Anchors) verify(certs []*x509.Certificate, now time.Time) (spiffeid.ID, 
 	}
 	return none, fmt.Errorf("%w: cannot verify the server %s: %v%s",
 		identity.ErrUnauthenticated, id, selfsigned.Explain(certs[0], why), clock.Hint(certs[0], now))
+}
+
+// moveAdvice says how to leave a saved trust domain. The server is not verified, so the advice is conditional.
+func (c Anchors) moveAdvice() string {
+	if len(c.DomainFiles) == 0 {
+		return ""
+	}
+	return ". If you mean to move this machine to that cluster, stop the agent, delete " +
+		strings.Join(c.DomainFiles, " and ") + ", and start it with a new join token"
 }
 
 const newPinAdvice = "The cluster may have replaced a compromised root, or been recreated, while this agent was " +

@@ -5,9 +5,12 @@ import (
 	"crypto/rand"
 	"crypto/x509"
 	"errors"
+	"net/url"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/identity"
@@ -163,6 +166,21 @@ func TestSelfSignedMemberIsNoPinMismatch(t *testing.T) {
 			if !errors.Is(err, identity.ErrUnauthenticated) || !strings.Contains(err.Error(), want) {
 				t.Errorf("got %v, want a rejection that says %q", err, want)
 			}
+		}
+	}
+}
+
+func TestAnotherTrustDomainNamesTheSavedFiles(t *testing.T) {
+	member := []*x509.Certificate{{
+		URIs: []*url.URL{spiffeid.RequireFromString("spiffe://example.org/countersign/member/a").URL()},
+	}}
+	for want, files := range map[string][]string{
+		`not in trust domain "old.example"`:                          nil,
+		"delete /key and /state, and start it with a new join token": {"/key", "/state"},
+	} {
+		anchors := Anchors{Domain: spiffeid.RequireTrustDomainFromString("old.example"), DomainFiles: files}
+		if _, err := anchors.verify(member, time.Now()); err == nil || !strings.HasSuffix(err.Error(), want) {
+			t.Errorf("got %v, want an error that ends in %q", err, want)
 		}
 	}
 }
