@@ -35,15 +35,19 @@ With --ensure, a script can repeat the command. A machine that has joined needs 
 that has never joined gets the new token. Flags that contradict the existing file are an error. In the output of
 -o json, "changed" says whether the command wrote a file, or enabled or started the service.
 
+For an agent, --name records the machine's name in the file agent.name. Give the name that the token has. On a clone
+of that machine, --ensure with another name then fails. --replace-token with --name changes the recorded name.
+
 --replace-token relabels or rejoins an agent. A new token also readmits a banned machine, so do not use this flag in a
 script that runs unattended.
 
 With --start, the exit code is 5 if the service is not ready in time. The service then keeps trying, except for a first
-member without data, which is stopped and disabled.`,
+member without data, which is stopped and disabled. That also happens if the command is interrupted.`,
 		Example: `  countersign init
   countersign init first --trust-domain example.org --advertise ca-1.example.org --peers ca-2.example.org,ca-3.example.org
   countersign init join --trust-domain example.org --advertise ca-2.example.org --token-file join
-  countersign token create --agent --label role=web | countersign init agent --token-file - --ensure --start
+  countersign init join --trust-domain example.org --shared-file /etc/countersign/shared.yaml --token-file join
+  countersign token create --agent --name web-1 | countersign init agent --name web-1 --token-file - --ensure --start
   countersign init agent --replace-token --token-file join`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
@@ -51,6 +55,9 @@ member without data, which is stopped and disabled.`,
 			}
 			if cmd.Flags().Changed("wait") && !a.Start {
 				return fmt.Errorf("%w: --wait requires --start", identity.ErrInvalid)
+			}
+			if cmd.Flags().Changed("shared-file") && a.SharedFile == "" {
+				return fmt.Errorf("%w: --shared-file is empty. Give the file's path", identity.ErrInvalid)
 			}
 
 			text := cmd.OutOrStdout()
@@ -69,7 +76,10 @@ member without data, which is stopped and disabled.`,
 		"a member's trust domain, such as example.org; it cannot be changed later")
 	f.StringVar(&a.Advertise, "advertise", "",
 		"HOST or HOST:PORT by which other machines reach this member (default the host name, port 8443)")
-	f.StringVar(&a.Name, "name", "", "a member's name, unique in its cluster (default the host name)")
+	f.StringVar(&a.Name, "name", "",
+		"a member's name, unique in its cluster (default the host name), or the name of an agent's machine")
+	f.StringVar(&a.SharedFile, "shared-file", "",
+		"file with the settings that all members share, which the member reads at every start")
 	f.StringVar(&a.TokenFile, "token-file", "", "file with the join token, - for standard input")
 	f.StringVar(&a.DataDir, "data-dir", "", "a member's data directory (default "+config.DefaultDataDir+")")
 	f.StringVar(&a.Dir, "dir", filepath.Dir(config.DefaultServerFile), "directory for the configuration and the token")

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os/exec"
 	"strings"
+	"syscall"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -27,6 +28,9 @@ func Find(ctx context.Context, name, file string) *Service {
 // Start enables and starts the service without waiting for it, and reports whether either was necessary.
 func (s *Service) Start(ctx context.Context) (changed bool, err error) {
 	u := unitOf(ctx, s.name, s.file)
+	if err := ctx.Err(); err != nil {
+		return false, err
+	}
 	running := u["ActiveState"] == "active" || u["ActiveState"] == "activating"
 	if running && u["UnitFileState"] == "enabled" {
 		return false, nil
@@ -52,11 +56,14 @@ func (s *Service) Ready(ctx context.Context) error {
 	return fmt.Errorf("%w: the service %s is not ready: %s", identity.ErrUnavailable, s.name, s.reason)
 }
 
+// control lets systemctl finish even if the caller is interrupted. It runs in its own process group, where a second
+// Ctrl-C or the terminal's hangup cannot end it between disabling the service and stopping it.
 func (s *Service) control(ctx context.Context, args ...string) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Minute)
 	defer cancel()
 
 	cmd := exec.CommandContext(ctx, "systemctl", append(args, "--no-ask-password", s.name+".service")...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("systemctl cannot %s %s (%w): %s", args[0], s.name, err, strings.TrimSpace(string(out)))
 	}

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/input"
+	"countersign.io/countersign/internal/parse/typed"
 )
 
 // machine is what init finds before it writes anything.
@@ -26,6 +27,10 @@ type machine struct {
 	tokenFile  string // empty if the service uses no join token
 	keyFile    string // an agent's persistent key
 	dataDir    string // a member's
+
+	stateDir string   // an agent's
+	name     string   // from an agent's name file, which is read only with --name
+	pins     []string // of the roots that an agent has saved
 }
 
 // inspect fills a.found. It fails if the flags do not fit the machine.
@@ -99,16 +104,28 @@ func (a *Answers) inspectMember() error {
 		return err
 	}
 
+	if conflicts := a.conflictsWith(c); conflicts != "" {
+		return a.contradiction(conflicts)
+	}
+
+	a.found = machine{configured: true, tokenFile: c.JoinTokenFile, dataDir: c.DataDir}
+	a.found.joined, err = hasData(c.DataDir)
+	return err
+}
+
+// conflictsWith describes the flags that contradict a member's settings. It is empty if none does.
+func (a *Answers) conflictsWith(c *config.Server) string {
 	var conflicts []string
 	compare := func(flag, given, setting, has string) {
 		if given != "" && given != has {
 			conflicts = append(conflicts, fmt.Sprintf("%s is %q, but %s is %q", flag, given, setting, has))
 		}
 	}
-	compare("--trust-domain", a.TrustDomain, "trust_domain", c.TrustDomain)
+	compare("--trust-domain", typed.TrustDomain(a.TrustDomain), "trust_domain", c.TrustDomain)
 	compare("--name", a.Name, "name", c.Name)
 	compare("--advertise", withPort(a.Advertise), "advertise", c.Advertise)
 	compare("--data-dir", a.DataDir, "data_dir", filepath.Clean(c.DataDir))
+	compare("--shared-file", a.SharedFile, "shared_file", c.SharedFile)
 	compare("--peers", asSet(a.Peers), "cluster.peers", asSet(c.Cluster.Peers))
 	if a.Role == RoleFirst && c.JoinTokenFile != "" {
 		conflicts = append(conflicts, "the role is first, but join_token_file makes this member join a cluster")
@@ -116,13 +133,7 @@ func (a *Answers) inspectMember() error {
 	if a.Role == RoleJoin && c.JoinTokenFile == "" {
 		conflicts = append(conflicts, "the role is join, but without join_token_file this is a first member")
 	}
-	if len(conflicts) > 0 {
-		return a.contradiction(strings.Join(conflicts, "; "))
-	}
-
-	a.found = machine{configured: true, tokenFile: c.JoinTokenFile, dataDir: c.DataDir}
-	a.found.joined, err = hasData(c.DataDir)
-	return err
+	return strings.Join(conflicts, "; ")
 }
 
 func asSet(list []string) string {
@@ -154,9 +165,12 @@ func (a *Answers) inspectAgent(ctx context.Context) error {
 	if c.KeyFile != "none" {
 		a.found.keyFile = c.KeyFile
 	}
+	if c.StateDir != "none" {
+		a.found.stateDir = c.StateDir
+	}
 
 	// A new token would readmit a banned machine, so --ensure stops if it cannot tell whether the agent has joined.
-	a.found.joined, err = a.agentJoined(ctx, c.StateDir)
+	a.found.joined, err = a.agentJoined(ctx)
 	if err != nil && !a.ReplaceToken {
 		return fmt.Errorf("cannot tell whether this agent has joined: %w", err)
 	}
@@ -168,14 +182,18 @@ func (a *Answers) inspectAgent(ctx context.Context) error {
 
 // agentJoined looks for the agent's own SVID, and for a persistent key that a member has registered. The key's file
 // alone proves nothing, because the agent creates it before it presents its token.
-func (a *Answers) agentJoined(ctx context.Context, stateDir string) (joined bool, err error) {
-	if stateDir != "none" {
-		joined, err = exists(filepath.Join(stateDir, "agent.json"))
-		if joined || err != nil {
-			return joined, err
+func (a *Answers) agentJoined(ctx context.Context) (bool, error) {
+	registered, keyErr := a.inspectKey(ctx)
+	if a.found.stateDir != "" {
+		if has, err := exists(filepath.Join(a.found.stateDir, "agent.json")); has || err != nil {
+			return has, err
 		}
 	}
+	return registered, keyErr
+}
 
+// inspectKey reports whether a member has registered the persistent key, and notes the roots that are saved with it.
+func (a *Answers) inspectKey(ctx context.Context) (joined bool, err error) {
 	s, keyFile := a.service(), a.found.keyFile
 	if has, err := exists(keyFile); !has {
 		return false, err
@@ -186,7 +204,7 @@ func (a *Answers) agentJoined(ctx context.Context, stateDir string) (joined bool
 		if err == nil && !json.Valid(key) {
 			return fmt.Errorf("%s is damaged. To join again, delete it", keyFile)
 		}
-		joined = agent.Admitted(keyFile)
+		joined, a.found.pins = agent.Admitted(keyFile), agent.SavedPins(keyFile)
 		return err
 	})
 	return joined, err

@@ -33,7 +33,7 @@ const (
 
 // Answers come from flags, or from a terminal.
 type Answers struct {
-	Role, TrustDomain, Advertise, Name, Dir, DataDir, TokenFile string
+	Role, TrustDomain, Advertise, Name, Dir, DataDir, TokenFile, SharedFile string
 
 	Peers                       []string
 	Ensure, ReplaceToken, Start bool
@@ -44,6 +44,8 @@ type Answers struct {
 	found    machine
 	unit     *systemd.Service // nil without Start
 	result   Result
+
+	sharedKeys []string // the settings that SharedFile has
 }
 
 // Result is what init prints as JSON.
@@ -73,6 +75,7 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Write
 		return nil, err
 	}
 
+	a.warnOfOldIdentity(stderr)
 	if a.Start {
 		err = a.start(ctx, out, stderr)
 	} else if !a.found.joined {
@@ -93,7 +96,13 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	}
 
 	// Nobody should answer questions in vain.
+	if err := a.readShared(); err != nil {
+		return err
+	}
 	if err := a.inspect(ctx); err != nil {
+		return err
+	}
+	if err := a.checkName(); err != nil {
 		return err
 	}
 	if a.Start {
@@ -121,9 +130,9 @@ func (a *Answers) checkFlags() (err error) {
 		return fmt.Errorf("%w: the first member needs no token. To join an existing cluster, use \"countersign init "+
 			"join\"",
 			identity.ErrInvalid)
-	case a.Role == RoleAgent && a.TrustDomain+a.Advertise+a.Name+a.DataDir != "":
+	case a.Role == RoleAgent && a.TrustDomain+a.Advertise+a.SharedFile+a.DataDir != "":
 		return fmt.Errorf("%w: an agent needs only --token-file, because the token identifies its cluster. Remove "+
-			"--trust-domain, --advertise, --name and --data-dir", identity.ErrInvalid)
+			"--trust-domain, --advertise, --shared-file and --data-dir", identity.ErrInvalid)
 	case a.Role != RoleFirst && len(a.Peers) > 0:
 		return fmt.Errorf("%w: only the first member takes --peers. Other machines find the members by their token",
 			identity.ErrInvalid)
@@ -163,9 +172,11 @@ func (a *Answers) completeToken(ctx context.Context, q *questions, stdin io.Read
 	switch {
 	case a.found.tokenFile == "":
 		return nil
-	case a.Ensure && a.found.joined:
+	case a.Ensure && a.found.joined: // the token is not stored, but its pin may cause a warning
 		if a.TokenFile == "-" && q == nil {
-			_, _ = readToken("-", stdin) // the command that writes to the pipe would fail if nobody read it
+			a.token, _ = readToken("-", stdin) // the command that writes to the pipe would fail if nobody read it
+		} else if info, err := os.Stat(a.TokenFile); err == nil && info.Mode().IsRegular() {
+			a.token, _ = readToken(a.TokenFile, stdin)
 		}
 		return nil
 	case a.Ensure && stored && a.TokenFile == "":

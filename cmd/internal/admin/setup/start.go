@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
+	"os/signal"
+	"syscall"
 
 	"countersign.io/countersign/cmd/internal/cli"
 	systemd "countersign.io/countersign/cmd/internal/service"
@@ -25,33 +28,45 @@ func (a *Answers) findUnit(ctx context.Context) error {
 
 // start never restarts a service. An agent reads a new token by itself, and systemd restarts a member that has failed.
 func (a *Answers) start(ctx context.Context, out, progress io.Writer) error {
+	// By default, a closed pipe or a lost terminal would end the process before it has disabled the service. Both count
+	// as Ctrl-C instead, except for a hangup under nohup.
+	lost := []os.Signal{syscall.SIGPIPE}
+	if !signal.Ignored(syscall.SIGHUP) {
+		lost = append(lost, syscall.SIGHUP)
+	}
+	ctx, stop := signal.NotifyContext(ctx, lost...)
+	defer stop()
+
 	name := a.service().unit
 	started, err := a.unit.Start(ctx)
 	if err != nil {
-		return err
+		return a.abandonStart(ctx, err, "The service may be enabled")
 	}
 	if started {
 		a.result.Changed = true
 		fmt.Fprintln(out, "Enabled and started the service", name)
 	}
 
-	err = cli.Wait(ctx, progress, a.Wait, a.unit.Ready)
-	if err == nil {
-		a.result.Joined = true
-		fmt.Fprintf(out, "The service %s is ready\n", name)
-		return nil
+	if err := cli.Wait(ctx, progress, a.Wait, a.unit.Ready); err != nil {
+		return a.abandonStart(ctx, err, "The service keeps trying")
 	}
+	a.result.Joined = true
+	fmt.Fprintf(out, "The service %s is ready\n", name)
+	return nil
+}
 
-	// A rebuilt first member refuses to start while its peers answer. If it kept trying, it would create a second CA at
-	// the first moment in which they do not.
-	outcome := "The service keeps trying"
+// abandonStart disables a first member without data, and adds the service's state to the error of a start.
+//
+// A rebuilt first member refuses to start while its peers answer. If it kept trying, it would create a second CA at the
+// first moment in which they do not.
+func (a *Answers) abandonStart(ctx context.Context, err error, outcome string) error {
 	if has, unknown := hasData(a.found.dataDir); a.Role == RoleFirst && !has && unknown == nil {
-		if failed := a.unit.Stop(context.WithoutCancel(ctx)); failed != nil {
+		if failed := a.unit.Stop(ctx); failed != nil {
 			return errors.Join(err, failed)
 		}
 		outcome = "The service is now stopped and disabled, so that it cannot create a CA unattended"
 	}
-	return fmt.Errorf("%w\n%s. To see its log, run: `journalctl -u %s`", err, outcome, name)
+	return fmt.Errorf("%w\n%s. To see its log, run: `journalctl -u %s`", err, outcome, a.service().unit)
 }
 
 // adviseStart says how to start the service without --start.

@@ -16,6 +16,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 )
 
@@ -70,25 +71,38 @@ func (a *Answers) render() (string, error) {
 	}
 	_, port, _ := net.SplitHostPort(a.Advertise)
 	text := head + "version: 1\n\n# Neither of these can change once the member has data.\n" +
-		setting("trust_domain", a.TrustDomain) + setting("name", a.Name) +
+		a.unlessShared("trust_domain", setting("trust_domain", a.TrustDomain)) + setting("name", a.Name) +
 		"\n# Members and agents connect to this port, and the firewall must let them.\n" +
-		setting("advertise", a.Advertise) + setting("listen", ":"+port)
+		setting("advertise", a.Advertise) + a.unlessShared("listen", setting("listen", ":"+port))
+	if a.SharedFile != "" {
+		text += "\n# The settings that all members share. No setting may be in both files.\n" +
+			setting("shared_file", a.SharedFile)
+	}
 	if a.Role == RoleJoin {
 		text += "\n# The member reads the token only at its first start.\n" + setting("join_token_file", s.tokenFile)
 	}
-	if len(a.Peers) > 0 {
+	if len(a.Peers) > 0 && !slices.Contains(a.sharedKeys, "cluster.peers") {
 		text += "\n# If this member loses its data, it creates no second CA while one of these members answers.\n" +
 			"cluster:\n  peers:\n"
 		for _, peer := range a.Peers {
 			text += fmt.Sprintf("    - %q\n", peer)
 		}
 	}
-	text += newServerSettings
+	text += a.unlessShared("audit.file.compress", newServerSettings)
 	if a.DataDir != "" {
-		tail = strings.Replace(tail, "#data_dir: "+config.DefaultDataDir+"\n", setting("data_dir", a.DataDir), 1)
+		tail = strings.Replace(tail, "#data_dir: "+config.DefaultDataDir+"\n",
+			a.unlessShared("data_dir", setting("data_dir", a.DataDir)), 1)
 	}
-	_, err := config.ParseServer("from your answers", []byte(text+tail))
-	return text + tail, err
+
+	c, err := config.ParseServer("from your answers", []byte(text+tail))
+	if err != nil {
+		return "", err
+	}
+	if conflicts := a.conflictsWith(c); a.SharedFile != "" && conflicts != "" {
+		return "", fmt.Errorf("%w: the command contradicts %s: %s. Correct the command or the file",
+			identity.ErrPrecondition, a.SharedFile, conflicts)
+	}
+	return text + tail, nil
 }
 
 // setting is a line of YAML, with quotes where the value needs them.
@@ -123,8 +137,12 @@ func (a *Answers) write(out io.Writer) (err error) {
 			return err
 		}
 	}
+	newToken := a.result.Changed
+	if err := a.storeName(out); err != nil {
+		return err
+	}
 	if a.found.configured {
-		a.reportKept(out)
+		a.reportKept(out, newToken)
 		return nil
 	}
 
@@ -142,11 +160,12 @@ func (a *Answers) write(out io.Writer) (err error) {
 	return nil
 }
 
-func (a *Answers) reportKept(out io.Writer) {
+func (a *Answers) reportKept(out io.Writer, newToken bool) {
 	fmt.Fprintln(out, "Kept", a.service().file)
 	switch {
 	case !a.found.joined:
-	case a.ReplaceToken && !a.result.Changed:
+	case a.renamed(): // on a clone, an eviction would hit the original too
+	case a.ReplaceToken && !newToken:
 		fmt.Fprint(out, "\nThe machine already had this token, and a token works only once. Before you evict the "+
 			"agent, check on a member\nthat the token is unused:\n\n  countersign token list\n")
 	case a.ReplaceToken:
@@ -164,17 +183,22 @@ func (a *Answers) reportKept(out io.Writer) {
 // unitNeeds says what the packaged unit lacks for a data folder. It is empty for the unit's own folder.
 func unitNeeds(dataDir string) string {
 	dir, err := filepath.Abs(cmp.Or(dataDir, config.DefaultDataDir))
-	below := func(top string) bool { return strings.HasPrefix(dir+"/", top+"/") }
-	if err != nil || below(config.DefaultDataDir) {
+	if err != nil || strings.HasPrefix(dir+"/", config.DefaultDataDir+"/") {
 		return ""
 	}
-	if slices.ContainsFunc([]string{"/home", "/root", "/run/user", "/tmp", "/var/tmp"}, below) {
+	if hiddenFromUnit(dir) {
 		return fmt.Sprintf("\nThe service cannot see %q. Set data_dir to another directory, such as %s.\n",
 			dir, config.DefaultDataDir)
 	}
 	return fmt.Sprintf("\nThe service cannot write to %[1]q yet. Create that directory, with the owner %[2]s and the "+
 		"mode 0700.\nThen run \"systemctl edit countersign\", and add:\n\n  [Service]\n  ReadWritePaths=%[3]q\n",
 		dir, memberUser, strings.ReplaceAll(dir, "%", "%%"))
+}
+
+// hiddenFromUnit reports whether the sandbox of the packaged unit hides a path.
+func hiddenFromUnit(path string) bool {
+	below := func(top string) bool { return strings.HasPrefix(path+"/", top+"/") }
+	return slices.ContainsFunc([]string{"/home", "/root", "/run/user", "/tmp", "/var/tmp"}, below)
 }
 
 // packagedUser returns the user of the package's unit if that will read these files, and otherwise nil.
