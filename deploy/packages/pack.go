@@ -65,6 +65,8 @@ func (o *options) files(v variant) (out []file, err error) {
 		{filepath.Join(filepath.Dir(program), noticesName), docDir, 0o644},
 		{filepath.Join(o.root, "cmd/internal/admin/setup/defaults/*.yaml"), "/etc/countersign", 0o644},
 		{o.own("*.service"), "/usr/lib/systemd/system", 0o644},
+		{o.own("*.timer"), "/usr/lib/systemd/system", 0o644},
+		{o.own("needrestart/*.conf"), "/etc/needrestart/conf.d", 0o644},
 		{filepath.Join(o.stage, "man/*.1.gz"), "/usr/share/man/man1", 0o644},
 		{filepath.Join(o.stage, "completions/bash/*"), "/usr/share/bash-completion/completions", 0o644},
 		{filepath.Join(o.stage, "completions/zsh/*"), "/usr/share/zsh/site-functions", 0o644},

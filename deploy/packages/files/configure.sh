@@ -11,6 +11,10 @@ for user in countersign countersign-agent; do
       --shell "$(command -v nologin || echo /bin/false)" --comment Countersign $user
 done
 
+# The package manager does not know this directory, so a purge keeps the backups.
+backups=/var/lib/countersign-backup
+[ -e $backups ] || [ -L $backups ] || install -d -o countersign -g countersign -m 700 $backups
+
 bin=${COUNTERSIGN_BINDIR:-/usr/bin}
 if [ "$bin" = /usr/bin ] && [ -e /usr/local/bin/countersign ]; then
   echo "countersign: /usr/local/bin/countersign hides the program of this package on the PATH. Remove it" >&2
@@ -29,8 +33,12 @@ as_agent() {
 }
 # paths lists the absolute paths that a configuration file names.
 paths() {
-  sed 's/^ *#.*//; s/ #.*//; s|:///|:/|g' "/etc/countersign/$1" 2>/dev/null |
+  (cd /etc/countersign && sed 's/^ *#.*//; s/ #.*//; s|:///|:/|g' "$1") 2>/dev/null |
     grep -oE "\"/[^\"]*|'/[^']*|[ :=]/[^/,}][^,}]*" | sed 's/^.//; s/[[:space:]/]*$//' | grep . || true
+}
+member_paths() {
+  paths server.yaml
+  grep -s shared_file /etc/countersign/server.yaml | paths - | while read -r shared; do paths "$shared"; done
 }
 
 # keep takes a drop-in's name, the reason for it, and its settings.
@@ -68,7 +76,7 @@ migrate_files() {
     keep_user "brokers open their socket as the group countersign"
   fi
   agent_files | while read -r file; do
-    { echo /var/lib/countersign && echo /run/countersign/admin.sock && paths server.yaml; } | while read -r used; do
+    { echo /var/lib/countersign && echo /run/countersign/admin.sock && member_paths; } | while read -r used; do
       case $used/ in "$file"/*) keep_user "the member uses $file too" ;; esac
       case $file in "$used"/*) keep_user "$file is in a directory of the member" ;; esac
     done

@@ -45,8 +45,8 @@ find usr -type f | while read -r file; do
   esac
   mv -f "$to.new" "$to" # a running program cannot be overwritten, but it can be replaced
 done
-mkdir -p /etc/countersign
-for file in etc/countersign/*; do
+find etc -type f | while read -r file; do
+  mkdir -p "/${file%/*}"
   [ -e "/$file" ] || [ -L "/$file" ] || cat "$file" >"/$file"
 done
 sh scripts/configure.sh

@@ -5,6 +5,15 @@ set -e
 case "${1:-}" in remove | 0) ;; *) exit 0 ;; esac
 [ "${2:-}" != in-favour ] || exit 0 # countersign-pkcs11 takes this package's place, and restarts the services
 
+for job in countersign-check countersign-rehearse; do
+  [ ! -e /etc/systemd/system/$job.timer ] || continue # a timer of the administrator's with the same name
+  [ ! -d /run/systemd/system ] || systemctl stop $job.timer $job.service || true
+  link=/etc/systemd/system/timers.target.wants/$job.timer
+  [ ! -L $link ] || echo "countersign: $job.timer is stopped and disabled." \
+    "If another package takes this one's place, run: systemctl enable --now $job.timer" >&2
+  rm -f $link
+done
+
 wants=/etc/systemd/system/multi-user.target.wants
 # instances lists the proxies and file writers that are enabled or running.
 instances() {
