@@ -1,6 +1,7 @@
 all:
   vars:
-    ansible_user: root
+    ansible_user: root # or a user who can run sudo
+    ansible_become: true
     ansible_pipelining: true # keeps the tokens out of temporary files
     trust_domain: example.org
     token_ttl: 10m

@@ -21,13 +21,40 @@
       assert:
         that: rejoin is undefined or with_data | length > 0
         fail_msg: No member has data. Restore a backup instead.
+    - name: Read the shared settings, if there are any
+      vars: {file: "{{ playbook_dir }}/shared.yaml"}
+      set_fact: {shared: "{{ lookup('file', file) if file is exists else '' }}"}
+    # Without the file, a rebuilt member would return without its seal key, backups and collector.
+    - name: Check that no member needs a shared.yaml that is missing here
+      shell: "! grep -s ^shared_file /etc/countersign/server.yaml"
+      delegate_to: "{{ item }}"
+      loop: "{{ with_data }}"
+      changed_when: false
+      when: shared == ''
+    - when: "'file:/etc/countersign/backup.key' in shared"
+      block:
+        - name: Look for the members' backup keys
+          stat: {path: /etc/countersign/backup.key, get_checksum: false}
+          delegate_to: "{{ item }}"
+          loop: "{{ groups.members }}"
+          register: backup_keys
+        - name: Check that no member has another backup key
+          copy: {src: backup.key, dest: /etc/countersign/backup.key}
+          check_mode: true
+          diff: false
+          delegate_to: "{{ item }}"
+          loop: "{{ backup_keys.results | selectattr('stat.exists') | map(attribute='item') | list }}"
+          register: compared
+          failed_when: compared is failed or compared is changed
 
 - name: Set up the members that have no data
   hosts: members
   gather_facts: false
   serial: 1
   vars:
-    init_flags: --ensure --trust-domain {{ trust_domain }} --name {{ inventory_hostname }} --advertise {{ inventory_hostname }}
+    init_flags: >-
+      {{ '--shared-file /etc/countersign/shared.yaml' if shared else '' }}
+      --ensure --trust-domain {{ trust_domain }} --name {{ inventory_hostname }} --advertise {{ inventory_hostname }}
   tasks:
     - meta: end_host
       when: inventory_hostname in with_data
@@ -43,6 +70,8 @@
           register: dpkg
           changed_when: "'Setting up' in dpkg.stdout"
           failed_when: dpkg.rc != 0 or 'still runs the old release' in dpkg.stderr
+    - import_tasks: shared-tasks.yaml
+      when: shared != ''
     - name: Create the cluster
       command: countersign init first {{ init_flags }} --peers {{ groups.members | join(',') }} --start
       when: inventory_hostname == ca
@@ -83,7 +112,7 @@
         - name: Show the error, which no_log hides together with the token
           fail: {msg: "{{ ansible_failed_result.stderr | default('') or ansible_failed_result.msg }}"}
 
-- name: Upgrade the members, one at a time
+- name: Upgrade and configure the members, one at a time
   hosts: members
   gather_facts: false
   serial: 1
@@ -91,11 +120,35 @@
   tasks:
     # systemctl waits for the restart that an upgrade has begun.
     - &healthy
-      name: Wait for a healthy cluster
-      shell: timeout 2m systemctl start countersign && countersign cluster status --wait 2m
-      changed_when: false
+      block:
+        - name: Wait for the member
+          command: timeout 2m systemctl start countersign
+          changed_when: false
+        # This also runs before an upgrade, and release 0.7.0 has no --wait.
+        - name: Wait for a healthy cluster
+          command: countersign cluster status
+          register: status
+          until: status.rc == 0
+          retries: 60
+          delay: 2
+          changed_when: false
     - *install
     - *healthy
+    - when: shared != ''
+      block:
+        - import_tasks: shared-tasks.yaml
+        # The member creates its socket when it starts, so this also notices what an interrupted run has copied.
+        - name: Restart the member if its settings have changed
+          shell: >-
+            set -e; newer=$(find shared.yaml server.yaml -newer /run/countersign/admin.sock);
+            if [ -n "$newer" ]; then countersign config check; timeout 2m systemctl restart countersign; fi
+          args: {chdir: /etc/countersign}
+          register: restart
+          changed_when: restart.stdout != ''
+        - *healthy
+        - name: Enable the timers
+          systemd: {name: "countersign-{{ item }}.timer", enabled: true, state: started}
+          loop: [check, rehearse]
     - &current
       name: Check that the service runs the installed program
       shell: >-
@@ -110,16 +163,18 @@
     unit: countersign-agent
     proxy_env: FLAGS={{ proxy_flags.split() | join(' ') }}
     agents: "{{ (listed.stdout | from_json).agents | selectattr('name', '==', inventory_hostname) | list }}"
+    name_flag: "{{ '--name ' ~ inventory_hostname if 'agent.name' in init_help.stdout else '' }}"
     banned: "{{ agents | map(attribute='banned') | unique | list }}"
   tasks:
     - run_once: true
       delegate_to: "{{ ca }}"
       block:
         - name: Apply the entries and intentions
-          command: {cmd: countersign apply -f - -o json, stdin: "{{ lookup('file', 'access.yaml') }}"}
+          command: {cmd: countersign apply -f - --owner fleet --prune -o json, stdin: "{{ lookup('file', 'access.yaml') }}"}
           register: applied
           changed_when: (applied.stdout | from_json).changes | length > 0
-        - name: List the agents
+        - &list_agents
+          name: List the agents
           command: countersign agent list -o json
           register: listed
           changed_when: false
@@ -129,8 +184,12 @@
         - debug: {msg: "Skipping {{ inventory_hostname }}, because it is banned."}
         - meta: end_host
     - *install
+    - name: Ask whether this release records a machine's name
+      command: countersign init --help
+      register: init_help
+      changed_when: false
     - name: Ask whether the agent has joined
-      command: countersign init agent --ensure -o json
+      command: countersign init agent --ensure {{ name_flag }} -o json
       args: {stdin: "\n"} # without a terminal, init asks no questions
       register: agent
       failed_when: agent.rc not in [0, 2] # with 2, it asks for a token
@@ -145,13 +204,23 @@
           register: token
           no_log: true
         - name: Store the agent's token
-          command: {cmd: countersign init agent --ensure --token-file -, stdin: "{{ token.stdout }}"}
+          command: {cmd: "countersign init agent --ensure {{ name_flag }} --token-file -", stdin: "{{ token.stdout }}"}
           no_log: true
       rescue: *explain
     - name: Start the agent
       command: countersign init agent --ensure --start -o json
       register: agent
       changed_when: agent.rc == 0 and (agent.stdout | from_json).changed
+    - run_once: true
+      delegate_to: "{{ ca }}"
+      block: [*list_agents]
+    # init cannot recognize a clone whose original had no recorded name.
+    - name: Check that the machine has an agent of its own
+      assert:
+        that: agents | rejectattr('banned') | list | length > 0
+        fail_msg: >-
+          No agent is named {{ inventory_hostname }}, so this machine runs under another name or in another cluster.
+          See "Start over" in docs/identities/machines.md.
     - *current
     - name: Write the proxy's flags
       copy: {content: "{{ proxy_env }}\n", dest: "/etc/countersign/proxy-{{ proxy_user }}.env", mode: "0644"}

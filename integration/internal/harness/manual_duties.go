@@ -42,6 +42,7 @@ func ManualDuties() []Duty {
 		of("TestPackage", "docs/operate/upgrade.md", "", "systemctl "),
 		of("TestTwoMachines", "docs/install/two-machines.md", "", ""),
 		of("TestTwoMachines", "docs/identities/machines.md", "", "#Change a machine's labels"),
+		of("TestProduction", "docs/install/production.md", "", ""),
 		of("TestLoginManual", "docs/admin/login.md", "", "countersign"),
 		of("TestCloudInstances", "docs/identities/machines.md", "", "#Name and label machines"),
 		of("TestCloudInstances", "docs/previews/instances-and-tpms.md", "", "#Cloud instances"),

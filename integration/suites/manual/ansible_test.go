@@ -13,17 +13,17 @@ import (
 
 // playbook returns the command that runs examples/ansible with the package "old" or "new".
 func playbook(version, flags string) string {
-	return fmt.Sprintf("env -C /packages/ansible LC_ALL=C.UTF-8 ANSIBLE_PYTHON_INTERPRETER=/usr/bin/python3 "+
+	return fmt.Sprintf("env -C /root/ansible LC_ALL=C.UTF-8 ANSIBLE_PYTHON_INTERPRETER=/usr/bin/python3 "+
 		"PYTHONPATH=%[1]q %[1]q/bin/ansible-playbook -i inventory.yaml site.yaml "+
-		"-e package=$(ls /packages/%s/*.deb) %s", cluster.Tool("ansible"), version, flags)
+		"-e ansible_user=ops -e package=$(ls /packages/%s/*.deb) %s", cluster.Tool("ansible"), version, flags)
 }
 
 // TestAnsible takes a fleet through its life with examples/ansible.
 func TestAnsible(t *testing.T) {
 	harness.Slow(t, "ansible")
 	f := newFleet(t, 2)
+	f.run("admin", "cp -r /packages/ansible /root")
 	const noData = "test ! -e /var/lib/countersign/member.json"
-	const pins = "countersign bundle show | grep -o 'sha256:[0-9a-f]*'"
 
 	t.Log("No cluster is created while a member's host is unreachable.")
 	f.machines["ca-3"].PowerOff()
@@ -40,7 +40,7 @@ func TestAnsible(t *testing.T) {
 	f.run("admin", playbook("old", ""))
 	f.run("api-1", "echo ready >ready; systemd-run -q -d python3 -m http.server -b 127.0.0.1 8080")
 	f.await("web-1", callAPI)
-	roots := f.run("ca-1", pins)
+	roots := f.run("ca-1", showPins)
 
 	t.Log("The second run changes nothing.")
 	tokens := f.run("ca-1", "countersign token list -o name")
@@ -80,7 +80,7 @@ func TestAnsible(t *testing.T) {
 		f.run("ca-1", noData)
 		f.prints("ca-2", "countersign cluster members", "ca-1")
 		f.run("admin", playbook("new", "--limit ca-1 -e rejoin=ca-1"))
-		f.prints("ca-1", pins, roots)
+		f.prints("ca-1", showPins, roots)
 	}
 
 	t.Log("A banned machine stays out, even after a rebuild.")
@@ -92,6 +92,61 @@ func TestAnsible(t *testing.T) {
 	f.prints("admin", playbook("new", "--limit web-1"), "Skipping web-1")
 	if f.run("ca-1", "countersign token list -o name") != tokens {
 		t.Error("the playbook created a token after the ban")
+	}
+}
+
+// TestAnsibleProduction adopts the page's installation, and gives the playbook the files of the production example.
+func TestAnsibleProduction(t *testing.T) {
+	harness.Slow(t, "ansible", "rsyslog")
+	f := newFleet(t, 5)
+	f.copyCheckout()
+	twoMachines := f.linesOf(twoMachinesPage, "Two machines by mutual TLS")
+	f.typeLines(twoMachines)
+	roots := f.run("ca-1", showPins)
+	f.run("admin", "cp -r /packages/ansible /root")
+	inPlaybook := func(script string) { f.run("admin", "cd /root/ansible; "+script) }
+
+	t.Log("The members get the settings, and an allow that has left the file is deleted.")
+	f.prepareProduction("/root/ansible")
+	createKey := f.linesOf(productionPage, "Write the settings")[0]
+	inPlaybook(createKey + "; sed -i '/^intentions:/,$d' access.yaml")
+	f.run("admin", playbook("old", ""))
+	for _, name := range fleetMembers {
+		f.checkProduction(name, roots)
+	}
+	f.run("ca-1", `test -z "$(countersign intention list -o name)"`)
+	f.prints("admin", playbook("old", "--limit ca-2"), "changed=0")
+
+	t.Log("A machine that runs under another name stops the playbook, even if no name is recorded.")
+	inPlaybook(`echo '    web-2: {ansible_host: web-1, label: role=web, proxy_flags: ""}' >>inventory.yaml`)
+	f.fails("admin", playbook("old", "--limit web-2"), "this machine was set up as")
+	f.run("web-1", "rm /etc/countersign/agent.name")
+	f.fails("admin", playbook("old", "--limit web-2"), "No agent is named web-2")
+
+	t.Log("A rebuilt member returns only with the settings and the right backup key.")
+	f.build("ca-1")
+	rejoin := playbook("old", "--limit ca-1 -e rejoin=ca-1")
+	inPlaybook("mkdir away; mv shared.yaml backup.key away; : >/var/log/collected")
+	f.fails("admin", rejoin, "shared_file: /etc/countersign/shared.yaml")
+	inPlaybook("mv away/shared.yaml .; " + createKey)
+	f.fails("admin", rejoin, `"failed_when_result": true`)
+	inPlaybook("mv away/backup.key .")
+	f.run("admin", rejoin)
+	f.checkProduction("ca-1", roots)
+
+	t.Log("After the loss of all members, the playbook joins the others to the restored one.")
+	inPlaybook("ssh root@ca-1 'cat /var/lib/countersign-backup/*.backup' >newest.backup")
+	for _, name := range fleetMembers {
+		f.build(name)
+	}
+	f.run("admin", ": >/var/log/collected; "+twoMachines[0])
+	restore := f.linesOf(productionPage, "Install the keys", "Restore after all members are lost")
+	for _, line := range restore[:len(restore)-1] {
+		inPlaybook(line)
+	}
+	f.run("admin", playbook("old", "--limit members"))
+	for _, name := range fleetMembers {
+		f.checkProduction(name, roots)
 	}
 }
 

@@ -17,7 +17,8 @@ import (
 // fleet has the machines of docs/install/two-machines.md and the admin's own, each with a real systemd and sshd.
 type fleet struct {
 	t        *testing.T
-	dir      string // the machines' /packages
+	dir      string   // the machines' /packages
+	tools    []string // what each machine has besides sshd and sudo
 	net      *cluster.Net
 	machines map[string]*harness.Machine
 }
@@ -25,12 +26,16 @@ type fleet struct {
 // callAPI is the call from web-1, through both proxies.
 const callAPI = "runuser -u www-data -- curl -fsS -m 30 127.0.0.1:9000/ready"
 
-func newFleet(t *testing.T, network int) *fleet {
+func newFleet(t *testing.T, network int, tools ...string) *fleet {
 	harness.NeedRoot(t)
 	built := harness.Built(t, packages("deb"))
 	run, dir := packageRunner(t), t.TempDir()
-	run("cp", "-a", built+"/old", built+"/new", "testdata/fleet/prepare", "../examples/ansible", dir)
+	run("cp", "-a", built+"/old", built+"/new", "testdata/fleet/prepare", "testdata/fleet/collector",
+		"../examples/ansible", dir)
 	run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", dir+"/ssh-key")
+	run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
+		"-subj", "/CN=siem", "-addext", "subjectAltName=DNS:siem.example.org",
+		"-keyout", dir+"/siem.key", "-out", dir+"/siem.pem")
 
 	net, err := cluster.NewNet(network)
 	if err != nil {
@@ -44,10 +49,11 @@ func newFleet(t *testing.T, network int) *fleet {
 		}
 		hosts += net.IP(name) + " " + name + "\n"
 	}
+	hosts += net.IP("admin") + " siem.example.org\n"
 	harness.WriteFile(t, dir+"/hosts", []byte(hosts))
 	run("chmod", "644", dir+"/hosts")
 
-	f := &fleet{t: t, dir: dir, net: net, machines: map[string]*harness.Machine{}}
+	f := &fleet{t: t, dir: dir, tools: tools, net: net, machines: map[string]*harness.Machine{}}
 	for _, name := range names {
 		f.build(name)
 	}
@@ -61,7 +67,18 @@ func (f *fleet) build(name string) {
 	}
 	f.machines[name] = harness.BootMachine(f.t, f.dir, f.net.Namespace(name))
 	f.await(name, "systemctl is-active multi-user.target")
-	f.run(name, fmt.Sprintf("/packages/prepare %s %q", name, cluster.Tool("sshd")))
+
+	prepare := "/packages/prepare " + name
+	for _, tool := range append([]string{"sshd", "sudo"}, f.tools...) {
+		prepare += fmt.Sprintf(" %q", cluster.Tool(tool))
+	}
+	f.run(name, prepare)
+}
+
+// copyCheckout gives the admin the files that docs/install/two-machines.md expects.
+func (f *fleet) copyCheckout() {
+	f.run("admin", "cp /packages/ansible/access.yaml .; "+
+		"install -D /packages/old/*.deb bin/package/countersign_0_amd64.deb")
 }
 
 func (f *fleet) try(name, script string) (string, error) {

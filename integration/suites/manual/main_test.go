@@ -14,6 +14,6 @@ func TestMain(m *testing.M) {
 	if harness.SlowEnabled() {
 		builds = append(builds, packages(allFormats))
 	}
-	harness.MainWith(m, builds, "servers", "sshd",
+	harness.MainWith(m, builds, "servers", "sshd", "sudo",
 		"apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
 }

@@ -14,10 +14,9 @@ const proxyUnit = "countersign-proxy@www-data"
 // TestTwoMachines types docs/install/two-machines.md twice, and then takes its machines through their later life.
 func TestTwoMachines(t *testing.T) {
 	harness.TypesManual(t)
-	const page = "docs/install/two-machines.md"
 	var install, relabel []string
 	for _, l := range harness.DutyLines(t) {
-		if l.Page == page {
+		if l.Page == twoMachinesPage {
 			install = append(install, l.Text)
 		} else {
 			relabel = append(relabel, l.Text)
@@ -27,17 +26,14 @@ func TestTwoMachines(t *testing.T) {
 		t.Errorf("the page has %d lines to type, want at most 12", len(install))
 	}
 	access := harness.TextOf(t, "../examples/ansible/access.yaml")
-	if !strings.Contains(harness.TextOf(t, "../"+page), "# access.yaml\n"+access+"```") {
+	if !strings.Contains(harness.TextOf(t, "../"+twoMachinesPage), "# access.yaml\n"+access+"```") {
 		t.Fatal("the page and examples/ansible have different files access.yaml")
 	}
 
 	f := newFleet(t, 1)
-	f.run("admin", "cp /packages/ansible/access.yaml .; "+
-		"install -D /packages/old/*.deb bin/package/countersign_0_amd64.deb")
+	f.copyCheckout()
 	typePage := func() string {
-		for _, line := range install {
-			f.run("admin", line)
-		}
+		f.typeLines(install)
 		return f.processes("countersign countersign-agent "+proxyUnit, "ca-1", "ca-2", "ca-3", "web-1", "api-1")
 	}
 	f.run("api-1", "dpkg --unpack /packages/old/*.deb") // an interrupted installation leaves this state
@@ -55,9 +51,11 @@ func TestTwoMachines(t *testing.T) {
 	f.run("web-1", `grep -qzxF "$(cat /etc/countersign/proxy-www-data.env)" `+
 		"/proc/$(systemctl show --value -p MainPID "+proxyUnit+")/environ")
 
+	f.checkPruning(install[5])
 	f.checkUserUnits()
 	f.checkRelabelling(relabel[0], relabel[1])
 	f.checkBan(install[4], relabel[0])
+	f.checkStartingOver()
 
 	f.run("web-1", "dpkg -r countersign; test -z \"$(find /etc/systemd/system -name 'countersign*')\"")
 	f.fails("web-1", "systemctl is-active countersign-files@www-data "+proxyUnit, "inactive")
@@ -68,8 +66,48 @@ func TestTwoMachines(t *testing.T) {
 	f.await("admin", "{ "+install[1]+" --wait 2s 2>&1 || true; } | grep 'is already running at'")
 	f.fails("admin", install[1]+" --wait 1s", "stopped and disabled")
 	f.fails("ca-1", "systemctl is-enabled countersign", "disabled")
+	f.checkInterruptedStart()
 	f.run("ca-1", "test ! -e /var/lib/countersign/member.json")
 	f.fails("ca-2", "countersign cluster status --wait 1s", "Stopped waiting")
+}
+
+// checkPruning deletes the allow from the page's file, and puts it back.
+func (f *fleet) checkPruning(apply string) {
+	f.run("admin", "sed -i '/^intentions:/,$d' access.yaml; "+apply)
+	f.await("web-1", "! "+callAPI)
+
+	// What 0.8.0's page applied has no owner, so the upgrade notes must find it.
+	f.run("ca-1", "countersign intention create --from spiffe://example.org/old --to spiffe://example.org/api --allow")
+	f.run("admin", "cp /packages/ansible/access.yaml .; "+apply)
+	f.prints("ca-1", "cd /packages/ansible; "+
+		"countersign diff -f access.yaml --owner fleet --prune --unlisted || [ $? = 7 ]", "example.org/old")
+	f.await("web-1", callAPI)
+}
+
+// checkStartingOver treats web-1 as a clone that should become web-2, and follows the advice of init.
+func (f *fleet) checkStartingOver() {
+	const join = "countersign token create --agent --name web-2 | " +
+		"ssh web-1 countersign init agent --name web-2 --token-file - --start "
+	const key, state = "/var/lib/countersign-agent/agent.key", "/run/countersign/agent"
+	f.fails("ca-1", join+"--ensure", "delete "+key+" and "+state)
+
+	f.run("web-1", "systemctl stop countersign-agent; rm -r "+key+" "+state)
+	f.run("ca-1", join+"--replace-token; "+join+"--ensure; countersign agent show web-2")
+}
+
+// checkInterruptedStart takes the pipe, and then the terminal, from init on a rebuilt first member.
+func (f *fleet) checkInterruptedStart() {
+	const start = "countersign init first --ensure --start --wait 1h"
+	const stopped = "! systemctl is-enabled countersign && systemctl show -p ActiveState countersign | " +
+		"grep -E '=(inactive|failed)'"
+	f.prints("ca-1", "{ "+start+" 2>&1 || true; } | sed /Enabled/q", "Enabled and started")
+	f.run("ca-1", stopped)
+
+	f.run("ca-1", "systemd-run -q -u terminal -p KillMode=process -p KillSignal=SIGKILL "+
+		"script -qc 'exec "+start+"' /dev/null")
+	f.await("ca-1", "systemctl show -p ActiveState countersign | grep activating")
+	f.run("ca-1", "systemctl stop terminal")
+	f.await("ca-1", stopped)
 }
 
 func (f *fleet) checkUserUnits() {
