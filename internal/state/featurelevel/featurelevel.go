@@ -8,9 +8,9 @@
 //		return nil
 //	}
 //
-// Levels 1 to 8 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
+// Levels 1 to 9 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
 // levels, because a released member that supports the level would lack that behaviour. New replicated behaviour needs
-// level 9. docs/dev/EXTENDING.md has the steps.
+// level 10. docs/dev/EXTENDING.md has the steps.
 //
 // store.Level is the highest level that this version supports. The store declares the level of each command, record and
 // field in its own schema, and docs/dev/FORMATS.md lists them.
@@ -130,7 +130,7 @@ const (
 	LeftRoots = 8
 )
 
-// Level 9 is not released yet.
+// Level 9 came with release 0.8.0.
 const (
 	// HurriedTaints records which taints only hurried a rotation, in an authority and in the copy of an upstream
 	// cluster's bundle.
