@@ -75,7 +75,7 @@ func bindFlag(flag, value string) (net.Listener, error) {
 	}
 	l, err := listen(a, 0)
 	if err != nil {
-		return nil, fmt.Errorf("cannot listen on %s (%w). Free that address, or choose another", flag, err)
+		return nil, listenError(flag, a, err)
 	}
 	return l, nil
 }

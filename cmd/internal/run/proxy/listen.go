@@ -46,6 +46,22 @@ func listen(a address, mode fs.FileMode) (net.Listener, error) {
 	return l, nil
 }
 
+// listenError explains why the address of a flag could not be bound.
+func listenError(flag string, a address, err error) error {
+	const firstUnprivilegedPort = 1024
+
+	advice := "Choose an address of this machine that this user may listen on"
+	switch {
+	case errors.Is(err, unix.EADDRINUSE):
+		advice = "Free that address, or choose another"
+	case errors.Is(err, unix.EACCES) && a.path == "" && a.port < firstUnprivilegedPort:
+		advice = "A port below 1024 needs a capability. Choose a higher port, or create a drop-in with " +
+			"\"systemctl edit countersign-proxy@USER\" that has CapabilityBoundingSet=CAP_NET_BIND_SERVICE and " +
+			"AmbientCapabilities=CAP_NET_BIND_SERVICE below [Service]"
+	}
+	return fmt.Errorf("cannot listen on %s (%w). %s", flag, err, advice)
+}
+
 func control(c syscall.RawConn, f func(fd int) error) (result error) {
 	if err := c.Control(func(fd uintptr) { result = f(int(fd)) }); err != nil {
 		return err

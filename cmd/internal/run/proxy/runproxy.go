@@ -163,7 +163,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 func (s *Service) bind(r *route) (net.Listener, error) {
 	l, err := listen(r.listen, r.mode)
 	if err != nil {
-		return nil, fmt.Errorf("cannot listen on %s (%w). Free that address, or choose another", r.flag, err)
+		return nil, listenError(r.flag, r.listen, err)
 	}
 	s.closers = append(s.closers, l)
 	if a, ok := l.Addr().(*net.TCPAddr); ok {
