@@ -63,7 +63,7 @@ Changes to records that are newer than both the last checkpoint and the last sto
 					set.AddRoots(c.Roots)
 				}
 			}
-			rep, err := a.verify(cmd, args, c, unsigned)
+			rep, err := a.verify(cmd, args, &c, unsigned)
 			if err != nil {
 				return err
 			}
@@ -76,8 +76,8 @@ Changes to records that are newer than both the last checkpoint and the last sto
 				return err
 			}
 			if n := uint64(len(rep.Faults)) + rep.More; n > 0 {
-				return fmt.Errorf("the audit log failed verification with %s. First fault: %s",
-					prose.Count(n, "fault", "faults"), rep.Faults[0])
+				return fmt.Errorf("the audit log failed verification with %s. First fault: %s%s",
+					prose.Count(n, "fault", "faults"), rep.Faults[0], adviceAfterLoss(&rep, c.Anchors))
 			}
 			return nil
 		},
@@ -91,6 +91,35 @@ Changes to records that are newer than both the last checkpoint and the last sto
 		"the file is from a log collector: allow duplicate records, and restarts of the chain by a member without "+
 			"audit files")
 	return cmd
+}
+
+// adviceAfterLoss says how to verify the rest of a log whose first fault may be an acknowledged loss.
+//
+// The fault stays, because an acknowledgement does not say which records were lost. If it excused the gap, an attacker
+// could later widen that gap unnoticed.
+func adviceAfterLoss(rep *audit.Report, anchors *anchor.Rules) string {
+	if anchors == nil {
+		return ""
+	}
+
+	var since time.Time
+	for _, l := range anchors.Logs {
+		switch {
+		case l.Member != rep.Member || l.Loss == nil:
+		case l.Alarms():
+			return ""
+		case rep.Faults[0].Seq <= l.Last().Seq:
+			since = l.Loss.FoundAt
+		}
+	}
+	if since.IsZero() {
+		return ""
+	}
+
+	return ". An acknowledgement does not close a gap in the log. To verify only the records since the acknowledged " +
+		"loss, run this on that member: `countersign audit anchors > anchors.json && " +
+		"countersign audit query --local --since " + since.UTC().Format(time.RFC3339Nano) + " -o json > rest.jsonl " +
+		"&& countersign audit verify --anchors anchors.json rest.jsonl`"
 }
 
 // readAuditRoots reads --bundle. A bundle that was written for workloads during a migration also has SPIRE's roots,
@@ -129,19 +158,19 @@ func madeBySPIRE(root *x509.Certificate) bool {
 		len(root.URIs) == 1 && root.URIs[0].Scheme == "spiffe"
 }
 
-func (a *admin) verify(cmd *cobra.Command, paths []string, c audit.VerifyConfig, unsigned bool) (audit.Report, error) {
+func (a *admin) verify(cmd *cobra.Command, paths []string, c *audit.VerifyConfig, unsigned bool) (audit.Report, error) {
 	if len(paths) == 0 {
 		return a.verifyOnline(cmd, c, unsigned)
 	}
 	if info, err := os.Stat(paths[0]); err == nil && info.IsDir() {
-		return audit.VerifyDir(paths[0], c)
+		return audit.VerifyDir(paths[0], *c)
 	}
-	return audit.VerifyFiles(paths, c)
+	return audit.VerifyFiles(paths, *c)
 }
 
 // verifyOnline verifies the log that the member serves. A dishonest member could serve a different log, which only
-// reading its disk reveals.
-func (a *admin) verifyOnline(cmd *cobra.Command, c audit.VerifyConfig, unsigned bool) (audit.Report, error) {
+// reading its disk reveals. It adds the cluster's anchors and roots to c, unless c has some.
+func (a *admin) verifyOnline(cmd *cobra.Command, c *audit.VerifyConfig, unsigned bool) (audit.Report, error) {
 	if c.Anchors == nil { // before the log, which may only grow meanwhile
 		set, err := a.fetchAnchors(cmd)
 		if err != nil && !errors.Is(err, errNoAnchors) {
@@ -160,7 +189,7 @@ func (a *admin) verifyOnline(cmd *cobra.Command, c audit.VerifyConfig, unsigned 
 		}
 	}
 	c.Whole = true
-	v, n := audit.NewVerifier(c), 0
+	v, n := audit.NewVerifier(*c), 0
 	err := a.auditStream(cmd, &adminv1.AuditQuery{}, func(line string) error {
 		n++
 		v.Line("the member's log", n, []byte(line))
