@@ -66,6 +66,7 @@ func (q Question[T]) AskAll(ctx context.Context, self Self, cluster Asked,
 			return
 		}
 		self.Log.Debug("a member did not answer a query", "member", id, "error", err)
+		rollcall.NoteCause(ctx, id, err)
 		why := " (no answer)"
 		if status.Code(err) == codes.Unimplemented {
 			why = " (older version)"

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
@@ -17,6 +18,7 @@ import (
 	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
 )
 
 // Findings is what the other members have found.
@@ -24,8 +26,8 @@ type Findings struct {
 	Dependencies dependencies.List // of this member too
 
 	byMember map[string][]*memberv1.CheckFindings
-	silent   []string // the IDs of the members that did not answer
-	level    uint32   // that this version knows
+	silent   map[string]error // why members did not answer, by their IDs
+	level    uint32           // that this version knows
 }
 
 // AskOthers has the other members examine themselves. It asks nobody for a nil Service, or for the admin of a scope,
@@ -35,16 +37,16 @@ func (s *Service) AskOthers(ctx context.Context) Findings {
 	if _, limited := scope.From(ctx); limited || s == nil {
 		return Findings{Dependencies: <-own}
 	}
-	ctx, cancel := peers.WithinDeadline(ctx, askTime)
+	ctx, cancel := peers.WithinDeadline(rollcall.Ensure(ctx), askTime)
 	defer cancel()
 	type part = memberv1.CheckFindings
-	out := Findings{byMember: map[string][]*part{}, level: s.cfg.Level}
+	out := Findings{byMember: map[string][]*part{}, silent: map[string]error{}, level: s.cfg.Level}
 	peers.Question[part]{
 		Own: func(*part, func(*part) error) error { return nil }, // the caller runs all checks here
 		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
 			return memberv1.NewGatherClient(c).OwnFindings(ctx, &memberv1.OwnFindingsRequest{})
 		},
-		Failed: func(member string) { out.silent = append(out.silent, member) },
+		Failed: func(member string) { out.silent[member] = rollcall.Cause(ctx, member) },
 	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, p *part) {
 		if len(p.Dependencies) == 0 {
 			out.byMember[member] = append(out.byMember[member], p)
@@ -116,15 +118,19 @@ func (f Findings) addSilent(x *checkup.Report) {
 	const gap, todo = ", so its local problems may be missing from this report",
 		"on that member, run: `countersign check`"
 	for _, h := range x.Healths {
+		err, silent := f.silent[h.ID]
 		switch {
-		case !slices.Contains(f.silent, h.ID), !h.Reachable:
+		case !silent, !h.Reachable:
 		case x.Infos[h.ID].Level < f.level:
 			finding.Add(x, checkup.Notice, place.Member(h.ID), "the member runs an older version"+gap, todo)
 		case !h.Voter:
 			finding.Add(x, checkup.Notice, place.Member(h.ID),
 				"the member is still joining and did not answer"+gap, todo)
 		default:
-			finding.Add(x, checkup.Warning, place.Member(h.ID), "the member did not answer"+gap, todo)
+			finding.Add(x, checkup.Warning, place.Member(h.ID),
+				"the member did not answer at "+h.Address+gap+". The error was: "+
+					rpc.ShortText(status.Convert(err).Message()),
+				"check that the other members can resolve that address and open new connections to it. Then, "+todo)
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -92,6 +93,27 @@ func TestEveryMemberFindsTheSame(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestSilentMemberHasItsError(t *testing.T) {
+	gone := peers.MemberStatus{ID: "b", Address: "b.test:8443", Voter: true}
+	dial := func(context.Context, string) (net.Conn, error) {
+		return nil, &net.DNSError{Name: "b.test", Err: "no such host"}
+	}
+	cluster := &peers.Cluster{
+		Members: func() []peers.MemberStatus { return []peers.MemberStatus{gone} },
+		Dial: func(context.Context, identity.Member) (*grpc.ClientConn, error) {
+			return grpc.NewClient("passthrough:///b", grpc.WithContextDialer(dial),
+				grpc.WithTransportCredentials(insecure.NewCredentials()))
+		},
+	}
+	s := New(Config{Self: peers.Self{MemberID: "a", Log: slog.New(slog.DiscardHandler)}, Cluster: cluster.View()})
+
+	x := &checkup.Report{Check: "members", Healths: []peers.MemberHealth{{MemberStatus: gone, Reachable: true}}}
+	s.AskOthers(t.Context()).AddTo(x)
+	if len(x.Findings) != 1 || !strings.Contains(x.Findings[0].What, "lookup b.test: no such host") {
+		t.Errorf("found %v, want one finding with the error of the lookup", x.Findings)
+	}
 }
 
 // Members of adjacent releases have different checks. Neither a missing nor an unknown one is a finding.

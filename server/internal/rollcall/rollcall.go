@@ -4,12 +4,14 @@ package rollcall
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"countersign.io/countersign/identity"
 )
@@ -32,6 +34,7 @@ const (
 type roll struct {
 	limit  time.Duration
 	absent sync.Map // by member
+	causes sync.Map // the first error of each member
 }
 
 // Begin returns a context in which a member is no longer asked once it has failed to connect within the limit. It is
@@ -66,11 +69,41 @@ func Await(ctx context.Context, member string, conn *grpc.ClientConn) error {
 	conn.Connect()
 	for state := conn.GetState(); state != connectivity.Ready; state = conn.GetState() {
 		if state == connectivity.TransientFailure || !conn.WaitForStateChange(limited, state) {
+			NoteCause(ctx, member, connectError(limited, conn))
 			MarkAbsent(ctx, member)
 			return errAbsent(member)
 		}
 	}
 	return nil
+}
+
+// connectError says why a connection is not ready. gRPC reveals that only to a call, which then fails at once.
+func connectError(ctx context.Context, conn *grpc.ClientConn) error {
+	if ctx.Err() != nil {
+		return errors.New("the connection timed out")
+	}
+
+	_, err := healthv1.NewHealthClient(conn).Check(ctx, &healthv1.HealthCheckRequest{})
+	return err
+}
+
+// NoteCause keeps the first error that a question to the member has met. Later ones only say that it is absent.
+func NoteCause(ctx context.Context, member string, err error) {
+	if r, ok := ctx.Value(rollKey{}).(*roll); ok && err != nil {
+		r.causes.LoadOrStore(member, err)
+	}
+}
+
+// Cause returns the error that NoteCause has kept, or nil.
+func Cause(ctx context.Context, member string) error {
+	r, ok := ctx.Value(rollKey{}).(*roll)
+	if !ok {
+		return nil
+	}
+
+	noted, _ := r.causes.Load(member)
+	err, _ := noted.(error)
+	return err
 }
 
 // Alone returns the context of an answer to another member, which asks the remaining members itself.
