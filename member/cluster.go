@@ -229,6 +229,7 @@ func (m *member) info() []byte {
 		i.Settings["x509pop.ca_file"] = m.machineRoots
 	}
 	i.BackupRevision, i.BackupKeyInData = m.backedUp.Load(), new(sealkey.InFolder(m.c.Backup.Key, m.c.DataDir))
+	i.SealKeyInData = new(sealkey.InFolder(m.c.Seal.Key, m.c.DataDir))
 	if m.serving.Load() != nil && m.backups != nil { // m.backups may still be written until serving is set
 		b := m.backups
 		every, newest := b.Newest()

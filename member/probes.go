@@ -68,7 +68,7 @@ func (m *member) dependencies() []probe.Dependency {
 			ID: collectorID(), Version: probe.FileVersions(s.CAFile, s.CertFile, s.KeyFile), Try: m.tryCollector,
 		})
 	}
-	return all
+	return append(all, m.nameDependencies(m.otherAddresses())...)
 }
 
 func (m *member) upstreamDependency() probe.UpstreamCA {

@@ -24,7 +24,10 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("authorities", cluster(s.authority.ExamineAuthorities)),
 		checks.New("roots", cluster(s.authority.ExamineRoots), cluster(s.partners.ExamineRoots)),
 		checks.New("seal", cluster(s.membership.ExamineSeal)),
-		checks.New("kek", cluster(s.membership.ExamineKEKs)),
+		checks.New("kek", cluster(func(ctx context.Context, x *checkup.Report) {
+			examineSealKeyPlaces(x)
+			s.membership.ExamineKEKs(ctx, x)
+		})),
 		checks.New("backups", cluster(func(ctx context.Context, x *checkup.Report) {
 			s.membership.ExamineBackups(ctx, x)
 			examineBackupKeys(x)

@@ -40,6 +40,8 @@ type MemberInfo struct {
 	HoldsLevelSince time.Time `json:"holds_level_since,omitzero"`
 	// BackupKeyInData says whether the key of its backups is a file in its data_dir; nil: its version does not say.
 	BackupKeyInData *bool `json:"backup_key_in_data,omitempty"`
+	// SealKeyInData says the same of its key-encryption key.
+	SealKeyInData *bool `json:"seal_key_in_data,omitempty"`
 	// Settings holds those that all members should share, by their names in server.yaml, unless they have their default
 	// value; nil: its version does not say.
 	Settings map[string]string `json:"settings,omitzero"`

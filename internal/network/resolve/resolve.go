@@ -75,15 +75,19 @@ func (d *Dialer) run(l *lookup, host string) {
 	defer close(l.done)
 	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
 	defer cancel()
-	find := d.Lookup
-	if find == nil {
-		find = net.DefaultResolver.LookupHost
-	}
-	l.ips, l.err = find(ctx, host)
+	l.ips, l.err = d.LookUpNow(ctx, host)
 	dns, _ := errors.AsType[*net.DNSError](l.err)
 	if removed := dns != nil && dns.IsNotFound; l.err != nil && !removed && len(l.previous) > 0 {
 		l.ips, l.err = l.previous, nil
 	}
+}
+
+// LookUpNow asks the resolver, and never falls back on an earlier answer.
+func (d *Dialer) LookUpNow(ctx context.Context, host string) ([]string, error) {
+	if d.Lookup != nil {
+		return d.Lookup(ctx, host)
+	}
+	return net.DefaultResolver.LookupHost(ctx, host)
 }
 
 // resolve returns a fresh answer if it comes quickly, and otherwise the last one.

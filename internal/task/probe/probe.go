@@ -31,6 +31,7 @@ const (
 	Provider       Kind = "provider"
 	Backup         Kind = "backup"
 	AuditCollector Kind = "audit_collector"
+	DNS            Kind = "dns"
 )
 
 // ID identifies a dependency on all members.

@@ -56,6 +56,11 @@ var wordings = map[probe.Kind]wording{
 		check: "backups", subject: "the test of the backup settings",
 		todo: "fix the cause before the next scheduled backup (docs/operate/backup.md)",
 	},
+	probe.DNS: {
+		check: "peers", subject: "the DNS lookup of the members' names",
+		todo: "repair DNS before you restart a member. Running members use the last answers, but a restarted one " +
+			"cannot find the others",
+	},
 	probe.AuditCollector: {
 		check: "issuing", subject: "the audit collector (audit.syslog)", todo: "fix the cause (docs/admin/audit.md)",
 	},

@@ -28,9 +28,10 @@ var Kinds = []Kind{
 		"members whose replicated state differs from the others', and saved copies of such a state"},
 	{"peers", "countersign cluster status",
 		"a peer that belongs to another cluster, two processes that run as the same member, or a first member " +
-			"without `cluster.peers`"},
+			"without `cluster.peers`; members' names that DNS cannot resolve"},
 	{"first-start", "",
 		"a `join_token_file`, `backup.restore` or `ca.jwt_algorithm` that disagrees with the member's data"},
+	{"next-start", "", "settings on a member's disk that would keep it from starting"},
 	{"clock", "timedatectl status",
 		"members whose clocks jumped or differ (a warning from 2 seconds, an error from 10)"},
 	{"clock-here", "timedatectl status",
@@ -51,7 +52,8 @@ var Kinds = []Kind{
 	{"seal", "countersign seal status",
 		"keys that are still encrypted with an old data key, and members that could not decrypt their keyring " +
 			"after a restart"},
-	{"kek", "countersign seal status", "a key-encryption key that is stored in a file"},
+	{"kek", "countersign seal status",
+		"a key-encryption key that is stored in a file, or that only some members keep in `data_dir`"},
 	{"kek-here", "countersign seal status",
 		"a key-encryption key on the same file system as the data that it protects"},
 	{"files", "", "a member's files that other users of its machine can read or change"},

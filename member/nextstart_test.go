@@ -1,0 +1,43 @@
+package member
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestSettingsOnDiskAreChecked(t *testing.T) {
+	c := testConfig(t)
+	dir := filepath.Dir(c.DataDir)
+	file := filepath.Join(dir, "server.yaml")
+	m, _, _ := startMember(t, c, func(m *member) { m.configPath = file })
+	if got := m.findings(t, "next-start"); !strings.Contains(got, "no such file") {
+		t.Errorf("without the file, check reports %q, want a warning", got)
+	}
+
+	common := fmt.Sprintf("version: 1\ntrust_domain: example.org\nname: ca-1\nlisten: %s\nhealth: %s\n"+
+		"data_dir: %s\nadmin_socket: %s\n", c.Listen, c.Health, c.DataDir, c.AdminSocket)
+	sameKey, newKey := "seal: {key: '"+c.Seal.Key+"'}\n", filepath.Join(dir, "new-key")
+	for name, edit := range map[string]struct{ settings, want string }{
+		"unchanged":       {sameKey, ""},
+		"a harmless edit": {sameKey + "log: {level: debug}\n", ""},
+		"a planned key":   {"seal: {key: 'file:" + newKey + "', old_keys: ['" + c.Seal.Key + "']}\n", ""},
+		"a typo":          {sameKey + "bakup: {}\n", "bakup"},
+		"a missing key":   {"seal: {key: 'file:" + newKey + "'}\n", "seal.key"},
+		"a PIN":           {"seal: {key: 'pkcs11:token=a;object=b?pin-value=s3cret'}\n", "seal.key"},
+	} {
+		if err := os.WriteFile(file, []byte(common+edit.settings), 0o600); err != nil {
+			t.Fatal(err)
+		}
+
+		got := m.findings(t, "next-start")
+		if (got == "") != (edit.want == "") || !strings.Contains(got, edit.want) || strings.Contains(got, "s3cret") {
+			t.Errorf("%s: check reports %q, want %q and no secret", name, got, edit.want)
+		}
+	}
+	if exists(newKey) {
+		t.Error("the check has created the planned key")
+	}
+}
