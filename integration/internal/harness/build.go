@@ -71,7 +71,11 @@ func BuildOnce(variant string, build func(dir string) error) (string, error) {
 	if RaceEnabled {
 		variant += "-race"
 	}
-	dir := filepath.Join(buildDir, variant)
+	return fillOnce(filepath.Join(buildDir, variant), build)
+}
+
+// fillOnce runs a build, unless some process has completed it in this directory.
+func fillOnce(dir string, build func(dir string) error) (string, error) {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return "", err
 	}
@@ -168,11 +172,12 @@ func release(commit string) Build {
 			return Bin, nil
 		}
 		return BuildOnce(commit, func(dir string) error {
-			source, err := sourceOf(commit)
+			cached, err := cachedRelease(commit)
 			if err != nil {
 				return err
 			}
-			return cluster.Build(context.Background(), source, dir, RaceEnabled)
+			// Tests run the programs as other users, who may be unable to enter the cache.
+			return RunBuild(exec.Command("cp", "-R", cached+"/.", dir))
 		})
 	}
 }
