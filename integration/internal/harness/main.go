@@ -13,7 +13,8 @@ import (
 	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 )
 
-var prepare = flag.Bool("prepare", false, "install the tools and build what the tests need, but run no test")
+var prepare = flag.Bool("prepare", false,
+	"install the suite's tools and those in the arguments, and build what the tests need, but run no test")
 
 // Main is a suite's TestMain. It installs the named tools (see integration/tools/install), builds the programs and runs
 // the tests. Their working directory is integration/, so that all suites share its testdata.
@@ -48,6 +49,9 @@ func runSuite(m *testing.M, builds []Build, tools []string) (code int, err error
 	if err := errors.Join(os.Chdir(dir), os.Setenv("GORACE", "atexit_sleep_ms=0")); err != nil {
 		return 0, err
 	}
+	if *prepare {
+		tools = append(tools, flag.Args()...)
+	}
 	if err := installTools(tools); err != nil {
 		return 0, err
 	}
@@ -68,9 +72,9 @@ func runSuite(m *testing.M, builds []Build, tools []string) (code int, err error
 }
 
 // prepareBuilds does nothing if TEST selects some tests (see integration/run). Most tests need none of the builds, and
-// the others run theirs when they begin.
+// the others run theirs when they begin. A shard selects many tests, so it gets all builds.
 func prepareBuilds(builds []Build) error {
-	if selected := os.Getenv("TEST"); selected != "" && selected != "." {
+	if selected := os.Getenv("TEST"); selected != "" && selected != "." && os.Getenv("SHARD") == "" {
 		return nil
 	}
 	for _, build := range builds {
@@ -101,7 +105,8 @@ func installTools(tools []string) error {
 func SlowEnabled() bool { return os.Getenv("SLOW") != "" }
 
 // Slow skips a test that takes too long for CI, unless SLOW is set. It then installs the tools that the test needs
-// beyond those of its suite.
+// beyond those of its suite. Name them with string literals: integration/run gives the test no network, so it finds
+// them in the source and installs them first.
 func Slow(t *testing.T, tools ...string) {
 	t.Helper()
 	if !SlowEnabled() {

@@ -7,13 +7,19 @@ package kube
 import (
 	"testing"
 
+	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )
+
+// gvisorDir is empty unless the slow tests run. TestMain sets it, because integration/slowtests would take every test
+// on the shared node for a slow one if the node asked for itself.
+var gvisorDir string
 
 func TestMain(m *testing.M) {
 	tools := []string{"kubernetes", "kubeapi", "containerd", "nginx", "helm", "seaweedfs"}
 	if harness.SlowEnabled() {
 		tools = append(tools, "gvisor", "envoy") // the shared node needs gVisor when it starts
+		gvisorDir = cluster.Tool("gvisor/bin")
 	}
 	harness.MainWith(m, []harness.Build{harness.BuildStatic, buildImages}, tools...)
 }

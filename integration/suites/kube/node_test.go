@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/integration/node"
 )
@@ -18,11 +17,7 @@ import (
 // sharedNode is the node that tests share that do not harm it: bringing one up takes 10 to 20 s. A test has namespaces
 // of its own.
 var sharedNode = sync.OnceValues(func() (*node.Node, error) {
-	return harness.StartNode(func(c *node.Config) {
-		if harness.SlowEnabled() {
-			c.Sandbox = cluster.Tool("gvisor/bin")
-		}
-	})
+	return harness.StartNode(func(c *node.Config) { c.Sandbox = gvisorDir })
 })
 
 // kubernetes returns the shared node, and logs diagnostics if the test fails.
