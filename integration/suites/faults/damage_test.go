@@ -62,40 +62,50 @@ func damages(data []byte, rnd *rand.Rand) []damage {
 	return append(out, damage{"garbage at its end", func(b []byte) []byte { return append(b, garbage...) }})
 }
 
-// witness returns a member's state: entries, kube clusters and the bundle, as text.
-func witness(ctx context.Context, m *cluster.Member) (string, error) {
+// servedState is a member's entries, Kubernetes clusters and bundle. The bundle's sequence is not part of the text,
+// because a restart begins a new epoch, which raises the sequence.
+type servedState struct {
+	text     string
+	sequence uint64
+}
+
+// witness returns a member's state.
+func witness(ctx context.Context, m *cluster.Member) (servedState, error) {
 	c, done, err := m.AdminConn()
 	if err != nil {
-		return "", err
+		return servedState{}, err
 	}
 	defer done()
 	var out strings.Builder
 	entries, err := c.ListEntries(ctx, &adminv1.ListRequest{})
 	if err != nil {
-		return "", err
+		return servedState{}, err
 	}
 	kubes, err := c.ListKubeClusters(ctx, &adminv1.ListRequest{})
 	if err != nil {
-		return "", err
+		return servedState{}, err
 	}
 	bundle, err := c.GetBundle(ctx, &adminv1.Empty{})
 	if err != nil {
-		return "", err
+		return servedState{}, err
 	}
+
+	sequence := bundle.Bundle.Sequence
+	bundle.Bundle.Sequence = 0
 	for _, m := range []proto.Message{entries, kubes, bundle} {
 		text, err := protojson.Marshal(m)
 		if err != nil {
-			return "", err
+			return servedState{}, err
 		}
 		// protojson varies its spaces on purpose
 		fmt.Fprintln(&out, strings.ReplaceAll(string(text), " ", ""))
 	}
-	return out.String(), nil
+	return servedState{text: out.String(), sequence: sequence}, nil
 }
 
 // veteran makes the folder of a cluster of one that has entries, snapshots, and was killed or stopped. It also returns
 // the state that the member served.
-func veteran(t *testing.T, ctx context.Context, kill bool) (data, served string) {
+func veteran(t *testing.T, ctx context.Context, kill bool) (data string, served servedState) {
 	t.Helper()
 	p := harness.NewPlace(t, "ca-1", "")
 	program, err := harness.BuildWithFaults()
@@ -207,7 +217,9 @@ func TestFaultDamage(t *testing.T) {
 }
 
 // tryDamaged starts a member on a copy of a folder with one spoilt file.
-func tryDamaged(p *harness.Place, t *testing.T, ctx context.Context, data, file, served string, d damage) (up bool) {
+func tryDamaged(
+	p *harness.Place, t *testing.T, ctx context.Context, data, file string, served servedState, d damage,
+) (up bool) {
 	t.Helper()
 	if err := os.RemoveAll(p.Data("")); err != nil {
 		t.Fatal(err)
@@ -237,8 +249,12 @@ func tryDamaged(p *harness.Place, t *testing.T, ctx context.Context, data, file,
 	}
 	if err := p.WaitReady(ctx, p.Member); err == nil {
 		got, err := witness(ctx, p.Member)
-		if err != nil || got != served {
-			t.Errorf("%s, %s: it came up and serves something else (%v):\n%s\nnot\n%s", file, d.name, err, got, served)
+		if err != nil || got.text != served.text {
+			t.Errorf("%s, %s: it came up and serves something else (%v):\n%s\nnot\n%s",
+				file, d.name, err, got.text, served.text)
+		} else if got.sequence < served.sequence {
+			t.Errorf("%s, %s: the bundle's sequence = %d, want at least %d",
+				file, d.name, got.sequence, served.sequence)
 		}
 		p.Kill()
 		return true
