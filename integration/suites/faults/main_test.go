@@ -10,5 +10,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.MainWith(m, []harness.Build{harness.BuildWithFaults}, "prometheus", "apt:iproute2", "apt:strace")
+	harness.MainWith(m, []harness.Build{harness.BuildWithFaults},
+		"prometheus", "servers", "apt:iproute2", "apt:strace")
 }

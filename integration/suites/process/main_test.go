@@ -12,5 +12,5 @@ import (
 func TestMain(m *testing.M) {
 	builds := harness.Releases(harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit, harness.SixthCommit,
 		harness.SeventhCommit, harness.LastCommit)
-	harness.MainWith(m, builds, "prometheus", "apt:softhsm2")
+	harness.MainWith(m, builds, "prometheus", "kubernetes", "kubeapi", "apt:softhsm2")
 }
