@@ -152,11 +152,11 @@ compat: ## Compare the Go API, protobuf, flags, settings, chart values and metri
 integration: ## The integration suites (root; SUITE=mesh for one, TEST=TestMesh/away for one test; installs what they need)
 	./integration/run
 
-slow: ## The same, with the tests that are too slow for CI (root)
-	SLOW=1 JOBS=$${JOBS:-2} ./integration/run
+slow: ## All that CI leaves out, in shards (root; LIST=1 lists them; SHARD=upgrade for one; TEST=TestSkew for a part)
+	@.ci/slow
 
-slow-changed: ## The slow tests and the race detector for the files changed since a commit (root; SINCE=origin/main; LIST=1 only lists them)
-	@$(GO) run ./integration/slowchanged -since '$(SINCE)' $(if $(LIST),-list)
+slow-changed:
+	@echo "Shards have replaced make slow-changed. List them with make slow LIST=1, and run one with make slow SHARD=NAME." >&2; exit 2
 
 kubelatest: ## The kube and mesh suites on the newest Kubernetes, which takes 15 minutes to build (root)
 	KUBERNETES=latest SUITE='kube mesh' ./integration/run

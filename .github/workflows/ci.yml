@@ -3,6 +3,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call: # by a release
   schedule:
     - cron: "17 4 * * 1" # vulnerabilities are also found in code that has not changed
 permissions:

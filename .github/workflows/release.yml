@@ -4,9 +4,21 @@ on:
     tags: ["v*"]
 permissions: {}
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+    permissions:
+      contents: read
+  slow:
+    uses: ./.github/workflows/slow.yml
+    permissions:
+      contents: read
+    with:
+      without-fuzzers: true # what they find depends on chance, and not on the release
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
+    outputs:
+      artifact: ${{ steps.upload.outputs.artifact-id }}
     permissions:
       contents: read
     steps:
@@ -23,7 +35,8 @@ jobs:
           check-latest: true
           cache: false # another workflow could have filled it
       - run: make release
-      - uses: actions/upload-artifact@v6
+      - id: upload
+        uses: actions/upload-artifact@v6
         with:
           name: release
           path: bin/release
@@ -31,7 +44,7 @@ jobs:
   # Only this job can sign and publish, and it runs no code of the repository. The runner's image has Helm and gh.
   # TestRelease in integration/suites/manual runs these steps against a registry on loopback.
   publish:
-    needs: build
+    needs: [ci, slow, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
@@ -44,9 +57,10 @@ jobs:
     env:
       REGISTRY_HOST: ghcr.io
     steps:
+      # The tests run third-party programs as root, and any job can replace an artifact. A replacement has another ID.
       - uses: actions/download-artifact@v7
         with:
-          name: release
+          artifact-ids: ${{ needs.build.outputs.artifact }}
       # Keep the versions of cosign and oras equal to those that integration/tools/install gives TestRelease.
       - uses: sigstore/cosign-installer@v4.1.2
         with:

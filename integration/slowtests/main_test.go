@@ -1,6 +1,8 @@
 package main
 
 import (
+	"io/fs"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -40,5 +42,29 @@ func TestRejectsComputedTools(t *testing.T) {
 	_, err := slowTests(withSuite(`func TestA(t *testing.T) { harness.Slow(t, tools...) }`), "shop")
 	if err == nil || !strings.Contains(err.Error(), "shop/a_test.go:2:") {
 		t.Errorf("error = %v, want one with the position of the call", err)
+	}
+}
+
+// The shards run only weekly, so this test reports at once what would keep them from starting.
+func TestReadsEverySuite(t *testing.T) {
+	root := os.DirFS("../..")
+	suites, err := fs.Glob(root, "integration/suites/*")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var all []string
+	for _, dir := range append(suites, "integration/simulation") {
+		lines, err := slowTests(root, dir)
+		if err != nil {
+			t.Fatal(err)
+		}
+		all = append(all, lines...)
+	}
+
+	for _, want := range []string{"faults/TestFaultDamage", "upgrade/TestSkew", "simulation/TestAged"} {
+		if !slices.Contains(all, want) {
+			t.Errorf("the slow tests lack %s", want)
+		}
 	}
 }
