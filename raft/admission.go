@@ -20,6 +20,9 @@ type admission struct {
 	open    bool              // this member's raft has started
 	known   map[string]bool   // the members of the last committed configuration; nil before the first
 	removed map[string]uint64 // those that were removed since, and the term of that entry
+
+	votedFor string // the peer that last got this member's vote
+	votedIn  uint64 // the term of that vote
 }
 
 // configured takes a committed configuration and the term of its entry, and returns the members that it removes.
@@ -66,6 +69,18 @@ func (a *admission) removedIn(id string) (term uint64, ok bool) {
 	defer a.mu.Unlock()
 	term, ok = a.removed[id]
 	return term, ok
+}
+
+func (a *admission) recordVote(peer string, term uint64) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.votedFor, a.votedIn = peer, term
+}
+
+func (a *admission) hasVotedFor(peer string, term uint64) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.votedFor == peer && a.votedIn == term
 }
 
 // configured is called with each committed configuration, in order. That includes the replay of an old log, so a member
@@ -123,8 +138,13 @@ func (n *Node) refusesPeer(peer string) bool {
 	if n.contact() > silence { // before looking at who leads: an append names its leader first
 		return false
 	}
+
+	// The library counts a granted vote as contact, but names no leader until the first append. If the candidate were
+	// refused meanwhile, it would win the election and then lose its lease.
 	_, leader := n.raft.LeaderWithID()
-	return string(leader) != peer || removed && n.raft.CurrentTerm() <= removedIn
+	term := n.raft.CurrentTerm()
+	follows := string(leader) == peer || (leader == "" && n.admission.hasVotedFor(peer, term))
+	return !follows || (removed && term <= removedIn)
 }
 
 // disconnectPeer closes the raft connections from a member that was removed in this term, unless it leads in a later

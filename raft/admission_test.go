@@ -215,6 +215,30 @@ func TestUnknownLeader(t *testing.T) {
 	}
 }
 
+// A member that votes for a candidate outside its configuration admits that candidate, until another member leads.
+func TestUnknownCandidate(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, nil)
+	m, candidate := c.follower(), c.rogue("m4")
+	c.isolate(m, true)
+
+	eventually(t, "the candidate gets the vote", func() bool {
+		term := m.raft.CurrentTerm()
+		request := &hraft.RequestVoteRequest{
+			RPCHeader: candidate.header("m4"), Term: term + 1, LastLogIndex: m.raft.LastIndex() + 1, LastLogTerm: term,
+		}
+		var vote hraft.RequestVoteResponse
+		return !m.refusesPeer("m4") &&
+			candidate.RequestVote(m.self, hraft.ServerAddress(m.address), request, &vote) == nil && vote.Granted
+	})
+	if m.refusesPeer("m4") {
+		t.Error("the member refuses the candidate that it has just voted for")
+	}
+
+	c.isolate(m, false)
+	eventually(t, "the candidate is refused under another leader", func() bool { return m.refusesPeer("m4") })
+}
+
 // TestSneakedIn: a connection that a stranger made while nobody led ends once there is a leader.
 func TestSneakedIn(t *testing.T) {
 	t.Parallel()

@@ -115,6 +115,11 @@ func (t *transport) deliver(conn *trackedConn, rpc hraft.RPC) hraft.RPCResponse 
 		t.admitCandidate(&req.RPCHeader, position{req.LastLogIndex, req.LastLogTerm})
 	case *hraft.RequestVoteRequest:
 		t.admitCandidate(&req.RPCHeader, position{req.LastLogIndex, req.LastLogTerm})
+		answer := t.call(rpc, conn.done)
+		if vote, ok := answer.Response.(*hraft.RequestVoteResponse); ok && vote.Granted {
+			t.n.admission.recordVote(conn.peer, req.Term)
+		}
+		return answer
 	case *hraft.TimeoutNowRequest:
 		if t.n.closing.Load() {
 			return hraft.RPCResponse{Response: &hraft.TimeoutNowResponse{}, Error: errors.New(refusalStopping)}
