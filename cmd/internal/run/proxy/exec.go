@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	runprogram "countersign.io/countersign/cmd/internal/run/program"
 )
 
 const outboundVariable = "COUNTERSIGN_OUTBOUND_"
@@ -33,9 +35,9 @@ type Supply interface {
 // *exit.Error.
 func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, supply Supply,
 	log *slog.Logger) error {
-	path, err := lookPath(argv[0])
+	command, err := runprogram.Find(argv)
 	if err != nil {
-		return startError(err)
+		return err
 	}
 	serving, drain := context.WithCancel(context.WithoutCancel(ctx))
 	defer drain()
@@ -43,8 +45,6 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 	var proxyErr error
 	go func() { defer close(ended); proxyErr = s.Run(serving) }()
 
-	signals := make(chan os.Signal, lastSignal)
-	defer signal.Stop(signals)
 	starting, started := context.WithTimeout(ctx, wait)
 	defer started()
 	var supplied []string
@@ -52,7 +52,8 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 	if err = s.awaitReady(ctx, wait); err == nil {
 		supplied, supplyErr = supply.Start(starting, s.client.State().Endpoint, log)
 	}
-	catchSignals(signals, false)
+	signals := runprogram.CatchSignals()
+	defer signal.Stop(signals)
 	switch {
 	case ctx.Err() != nil:
 		err = fmt.Errorf("%q was not started: %w", argv[0], context.Cause(ctx))
@@ -62,15 +63,15 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 		err = fmt.Errorf("%q was not started: %w", argv[0], supplyErr)
 	default:
 		env := append(s.environment(os.Environ()), supplied...)
-		stop := make(chan stopSchedule, 1)
+		stop := make(chan struct{})
 		go func() {
 			select {
 			case <-supply.Stopping():
 			case <-ended:
 			}
-			stop <- defaultSchedule
+			close(stop)
 		}()
-		err = runProgram(path, argv, env, signals, supply.Orders(), stop, log)
+		err = command.Run(runprogram.Options{Env: env, Signals: signals, Orders: supply.Orders(), Stop: stop, Log: log})
 	}
 	drain()
 	_ = supply.Close() // the files must not wait for the drain, which a supervisor may cut short

@@ -1,10 +1,11 @@
-package proxy
+package program
 
 import (
 	"bufio"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -19,6 +20,15 @@ import (
 
 	"countersign.io/countersign/cmd/internal/exit"
 )
+
+var quiet = slog.New(slog.DiscardHandler)
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
 
 // TestAsExec is the part of exec that runs the program, for the other tests to start as a process.
 func TestAsExec(t *testing.T) {
