@@ -97,7 +97,8 @@ func pin(conn *net.UnixConn, pidfdOf func(fd int) (int, error)) (*Peer, error) {
 func (p *Peer) open() error {
 	if p.pid <= 0 {
 		return fmt.Errorf(
-			"%w: the agent cannot see the caller's PID. Run the agent in the host's PID namespace (hostPID: true)",
+			"%w: the agent cannot see the caller's PID. Run the agent in the host's PID namespace (hostPID: true), "+
+				"or let its container share a PID namespace with the caller's (pid: in Compose)",
 			identity.ErrUnavailable)
 	}
 	// A /proc of another PID namespace would show another process under this PID.
@@ -388,8 +389,8 @@ func (p *Peer) procError(doing string, err error) error {
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ESRCH):
 		return fmt.Errorf("process %d: %s: %v: %w", p.pid, doing, err, ErrPeerChanged)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
-		return fmt.Errorf("%w: cannot inspect process %d of user %d (%s: %v). The agent must run as root, or as the "+
-			"same user if the process allows ptrace",
+		return fmt.Errorf("%w: cannot inspect process %d of user %d (%s: %v). The agent must run as root with "+
+			"CAP_SYS_PTRACE, or as the same user if the process allows ptrace",
 			identity.ErrUnavailable, p.pid, p.uid, doing, err)
 	}
 	return fmt.Errorf("%w: process %d: %s: %v", identity.ErrUnavailable, p.pid, doing, err)

@@ -127,6 +127,8 @@ type conn struct {
 	evidence    evidence
 	memo        atomic.Value // see Server.Memo
 
+	rejecting sync.Once // see requireIdentified
+
 	closing sync.Once
 	closed  chan struct{}
 }
@@ -214,9 +216,13 @@ func (peerCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Auth
 		return c, info, nil
 	}
 	p, err := attestor.PeerFromConn(c.UnixConn)
-	if err != nil {
-		c.server.log.Debug("could not identify the process that connected to the Workload API", "error", err)
+	if errors.Is(err, attestor.ErrPeerChanged) {
+		c.server.log.Debug("the process that connected to the Workload API has exited", "error", err)
 		return nil, nil, err
+	}
+	if err != nil {
+		c.server.reportUnidentified(err)
+		return c, info, nil // requireIdentified rejects its calls
 	}
 	c.peer.Store(p)
 	select {

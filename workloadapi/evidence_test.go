@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 
@@ -185,6 +186,22 @@ func TestCallerGone(t *testing.T) {
 	wantCode(t, err, codes.PermissionDenied)
 	_, err = client.FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}})
 	wantCode(t, err, codes.PermissionDenied)
+}
+
+func TestUnidentifiedCallerGetsOnlyAnExplanation(t *testing.T) {
+	f := start(t)
+	client := f.client("web")
+	must(client.FetchJWTSVID(f.ctx(), &workload.JWTSVIDRequest{Audience: []string{"test"}}))
+
+	c := f.only()
+	c.peer.Swap(nil).Close() // as if the handshake could not pin the process
+	_, err := must(client.FetchX509Bundles(f.ctx(), &workload.X509BundlesRequest{})).Recv()
+	wantCode(t, err, codes.Unavailable)
+	if !strings.Contains(err.Error(), "PID namespace") {
+		t.Errorf("error = %v, want it to name the likely cause", err)
+	}
+
+	<-c.closed // so that the client connects again
 }
 
 func TestRecognizeNoticesAnotherProgram(t *testing.T) {

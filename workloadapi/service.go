@@ -274,6 +274,9 @@ func (s *Server) begin(ctx context.Context, method string) (holder, error) {
 	if !ok {
 		return holder{}, fmt.Errorf("%w: cannot identify the calling process", identity.ErrUnauthenticated)
 	}
+	if err := c.requireIdentified(); err != nil {
+		return holder{}, err
+	}
 	return s.admit.hold(c, streams)
 }
 

@@ -102,6 +102,7 @@ type Server struct {
 	sdsWithoutHeader bool
 	sdsHeaderMissing func()
 	logRevoked       rate.Sometimes
+	logUnidentified  rate.Sometimes
 
 	listener *listener
 	grpc     *grpc.Server // of this socket and of the private ones
@@ -186,6 +187,7 @@ func New(c Config) (*Server, error) {
 	s.shared, s.wit = c.Shared, c.WIT
 	s.revoked, _ = c.Source.(revocation.Source)
 	s.logRevoked.First, s.logRevoked.Interval = 5, 10*time.Second
+	s.logUnidentified.Interval = time.Minute
 	_ = s.share() // Run tries again at once, and reports a failure
 	s.started = make(chan struct{})
 	s.stopping, s.stop = context.WithCancel(context.Background())
