@@ -92,6 +92,7 @@ type member struct {
 	closers   []io.Closer
 
 	quickRotation bool   // Options.QuickRotation
+	development   bool   // Options.Development
 	configPath    string // empty if c was not read from a file
 
 	// The simulation replaces these: see moveTo.
@@ -153,6 +154,10 @@ type Options struct {
 	Notifier *health.Notifier
 	// QuickRotation is for countersign dev; see authority.Rotating.Quick.
 	QuickRotation bool
+	// Development is for countersign dev. The member trusts its clock, and gives no advice for production.
+	Development bool
+	// Listen, if not nil, opens the member's TCP ports in place of net.Listen.
+	Listen func(network, address string) (net.Listener, error)
 }
 
 // Run runs a member until ctx ends or the member fails. A member whose state has diverged is closed and opened again,
@@ -176,6 +181,10 @@ func Run(ctx context.Context, c *config.Server, o Options) error {
 		m := current.Load()
 		m.version, m.level, m.tracer, m.quickRotation = o.Version, o.Level, o.Tracer, o.QuickRotation
 		m.configPath = memberfiles.ConfigPath(ctx)
+		m.development = o.Development
+		if o.Listen != nil {
+			m.bind = o.Listen
+		}
 		m.moveTo(simulated.MachineOf(ctx))
 		err := m.serve(ctx, o.Ready)
 		if !errors.Is(err, raft.ErrDiverged) || ctx.Err() != nil {

@@ -225,6 +225,7 @@ func (m *member) replicate(ctx context.Context) error {
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
 			Clock: clock.Source{
 				Seen: seen, Keep: m.data.SaveTime, Uptime: m.simulatedUptime, Recovered: m.data.RecoveryPending(),
+				Trusted: m.development,
 			},
 			Backup: m.saveRequested, BackupStored: m.backupStored, Degraded: m.degraded,
 		},
@@ -248,6 +249,7 @@ func (m *member) replicate(ctx context.Context) error {
 		Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
 		Checks:       m.checks(),
+		Development:  m.development,
 		OpenDatabase: m.openDatabase,
 		Probes:       m.probeSettings(),
 		Debug:        m.debug,

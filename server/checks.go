@@ -66,6 +66,9 @@ func (s *Server) declaredChecks() checks.List {
 	for _, c := range s.cfg.Checks {
 		all = append(all, checks.Adopt(c))
 	}
+	if s.cfg.Development {
+		all.DropNotices("members", "kek", "kek-here", "backups")
+	}
 	return all
 }
 

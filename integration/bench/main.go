@@ -148,6 +148,12 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 			failed = true
 		}
 	}
+	if b.only.MatchString(devStartKey) {
+		if err := b.devStart(ctx); err != nil {
+			b.fail([]group{{keys: []string{devStartKey}}}, err)
+			failed = true
+		}
+	}
 	failed = b.measureSPIRE(ctx) || failed // just before the first stage, which has the same rows
 	for _, s := range []struct {
 		yaml   string

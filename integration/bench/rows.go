@@ -32,6 +32,7 @@ func table() []*row {
 		{"entry-deleted", "From a deleted entry to the update on an open stream", "p50 20 ms, p99 100 ms", "p50 5 ms"},
 		{"first-svid", "A new pod's first SVID", "p50 10 ms, p99 50 ms", "p50 4 ms"},
 		{"agent-start", "Starting an agent with 5,000 identities", "2.5 s", "1 s"},
+		{devStartKey, "From starting `countersign dev` with a file to its command", "1 s", ""},
 		{"cached-x509", "Fetching a cached X.509-SVID", "p50 0.4 ms, 4 sig", "2 sig"},
 		{"cached-jwt", "Fetching a cached JWT-SVID", "", ""},
 

@@ -35,6 +35,8 @@ type Source struct {
 	Uptime func() time.Duration
 	// Recovered says that the cluster was recovered from this member, and has begun no epoch since.
 	Recovered bool
+	// Trusted accepts whatever the clock shows. It is for countersign dev, which is routinely off or paused for days.
+	Trusted bool
 }
 
 // timekeeper checks this member's clock against its uptime: the clock must equal its earlier reading plus the elapsed
@@ -43,6 +45,8 @@ type timekeeper struct {
 	now    func() time.Time
 	uptime func() time.Duration
 	keep   func(time.Time) error
+
+	trusted bool // Source.Trusted
 
 	begun   time.Time     // by the clock of that moment
 	started time.Duration // uptime
@@ -76,12 +80,12 @@ func newTimekeeper(c Source, now func() time.Time) *timekeeper {
 	wall := func() time.Time { return now().Round(0) }
 	k := &timekeeper{
 		now: wall, begun: wall(), uptime: c.Uptime, keep: c.Keep, right: c.Seen, spare: longestOff,
-		seen: map[string]time.Duration{}, asking: make(chan struct{}, 1),
+		seen: map[string]time.Duration{}, asking: make(chan struct{}, 1), trusted: c.Trusted,
 	}
 	if k.uptime == nil {
 		k.uptime = kernelUptime(time.Now())
 	}
-	if k.right.IsZero() {
+	if k.right.IsZero() || k.trusted {
 		k.right = k.begun
 	}
 	k.at = k.uptime()
@@ -120,6 +124,9 @@ func kernelUptime(start time.Time) func() time.Duration {
 // adds up to a doubt.
 func (k *timekeeper) checkDrift() (now time.Time, doubt bool) {
 	now, up := k.now(), k.uptime()
+	if k.trusted {
+		k.right, k.at = now, up
+	}
 	off := now.Sub(k.right) - (up - k.at)
 	if (off - k.off).Abs() > Tolerance {
 		k.even = up

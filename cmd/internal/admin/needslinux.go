@@ -18,7 +18,7 @@ import (
 
 // This file replaces the commands that run a member or use its files, so that other systems do not link the member.
 
-func devCommand() *cobra.Command              { return cli.NeedsLinux("dev") }
+func devCommand(*admin) *cobra.Command        { return cli.NeedsLinux("dev") }
 func initCommand() *cobra.Command             { return cli.NeedsLinux("init") }
 func serverRun() *cobra.Command               { return cli.NeedsLinux("run") }
 func controllerCommand(*admin) *cobra.Command { return cli.NeedsLinux("controller") }

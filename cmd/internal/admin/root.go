@@ -41,7 +41,7 @@ To get your first SVID, run "countersign dev", and then "countersign-agent fetch
 			root.AddCommand(c)
 		}
 	}
-	group("Install and run", devCommand(), initCommand(), serverCommand(a), controllerCommand(a),
+	group("Install and run", devCommand(a), initCommand(), serverCommand(a), controllerCommand(a),
 		installCommand(version), uninstallCommand(),
 		cli.ConfigCommand(root.Name(), config.DefaultServerFile, func(path string) (*configcheck.Report, error) {
 			return configcheck.Either(path, kubesettings.Check)

@@ -27,7 +27,8 @@ var narrowingFlags = []string{
 
 // refuseEmpty fails for an empty value, as of an unset variable, that would widen what a command does.
 func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) (err error) {
-	if i := slices.Index(args, ""); i >= 0 && cmd.Name() != "exec" { // which passes them on to a program
+	passesOn := strings.Contains(cmd.Use, "-- COMMAND") // the arguments are another program's
+	if i := slices.Index(args, ""); i >= 0 && !passesOn {
 		// An empty name that is required is looked up, and is not found.
 		optional := check(cmd, slices.Delete(slices.Clone(args), i, i+1)) == nil
 		if optional || strings.Contains(cmd.Use, "PREFIX") {

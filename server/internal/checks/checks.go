@@ -95,6 +95,23 @@ func hideAgents(f *adminv1.Finding) {
 // List holds checks in the order in which they run.
 type List []Check
 
+// DropNotices makes the named checks report only warnings and errors.
+func (l List) DropNotices(names ...string) {
+	for _, c := range l {
+		if !slices.Contains(names, c.name) {
+			continue
+		}
+		for i, p := range c.parts {
+			c.parts[i].run = func(ctx context.Context, x *checkup.Report) {
+				p.run(ctx, x)
+				x.Findings = slices.DeleteFunc(x.Findings, func(f *adminv1.Finding) bool {
+					return f.Check == c.name && f.Severity == checkup.Notice
+				})
+			}
+		}
+	}
+}
+
 // Runnable converts the checks to the type that the released services take.
 func (l List) Runnable() (all []checkup.Check) {
 	for _, c := range l {

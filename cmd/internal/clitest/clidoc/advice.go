@@ -135,6 +135,8 @@ func judgeCall(cmd *cobra.Command, rest []string, line string, pasted bool) (fau
 		switch {
 		case word == "--help", word == "--%s":
 			return ""
+		case word == "--" && strings.Contains(cmd.Use, "-- COMMAND"): // the rest is another program's
+			return ""
 		case word == "--": // it only ends the flags
 		case len(word) > 1 && word[0] == '-':
 			name, _, hasValue := strings.Cut(strings.Trim(word, `-"`), "=")

@@ -13,6 +13,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor"
@@ -46,6 +47,10 @@ type Options struct {
 	ProbeKernel func(*slog.Logger) uint32
 	// Ready, if not nil, is called once the Workload API socket is open.
 	Ready func()
+	// Connected, if not nil, is called once the agent also has the current state of a member.
+	Connected func()
+	// Listen, if not nil, opens the health port in place of net.Listen.
+	Listen func(network, address string) (net.Listener, error)
 	// Notifier, if not nil, tells the service manager what /ready says.
 	Notifier *health.Notifier
 	// Settings, if not nil, lets countersign-agent debug reach the agent.
@@ -112,7 +117,10 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	authz := envoy.RegisterAuthz(api, completeRelay(a.Relay()), o.Log)
 	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, reportingDirectory{directory, a.Relay()})
-	healthPort, err := net.Listen("tcp", c.Health)
+	if o.Listen == nil {
+		o.Listen = net.Listen
+	}
+	healthPort, err := o.Listen("tcp", c.Health)
 	if err != nil {
 		return fmt.Errorf("cannot listen on the health address %s (%w). Stop the process that uses the port, or "+
 			"change the setting \"health\"",
@@ -181,7 +189,21 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	if o.Ready != nil {
 		o.Ready()
 	}
+	if o.Connected != nil {
+		g.Go(func() error { whenConnected(ctx, a, o.Connected); return nil })
+	}
 	return g.Wait()
+}
+
+// whenConnected calls f at the agent's first session, which begins after the member's first push has been applied.
+func whenConnected(ctx context.Context, a *agent.Agent, f func()) {
+	ctx, done := context.WithCancel(ctx)
+	defer done()
+
+	a.WithMembers(ctx, func(error) {}, func(context.Context, grpc.ClientConnInterface) {
+		done()
+		f()
+	})
 }
 
 // volumeSource traces the first issuance for a pod's volume, which the kubelet causes before the pod can call.

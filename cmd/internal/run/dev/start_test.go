@@ -128,9 +128,17 @@ func TestHealthyFirstStartLogsNoWarning(t *testing.T) {
 	}
 }
 
-// The tutorial ends with such a rotation. Its other steps cause only notices.
+// The tutorial ends with such a rotation. Neither it nor the agent of an earlier start may cause a finding.
 func TestCheckPassesAfterATaintingRotation(t *testing.T) {
 	n := newInstallation(t)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	earlier := &Domain{
+		Dir: n.dir, Listen: anyPort, Health: anyPort, AgentHealth: anyPort, Version: "dev",
+		Ready: func(_, _, _ string) { stop() },
+	}
+	n.must(earlier.Run(ctx, slog.New(slog.DiscardHandler)))
+
 	conn := n.startDev()
 	trust, soon := adminv1.NewTrustClient(conn), durationpb.New(time.Second)
 	n.until(func() error { // the cluster may still be raising its level
@@ -151,7 +159,8 @@ func TestCheckPassesAfterATaintingRotation(t *testing.T) {
 		if err := r.AskMember(t.Context(), conn); err != nil {
 			return err
 		}
-		if r.SortAndFilter([]string{"disk"}); r.Verdict() != nil {
+		r.SortAndFilter([]string{"disk"})
+		if len(r.Findings) > 0 {
 			return fmt.Errorf("check finds %v", r.Findings)
 		}
 		return nil
