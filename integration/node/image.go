@@ -63,6 +63,8 @@ func (i Image) Write(w io.Writer) error {
 			"Entrypoint": i.Entrypoint, "User": i.User, "Env": []string{"PATH=/"}, "StopSignal": i.StopSignal,
 		},
 		"rootfs": map[string]any{"type": "layers", "diff_ids": []string{l.Digest}},
+		// Podman builds on an image only if its history lists every layer.
+		"history": []map[string]any{{"created": time.Unix(0, 0).UTC()}},
 	})
 	manifest := object(oci+"manifest.v1+json", map[string]any{
 		"schemaVersion": 2, "mediaType": oci + "manifest.v1+json", "config": config, "layers": []descriptor{l},

@@ -48,6 +48,7 @@ func ManualDuties() []Duty {
 		of("TestCloudInstances", "docs/previews/instances-and-tpms.md", "", "#Cloud instances"),
 		of("TestTPM", "docs/previews/instances-and-tpms.md", "", "#TPM"),
 		of("TestPodman", "docs/identities/machines.md", "", "#Set it up"),
+		of("TestCompose", "docs/start/develop.md", "", "#Use Compose"),
 		of("TestApplyManual", "docs/admin/apply.md", "", "countersign"),
 		of("TestMigrateFromSPIRE", "docs/migrate/from-spire.md", "", "countersign", "spire-server", "mkdir", "rm"),
 		of("TestProviderManual", "docs/identities/ci-jobs.md", "", "countersign"),
