@@ -62,7 +62,7 @@ func (e composeEngine) soon(line string) {
 			return
 		}
 		if time.Now().After(end) {
-			e.T.Fatalf("%s: %v", line, err)
+			e.T.Fatalf("%s still fails with %v, want it to succeed", line, err)
 		}
 	}
 }
