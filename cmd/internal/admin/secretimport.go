@@ -34,7 +34,8 @@ output alone needs --name. Each path becomes one secret, whose value is the JSON
 its expiry, unless --ttl is sooner. Warnings name what is not kept, such as labels and custom_metadata.
 
 The whole file is checked before anything is written. Secrets that exist are kept, so an import that was interrupted
-can be repeated. --overwrite reads them, which is audited, and adds a version to those that differ.`,
+can be repeated. --overwrite reads them, which is audited, and adds a version to those that differ. --ttl never extends
+the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 		Example: `  kubectl get secrets -n shop -o yaml | countersign secret import -f - --prefix prod/ --dry-run
   vault kv get -format=json secret/shop/db | countersign secret import -f - --name shop/db
   countersign secret import -f export.json --overwrite --ttl 720h`,
@@ -78,6 +79,12 @@ can be repeated. --overwrite reads them, which is audited, and adds a version to
 				if err != nil {
 					return err
 				}
+
+				// These notes do not count for --strict, or it would stop every repetition of an import.
+				for _, note := range earlyExpiryNotes(steps, ttl) {
+					cli.Messagef(cmd.ErrOrStderr(), "note: %s", note)
+					file.Notes = append(file.Notes, note)
+				}
 				return a.printImport(cmd, steps, file, dry)
 			})
 		},
@@ -107,6 +114,20 @@ func lostAlertWarnings(steps []secretimport.Step) (warnings []string) {
 		}
 	}
 	return warnings
+}
+
+func earlyExpiryNotes(steps []secretimport.Step, ttl time.Duration) (notes []string) {
+	for _, s := range steps {
+		if s.ExpiresEarly(ttl) {
+			notes = append(notes, fmt.Sprintf("%s keeps its expiry of %s, which is earlier than --ttl",
+				s.Name, s.Expires.UTC().Format(time.RFC3339)))
+		}
+	}
+	if len(notes) > 0 {
+		notes = append(notes, "an import does not extend an expiry. To renew a secret, store its value again with "+
+			`"countersign secret put NAME --ttl DURATION"`)
+	}
+	return notes
 }
 
 func readExport(cmd *cobra.Command, name string, opts secretfile.Options) (*secretfile.File, error) {

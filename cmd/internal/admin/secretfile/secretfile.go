@@ -1,8 +1,8 @@
 // Package secretfile reads the files that "countersign secret import" takes: Kubernetes Secret manifests, and exports
 // of Vault's KV version 2.
 //
-// Its messages give a line, and quote only names that have passed their check. They never pass on a decoder's error or
-// an invalid key, because a value with a stray quote or colon ends up in both.
+// Its messages give a line and the secret's path. They never pass on a decoder's error or a manifest's invalid key,
+// because a value with a stray quote or colon ends up in both.
 package secretfile
 
 import (
@@ -130,11 +130,12 @@ func (p *parser) name(n *yaml.Node, path string) (string, bool) {
 	name := p.Prefix + path
 	switch {
 	case secret.CheckName(name) != nil:
-		p.bad(n, "the resulting secret name is invalid. Use at most %d ASCII letters, digits, \".\", \"_\" and "+
-			"\"-\", with single slashes between segments, and no segment \".\" or \"..\"", secret.MaxNameBytes)
+		p.bad(n, "%+.300q: the resulting secret name is invalid. Rename or remove this secret. Use at most %d ASCII "+
+			"letters, digits, \".\", \"_\" and \"-\", with single slashes between segments, and no segment \".\" or "+
+			"\"..\"", path, secret.MaxNameBytes)
 	case secret.Reserved(name):
-		p.bad(n, "secret names under %s and %s are reserved. Use --prefix to import them elsewhere",
-			secret.DatabasePrefix, secret.TransitPrefix)
+		p.bad(n, "%s: secret names under %s and %s are reserved. Use --prefix to import them elsewhere",
+			name, secret.DatabasePrefix, secret.TransitPrefix)
 	default:
 		return name, true
 	}

@@ -103,9 +103,9 @@ var badFiles = map[string]string{
 	`{"a": {"k": "s3cret", "k": 1}}`:   "duplicate key",
 	`{"a": {}} {"a": {"k": "s3cret"}}`: "also on line 1",
 	`{"k": "s3cret"}`:                  "expected the output of",
-	`{"../s3cret": {}}`:                "name is invalid",
-	`{"p\u0430y": {}}`:                 "name is invalid",
-	`{"transit/a": {}}`:                "reserved",
+	`{"a/b@c": {"k": "s3cret"}}`:       `"a/b@c": the resulting secret name is invalid`,
+	`{"p\u0430y": {}}`:                 `"p\u0430y": the resulting secret name is invalid`,
+	`{"transit/a": {}}`:                "transit/a: secret names under database/ and transit/ are reserved",
 	strings.Repeat("[", 200):           "too deeply",
 
 	head + "stringData: {k: " + strings.Repeat("s3cret", 11000) + "}": "the limit is 65536",

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"go.yaml.in/yaml/v3"
+
+	"countersign.io/countersign/identity"
 )
 
 // export reads one answer of Vault, or an object that maps paths to answers or to their data.
@@ -53,12 +55,12 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 			"its fields. For a single secret, write {\"PATH\": {...}}")
 		return
 	}
-	name, ok := p.name(at, path)
-	if !ok {
+	if isNull(data) { // before the name is checked, because Vault still lists a secret that was deleted for its name
+		p.skip(at, identity.Printable(p.Prefix+path), "its version is deleted or destroyed in Vault")
 		return
 	}
-	if isNull(data) {
-		p.skip(at, name, "its version is deleted or destroyed in Vault")
+	name, ok := p.name(at, path)
+	if !ok {
 		return
 	}
 	var expires time.Time

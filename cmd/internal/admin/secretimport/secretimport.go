@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/cmd/internal/admin/client"
@@ -45,7 +46,7 @@ type Step struct {
 	Name   string `json:"name"`
 	Action string `json:"action"`
 	Bytes  int    `json:"bytes"`
-	// Expires is the expiry that the file or the TTL gives. It is zero if there is none, or if the secret is kept.
+	// Expires is the secret's expiry after the import. It is zero if there is none.
 	Expires time.Time `json:"expires_at,omitzero"`
 
 	value []byte
@@ -66,6 +67,13 @@ func (s Step) lifetime() time.Duration {
 // InheritsShortLife reports whether the step writes a version whose expiry in the file is too near for an alert.
 func (s Step) InheritsShortLife() bool {
 	return s.writes() && s.ttl == 0 && secretexpiry.LosesAlert(s.lifetime())
+}
+
+// ExpiresEarly reports whether the import leaves the secret with less than the TTL, because the stored version stays or
+// the file has an earlier expiry.
+func (s Step) ExpiresEarly(ttl time.Duration) bool {
+	getsTTL := s.writes() && s.ttl > 0
+	return ttl > 0 && !getsTTL && !s.Expires.IsZero() && time.Until(s.Expires) < ttl-expiryTolerance
 }
 
 // changesExpiry reports whether the stored secret needs a new version even if it has the right value. A TTL is only an
@@ -127,7 +135,7 @@ func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replac
 			st.Action = Create
 			total++
 		case !replace:
-			st.Action, st.Expires = Keep, time.Time{}
+			st.Action = Keep
 		case old.Expired, st.changesExpiry(old):
 			st.Action = Overwrite
 		default:
@@ -140,6 +148,9 @@ func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replac
 				st.Action = Unchanged
 			}
 			clear(got.Value)
+		}
+		if !st.writes() {
+			st.Expires = api.TimeFromWire(old.ExpiresAt)
 		}
 		steps = append(steps, st)
 	}
