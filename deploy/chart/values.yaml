@@ -130,6 +130,18 @@ expose:
     loadBalancerSourceRanges: []
     annotations: {}
     from: []
+  vaultAPI:
+    # the Service countersign-vault-external, for Vault's clients outside this cluster; needs vaultAPI.tlsSecret
+    enabled: false
+    # the port in the clients' VAULT_ADDR
+    port: 8200
+    # these six as for members
+    type: LoadBalancer
+    nodePort: 0
+    externalTrafficPolicy: Cluster
+    loadBalancerSourceRanges: []
+    annotations: {}
+    from: []
 
 # For a cluster without members: an account with which they watch its pods. "countersign kube join" sets this.
 joined: false
@@ -168,6 +180,13 @@ acme:
   # of that Service: ClusterIP, NodePort or LoadBalancer; its port is 443
   serviceType: ClusterIP
   # who reaches it: NetworkPolicyPeers; [] is everybody
+  from: []
+
+# The port for Vault's clients (docs/secrets/vault-api.md). Its other settings go under members.config.vault_api.
+vaultAPI:
+  # Secret whose items "tls.crt" and "tls.key" are for the name that clients dial. It opens port 8200, and the Service countersign-vault; empty: closed
+  tlsSecret: ""
+  # who reaches the port: NetworkPolicyPeers; [] is every pod of this cluster
   from: []
 
 # Whether the members follow the resources WorkloadIdentity, Intention, FederatedTrustDomain and KubeCluster.
@@ -391,7 +410,7 @@ networkPolicy:
   # who reaches the members' port 8443 beside members and agents: NetworkPolicyPeers. The default is every pod of this cluster, for
   # agentless pods and sidecars; [] is nobody.
   clients: [{namespaceSelector: {}}]
-  # more ingress rules of the members, such as for vault_api.listen
+  # more ingress rules of the members
   extraIngress: []
 
 # Rights to the SecurityContextConstraints that the pods need on OpenShift. Helm finds out by itself where it is one.

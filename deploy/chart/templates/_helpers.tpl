@@ -109,6 +109,14 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- $url := .Values.acme.url | default (printf "https://countersign-acme.%s.svc" (include "countersign.namespace" .)) -}}
 {{- $conf = set $conf "acme_server" (dict "listen" ":9443" "url" $url) -}}
 {{- end -}}
+{{- if (.Values.vaultAPI).tlsSecret -}}
+{{- range $setting, $_ := pick ((.Values.members.config).vault_api | default dict) "listen" "cert_file" "key_file" -}}
+{{- fail (printf "vaultAPI.tlsSecret and members.config.vault_api.%s are both set. Remove one of them" $setting) -}}
+{{- end -}}
+{{- $conf = set $conf "vault_api" (dict "listen" ":8200" "cert_file" "/etc/countersign-vault-api/tls.crt" "key_file" "/etc/countersign-vault-api/tls.key") -}}
+{{- else if ((.Values.expose).vaultAPI).enabled -}}
+{{- fail "expose.vaultAPI needs vaultAPI.tlsSecret. Set it to a TLS Secret for the name that Vault's clients dial" -}}
+{{- end -}}
 {{- if ((.Values.expose).federation).enabled -}}
 {{- $conf = set $conf "public" (include "countersign.public" . | fromYaml) -}}
 {{- end -}}

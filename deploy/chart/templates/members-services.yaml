@@ -58,6 +58,21 @@ spec:
     {{- end }}
 {{- end }}
 {{- end }}
+{{- if (.Values.vaultAPI).tlsSecret }}
+---
+# For Vault's clients. Any member serves any request.
+{{ include "countersign.exposed" (dict "root" $ "of" (dict "type" "ClusterIP") "name" "countersign-vault") }}
+  ports:
+    - {name: https, port: 8200, targetPort: vault-api}
+{{- end }}
+{{- with (.Values.expose).vaultAPI }}
+{{- if .enabled }}
+---
+{{ include "countersign.exposed" (dict "root" $ "of" . "name" "countersign-vault-external") }}
+  ports:
+    - {name: https, port: {{ .port | default 8200 }}, targetPort: vault-api{{ with .nodePort }}, nodePort: {{ . }}{{ end }}}
+{{- end }}
+{{- end }}
 {{- if (.Values.acme).enabled }}
 ---
 # For ACME clients. Any member serves any request.

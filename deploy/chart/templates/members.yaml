@@ -70,6 +70,9 @@ metadata:
             {{- if (.Values.acme).enabled }}
             - {name: acme, containerPort: 9443}
             {{- end }}
+            {{- if (.Values.vaultAPI).tlsSecret }}
+            - {name: vault-api, containerPort: 8200}
+            {{- end }}
             {{- if include "countersign.webhook.on" . }}
             - {name: webhook, containerPort: {{ include "countersign.webhook.port" . }}}
             {{- end }}
@@ -115,6 +118,9 @@ metadata:
             {{- if include "countersign.traces.sources" . }}
             - {name: traces, mountPath: /etc/countersign-traces, readOnly: true}
             {{- end }}
+            {{- if (.Values.vaultAPI).tlsSecret }}
+            - {name: vault-api-tls, mountPath: /etc/countersign-vault-api, readOnly: true}
+            {{- end }}
             {{- with .Values.members.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -147,6 +153,10 @@ metadata:
           projected:
             defaultMode: 0440
             sources: {{- trim . | nindent 14 }}
+        {{- end }}
+        {{- with (.Values.vaultAPI).tlsSecret }}
+        - name: vault-api-tls
+          secret: {secretName: {{ quote . }}, defaultMode: 0400, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
         {{- end }}
         {{- with .Values.members.volumes }}
         {{- toYaml . | nindent 8 }}

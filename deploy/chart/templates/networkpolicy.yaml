@@ -57,6 +57,16 @@ spec:
       from: {{- toYaml . | nindent 8 }}
       {{- end }}
     {{- end }}
+    {{- if (.Values.vaultAPI).tlsSecret }}
+    - ports: [{port: 8200, protocol: TCP}]
+      from: {{- .Values.vaultAPI.from | default (list (dict "namespaceSelector" dict)) | toYaml | nindent 8 }}
+    {{- end }}
+    {{- if ((.Values.expose).vaultAPI).enabled }}
+    - ports: [{port: 8200, protocol: TCP}]
+      {{- with .Values.expose.vaultAPI.from }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
     {{- with .Values.networkPolicy.extraIngress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
