@@ -32,8 +32,8 @@ out and listed on standard error. The rest is still printed, and the exit code i
 changes nothing. See docs/migrate/import.md.`
 
 func importCommand() *cobra.Command {
-	cmd := &cobra.Command{Use: "import", Short: "Translate the files of SPIRE or Consul"}
-	cmd.AddCommand(importSPIRE(), importConsul())
+	cmd := &cobra.Command{Use: "import", Short: "Translate the files of SPIRE, Consul or Vault"}
+	cmd.AddCommand(importSPIRE(), importConsul(), importVault())
 	return cmd
 }
 

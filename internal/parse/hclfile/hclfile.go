@@ -38,7 +38,11 @@ func ParseUnique(data []byte) (Block, error) {
 	return top, err
 }
 
+// ParseKeepingCase is like Parse, for a file whose keys are data, such as the paths in a policy of Vault.
+func ParseKeepingCase(data []byte) (Block, error) { return (&reader{keepCase: true}).parse(data) }
+
 type reader struct {
+	keepCase bool
 	repeated string // a key whose value was replaced
 }
 
@@ -124,7 +128,9 @@ func (r *reader) blockOf(list *ast.ObjectList) Block {
 }
 
 func (r *reader) add(b Block, key string, v any) {
-	key = strings.ToLower(key) // as HCL matches keys
+	if !r.keepCase {
+		key = strings.ToLower(key) // as HCL matches keys
+	}
 	before, wasList := b[key].([]any)
 	if _, set := b[key]; set && !wasList {
 		r.repeated = key

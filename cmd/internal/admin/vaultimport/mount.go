@@ -1,0 +1,118 @@
+package vaultimport
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/secret"
+)
+
+// mount is a KV engine of version 2 whose secrets have been imported.
+type mount struct {
+	path   string // in Vault, with its final slash
+	prefix string // of the secrets' names in Countersign; empty if they have none
+	names  tree
+}
+
+// tree maps each directory to the names and directories in it. All are relative to the mount, whose own name is empty.
+type tree map[string]map[string]bool
+
+func (t tree) add(name string) {
+	for name != "" {
+		parent := name[:strings.LastIndex(strings.TrimSuffix(name, "/"), "/")+1]
+		if t[parent] == nil {
+			t[parent] = map[string]bool{}
+		}
+		t[parent][name] = true
+		name = parent
+	}
+}
+
+// usable reports whether a policy may be written for a name or directory. A policy under a reserved prefix would give
+// out database logins, and one on "/" would cover secrets that never were in Vault.
+func (m *mount) usable(name string) bool {
+	prefix := m.prefix + name
+	return prefix != secret.Root && secret.CheckPrefix(prefix) == nil && !secret.Reserved(prefix)
+}
+
+// children returns what a directory contains, and what the rules name in it, although that may not exist yet.
+func (m *mount) children(base, directory string, deciding acl) []string {
+	children := slices.Collect(maps.Keys(m.names[directory]))
+	for _, v := range deciding {
+		if !v.allowed || v.wildcardIn(base+directory) {
+			continue
+		}
+		rest := v.segments[strings.Count(base+directory, "/"):]
+		if len(rest) > 1 {
+			children = append(children, directory+rest[0]+"/")
+		} else if rest[0] != "" {
+			children = append(children, directory+rest[0])
+		}
+	}
+
+	slices.Sort(children)
+	return slices.DeleteFunc(slices.Compact(children), func(name string) bool { return !m.usable(name) })
+}
+
+// access is the translation of one token's rules.
+type access struct {
+	read, list []string // prefixes and names in Countersign
+	expanded   []string // the paths of rules that were expanded over the exported names
+	unlisted   []string // directories in Vault that the token may list, and its workload no longer can
+}
+
+// addReads finds the widest prefixes at or below a directory in which Vault allows reading every name, including
+// names that do not exist yet. Elsewhere, it adds single secrets.
+func (to *access) addReads(m *mount, a acl, directory string) {
+	base := m.path + "data/"
+	deciding, allowsAll := a.below(base + directory)
+	if allowsAll && m.usable(directory) {
+		to.read = append(to.read, m.prefix+directory)
+		return
+	}
+	if !slices.ContainsFunc(deciding, func(v verdict) bool { return v.allowed }) {
+		return
+	}
+
+	to.noteExpanded(deciding, base+directory)
+	for _, child := range m.children(base, directory, deciding) {
+		if strings.HasSuffix(child, "/") {
+			to.addReads(m, deciding, child)
+		} else if v, _ := deciding.decide(base + child); v.allowed {
+			to.read = append(to.read, m.prefix+child)
+		}
+	}
+}
+
+// addLists is like addReads. Our capability list includes all subdirectories, so Vault must allow those too.
+func (to *access) addLists(m *mount, a acl, directory string) {
+	base := m.path + "metadata/"
+	deciding, allowsAll := a.below(base + directory)
+	surely, possibly := a.lists(base + directory)
+	if surely && allowsAll && m.usable(directory) {
+		to.list = append(to.list, m.prefix+directory)
+		return
+	}
+	if possibly {
+		to.unlisted = append(to.unlisted, m.path+directory)
+	}
+	if !slices.ContainsFunc(deciding, func(v verdict) bool { return v.allowed }) {
+		return
+	}
+
+	to.noteExpanded(deciding, base+directory)
+	for _, child := range m.children(base, directory, deciding) {
+		if strings.HasSuffix(child, "/") {
+			to.addLists(m, deciding, child)
+		}
+	}
+}
+
+func (to *access) noteExpanded(deciding acl, directory string) {
+	for _, v := range deciding {
+		if v.allowed && v.wildcardIn(directory) && !slices.Contains(to.expanded, v.text) {
+			to.expanded = append(to.expanded, v.text)
+		}
+	}
+}
