@@ -15,28 +15,40 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
+// blockAfter returns the first fenced block after some words in a page of the manual.
+func blockAfter(t *testing.T, page, words string) string {
+	t.Helper()
+	fenced := regexp.MustCompile("(?s)" + regexp.QuoteMeta(words) + ".*?```\\w+\n(.*?)```")
+	block := fenced.FindStringSubmatch(harness.TextOf(t, "../docs/"+page))
+	if block == nil {
+		t.Fatalf("%s has no block after %q", page, words)
+	}
+	return block[1]
+}
+
+// adminEnv is the environment of Vault's administrator.
+func (v *realVault) adminEnv() []string {
+	return []string{
+		"PATH=" + strings.Join([]string{
+			harness.Bin, cluster.Tool("vault/bin"), cluster.Tool("kubernetes/bin"), os.Getenv("PATH"),
+		}, ":"),
+		"HOME=" + v.dir, "VAULT_ADDR=https://" + v.address, "VAULT_CACERT=" + v.caFile,
+		"VAULT_TOKEN=" + harness.TextOf(v.t, v.token),
+	}
+}
+
+// runWithPolicy runs a script with a token that has only this policy.
+func (v *realVault) runWithPolicy(policy, script string) ([]byte, error) {
+	v.do(http.MethodPut, "sys/policies/acl/export", map[string]any{"policy": policy}, nil)
+	cmd := exec.CommandContext(v.t.Context(), "bash", "-c",
+		"VAULT_TOKEN=$(vault token create -policy export -field token)\n"+script)
+	cmd.Env, cmd.Stderr = v.adminEnv(), v.t.Output()
+	return cmd.Output()
+}
+
 // exportByTheManual runs the script of the guide to secrets.
 func (v *realVault) exportByTheManual(policy string) ([]byte, error) {
-	page, err := os.ReadFile("../docs/secrets/secrets.md")
-	script := regexp.MustCompile("(?s)`export.sh`.*?```shell\n(.*?)```").FindSubmatch(page)
-	if script == nil {
-		v.t.Fatalf("the guide has no export script (%v)", err)
-	}
-
-	v.do(http.MethodPut, "sys/policies/acl/export", map[string]any{"policy": policy}, nil)
-	token, err := os.ReadFile(v.token)
-	if err != nil {
-		v.t.Fatal(err)
-	}
-
-	cmd := exec.CommandContext(v.t.Context(), "bash", "-c",
-		"VAULT_TOKEN=$(vault token create -policy export -field token)\n"+string(script[1]))
-	cmd.Env = []string{
-		"PATH=" + cluster.Tool("vault/bin") + ":" + os.Getenv("PATH"), "HOME=" + v.dir,
-		"VAULT_ADDR=https://" + v.address, "VAULT_CACERT=" + v.caFile, "VAULT_TOKEN=" + string(token),
-	}
-	cmd.Stderr = v.t.Output()
-	return cmd.Output()
+	return v.runWithPolicy(policy, blockAfter(v.t, "secrets/secrets.md", "`export.sh`"))
 }
 
 func TestVaultExport(t *testing.T) {
