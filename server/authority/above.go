@@ -6,7 +6,6 @@ import (
 	"context"
 	"crypto/x509"
 	"encoding/hex"
-	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -162,32 +161,4 @@ func (u *upstreamLoop) publishing(now time.Time) bool {
 		since := u.upstream.publishedAt(k.ID)
 		return !since.After(now) && now.Sub(since) < needed
 	})
-}
-
-// followEnd begins a rotation when the authority above that signed ours ends. followTaint handles a taint.
-func (u *upstreamLoop) followEnd(ctx context.Context, active *identity.Authority, now time.Time) error {
-	u.mu.Lock()
-	above := u.latest
-	u.mu.Unlock()
-	if above == nil || len(above.Ending) == 0 || active == nil || !u.rotates() || u.rotating(identity.AuthorityX509) ||
-		u.cfg.Clock.Steady().Before(u.retryAt) {
-		return nil
-	}
-	parent := parentOf(active)
-	if !slices.ContainsFunc(above.Ending, func(e identity.Ending) bool { return e.ID == parent }) {
-		return nil
-	}
-	r := identity.Rotation{
-		Kind: identity.AuthorityX509, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now,
-		AckDeadline: defaultAckDeadline,
-		Why:         "the authority above it, " + parent + ", ends",
-	}
-	if _, err := u.putRotation(ctx, r, 0); err != nil {
-		return fmt.Errorf("the upstream cluster is replacing its authority, but this cluster cannot start its own "+
-			"rotation: %w", err)
-	}
-	// Back off, in case the same signer also signs the next authority.
-	u.earlyRenewals++
-	u.retryAt = u.cfg.Clock.Steady().Add(min(upstreamRetryFirst<<min(u.earlyRenewals, 12), earlyRenewalMax))
-	return nil
 }

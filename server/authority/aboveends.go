@@ -1,11 +1,8 @@
 package authority
 
 import (
-	"context"
 	"crypto/x509"
-	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -126,8 +123,8 @@ func (s *Service) UpstreamEnds() time.Time {
 
 // rootWithdrawn reports whether a company's CA has withdrawn the root of an authority since that was prepared. Such an
 // authority must never sign, because its root was a mistake, came from a member with old files, or was stolen. Roots
-// that were stored before the authority prove nothing, since a signature can arrive ahead of its root. followLoss does
-// the same below an upstream cluster.
+// that were stored before the authority prove nothing, since a signature can arrive ahead of its root. Below an
+// upstream cluster, belowLostRoots decides instead.
 func (s *Service) rootWithdrawn(prepared *identity.Authority) bool {
 	above := s.upstreamBundle()
 	return len(prepared.Roots) > 0 && above.Revision > prepared.Revision && !s.belowCluster() &&
@@ -162,89 +159,4 @@ func onGivenUp(all []identity.Authority, vouched [][]byte, now time.Time) []iden
 		}
 	}
 	return out
-}
-
-// endGivenUp revokes the authorities that keep a withdrawn root in the bundle, once they are unused.
-func (u *upstreamLoop) endGivenUp(ctx context.Context) error {
-	u.mu.Lock()
-	vouched := u.latest
-	u.mu.Unlock()
-	if vouched == nil || !u.rotates() || u.cfg.Rotating.Manual || u.rotating(identity.AuthorityX509) {
-		return nil
-	}
-	given := onGivenUp(u.cfg.State.Authorities(), vouched.X509, u.cfg.Now())
-	now := u.cfg.Clock.Steady()
-	maps.DeleteFunc(u.givenUpAt, func(id string, _ time.Time) bool {
-		return !slices.ContainsFunc(given, func(a identity.Authority) bool { return a.ID == id })
-	})
-	var errs []error
-	for _, a := range given {
-		at, known := u.givenUpAt[a.ID]
-		if !known {
-			u.givenUpAt[a.ID] = now.Add(givenUpWait)
-		}
-		if !known || now.Before(at) {
-			continue
-		}
-		if err := u.endUnused(ctx, &a); err != nil { // it stays due, so the failure lasts until a step succeeds
-			errs = append(errs,
-				fmt.Errorf("cannot revoke the old authority %s after the upstream CA withdrew its root (%w). It is "+
-					"retried automatically", a.ID, err))
-			continue
-		}
-		u.givenUpAt[a.ID] = now.Add(givenUpPoll)
-	}
-	return errors.Join(errs...)
-}
-
-// endBelowRetired revokes the unused authorities that renewals have left below an authority which the upstream cluster
-// has retired. That cluster's rotation waits for them, and the rotation of followEnd replaces only the active one.
-// It also revokes the tainted authorities that followLoss leaves when the upstream cluster drops two roots in a row,
-// and those that followHurry leaves.
-func (u *upstreamLoop) endBelowRetired(ctx context.Context) error {
-	above, _ := u.upstream.lastBundle()
-	if above == nil || !u.rotates() {
-		return nil
-	}
-	u.mu.Lock()
-	lost := u.lost
-	u.mu.Unlock()
-	var errs []error
-	for _, a := range u.cfg.State.Authorities() {
-		hurried := u.taintAboveOf(&a, above.Ending, above.RoutineKeys...).hurried
-		abandoned := a.State == identity.AuthorityTainted && (hurried || slices.Contains(lost, a.ID))
-		if a.Kind != identity.AuthorityX509 || (a.State != identity.AuthorityRetiring && !abandoned) {
-			continue
-		}
-		if r, _ := u.rotation(a.Kind); u.rotating(a.Kind) && (r.Compromised || !u.isLeftOver(a.Kind, a.ID)) {
-			continue // the rotation decides, and may have to taint it first
-		}
-		parent := parentOf(&a)
-		retired := func(e identity.Ending) bool { return e.ID == parent && !e.Tainted }
-		if !abandoned && !slices.ContainsFunc(above.Ending, retired) {
-			continue
-		}
-		if err := u.endUnused(ctx, &a); err != nil {
-			errs = append(errs, fmt.Errorf("cannot revoke the old authority %s: %w",
-				a.ID, err))
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// endUnused revokes a retired authority unless it is still in use.
-func (u *upstreamLoop) endUnused(ctx context.Context, a *identity.Authority) error {
-	if err := u.cfg.ReadBarrier(ctx); err != nil {
-		return fmt.Errorf("confirming that this member is still the leader: %w", err)
-	}
-	g := u.cfg.Gates.useGate(ctx, a)
-	if !g.open() {
-		u.cfg.Log.Debug("waiting to revoke an earlier authority that is still in use",
-			"authority", a.ID, "for", g.names())
-		return nil
-	}
-	if now, err := u.cfg.Clock.KnownTime(ctx); err != nil || now.Before(g.at) {
-		return err
-	}
-	return u.revoke(ctx, a)
 }

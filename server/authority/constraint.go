@@ -31,10 +31,7 @@ func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
 		u.constrains == active.ID {
 		return false
 	}
-	u.mu.Lock()
-	above := u.latest
-	u.mu.Unlock()
-	return above != nil && above.Unconstrained && u.constrained(active)
+	return u.upstreamView().above.Unconstrained && u.constrained(active)
 }
 
 // signsUnconstrained reports whether a downstream authority signed now would be free of our name constraint. Only then

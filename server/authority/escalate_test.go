@@ -95,7 +95,7 @@ func TestTaintAboveEscalates(t *testing.T) {
 		},
 		"backing off": func(s *site) {
 			s.up.Rotate(s.T)
-			s.loop.retryAt = s.clock.Steady().Add(time.Hour)
+			s.loop.earlyRenewalAt = s.clock.Steady().Add(time.Hour)
 		},
 	} {
 		for _, link := range []string{"connected", "away"} {
@@ -145,7 +145,8 @@ func TestTaintAtAnyDepth(t *testing.T) {
 	}
 	for depth, c := range certs {
 		id := hex.EncodeToString(c.SubjectKeyId)
-		if got := s.srv.taintAboveOf(&a, []identity.Ending{{ID: id, Tainted: true}}); got.id != id {
+		view := upstreamView{above: identity.Above{Ending: []identity.Ending{{ID: id, Tainted: true}}}}
+		if got := view.taintAbove(&a); got.id != id {
 			t.Errorf("depth %d: found %+v, want %s", depth, got, id)
 		}
 	}

@@ -211,14 +211,14 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 func (s *Service) examineLeftOverTaint(x *checkup.Report, where place.Place, a *identity.Authority) {
 	which := "--kind " + string(a.Kind) + " -- " + a.ID
 	sameUpstream := s.cfg.Upstream != nil && a.Upstream == s.cfg.Upstream.String()
-	if sameUpstream && s.hasLostRoot(a) { // see endBelowRetired
+	if sameUpstream && s.hasLostRoot(a) { // see endOfRetired
 		finding.Add(x, checkup.Notice, where,
 			"this authority's SVIDs are being replaced, because the upstream cluster no longer trusts its root",
 			"wait. The leader revokes the authority automatically once its SVIDs are replaced or have expired. To see "+
 				"who still uses it, run: `countersign bundle revoke --dry-run "+which+"`")
 		return
 	}
-	if sameUpstream && a.Hurried && s.belowRoutineKey(a) { // see followHurry
+	if sameUpstream && a.Hurried && s.belowRoutineKey(a) { // see endOfRetired
 		return
 	}
 	finding.Add(x, checkup.Warning, where,

@@ -42,6 +42,8 @@ type gate struct {
 	at           time.Time // when it was evaluated, by this member's clock
 	// timed says that the gate skipped a party because, by that clock, the reason to wait has expired.
 	timed bool
+	// skipsAbsent says that the absent waiters no longer hold up the step: see absenceDeadline.
+	skipsAbsent bool
 	// renewed names the waiters that are ACME accounts whose clients have all downloaded new certificates.
 	renewed []string
 	// relaying names the waiters that are connected downstream clusters. Those pass a bundle on at once, but
@@ -57,6 +59,7 @@ type waiter struct {
 	until         time.Time // when the wait expires; zero: never
 	member        bool      // a member on the list that does not answer or is behind, or the members' upload
 	moves         bool      // an agent that may be between two members: see ackedSince
+	absent        bool      // it cannot be reached, or is a downstream cluster, which waits for its own parties
 }
 
 func (g *gate) wait(until time.Time, name, because string, args ...any) {
@@ -76,6 +79,9 @@ func (g *gate) waitAgent(p usage.Party, name, because string, args ...any) {
 	g.wait(time.Time{}, name, because, args...)
 	g.waiting[len(g.waiting)-1].moves = !p.Connected || p.Sequence == 0
 }
+
+// markAbsent marks the waiter that was added last.
+func (g *gate) markAbsent() { g.waiting[len(g.waiting)-1].absent = true }
 
 // lacksMember reports whether a member is waited for.
 func (g *gate) lacksMember() bool {
@@ -175,15 +181,19 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, root holders.KeptRo
 		case known:
 			g.waitAgent(p, rec.ID, "the agent has not been connected to any member since %s",
 				p.Seen.UTC().Format(time.RFC3339))
+			g.markAbsent()
 		default:
 			g.wait(time.Time{}, rec.ID, "the agent is not connected to any member")
+			g.markAbsent()
 		}
 	}
 	for _, id := range g.below(s, now) {
 		if p, known := c.Parties[id]; !known || !p.Connected {
 			g.wait(time.Time{}, id, "the downstream cluster is not connected")
+			g.markAbsent()
 		} else if why := behind(p); why != "" {
 			g.wait(time.Time{}, id, "%s", why)
+			g.markAbsent()
 			g.relaying = append(g.relaying, id)
 		} else {
 			g.pass()
@@ -192,12 +202,7 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, root holders.KeptRo
 	return g
 }
 
-// ackGate waits for the parties that lack the bundle with a prepared authority.
-func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
-	return s.ackGateOf(ctx, a, &identity.Rotation{})
-}
-
-// ackGateOf is ackGate as it holds for a rotation.
+// ackGateOf waits for the parties that lack the bundle with a prepared authority.
 func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identity.Rotation) gate {
 	now := s.cfg.Now()
 	c := s.cfg.Census.Take(ctx, a.Kind, a.ID)
@@ -274,6 +279,7 @@ func (g *gate) members(c census.Result, lacks func(census.Report) string) {
 	for id, err := range c.Failed {
 		g.memberNames = append(g.memberNames, id)
 		g.waitMember(id, "cannot get the member's status: %v", err)
+		g.markAbsent()
 	}
 	for _, r := range c.Reports {
 		g.memberNames = append(g.memberNames, r.Member)

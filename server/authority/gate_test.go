@@ -1,6 +1,7 @@
 package authority
 
 import (
+	"context"
 	"fmt"
 	"testing"
 	"testing/synctest"
@@ -606,4 +607,9 @@ func TestRotationWaitsForTheUpload(t *testing.T) {
 		age = time.Minute
 		after(0, false)
 	}
+}
+
+// ackGate is ackGateOf outside of a rotation.
+func (s *Gates) ackGate(ctx context.Context, a *identity.Authority) gate {
+	return s.ackGateOf(ctx, a, &identity.Rotation{})
 }

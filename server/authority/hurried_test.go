@@ -64,7 +64,7 @@ func (s *site) crossSign(company *servertest.Upstream) {
 	top := servertest.NewUpstream(s.T)
 	cross, err := x509.CreateCertificate(rand.Reader, company.Root, top.Root, company.Root.PublicKey, top.Key)
 	s.State.Must(err)
-	s.loop.up, s.loop.retryAt = crossSigned{company, cross, top.Root.Raw}, time.Time{}
+	s.loop.up = crossSigned{company, cross, top.Root.Raw}
 	s.loop.receive(&identity.Above{Foreign: identity.Foreign{X509: [][]byte{top.Root.Raw}}}, nil)
 	s.loop.storePending(s.T.Context())
 }

@@ -68,7 +68,13 @@ func (s *Service) checkUnbanned(a *identity.Authority) error {
 
 // mustNotSign reports whether a prepared authority has to be replaced because of its chain.
 func (s *Service) mustNotSign(prepared *identity.Authority) bool {
-	return s.rootWithdrawn(prepared) || s.bannedIn(prepared) != ""
+	lost := slices.Contains(s.upstreamView().lost, prepared.ID)
+	return lost || s.rootWithdrawn(prepared) || s.distrustsChain(prepared)
+}
+
+// distrustsChain reports whether a key above an authority is tainted, revoked or banned.
+func (s *Service) distrustsChain(a *identity.Authority) bool {
+	return s.upstreamView().taintAbove(a).id != "" || s.bannedIn(a) != ""
 }
 
 // recordLeftRoots makes the rejection of a root outlast the authorities below it.

@@ -22,7 +22,6 @@ func newCompany(t *testing.T) (*site, *servertest.Upstream) {
 
 func (s *site) replaceRoot() {
 	s.up.Rotate(s.T)
-	s.loop.retryAt = time.Time{}
 	s.companyReports(s.up.Root.Raw)
 }
 

@@ -1,11 +1,6 @@
 package authority
 
 import (
-	"context"
-	"fmt"
-	"slices"
-	"time"
-
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/rootcert"
@@ -31,58 +26,6 @@ func (u *upstreamLoop) belowLostRoots(above *identity.Above) (ids []string) {
 		}
 	}
 	return ids
-}
-
-// followLoss takes the next step to stop signing below a lost root.
-func (u *upstreamLoop) followLoss(ctx context.Context) error {
-	u.mu.Lock()
-	lost, above := u.lost, u.latest
-	u.mu.Unlock()
-	// A restore raises the sequence, so a lower one comes from a member that is behind.
-	if len(lost) == 0 || above.Sequence < u.awaited || !u.rotates() {
-		return nil
-	}
-	const kind = identity.AuthorityX509
-	// Read the rotation first. If it advances meanwhile, its revision makes the write fail.
-	r, _ := u.rotation(kind)
-	if a, ok := u.findAuthority(kind, "", identity.AuthorityPrepared); ok && slices.Contains(lost, a.ID) {
-		return u.dropAuthority(ctx, a)
-	}
-	active, ok := u.findAuthority(kind, "", identity.AuthorityActive)
-	if !ok || !slices.Contains(lost, active.ID) {
-		return nil
-	}
-
-	why := "the upstream cluster no longer trusts the root of authority " + active.ID
-	changed, err := u.rotateWithTaint(ctx, r, active, why)
-	if err != nil {
-		return fmt.Errorf("cannot start replacing a root that the upstream cluster no longer trusts: %w", err)
-	}
-	if changed {
-		u.retryAt = time.Time{} // the backoff after earlier renewals must not delay this one
-	}
-	return nil
-}
-
-// rotateWithTaint makes sure that a rotation replaces and taints the active authority. r is the last rotation, if any.
-func (u *upstreamLoop) rotateWithTaint(ctx context.Context, r identity.Rotation, active *identity.Authority,
-	why string) (changed bool, err error) {
-	running := r.Phase != "" && !r.Ended()
-	// A rotation that only waits for old SVIDs gives way, and endBelowRetired revokes its old authority. One that has
-	// promised a revocation must finish first.
-	if running && r.Taint && (r.Phase != identity.RotationRevoke || r.Compromised || r.UseDeadline > 0) {
-		return false, nil
-	}
-	if !running || r.Phase == identity.RotationRevoke {
-		now := u.cfg.Clock.TimeOnRecord(ctx)
-		r = identity.Rotation{
-			Kind: active.Kind, Old: active.ID, Phase: identity.RotationPrepare, StartedAt: now, PhaseAt: now,
-			AckDeadline: defaultAckDeadline, Revision: r.Revision,
-		}
-	}
-	r.Taint, r.Why = true, why
-	_, err = u.putRotation(ctx, r, r.Revision)
-	return err == nil, err
 }
 
 // hasLostRoot reports whether the stored copy of an upstream cluster's bundle lacks the authority's root.

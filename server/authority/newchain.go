@@ -74,8 +74,8 @@ func ackDeadlineOr(asked *durationpb.Duration, otherwise time.Duration) (time.Du
 
 // activatedByRotation reports whether a running rotation will activate the prepared X.509 authority.
 func (s *Service) activatedByRotation() bool {
-	r, ok := s.rotation(identity.AuthorityX509)
-	return ok && !r.Ended() && r.Phase != identity.RotationRevoke
+	r, _ := s.rotation(identity.AuthorityX509)
+	return activates(&r)
 }
 
 // heldRenewal describes a prepared authority that waits for its chain outside of a rotation, or returns nil.

@@ -85,7 +85,7 @@ func (s *Service) previousAuthority(kind identity.AuthorityKind, now time.Time) 
 	for _, a := range s.cfg.State.Authorities() {
 		left := a.NotAfter.Sub(a.NotBefore) / 20
 		if a.Kind != kind || a.State != identity.AuthorityRetiring || whyUnusable(&a, now) != "" ||
-			now.Add(left).After(a.NotAfter) || s.bannedIn(&a) != "" {
+			now.Add(left).After(a.NotAfter) || s.distrustsChain(&a) {
 			continue
 		}
 		if (out == nil || a.ActivatedAt.After(out.ActivatedAt)) && s.cfg.Gates.keyOpens(&a) {

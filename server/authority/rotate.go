@@ -12,9 +12,11 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/nodenames"
 )
 
@@ -360,13 +362,17 @@ func (s *Service) overdue(r *identity.Rotation, deadline time.Duration) (over, w
 func (s *Service) passGate(ctx context.Context, r *identity.Rotation, g gate, deadline time.Duration,
 	sure func(context.Context) (time.Time, error)) (bool, error) {
 	left := g.ignoring(r.Ignore)
-	s.rotations.setWaiting(r.Kind, left)
+	if r.Why != renewalReason { // the status is that of the stored rotation
+		s.rotations.setWaiting(r.Kind, left)
+	}
 	over, watched := s.overdue(r, deadline)
 	why := ""
 	switch {
 	case left.open() && len(left.waiting) == len(g.waiting):
 	case left.open():
 		why = "told to ignore them"
+	case g.skipsAbsent && !slices.ContainsFunc(left.waiting, func(w waiter) bool { return !w.absent }):
+		why = "the root stays the same, and the active authority expires soon"
 	case !over, left.lacksMember() && !r.LastResort():
 		return false, nil
 	default:
@@ -400,6 +406,12 @@ func (s *Service) rotateActivate(ctx context.Context, r identity.Rotation) error
 	case fresh.State == identity.AuthorityPrepared && s.mustNotSign(fresh):
 		r.New = ""
 		return s.enterPhase(ctx, r, identity.RotationPrepare) // that phase replaces it
+	case fresh.State == identity.AuthorityPrepared && whyUnusable(fresh, s.cfg.Now()) != "":
+		if now, err := s.cfg.Clock.TimeToAdd(ctx); err != nil || whyUnusable(fresh, now) == "" {
+			return err
+		}
+		r.New = "" // it was made by a clock that was wrong, or long ago
+		return s.enterPhase(ctx, r, identity.RotationPrepare)
 	case fresh.State == identity.AuthorityPrepared:
 		if ok, err := s.mayActivate(ctx, &r, fresh); !ok || err != nil {
 			return err
@@ -411,28 +423,35 @@ func (s *Service) rotateActivate(ctx context.Context, r identity.Rotation) error
 	return s.enterPhase(ctx, r, identity.RotationRevoke)
 }
 
-// mayActivate decides whether a rotation's new authority may sign. It skips the gate if the active authority is
-// unusable, because waiting would protect no party.
+// mayActivate decides whether the new authority of a rotation or a renewal may sign. It skips the gate if the active
+// authority is unusable, because waiting would protect no party.
 func (s *Service) mayActivate(ctx context.Context, r *identity.Rotation, fresh *identity.Authority) (bool, error) {
 	active, signs := s.findAuthority(r.Kind, "", identity.AuthorityActive)
-	if now := s.cfg.Now(); whyUnusable(fresh, now) != "" || !signs || whyUnusable(active, now) != "" {
+	if !signs || whyUnusable(active, s.cfg.Now()) != "" {
 		now, err := s.cfg.Clock.TimeToAdd(ctx)
-		if err != nil {
-			return false, err
-		}
-		if whyUnusable(fresh, now) != "" { // made by a clock that was wrong, or long ago
-			r.New = ""
-			return false, s.enterPhase(ctx, *r, identity.RotationPrepare)
-		}
-		return !signs || whyUnusable(active, now) != "", nil
+		return err == nil && whyUnusable(fresh, now) == "" && (!signs || whyUnusable(active, now) != ""), err
 	}
-	if s.cfg.Now().Before(r.NotBefore) {
+
+	g := gate{at: s.cfg.Now()}
+	if g.at.Before(r.NotBefore) {
 		return false, nil
 	}
-	return s.passGate(ctx, r, s.activationGate(ctx, fresh, r), r.AckDeadline,
-		func(ctx context.Context) (time.Time, error) {
-			return s.timeToActivate(ctx, active)
-		})
+	if s.rotates() {
+		g = s.activationGate(ctx, fresh, r)
+	}
+	if automatic(r) && rootcert.In(fresh.Anchor(), active.Anchor()) && !g.at.Before(absenceDeadline(active)) {
+		g.skipsAbsent = true
+	}
+	return s.passGate(ctx, r, g, r.AckDeadline, func(ctx context.Context) (time.Time, error) {
+		return s.timeToActivate(ctx, active)
+	})
+}
+
+// absenceDeadline returns when an automatic renewal under an unchanged root stops waiting for absent parties. They can
+// verify the new SVIDs anyway, and a longer wait would shorten every SVID. A downstream cluster's authority ends with
+// its signer and may last only hours, so that its last sixth would be shorter than an SVID.
+func absenceDeadline(active *identity.Authority) time.Time {
+	return clock.Sooner(scheduledActivation(active), active.NotAfter.Add(-2*identity.DefaultX509TTL))
 }
 
 // timeToActivate is KnownTime, except that a single member trusts its own clock in the last twentieth of the active

@@ -47,14 +47,15 @@ type upstreamHealth struct {
 	followFailedAt, signFailedAt time.Time // when the errors began
 
 	bundle *identity.Above // the upstream's last; nil: none has arrived
+	lost   []string        // belowLostRoots of that bundle
 	// keySince holds when this leader first saw each JWT key of that bundle, by ID. It is zero for a key known earlier.
 	keySince map[string]time.Time
 }
 
-func (h *upstreamHealth) setBundle(b *identity.Above) {
+func (h *upstreamHealth) setBundle(b *identity.Above, lost ...string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.bundle = b
+	h.bundle, h.lost = b, lost
 }
 
 // noteKeys records when the upstream's JWT keys appeared.

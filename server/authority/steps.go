@@ -229,7 +229,7 @@ func (s *Service) TaintAuthority(ctx context.Context,
 			return nil, err
 		}
 		if compromised {
-			r = s.hurry(ctx, r, use)
+			r = s.dated(ctx, asEmergency(r, use))
 			r.Ignore = merged(r.Ignore, req.Ignore)
 		}
 		r.Taint = true

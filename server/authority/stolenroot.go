@@ -27,11 +27,6 @@ func (u *upstreamLoop) learnRevoked(above *identity.Above) error {
 	return nil
 }
 
-// anyRevoked reports whether one of the certificates has a revoked key.
-func (s *Service) anyRevoked(certs [][]byte) bool {
-	return len(s.cfg.Compromised.Roots(certs)) < len(certs)
-}
-
 // rootsToKeep returns the roots of the trusted authorities that also list a root which has left the bundle. A
 // company's CA reports no theft, so any such root may be stolen.
 func (s *Service) rootsToKeep() (roots [][]byte) {

@@ -63,18 +63,17 @@ func (s *Service) rotationToRevoke(ctx context.Context, a *identity.Authority, w
 		if !last.Compromised {
 			last.Why = why + s.reusedKeyNote(a.Kind)
 		}
-		return s.hurry(ctx, last, use), nil
+		return s.dated(ctx, asEmergency(last, use)), nil
 	}
 	active, ok := s.findAuthority(a.Kind, "", identity.AuthorityActive)
 	if !ok {
 		return last, fmt.Errorf("%w: there is no active %s authority yet. Try again shortly",
 			identity.ErrUnavailable, a.Kind)
 	}
-	r := s.hurry(ctx, identity.Rotation{
+	r := s.dated(ctx, asEmergency(identity.Rotation{
 		Kind: a.Kind, Old: a.ID, New: active.ID, Phase: identity.RotationRevoke, Why: why,
 		Revision: last.Revision,
-	}, use)
-	r.StartedAt = r.PhaseAt
+	}, use))
 	if running {
 		r.Why += "; this interrupted the rotation of the active authority. If you had started that rotation, repeat " +
 			"it afterwards: `countersign bundle rotate --kind " + string(a.Kind) + "`"
@@ -131,4 +130,31 @@ func (s *Service) revokeGate(ctx context.Context, r *identity.Rotation, old *ide
 		g.total = g.ready + len(g.waiting)
 	}
 	return g
+}
+
+// asEmergency returns the rotation as one after a compromise, whose old authority is in use for at most that long. It
+// only ever shortens a deadline. The result must be dated.
+func asEmergency(r identity.Rotation, use time.Duration) identity.Rotation {
+	if !r.Taint { // agents have had no reason to renew yet
+		r.PhaseAt = time.Time{}
+	}
+	r.Taint, r.Compromised, r.NotBefore = true, true, time.Time{}
+	if postpones(urgentAckDeadline, r.AckDeadline) {
+		r.AckDeadline = urgentAckDeadline
+	}
+	if postpones(use, r.UseDeadline) {
+		r.UseDeadline = use
+	}
+	return r
+}
+
+// dated lets a rotation and its phase begin now, unless they have begun already.
+func (s *Service) dated(ctx context.Context, r identity.Rotation) identity.Rotation {
+	if r.PhaseAt.IsZero() {
+		r.PhaseAt = s.cfg.Clock.TimeOnRecord(ctx)
+	}
+	if r.StartedAt.IsZero() {
+		r.StartedAt = r.PhaseAt
+	}
+	return r
 }

@@ -52,15 +52,17 @@ type upstreamLoop struct {
 
 	// since holds when this leader first saw each root (DER) in the bundle. All parties already trust the active
 	// authority's root. The leader cannot know how long the others have been there.
-	since         map[string]time.Time
-	failures      int
-	earlyRenewals int       // renewals before half the life was over
-	retryAt       time.Time // a Clock.Steady time
+	since map[string]time.Time
+	// The failed signatures in a row, and the steady time of the next attempt.
+	failures int
+	retryAt  time.Time
+	// The signatures in a row that were outdated at once, and the steady time of the next renewal before half-life.
+	outdated       int
+	earlyRenewalAt time.Time
 	// ID of the active authority that the upstream would not replace by one without our name constraint
 	constrains string
 	givenUpAt  map[string]time.Time // the steady time of the next check of each authority under a withdrawn root, by ID
-	taintsSeen map[taintAbove]bool
-	keys       chan identity.Below // of the Follow that runs
+	keys       chan identity.Below  // of the Follow that runs
 	sent       *identity.Below
 
 	acked               uint64 // the upstream bundle sequence that all parties have
@@ -69,7 +71,7 @@ type upstreamLoop struct {
 	mu      sync.Mutex
 	pending *identity.Above // the upstream's bundle, until it is stored; guarded by mu
 	latest  *identity.Above // the upstream's last bundle; guarded by mu
-	lost    []string        // belowLostRoots of latest; guarded by mu
+	newest  uint64          // the highest sequence of any bundle; guarded by mu
 	news    bool            // a bundle has arrived since the last step; guarded by mu
 
 	nextKeys chan identity.Below // of the latest Follow, which the next step takes as keys; guarded by mu
@@ -78,7 +80,6 @@ type upstreamLoop struct {
 func (s *Service) newUpstreamLoop() *upstreamLoop {
 	return &upstreamLoop{
 		Service: s, up: s.cfg.Upstream, since: map[string]time.Time{}, givenUpAt: map[string]time.Time{},
-		taintsSeen: map[taintAbove]bool{},
 	}
 }
 
@@ -170,11 +171,14 @@ func (u *upstreamLoop) receive(f *identity.Above, err error) {
 		return
 	}
 	u.upstream.noteKeys(f.JWT, u.knownEarlier, u.cfg.Now())
-	u.upstream.setBundle(f)
 	lost := u.belowLostRoots(f)
+
 	u.mu.Lock()
-	u.pending, u.latest, u.news = f, f, true
-	u.lost = lost
+	if f.Sequence < u.newest { // a restore raises the sequence, so this comes from a member that is behind
+		lost = nil
+	}
+	u.upstream.setBundle(f, lost...)
+	u.pending, u.latest, u.news, u.newest = f, f, true, max(u.newest, f.Sequence)
 	u.mu.Unlock()
 	u.WakeUpstream()
 }
@@ -189,120 +193,18 @@ func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 		u.keys, u.sent, u.nextKeys = u.nextKeys, nil, nil
 	}
 	u.mu.Unlock()
-	if news && u.failures > 0 { // an operator may have just repaired the upstream, so retry at once
+	if news { // an operator may have just repaired the upstream, so retry at once
 		u.failures, u.retryAt = 0, time.Time{}
 	}
 	u.storePending(ctx)
 	waits := u.acknowledge(ctx)
 	u.reportUpstream()
-	exposed, taintErr := u.followTaint(ctx)
-	if taintErr != nil {
-		taintErr = fmt.Errorf("cannot replace this cluster's authority after its upstream authority was tainted: %w",
-			taintErr)
-	}
-	var lossErr error
-	if !exposed {
-		lossErr = errors.Join(u.followLoss(ctx), u.followHurry(ctx))
-	}
-	wait, err := u.stepAuthority(ctx)
-	if waits || exposed {
+
+	wait, err := u.execute(ctx, plan(u.observe()))
+	if waits {
 		wait = min(wait, rotatePoll)
 	}
-	return wait, errors.Join(taintErr, lossErr, err)
-}
-
-func (u *upstreamLoop) stepAuthority(ctx context.Context) (time.Duration, error) {
-	now := u.cfg.Now()
-	var active, prepared *identity.Authority
-	for _, a := range u.cfg.State.Authorities() {
-		switch {
-		case a.Kind != identity.AuthorityX509:
-		case a.State == identity.AuthorityActive:
-			active = &a
-		case a.State == identity.AuthorityPrepared && (prepared == nil || whyUnusable(prepared, now) != ""):
-			prepared = &a
-		}
-	}
-	if prepared != nil && whyUnusable(prepared, now) != "" {
-		if known, err := u.cfg.Clock.KnownTime(ctx); err != nil || whyUnusable(prepared, known) == "" {
-			prepared = nil // ignore it, but do not drop it by a clock that may be wrong
-		}
-	}
-	u.noteRoots(active, now)
-	if prepared != nil {
-		u.upstream.setSign(nil, now) // the authority exists, even if the last attempt reported an error
-		return u.advance(ctx, active, prepared, now)
-	}
-	endErr := u.followEnd(ctx, active, now)
-	if endErr != nil {
-		endErr = fmt.Errorf("beginning a rotation: %w", endErr)
-	}
-	wanted := false
-	if r, ok := u.rotation(identity.AuthorityX509); ok && r.Phase == identity.RotationPrepare {
-		wanted = active != nil && active.ID == r.Old
-	}
-	due := active == nil || wanted || u.due(active, now)
-	if !due && !u.constrainedForNothing(active) {
-		u.upstream.setSign(nil, now) // the authority exists, even if the response was lost
-		return upstreamPoll, errors.Join(endErr, u.endGivenUp(ctx), u.endBelowRetired(ctx))
-	}
-	return u.renewWithBackoff(ctx, active, now, wanted, due), endErr
-}
-
-// renewWithBackoff renews the authority unless an earlier attempt is too recent, and returns the time until the next
-// step. wanted says that a rotation waits for the authority. Unless due, it only tries to lose the name constraint.
-func (u *upstreamLoop) renewWithBackoff(ctx context.Context, active *identity.Authority, now time.Time,
-	wanted, due bool) time.Duration {
-	if left := u.retryAt.Sub(u.cfg.Clock.Steady()); left > 0 {
-		return min(left, upstreamPoll)
-	}
-	if active != nil && !wanted && !u.givenUp(active) { // its age is the reason
-		if _, err := u.cfg.Clock.TimeToAdd(ctx); err != nil {
-			return upstreamPoll
-		}
-	}
-	if err := u.renew(ctx, active, !due); err != nil {
-		if ctx.Err() != nil {
-			return upstreamPoll
-		}
-		wait := min(upstreamRetryFirst<<min(u.failures, 10), upstreamRetryMost)
-		u.failures++
-		u.retryAt = u.cfg.Clock.Steady().Add(wait)
-		u.upstream.setSign(err, now)
-		return min(wait, upstreamPoll)
-	}
-	u.failures, u.retryAt = 0, time.Time{}
-	if active != nil && now.Before(halfLife(active)) {
-		// Back off after an early renewal. An upstream that signs under a root it does not publish would trigger
-		// another at once.
-		u.earlyRenewals++
-		u.retryAt = u.cfg.Clock.Steady().Add(min(upstreamRetryFirst<<min(u.earlyRenewals, 12), earlyRenewalMax))
-	}
-	u.upstream.setSign(nil, now)
-	return 0
-}
-
-func halfLife(a *identity.Authority) time.Time {
-	return a.NotBefore.Add(a.NotAfter.Sub(a.NotBefore) / 2)
-}
-
-// due reports whether the active authority is to be replaced: at half its life, or at once if it can sign nothing, or
-// is given up, or its chain nears its end.
-func (u *upstreamLoop) due(active *identity.Authority, now time.Time) bool {
-	return u.givenUp(active) || whyUnusable(active, now) != "" || !now.Before(halfLife(active)) ||
-		u.chainHasAged(active, now)
-}
-
-// givenUp reports whether an authority belongs to another upstream, or to a root that the upstream has withdrawn.
-// It compares certificates and not keys, so that an extended root causes a renewal.
-func (u *upstreamLoop) givenUp(active *identity.Authority) bool {
-	if active.Upstream != u.up.String() {
-		return true
-	}
-	u.mu.Lock()
-	vouched := u.latest
-	u.mu.Unlock()
-	return vouched != nil && len(vouched.X509) > 0 && !contains(vouched.X509, active.Anchor())
+	return wait, err
 }
 
 func contains(certs [][]byte, der []byte) bool {
@@ -331,20 +233,10 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 		u.made = &a
 	}
 	a := *u.made
-	if u.anyRevoked(append([][]byte{a.Anchor()}, a.Chain...)) { // even a prepared authority adds its root to the bundle
-		u.made = nil
-		return errUpstreamRevoked
-	}
-	accepted, rejection := u.acceptedRoots(a.Roots)
-	if !contains(accepted, a.Anchor()) {
-		u.made = nil
-		return rejection
-	}
-	if err := u.checkUnbanned(&a); err != nil {
+	if err := u.acceptChain(&a); err != nil {
 		u.made = nil
 		return err
 	}
-	a.Roots = accepted // the bundle may fall back on this list
 	// an upstream member's version or configuration adds the constraint, so retrying would not help
 	if free && u.constrained(&a) {
 		u.constrains, u.made = active.ID, nil
@@ -371,6 +263,7 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 	}
 	u.cfg.Clock.Observe("prepared "+a.ID, a.PreparedAt)
 	u.made = nil
+	u.backOffIfOutdated(&a)
 	u.cfg.Log.Info("created an authority signed by the upstream CA",
 		"upstream", u.up.String(), "authority", a.ID, "state", a.State, "not_after", a.NotAfter)
 	if u.endsPin(active, &a) {
@@ -380,68 +273,33 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 	return nil
 }
 
-// advance activates the prepared authority once everyone who must trust its root had the time to learn it.
-func (u *upstreamLoop) advance(ctx context.Context, active, prepared *identity.Authority,
-	now time.Time) (time.Duration, error) {
-	if prepared.Upstream != u.up.String() || whyUnusable(prepared, now) != "" {
-		if err := u.cfg.State.DropAuthority(ctx, now, prepared.Kind, prepared.ID); err != nil {
-			return upstreamRetryFirst, fmt.Errorf("dropping the unusable prepared authority %s: %w", prepared.ID, err)
-		}
-		return upstreamRetryFirst, nil
+// acceptChain rejects a new authority below a key that is not trusted, because even a prepared authority adds its root
+// to the bundle. It also removes the rejected roots from the record, on which the bundle may fall back.
+func (u *upstreamLoop) acceptChain(a *identity.Authority) error {
+	switch taint := u.upstreamView().taintAbove(a); {
+	case taint.revoked:
+		return errUpstreamRevoked
+	case taint.id != "":
+		return fmt.Errorf("the upstream cluster still signs with its tainted authority %s", taint.id)
 	}
-	// A rotation in its revoke phase activates nothing, and may wait longer than the active authority lasts.
-	if u.activatedByRotation() {
-		return upstreamPoll, nil // LeadRotations activates it
+
+	accepted, rejection := u.acceptedRoots(a.Roots)
+	if !contains(accepted, a.Anchor()) {
+		return rejection
 	}
-	if u.mustNotSign(prepared) {
-		return upstreamRetryFirst, u.dropAuthority(ctx, prepared)
+	a.Roots = accepted
+	return u.checkUnbanned(a)
+}
+
+// backOffIfOutdated keeps the leader from asking again and again while the upstream signs under a root that it does not
+// publish, or with an authority that it has retired. Any other signature ends the backoff.
+func (u *upstreamLoop) backOffIfOutdated(signed *identity.Authority) {
+	if v := u.upstreamView(); !v.lacksRoot(signed) && !v.parentEnds(signed) {
+		u.outdated, u.earlyRenewalAt = 0, time.Time{}
+		return
 	}
-	if g := u.chainGate(ctx, prepared, &identity.Rotation{}); !g.open() && u.rotates() {
-		u.cfg.Log.Debug("waiting to activate the prepared authority", "authority", prepared.ID, "for", g.names())
-		// This wait may last for months, so the earlier authorities must not depend on it.
-		err := errors.Join(u.endGivenUp(ctx), u.endBelowRetired(ctx))
-		return min(g.waiting[0].until.Sub(now), upstreamPoll), err
-	}
-	root := prepared.Anchor()
-	since, seen := u.since[string(root)]
-	at, _ := u.cfg.Clock.EventTime("prepared "+prepared.ID, prepared.PreparedAt, now)
-	// If the CA pin ends, the wait is also the operator's notice, so it counts even for a root that is long known.
-	if !at.IsZero() && (!seen || at.Before(since) || u.endsPin(active, prepared)) {
-		since, seen = at, true // the root has been in the bundle at least since the authority was prepared
-	}
-	left := u.settle() - now.Sub(since)
-	switch {
-	case seen && (since.IsZero() || left <= 0):
-		if g := u.cfg.Gates.ackGate(ctx, prepared); !g.open() && u.rotates() && active != nil &&
-			active.NotAfter.Sub(now) >= lastMoment && now.Sub(at) < defaultAckDeadline {
-			u.cfg.Log.Debug("waiting to activate the prepared authority", "authority", prepared.ID, "for", g.names())
-			return upstreamRetryFirst, nil
-		}
-	case active == nil || active.NotAfter.Sub(now) < lastMoment:
-		u.cfg.Log.Warn(
-			"activating the next authority early because the active one is about to expire; workloads without the "+
-				"new root will reject new SVIDs",
-			"authority", prepared.ID)
-	case !seen:
-		return upstreamRetryFirst, nil // our own state is behind
-	default:
-		return min(left, upstreamPoll), nil
-	}
-	if active != nil { // the waits above relied on this member's clock
-		known, err := u.timeToActivate(ctx, active)
-		if err != nil {
-			return upstreamPoll, nil
-		}
-		if known.Before(now) { // the clock was set back, so the step may not be due
-			return upstreamRetryFirst, nil
-		}
-	}
-	if err := u.activate(ctx, prepared, false); err != nil {
-		return upstreamRetryFirst, fmt.Errorf("activating the prepared authority %s: %w", prepared.ID, err)
-	}
-	u.cfg.Log.Info("activated an authority signed by the upstream CA",
-		"authority", prepared.ID, "not_after", prepared.NotAfter)
-	return 0, nil
+	u.outdated++
+	u.earlyRenewalAt = u.cfg.Clock.Steady().Add(min(upstreamRetryFirst<<min(u.outdated, 12), earlyRenewalMax))
 }
 
 // settle is how long a root must have been in the bundle before anything is signed below it.
@@ -454,9 +312,7 @@ func (u *upstreamLoop) settle() time.Duration {
 
 func (u *upstreamLoop) noteRoots(active *identity.Authority, now time.Time) {
 	bundle := u.cfg.State.Bundle().X509
-	if active != nil {
-		u.since[string(active.Anchor())] = time.Time{}
-	}
+	u.since[string(active.Anchor())] = time.Time{}
 	for _, der := range bundle {
 		if _, ok := u.since[string(der)]; !ok {
 			u.since[string(der)] = now

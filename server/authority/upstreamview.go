@@ -1,0 +1,96 @@
+package authority
+
+import (
+	"cmp"
+	"crypto/x509"
+	"encoding/hex"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
+)
+
+// upstreamView says what the upstream's last bundle means for this cluster's authorities.
+type upstreamView struct {
+	above   identity.Above // zero: none has arrived, or this member is not the leader
+	lost    []string       // see belowLostRoots
+	revoked *distrust.List
+}
+
+func (s *Service) upstreamView() upstreamView {
+	s.upstream.mu.Lock()
+	defer s.upstream.mu.Unlock()
+	return upstreamView{*cmp.Or(s.upstream.bundle, new(identity.Above)), s.upstream.lost, s.cfg.Compromised}
+}
+
+// lacksRoot compares certificates and not keys, so that an extended root causes a renewal.
+func (v upstreamView) lacksRoot(a *identity.Authority) bool {
+	return len(v.above.X509) > 0 && !contains(v.above.X509, a.Anchor())
+}
+
+// parentEnds reports whether the upstream cluster no longer signs with the authority that signed a.
+func (v upstreamView) parentEnds(a *identity.Authority) bool {
+	parent := parentOf(a)
+	return slices.ContainsFunc(v.above.Ending, func(e identity.Ending) bool { return e.ID == parent })
+}
+
+// revokedUseDeadline is the time for renewing SVIDs that the upstream cluster's workloads already refuse.
+const revokedUseDeadline = 10 * time.Second
+
+// taintAbove is a tainted key in an authority's chain.
+type taintAbove struct {
+	id      string // empty: there is none
+	revoked bool
+	hurried bool // the key is neither stolen nor revoked, so this is no emergency
+}
+
+func (t taintAbove) emergency() bool { return t.id != "" && !t.hurried }
+
+func (t taintAbove) reason() string { return followReason + t.id + ", is tainted" }
+
+func (t taintAbove) useDeadline() time.Duration {
+	if t.revoked {
+		return revokedUseDeadline
+	}
+	return urgentUseDeadline
+}
+
+// taintAbove searches an authority's whole chain.
+func (v upstreamView) taintAbove(a *identity.Authority) (found taintAbove) {
+	if len(a.Roots) == 0 || !a.State.Vouched() {
+		return found
+	}
+	for _, der := range append([][]byte{a.Roots[0]}, a.Chain...) {
+		c, err := x509.ParseCertificate(der)
+		if err != nil { // the store accepts none
+			continue
+		}
+		id := hex.EncodeToString(c.SubjectKeyId)
+		if v.revoked.HasCertificate(c) {
+			return taintAbove{id: id, revoked: true}
+		}
+		tainted := slices.ContainsFunc(v.above.Ending, func(e identity.Ending) bool { return e.Tainted && e.ID == id })
+		if tainted && (found.id == "" || found.hurried) {
+			found = taintAbove{id: id, hurried: contains(v.above.RoutineKeys, distrust.Hash(c.RawSubjectPublicKeyInfo))}
+		}
+	}
+	return found
+}
+
+// examineTaintsAbove reports the authorities that keep a revoked key of the upstream trusted.
+func (s *Service) examineTaintsAbove(x *checkup.Report) {
+	for _, a := range s.cfg.State.Authorities() {
+		if above := s.upstreamView().taintAbove(&a); above.revoked {
+			finding.Add(x, checkup.Error, place.Authority(identity.AuthorityX509, a.ID),
+				"this cluster still trusts this authority, although the upstream cluster has revoked authority "+
+					above.id+" in its certificate chain",
+				"make sure that the leader can reach the upstream cluster. The leader then replaces the authority "+
+					"within a minute")
+			x.Command("countersign bundle status")
+		}
+	}
+}
