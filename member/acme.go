@@ -58,10 +58,18 @@ func (m *member) acmeCertificate(*tls.ClientHelloInfo) (*tls.Certificate, error)
 	return m.ca.HostCertificate(m.c.ACMEServer.HostName())
 }
 
+// certifiedACMEHost returns the name in the port's certificate, if the cluster signs that certificate.
+func (m *member) certifiedACMEHost() string {
+	if c := m.c.ACMEServer; c.Listen != "" && c.CertFile == "" {
+		return c.HostName()
+	}
+	return ""
+}
+
 // acmeTrouble says why the port cannot have a certificate although the member signs, as under an upstream's name
 // constraints.
 func (m *member) acmeTrouble() []string {
-	if c := m.c.ACMEServer; c.Listen != "" && c.CertFile == "" {
+	if m.certifiedACMEHost() != "" {
 		if _, err := m.acmeCertificate(nil); errors.Is(err, identity.ErrInvalid) {
 			return []string{"the ACME server has no TLS certificate (" + err.Error() + "). Set " +
 				"acme_server.cert_file, or change acme_server.url"}

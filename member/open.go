@@ -236,6 +236,7 @@ func (m *member) replicate(ctx context.Context) error {
 			},
 			Upstream: up, PublishAhead: m.publishAhead, Uploaded: m.newPublisher(),
 			Settle: c.CA.Settle, ConnectUpstream: m.connectUpstream,
+			Names: authority.Names{ACMEHost: m.certifiedACMEHost(), HashedSubject: c.X509HashedSubject},
 			Holders: server.Holders{
 				ACMEFetchTime: c.ACMEServer.PublishAhead,
 				OIDCIssuer:    c.OIDC.Issuer, OIDCFetchTime: m.publishAhead(identity.AuthorityJWT),

@@ -119,6 +119,7 @@ type Authorities struct {
 	PublishAhead func(identity.AuthorityKind) time.Duration
 	Uploaded     func(keyID string) (time.Duration, error)
 	Holders      Holders
+	Names        authority.Names
 }
 
 // Holders describes the ACME hosts and OIDC consumers that fetch the keys.

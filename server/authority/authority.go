@@ -13,12 +13,13 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/authority/internal/chaintrial"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Only the last three fields are optional.
+// Config is what a Service needs. Upstream and the fields after it are optional.
 type Config struct {
 	peers.Self
 	State State
@@ -41,7 +42,11 @@ type Config struct {
 	RootSettle time.Duration
 	// Probes has the state of this member's outside dependencies. It may be nil.
 	Probes *probe.Monitor
+	Names  Names
 }
+
+// Names holds the settings whose names a new chain must allow.
+type Names = chaintrial.Settings
 
 // Rotating says whether authorities are rotated.
 type Rotating struct {
@@ -136,8 +141,7 @@ type Service struct {
 	upstream     upstreamHealth
 	upstreamWake retry.Signal // wakes RunUpstream
 	downstreams  *downstreams
-
-	preparedTrial, activeTrial nameTrial
+	trial        *chaintrial.Trial
 }
 
 // New starts nothing.
@@ -146,8 +150,10 @@ func New(cfg Config) (*Service, error) {
 	if err != nil {
 		return nil, err
 	}
+	n := resolve(cfg)
 	return &Service{
-		cfg: resolve(cfg), stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
+		trial: &chaintrial.Trial{Settings: n.Names, TrustDomain: n.TrustDomain.Name(), State: n.State, Now: n.Now},
+		cfg:   n, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
 		rotations: rotations{
 			wake: retry.NewSignal(), problem: map[identity.AuthorityKind]string{},
 			waits: map[identity.AuthorityKind]string{}, waiting: map[identity.AuthorityKind]int{},

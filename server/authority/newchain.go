@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/server/authority/internal/chaintrial"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
 )
@@ -42,7 +43,7 @@ func (s *Service) chainGate(ctx context.Context, fresh *identity.Authority, r *i
 	}
 
 	var reasons []string
-	broken, err := s.tryChain(ctx, active, fresh)
+	broken, err := s.trial.Try(ctx, active, fresh)
 	for _, b := range broken {
 		reasons = append(reasons, b.String())
 	}
@@ -97,8 +98,8 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 	if !ok {
 		return
 	}
-	try := func(old, next *identity.Authority) []breakage {
-		broken, err := s.tryChain(ctx, old, next)
+	try := func(old, next *identity.Authority) []chaintrial.Breakage {
+		broken, err := s.trial.Try(ctx, old, next)
 		if err != nil {
 			finding.Add(x, checkup.Notice, place.Authority(next.Kind, next.ID),
 				"under this authority's chain, "+err.Error(), "fix any other findings, and run this check again")
@@ -106,7 +107,7 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 		return broken
 	}
 
-	var coming []breakage
+	var coming []chaintrial.Breakage
 	if fresh, ok := s.findAuthority(active.Kind, "", identity.AuthorityPrepared); ok {
 		discard, force := "countersign bundle revoke "+fresh.ID, "countersign bundle activate --ignore "+newChain
 		if s.activatedByRotation() && s.busy(active.Kind) {
@@ -118,7 +119,7 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 				fmt.Sprintf("under this prepared authority's chain, %s. This delays the activation until %s at the "+
 					"latest", b, scheduledActivation(active).UTC().Format(time.RFC3339)),
 				fmt.Sprintf("%s. If you change the upstream CA, discard this authority afterwards with %q. To accept "+
-					"the failure instead, use %q", b.remedy, discard, force))
+					"the failure instead, use %q", b.Remedy, discard, force))
 		}
 	}
 
@@ -127,11 +128,11 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		severity := checkup.Warning
-		if b.partly {
+		if b.Partly {
 			severity = checkup.Notice
 		}
 		finding.Add(x, severity, place.Authority(active.Kind, active.ID), "under this authority's chain, "+b.String(),
-			b.remedy+". After a change of the upstream CA, run: `countersign bundle rotate`")
+			b.Remedy+". After a change of the upstream CA, run: `countersign bundle rotate`")
 	}
 }
 

@@ -2,7 +2,6 @@ package authority
 
 import (
 	"context"
-	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -155,12 +154,20 @@ func TestMoveBelowAPartnersRootIsHeld(t *testing.T) {
 
 func TestUnfinishedTrialIsNoSuccess(t *testing.T) {
 	s := narrowed(t, "web.shop.example")
-	active, fresh := s.x509By(identity.AuthorityActive), s.x509By(identity.AuthorityPrepared)
+	fresh := s.x509By(identity.AuthorityPrepared)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := s.srv.tryChain(ctx, active, fresh); !errors.Is(err, errTrialUnfinished) {
-		t.Errorf("got the error %v, want an unfinished trial", err)
-	}
 	waitsFor(t, s.srv.chainGate(ctx, fresh, &identity.Rotation{}), newChain+"=not all entries")
 	waitsFor(t, s.srv.chainGate(t.Context(), fresh, &identity.Rotation{}))
+}
+
+func TestNewChainMustAllowTheACMEPort(t *testing.T) {
+	for host, allowed := range map[string]bool{"ca.shop.example": true, "192.0.2.1": true, "ca.other.example": false} {
+		s := narrowed(t, "web.shop.example")
+		s.srv.trial.ACMEHost = host
+		s.wantMoveAfter(time.Hour, allowed)
+		if !allowed {
+			s.wantHeld("the ACME port")
+		}
+	}
 }

@@ -1,4 +1,5 @@
-package authority
+// Package chaintrial finds out what does not work under an authority's chain.
+package chaintrial
 
 import (
 	"cmp"
@@ -6,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -17,7 +19,35 @@ import (
 	"countersign.io/countersign/server/internal/distinct"
 )
 
-// This file finds out what does not work under an authority's chain.
+// Settings are the parts of a member's configuration that put names into certificates.
+type Settings struct {
+	ACMEHost      string // the name in the ACME port's certificate; empty: the cluster signs none
+	HashedSubject bool   // see ca.Config
+}
+
+// State is the part of the replicated state that depends on the chain.
+type State interface {
+	nameSources
+	Bundle() *identity.Bundle
+	Federations() []identity.Federation
+	Revision() uint64
+}
+
+type nameSources interface {
+	ACMEAccounts() []identity.ACMEAccount
+	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
+	Members() []identity.Member
+}
+
+// Trial tries chains against one cluster's records. It is safe for concurrent use.
+type Trial struct {
+	Settings
+	TrustDomain string
+	State       State
+	Now         func() time.Time
+
+	prepared, active nameTrial
+}
 
 const (
 	// trialTime bounds one call's work on names, because the leader's loop must stay free for an emergency. The next
@@ -29,19 +59,20 @@ const (
 
 var errTrialUnfinished = errors.New("not all entries have been tried yet")
 
-// breakage is one thing that fails under a chain.
-type breakage struct {
-	who, what, remedy string
-	partly            bool // only some values of a placeholder fail
+// Breakage is one thing that fails under a chain.
+type Breakage struct {
+	who, what string
+	Remedy    string
+	Partly    bool // only some values of a placeholder fail
 }
 
-func (b breakage) String() string { return b.who + " " + b.what }
+func (b Breakage) String() string { return b.who + " " + b.what }
 
-// tryChain returns what works under old and fails under next. Once next signs, it returns everything that fails. The
+// Try returns what works under old and fails under next. Once next signs, it returns everything that fails. The
 // error says what the list lacks.
-func (s *Service) tryChain(ctx context.Context, old, next *identity.Authority) ([]breakage, error) {
-	names, err := s.tryNames(ctx, old, next)
-	all := append(s.tryPartners(old, next), names...)
+func (t *Trial) Try(ctx context.Context, old, next *identity.Authority) ([]Breakage, error) {
+	names, err := t.tryNames(ctx, old, next)
+	all := slices.Concat(t.trySubjects(old, next), t.tryPartners(old, next), names)
 	if more := len(all) - maxBreakages; more > 0 {
 		return all[:maxBreakages], cmp.Or(err, fmt.Errorf("the list of failures leaves out %d more", more))
 	}
@@ -50,14 +81,14 @@ func (s *Service) tryChain(ctx context.Context, old, next *identity.Authority) (
 
 // tryPartners applies the rule by which a partner accepts our bundle. A partner that rejects the bundle keeps its
 // earlier copy, so calls work until a root signs that the copy lacks.
-func (s *Service) tryPartners(old, next *identity.Authority) (broken []breakage) {
+func (t *Trial) tryPartners(old, next *identity.Authority) (broken []Breakage) {
 	prepared := next.State == identity.AuthorityPrepared
 	if prepared && rootcert.In(next.Anchor(), old.Anchor()) {
 		return nil
 	}
 
-	td := s.cfg.TrustDomain.Name()
-	for _, f := range s.cfg.State.Federations() {
+	td := t.TrustDomain
+	for _, f := range t.State.Federations() {
 		theirs := new(identity.Bundle)
 		if f.Bundle != nil {
 			theirs.X509 = f.Bundle.X509
@@ -66,11 +97,11 @@ func (s *Service) tryPartners(old, next *identity.Authority) (broken []breakage)
 			return distinct.Check(td, &identity.FederatedBundle{X509: roots}, f.TrustDomain, theirs) != nil
 		}
 		failsToday := prepared && rejects(old.Anchor())
-		if !failsToday && rejects(s.cfg.State.Bundle().X509...) {
-			broken = append(broken, breakage{
+		if !failsToday && rejects(t.State.Bundle().X509...) {
+			broken = append(broken, Breakage{
 				who:    "federated trust domain " + f.TrustDomain,
 				what:   "rejects our bundle and the SVIDs under any new root, because one of our roots is also theirs",
-				remedy: "give each trust domain its own root, even with ca.name_constraint",
+				Remedy: "give each trust domain its own root, even with ca.name_constraint",
 			})
 		}
 	}
@@ -82,82 +113,87 @@ type nameTrial struct {
 	mu       sync.Mutex
 	pair     [2]string
 	try      func(identity.Issuance) (lost, refused error)
-	verdicts map[string]breakage // by the names; empty: they work
-	broken   []breakage
+	verdicts map[string]Breakage // by the names; empty: they work
+	broken   []Breakage
 	revision uint64 // of the state, when broken was complete
 }
 
-// tryNames tries the names of all entries and ACME accounts.
-func (s *Service) tryNames(ctx context.Context, old, next *identity.Authority) ([]breakage, error) {
-	t, signs := &s.preparedTrial, next.State == identity.AuthorityActive
+// tryNames tries the names of the cluster's own ports, and of all entries and ACME accounts.
+func (t *Trial) tryNames(ctx context.Context, old, next *identity.Authority) ([]Breakage, error) {
+	memo, signs := &t.prepared, next.State == identity.AuthorityActive
 	if signs {
-		t = &s.activeTrial
+		memo = &t.active
 	}
 	ctx, cancel := context.WithTimeout(ctx, trialTime)
 	defer cancel()
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	memo.mu.Lock()
+	defer memo.mu.Unlock()
 
-	if pair := [2]string{old.ID, next.ID}; t.pair != pair {
+	if pair := [2]string{old.ID, next.ID}; memo.pair != pair {
 		try, err := ca.Rehearse(old, next)
 		if err != nil {
 			return nil, fmt.Errorf("the name constraints cannot be read: %w", err)
 		}
-		t.pair, t.try, t.verdicts, t.broken, t.revision = pair, try, map[string]breakage{}, nil, 0
+		memo.pair, memo.try, memo.verdicts, memo.broken, memo.revision = pair, try, map[string]Breakage{}, nil, 0
 	}
-	revision := s.cfg.State.Revision()
-	if t.try == nil || t.revision == revision {
-		return t.broken, nil
+	revision := t.State.Revision()
+	if memo.try == nil || memo.revision == revision {
+		return memo.broken, nil
 	}
 
-	var broken []breakage
-	current := map[string]breakage{}
-	for who, names := range s.certifiedNames() {
+	var broken []Breakage
+	current := map[string]Breakage{}
+	for who, names := range t.certifiedNames() {
 		key := fmt.Sprint(names.DNSNames, names.IPAddresses, names.CommonName)
-		b, known := t.verdicts[key]
+		b, known := memo.verdicts[key]
 		if !known {
 			if ctx.Err() != nil {
 				return broken, errTrialUnfinished
 			}
-			b = t.judge(names, signs)
+			b = memo.judge(names, signs)
 		}
-		t.verdicts[key], current[key] = b, b
+		memo.verdicts[key], current[key] = b, b
 		if b.what != "" {
 			b.who = who
 			broken = append(broken, b)
 		}
 	}
 
-	slices.SortStableFunc(broken, func(a, b breakage) int { return cmp.Compare(a.who, b.who) })
-	t.verdicts, t.broken, t.revision = current, broken, revision
+	slices.SortStableFunc(broken, func(a, b Breakage) int { return cmp.Compare(a.who, b.who) })
+	memo.verdicts, memo.broken, memo.revision = current, broken, revision
 	return broken, nil
 }
 
 // judge words the verdict on one certificate's names.
-func (t *nameTrial) judge(names identity.Issuance, signs bool) breakage {
+func (t *nameTrial) judge(names identity.Issuance, signs bool) Breakage {
 	lost, refused := t.try(names)
 	if lost == nil && (refused == nil || !signs) {
-		return breakage{}
+		return Breakage{}
 	}
 
-	b := breakage{what: "gets no certificate", remedy: "change the names, or the upstream CA's name constraints"}
+	b := Breakage{what: "gets no certificate", Remedy: "change the names, or the upstream CA's name constraints"}
 	if refused == nil {
-		b.what, b.partly = "gets no certificate for some of its possible names", true
+		b.what, b.Partly = "gets no certificate for some of its possible names", true
 	}
 	b.what += ", because " + strings.TrimPrefix(cmp.Or(refused, lost).Error(), identity.ErrInvalid.Error()+": ")
 	return b
 }
 
 // certifiedNames yields the names that must fit into one certificate, with the record that asks for them.
-func (s *Service) certifiedNames() iter.Seq2[string, identity.Issuance] {
+func (t *Trial) certifiedNames() iter.Seq2[string, identity.Issuance] {
 	return func(yield func(string, identity.Issuance) bool) {
-		now := s.cfg.Now()
-		for e := range s.cfg.State.EntriesFor(func(string) bool { return true }) {
+		// The other ports have certificates from elsewhere, or only a SPIFFE ID, which package ca has tried.
+		if t.ACMEHost != "" && !yield("the ACME port (acme_server.url)", namesOfHost(t.ACMEHost)) {
+			return
+		}
+
+		now := t.Now()
+		for e := range t.State.EntriesFor(func(string) bool { return true }) {
 			if !e.Expired(now) && !yield("entry "+e.ID+" ("+e.SPIFFEID+")", namesOfEntry(e)) {
 				return
 			}
 		}
-		for _, a := range s.cfg.State.ACMEAccounts() {
+		for _, a := range t.State.ACMEAccounts() {
 			for _, order := range ordersOfAccount(&a) {
 				if !yield("ACME account "+a.Name, order) {
 					return
@@ -165,6 +201,13 @@ func (s *Service) certifiedNames() iter.Seq2[string, identity.Issuance] {
 			}
 		}
 	}
+}
+
+func namesOfHost(host string) identity.Issuance {
+	if _, err := netip.ParseAddr(host); err == nil {
+		return identity.Issuance{IPAddresses: []string{host}}
+	}
+	return identity.Issuance{DNSNames: []string{host}}
 }
 
 // namesOfEntry returns an entry's names. It fills the placeholders whose values the entry's selectors fix.
