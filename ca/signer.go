@@ -30,6 +30,10 @@ func CheckUpstreamSigner(td spiffeid.TrustDomain, signer *x509.Certificate, chai
 	if live, _, _ := identity.LiveRoots(roots, now); len(live) > 0 {
 		roots = live
 	}
+	roots, leftOut := UsableRoots(roots)
+	if len(roots) == 0 && leftOut != nil {
+		return nil, leftOut
+	}
 	between, err := parseMany("the chain", chain, maxChain)
 	if err != nil {
 		return nil, err
@@ -62,7 +66,8 @@ func CheckUpstreamSigner(td spiffeid.TrustDomain, signer *x509.Certificate, chai
 			KeyUsages: []x509.ExtKeyUsage{usage},
 		})
 		if err != nil {
-			return nil, explainChainError(td, "the signing certificate does not lead to the upstream CA's roots", err)
+			err = explainChainError(td, "the signing certificate does not lead to the upstream CA's roots", err)
+			return nil, withLeftOut(err, leftOut)
 		}
 	}
 	best := bestChain(chains)

@@ -110,11 +110,15 @@ func checkAnswer(td spiffeid.TrustDomain, key *ecdsa.PrivateKey, certDER []byte,
 			"CA's current root",
 			identity.ErrInvalid, sent)
 	}
+	roots, leftOut := UsableRoots(roots)
+	if len(roots) == 0 && leftOut != nil {
+		return a, leftOut
+	}
 	record := x509Record(cert)
 	record.Chain, record.Roots = chain, roots
 	above, err := parseAuthority(td, &record, now)
 	if err != nil {
-		return a, err
+		return a, withLeftOut(err, leftOut)
 	}
 	if above.end.Sub(now) < minAuthorityLife {
 		return a, fmt.Errorf(
@@ -274,17 +278,8 @@ func checkUpstreamCertificates(chain, roots []*x509.Certificate) error {
 		}
 	}
 	for i, r := range roots {
-		what := fmt.Sprintf("root %d (%s)", i+1, r.Subject)
-		if r.PublicKey == nil {
-			return fmt.Errorf("%w: %s has a key of a type that Go programs cannot use, such as RSA-PSS. Use plain "+
-				"RSA, ECDSA or Ed25519", identity.ErrInvalid, what)
-		}
-		if err := CheckPublicKey(r.PublicKey); err != nil {
-			return fmt.Errorf("%s: %w", what, err)
-		}
-		// Compare only the names: verifiers take a root as it is, and an old one may well have signed itself by SHA-1.
-		if !r.IsCA || !bytes.Equal(r.RawIssuer, r.RawSubject) {
-			return fmt.Errorf("%w: %s is not a self-signed certificate authority", identity.ErrInvalid, what)
+		if err := checkRoot(i+1, r); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -307,8 +307,8 @@ func TestUpstreamsAnswerIsVerified(t *testing.T) {
 		"a root of a curve that nobody has": {spoil: func(u *above) {
 			key := newEC(t, elliptic.P224())
 			odd := certify(t, plainCA("odd", now()), plainCA("odd", now()), key.Public(), key)
-			u.answer = func(c []byte, ch, ro [][]byte) ([]byte, [][]byte, [][]byte) {
-				return c, ch, append(ro, odd.Raw)
+			u.answer = func(c []byte, ch, _ [][]byte) ([]byte, [][]byte, [][]byte) {
+				return c, ch, [][]byte{newAbove(t, now).root.Raw, odd.Raw}
 			}
 		}, want: "root 2"},
 		"a refusal": {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/fsnotify/fsnotify"
 
+	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/certfile"
@@ -101,13 +102,12 @@ func (d *Disk) readFiles() (*diskCA, error) {
 		if raw, err = readFile(d.cfg.RootsFile, false); err != nil {
 			return nil, err
 		}
-		roots, err := parsePEM(d.cfg.RootsFile, raw)
-		if err != nil {
+		// Single roots may be unreadable, because they are only left out of the bundle.
+		if out.roots, err = decodePEM(d.cfg.RootsFile, raw); err != nil {
 			return nil, err
 		}
-		out.roots = nil
-		for _, r := range roots {
-			out.roots = append(out.roots, r.Raw)
+		if usable, leftOut := ca.UsableRoots(out.roots); len(usable) == 0 {
+			return nil, fmt.Errorf("%s has no usable root: %w", d.cfg.RootsFile, leftOut)
 		}
 	}
 	if len(out.roots) == 0 {

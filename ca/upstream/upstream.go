@@ -32,9 +32,24 @@ const (
 	pathLength = 2
 )
 
-// parsePEM reads certificates and nothing else: a private key next to them would be a mistake that the operator should
-// hear of.
+// parsePEM is decodePEM for certificates that must all be readable.
 func parsePEM(what string, raw []byte) ([]*x509.Certificate, error) {
+	ders, err := decodePEM(what, raw)
+	if err != nil {
+		return nil, err
+	}
+	out := make([]*x509.Certificate, len(ders))
+	for i, der := range ders {
+		if out[i], err = x509.ParseCertificate(der); err != nil {
+			return nil, fmt.Errorf("%w: certificate %d of %s: %v", identity.ErrInvalid, i+1, what, err)
+		}
+	}
+	return out, nil
+}
+
+// decodePEM reads certificates and nothing else: a private key next to them would be a mistake that the operator
+// should hear of.
+func decodePEM(what string, raw []byte) ([][]byte, error) {
 	if len(raw) > maxPEM {
 		return nil, fmt.Errorf("%w: %s has more than %d bytes", identity.ErrInvalid, what, maxPEM)
 	}
@@ -42,17 +57,14 @@ func parsePEM(what string, raw []byte) ([]*x509.Certificate, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %v", identity.ErrInvalid, what, err)
 	}
-	var out []*x509.Certificate
+	var out [][]byte
 	for _, block := range blocks {
 		if block.Type != "CERTIFICATE" {
 			return nil, fmt.Errorf("%w: %s contains a %q PEM block, but must contain only certificates",
 				identity.ErrInvalid, what, block.Type)
 		}
-		c, err := x509.ParseCertificate(block.Bytes)
-		if err != nil {
-			return nil, fmt.Errorf("%w: certificate %d of %s: %v", identity.ErrInvalid, len(out)+1, what, err)
-		}
-		if out = append(out, c); len(out) > maxCertificates {
+		out = append(out, block.Bytes)
+		if len(out) > maxCertificates {
 			return nil, fmt.Errorf("%w: %s holds more than %d certificates", identity.ErrInvalid, what, maxCertificates)
 		}
 	}

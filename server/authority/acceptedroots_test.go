@@ -2,7 +2,12 @@ package authority
 
 import (
 	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
 	"errors"
+	"strings"
 	"testing"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -145,4 +150,42 @@ func TestOnlyACompanyWithdrawsARoot(t *testing.T) {
 
 	s.publish()
 	check("a root that an upstream cluster does not list", false, unlisted)
+}
+
+func TestUnusableRootHoldsUpNoOther(t *testing.T) {
+	selfSigned := func(curve elliptic.Curve, isCA bool, usage x509.KeyUsage) []byte {
+		key, err := ecdsa.GenerateKey(curve, rand.Reader)
+		if err != nil {
+			t.Fatal(err)
+		}
+		c := servertest.NewUpstream(t).Root
+		c.PublicKey, c.IsCA, c.KeyUsage = key.Public(), isCA, usage
+		der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return der
+	}
+
+	for name, odd := range map[string][]byte{
+		"a curve without a JWK": selfSigned(elliptic.P224(), true, x509.KeyUsageCertSign),
+		"no CA":                 selfSigned(elliptic.P256(), false, 0),
+		"another key usage":     selfSigned(elliptic.P256(), true, x509.KeyUsageCRLSign),
+		"unreadable":            {1},
+	} {
+		s, _ := newCompany(t)
+		next := selfSigned(elliptic.P256(), true, x509.KeyUsageCertSign)
+		s.loop.up = overlappingUpstream{s.up, odd}
+		s.companyReports(odd, s.root.Raw, next)
+		s.renewNow()
+		s.companyReports(odd) // an answer without a usable root changes nothing
+
+		if got := s.State.Bundle().X509; len(got) != 2 || !contains(got, next) || len(s.Active(x509Kind).Roots) != 1 {
+			t.Errorf("%s: the bundle has %d roots, want the two usable ones", name, len(got))
+		}
+		err := s.srv.compareRoots([][]byte{odd, s.root.Raw, next})
+		if err == nil || !strings.Contains(err.Error(), "root 1") {
+			t.Errorf("%s: the probe reports %v, want it to name the root", name, err)
+		}
+	}
 }

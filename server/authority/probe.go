@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/task/probe"
@@ -43,6 +44,10 @@ func (s *Service) tryUpstream(ctx context.Context, up probe.UpstreamCA) error {
 func (s *Service) compareRoots(roots [][]byte) error {
 	if _, err := s.acceptedRoots(roots); err != nil {
 		return probe.Certain.On(err)
+	}
+	if _, err := ca.UsableRoots(liveOr(roots, nil, s.cfg.Now())); err != nil {
+		return probe.Certain.On(fmt.Errorf("one of the upstream CA's roots is left out of the trust bundle, so "+
+			"remove it from the upstream: %w", err))
 	}
 	current, now := s.upstreamBundle().X509, s.cfg.Now()
 	same := slices.Equal(livePins(roots, now), livePins(current, now))

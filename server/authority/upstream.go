@@ -162,7 +162,8 @@ func (u *upstreamLoop) follow(ctx context.Context) {
 
 func (u *upstreamLoop) receive(f *identity.Above, err error) {
 	if err == nil && f != nil {
-		err = u.learnRevoked(f)
+		f, err = u.withUsableRoots(f)
+		err = cmp.Or(u.learnRevoked(f), err)
 	}
 	if u.noteFollow(err) {
 		u.cfg.Log.Warn(followFailed, "upstream", u.up.String(), "error", err)

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/state/featurelevel"
@@ -17,6 +18,18 @@ import (
 )
 
 // This file keeps the state's copy of the upstream's bundle up to date.
+
+// withUsableRoots returns the bundle without the roots that cannot be published, and an error if no root remains.
+func (u *upstreamLoop) withUsableRoots(reported *identity.Above) (*identity.Above, error) {
+	usable, leftOut := ca.UsableRoots(reported.X509)
+	if leftOut == nil || len(usable) == 0 {
+		return reported, leftOut
+	}
+	u.cfg.Log.Warn("one of the upstream CA's roots is left out of the trust bundle", "error", leftOut)
+	rest := *reported
+	rest.X509 = usable
+	return &rest, nil
+}
 
 // normalize removes our own keys, compromised keys and expired roots from the upstream's bundle, and gives an expiry to
 // keys that have none. It uses this member's clock, but never shortens anything in known.
