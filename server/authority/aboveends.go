@@ -47,7 +47,9 @@ func (s *Service) nearsEnd(c *x509.Certificate, now time.Time) bool {
 }
 
 // belowCluster reports whether the upstream is a Countersign cluster.
-func (s *Service) belowCluster() bool { return holders.HasUpstreamCluster(s.cfg.State.Foreign()) }
+func (s *Service) belowCluster() bool {
+	return holders.HasUpstreamCluster(s.cfg.State.Foreign(), s.cfg.State.Authorities())
+}
 
 // chainHasAged reports whether a certificate above the authority has come near its end since the authority was signed.
 // The upstream may have renewed that certificate long ago, which only a new authority shows.

@@ -6,7 +6,6 @@ import (
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/finding"
-	"countersign.io/countersign/server/internal/holders"
 )
 
 // An upstream cluster loses the root above this cluster's authority if it is restored to before a rotation, or if it
@@ -30,8 +29,7 @@ func (u *upstreamLoop) belowLostRoots(above *identity.Above) (ids []string) {
 
 // hasLostRoot reports whether the stored copy of an upstream cluster's bundle lacks the authority's root.
 func (s *Service) hasLostRoot(a *identity.Authority) bool {
-	return len(a.Roots) > 0 && holders.HasUpstreamCluster(s.cfg.State.Foreign()) &&
-		!rootcert.In(a.Anchor(), s.upstreamBundle().X509...)
+	return len(a.Roots) > 0 && s.belowCluster() && !rootcert.In(a.Anchor(), s.upstreamBundle().X509...)
 }
 
 // examineLostRoot reports that the upstream cluster rejects what this cluster signs.

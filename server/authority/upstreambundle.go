@@ -84,6 +84,9 @@ func (u *upstreamLoop) routineKeys(reported *identity.Above) [][]byte {
 	if u.cfg.State.Level() < featurelevel.HurriedTaints {
 		return nil
 	}
+	if reported.Sequence == 0 { // a company's CA has taken the place of the cluster, whose last report still holds
+		return u.upstreamBundle().RoutineKeys
+	}
 	var keys distrust.List
 	keys.Add(reported.RoutineKeys...)
 	return keys.Hashes()

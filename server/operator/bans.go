@@ -60,7 +60,7 @@ func (s *Service) podsThatRemain(k *identity.KubeCluster) string {
 // warnOfUpstream says that a revocation does not reach the upstream cluster, if there is one. No admin can avoid that,
 // so the warning does not stop --strict.
 func (s *Service) warnOfUpstream(r *effects.Report, whose string) {
-	if !holders.HasUpstreamCluster(s.cfg.State.Foreign()) {
+	if !holders.HasUpstreamCluster(s.cfg.State.Foreign(), s.cfg.State.Authorities()) {
 		return
 	}
 	r.Warnings = append(r.Warnings, effects.Warning{

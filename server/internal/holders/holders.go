@@ -102,7 +102,7 @@ type List struct {
 	Entries     Entries
 	Records     Records                       // nil: there are only agents and downstream clusters
 	Accounts    func() []identity.ACMEAccount // nil: there are none
-	Foreign     func() []identity.Foreign     // nil: there is no upstream cluster
+	Foreign     func() []identity.Foreign     // needs Records; nil: there is no upstream cluster
 	// Endpoints holds the URL of our bundle endpoint for each profile that is served.
 	Endpoints        map[string]string
 	PartnerFetchTime func() time.Duration // required with Records

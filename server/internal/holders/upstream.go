@@ -2,9 +2,11 @@ package holders
 
 import (
 	"slices"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -16,17 +18,41 @@ import (
 // upstream's bundle have the key.
 const UpstreamParty = "ca.upstream"
 
-// HasUpstreamCluster reports whether the upstream is a Countersign cluster. No other upstream publishes JWT keys or
-// revoked keys.
-func HasUpstreamCluster(foreign []identity.Foreign) bool {
-	return slices.ContainsFunc(foreign, func(f identity.Foreign) bool {
-		return f.Source == identity.SourceUpstream && (len(f.JWT) > 0 || len(f.RevokedKeys) > 0)
-	})
+// HasUpstreamCluster reports whether the upstream is a Countersign cluster.
+//
+// No other upstream publishes JWT keys. Those expire while the clusters are disconnected, and the authorities then show
+// who has signed them. The revoked keys alone prove nothing, because a cluster keeps them when it changes its upstream.
+func HasUpstreamCluster(foreign []identity.Foreign, authorities []identity.Authority) bool {
+	i := slices.IndexFunc(foreign, func(f identity.Foreign) bool { return f.Source == identity.SourceUpstream })
+	if i < 0 {
+		return false
+	}
+	above := foreign[i]
+	if len(above.JWT) > 0 {
+		return true
+	}
+
+	// A cluster replaces a root only by a rotation, which leaves revoked keys or cross-certificates. Without those, a
+	// missing root means that ca.upstream has been changed or removed.
+	rotated := len(above.RevokedKeys)+len(above.CrossChains) > 0
+	replaced := func(root []byte) bool { return !rotated && !rootcert.KeyIn(root, above.X509...) }
+	for _, a := range authorities {
+		current := a.State == identity.AuthorityActive || a.State == identity.AuthorityPrepared
+		moved := current && a.Kind == identity.AuthorityX509 && !signedByCluster(a)
+		if moved || (a.State.Vouched() && slices.ContainsFunc(a.Roots, replaced)) {
+			return false
+		}
+	}
+	return slices.ContainsFunc(authorities, signedByCluster)
 }
+
+// signedByCluster relies on the name that upstream.Countersign has had in every release.
+func signedByCluster(a identity.Authority) bool { return strings.HasPrefix(a.Upstream, "countersign:") }
 
 // Upstream returns the upstream cluster, if there is one.
 func (l *List) Upstream() (Holder, bool) {
-	return Holder{Kind: Upstream, Name: "(" + UpstreamParty + ")"}, l.Foreign != nil && HasUpstreamCluster(l.Foreign())
+	exists := l.Foreign != nil && HasUpstreamCluster(l.Foreign(), l.Records.Authorities())
+	return Holder{Kind: Upstream, Name: "(" + UpstreamParty + ")"}, exists
 }
 
 // judgeUpstream judges the upstream cluster, which also stands for its other downstream clusters.

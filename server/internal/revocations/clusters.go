@@ -121,7 +121,7 @@ func (s *Service) limits(r *revocation.Record) (warnings []string) {
 }
 
 func (s *Service) hasUpstreamCluster() bool {
-	return holders.HasUpstreamCluster(s.cfg.State.Foreign())
+	return holders.HasUpstreamCluster(s.cfg.State.Foreign(), s.cfg.State.Authorities())
 }
 
 // hasUnreachedIssuers is hasOtherIssuers without the downstream clusters, which the report judges one by one.

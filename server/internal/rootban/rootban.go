@@ -66,7 +66,7 @@ func Read(state State, level uint32, own *distrust.List, now time.Time) *View {
 
 	// Below the feature level only the leader has the keys. The others see just the emergency rotation that follows.
 	known := level >= featurelevel.UpstreamRevokedKeys || !afterEmergency
-	if known && holders.HasUpstreamCluster(foreign) {
+	if known && holders.HasUpstreamCluster(foreign, v.Authorities) {
 		v.RevokedAbove = new(distrust.List)
 		v.RevokedAbove.Add(own.Hashes()...)
 		v.RevokedAbove.Add(v.Upstream.RevokedKeys...)
@@ -112,17 +112,26 @@ func (v *View) stolen(a *identity.Authority) bool {
 		return false
 	}
 	tainted := !a.TaintedAt.IsZero()
-	if v.RevokedAbove == nil {
-		return (tainted && !a.Hurried) || a.ID == v.Emergency
-	}
-
 	var routine distrust.List
 	routine.Add(v.Upstream.RoutineKeys...)
+
+	if v.RevokedAbove == nil {
+		// A downstream cluster treats every revoked key above it as an emergency. Those taints must not turn into
+		// thefts when it moves to another upstream.
+		followedRoutine := len(routine.Roots(Above(a))) < len(Above(a))
+		return !followedRoutine && ((tainted && !a.Hurried) || a.ID == v.Emergency)
+	}
 	return tainted && a.NotAfter.Sub(v.Now) > expiryMargin && v.anyRevokedAbove(routine.Roots(a.Chain))
 }
 
+// anyRevokedAbove also knows the keys that a former upstream cluster has revoked.
 func (v *View) anyRevokedAbove(certs [][]byte) bool {
-	return len(v.RevokedAbove.Roots(certs)) < len(certs)
+	revoked := v.RevokedAbove
+	if revoked == nil {
+		revoked = new(distrust.List)
+		revoked.Add(v.Upstream.RevokedKeys...)
+	}
+	return len(revoked.Roots(certs)) < len(certs)
 }
 
 // allowed reports whether an admin has allowed an authority's root since the authority last changed.
