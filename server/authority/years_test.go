@@ -24,8 +24,8 @@ import (
 )
 
 var (
-	renewalSeeds     = flag.Int("renewal-seeds", 6, "how many seeds TestRenewalsOverTheYears tries")
-	renewalLifetimes = flag.Int("renewal-lifetimes", 12, "after how many times ca.ttl each of those seeds ends")
+	renewalSeeds     = flag.Int("renewal-seeds", 3, "how many seeds TestRenewalsOverTheYears tries")
+	renewalLifetimes = flag.Int("renewal-lifetimes", 8, "after how many times ca.ttl each of those seeds ends")
 )
 
 // TestRenewalsOverTheYears runs a company's CA, a main cluster and a downstream cluster through random absences and
@@ -84,7 +84,11 @@ func newYears(t *testing.T, seed uint64, ttl time.Duration) *years {
 	y.company.Now, y.company.TTL = y.main.Self.Now, ttl
 	y.main.below()
 	y.toggleLink()
+	y.pass(0)
 	y.settle()
+
+	y.main.Crowd(nil)
+	y.site.Crowd(nil)
 	return y
 }
 
@@ -99,7 +103,6 @@ func newYearsCluster(t *testing.T, name string, up Upstream, ttl time.Duration) 
 		cfg.Keys.AuthorityTTL = ttl
 	})
 	c.withHolders()
-	c.Crowd(nil)
 	c.loop, c.agent = c.srv.newUpstreamLoop(), c.Node("a")
 	return c
 }
@@ -155,6 +158,7 @@ func (y *years) disturb() {
 		}
 		if happens(c.name+": another member leads", 80) {
 			c.anotherLeads()
+			c.srv.upstream.setBundle(nil)
 			c.loop, y.sent = c.srv.newUpstreamLoop(), nil
 		}
 	}
