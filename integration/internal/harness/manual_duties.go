@@ -112,6 +112,7 @@ func ManualDuties() []Duty {
 		of("TestConsumerKafka", consumers+"servers.md", "", "#Replacing the root", "#Kafka"),
 		of("TestConsumerVaultLogin", consumers+"oidc.md", "", "#Vault"),
 		of("TestConsumerKeycloakLogin", consumers+"oidc.md", "", "#Keycloak"),
+		of("TestConsumerOfflineRoot", "docs/operate/offline-root.md", "", "#Create the request", "#Sign the request"),
 		of("TestConsumerStep", "docs/operate/upstream-ca.md", "", "#step-ca"),
 		of("TestConsumerSubject", consumers+"overview.md", "", "#Give a workload a common name"),
 		of("TestConsumerKubernetesLogin", consumers+"overview.md", "", "#Log in to the Kubernetes API"),
