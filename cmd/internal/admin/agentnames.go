@@ -178,7 +178,7 @@ func noteSuperseded(cmd *cobra.Command, earlier []*adminv1.Agent) {
 }
 
 // otherWaits are the words that --ignore takes for waits that concern no machine.
-var otherWaits = []string{"settling", "publishing", "ca.upstream", "oidc.publish"}
+var otherWaits = []string{"settling", "publishing", "ca.upstream", "oidc.publish", "new-chain"}
 
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.
 func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) error {
