@@ -100,6 +100,7 @@ type member struct {
 	bindAdmin    func(path string) (net.Listener, error)
 	highestLevel uint32
 	openDatabase func(context.Context, dbcreds.Target, string) (databases.Session, error) // nil: with the drivers
+	dialKube     func(ctx context.Context, network, address string) (net.Conn, error)     // nil: as client-go does
 
 	simulatedUptime   func() time.Duration // nil: the kernel's
 	simulatedUpstream authority.Upstream   // nil: the configured one

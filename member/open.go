@@ -72,7 +72,8 @@ func (m *member) open(ctx context.Context) error {
 	if err := m.loadKnown(); err != nil {
 		return err
 	}
-	if m.pods, err = kube.New(kube.Config{Log: m.log, Now: m.hooks.now, OpenToken: m.openKubeToken}); err != nil {
+	m.pods, err = kube.New(kube.Config{Log: m.log, Now: m.hooks.now, OpenToken: m.openKubeToken, Dial: m.dialKube})
+	if err != nil {
 		return err
 	}
 	m.tls = mtls.Config{

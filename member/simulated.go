@@ -10,4 +10,5 @@ func (m *member) moveTo(on *simulated.Machine) {
 	m.bind, m.bindAdmin, m.dialer.Connect, m.highestLevel = on.Listen, on.ListenAdmin, on.Dial, on.Level
 	m.hooks.now, m.hooks.snapshotThreshold, m.hooks.trailingLogs = on.Now, on.SnapshotAfter, on.SnapshotAfter
 	m.openDatabase, m.simulatedUptime, m.simulatedUpstream = on.OpenDatabase, on.Uptime, on.Upstream
+	m.dialKube = on.Dial
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -128,10 +129,10 @@ func (a *apiServer) client() (*apiClient, error) {
 	}
 	a.tried = now
 	a.endRefusal() // it concerned the previous kubeconfig
-	c, err := newAPIClient(a.kubeconfig)
+	c, err := newAPIClient(a.kubeconfig, a.cfg.Dial)
 	if err != nil {
 		a.current = nil
-		return nil, a.setFault(fmt.Errorf("%w: Kubernetes cluster %q: %v", identity.ErrUnavailable, a.cluster, err))
+		return nil, a.setFault(fmt.Errorf("%w: Kubernetes cluster %q: %v", errUnreachable, a.cluster, err))
 	}
 	c.http.Transport = noteAnswers{c.http.Transport, a.noteAnswer}
 	a.current, a.file = c, file
@@ -203,11 +204,13 @@ func serverConfig(kubeconfig string) (*rest.Config, error) {
 	return cfg, nil
 }
 
-func newAPIClient(kubeconfig string) (*apiClient, error) {
+// newAPIClient reads a kubeconfig. dial may be nil.
+func newAPIClient(kubeconfig string, dial func(context.Context, string, string) (net.Conn, error)) (*apiClient, error) {
 	cfg, err := RESTConfig(kubeconfig)
 	if err != nil {
 		return nil, err
 	}
+	cfg.Dial = dial
 	c, err := clientFor(cfg)
 	if err != nil {
 		return nil, fmt.Errorf("kubeconfig %s: %w", kubeconfig, err)
@@ -414,7 +417,10 @@ func (a *apiServer) podExists(ctx context.Context, namespace, name, podUID strin
 // repeat.
 func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret string) error {
 	hint := "Check that the API server is up, and the kubeconfig's server and CA"
+	kind := errUnreachable
 	switch {
+	case isOverload(err):
+		kind, hint = errOverloaded, "There are too many requests for the API server. Try again later"
 	case a.fixed != nil && apierrors.IsUnauthorized(err) && !a.keepsRefusing():
 		hint = "If this persists, " + joinAgain(a.cluster)
 	case a.fixed != nil && (apierrors.IsUnauthorized(err) || errors.Is(err, errcode.ErrJoinLapsed)):
@@ -444,7 +450,7 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 		text = "access denied. " + hint + ". Details: " + answer
 	}
 	out := fmt.Errorf("%s in Kubernetes cluster %q at %s: %w: %s",
-		doing, a.cluster, c.host.Host, identity.ErrUnavailable, text)
+		doing, a.cluster, c.host.Host, kind, text)
 	for _, is := range []error{context.DeadlineExceeded, context.Canceled} {
 		if errors.Is(err, is) {
 			out = fmt.Errorf("%w (%w)", out, is)

@@ -23,11 +23,13 @@
 package kube
 
 import (
+	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
+	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -66,6 +68,8 @@ type Config struct {
 	RetryInterval time.Duration
 	// OpenToken returns the plaintext of a joined cluster's token; nil: no API server of such a cluster is asked.
 	OpenToken func(*identity.KubeCluster) ([]byte, error)
+	// Dial opens the connections to the API server of a cluster that is registered with a kubeconfig; nil: TCP.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 // Verifier verifies service account tokens of the clusters it was given. It is safe for concurrent use.

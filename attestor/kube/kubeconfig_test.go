@@ -61,7 +61,7 @@ func TestKubeconfigInEveryForm(t *testing.T) {
 	for form, raw := range textfiletest.Forms(kubeconfigText(f.URL, "token: t")) {
 		c, err := newAPIClient(saveKubeconfig(t, map[string]string{
 			"config": string(raw), "ca.pem": string(roots[form]),
-		}))
+		}), nil)
 		if err != nil {
 			t.Fatalf("%s: %v", form, err)
 		}
@@ -126,7 +126,7 @@ func TestOnlyTheAPIServerRefusesAnExpiredCertificate(t *testing.T) {
 		"config": kubeconfigText(api.URL, "client-certificate: pair, client-key: pair"), "pair": cert + key,
 		"ca.pem": string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw})),
 	})
-	c, err := newAPIClient(path)
+	c, err := newAPIClient(path, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,6 +12,7 @@ import (
 	authv1 "k8s.io/api/authentication/v1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 func (f *fakeAPI) cluster(t *testing.T, jwks []byte) identity.KubeCluster {
@@ -161,6 +162,13 @@ func TestTokenReviewFails(t *testing.T) {
 			if !errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrUnauthenticated) ||
 				!strings.Contains(err.Error(), row.says) || !strings.Contains(err.Error(), `"east"`) {
 				t.Fatalf("%v does not say %q", err, row.says)
+			}
+			want := errcode.ErrKubeUnreachable
+			if name == "throttled" {
+				want = errcode.ErrKubeOverloaded
+			}
+			if got := errcode.Of(err); got != errcode.Of(want) {
+				t.Errorf("the error's code is %q, want %q", got, errcode.Of(want))
 			}
 			noLeak(t, err.Error()+r.log.String(), tok)
 			if strings.Contains(err.Error()+r.log.String(), api.token) {

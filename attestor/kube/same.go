@@ -28,7 +28,7 @@ const sameTimeout = 15 * time.Second
 // without keys. The error wraps ErrPrecondition for a different API server, and ErrUnavailable if that cannot be
 // determined.
 func CheckSame(ctx context.Context, kubeconfig string, k identity.KubeCluster) error {
-	client, err := newAPIClient(kubeconfig)
+	client, err := newAPIClient(kubeconfig, nil)
 	if err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}

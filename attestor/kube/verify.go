@@ -186,7 +186,7 @@ func (t *token) explainMismatch(ctx context.Context, candidates []*cluster) erro
 		}
 		if ctx.Err() != nil {
 			return fmt.Errorf("verifying service account token: %w: waiting for the JWKS of Kubernetes cluster %q: %w",
-				identity.ErrUnavailable, c.Name, ctx.Err())
+				errUnreachable, c.Name, ctx.Err())
 		}
 		n, fault := c.keys.status()
 		if fault == nil && c.keys.needsIssuer.Load() { // The key may be newer than the last fetch.
@@ -195,7 +195,7 @@ func (t *token) explainMismatch(ctx context.Context, candidates []*cluster) erro
 		switch {
 		case fault != nil:
 			return fmt.Errorf("verifying service account token: its signing key %s is not known yet, and the JWKS "+
-				"could not be fetched: %w", short(t.kid), fault)
+				"could not be fetched: %w%.0w", short(t.kid), fault, errUnreachable)
 		case refusal == nil && c.keys.url == "":
 			refusal = refused(badKey, "the token's key %s is not in the offline JWKS (%s) of Kubernetes cluster %q. "+
 				"If the cluster has new keys, register it again with them",

@@ -22,6 +22,11 @@ var (
 	ErrClusterWideCall = errors.New("the call concerns all teams, so a role in a scope does not count")
 	// ErrUntrustedAuthority denies a caller whose certificate is from a revoked or unknown authority.
 	ErrUntrustedAuthority = errors.New("the certificate's authority is not trusted")
+	// ErrKubeUnreachable means that one member cannot ask a Kubernetes cluster about a pod. Another member may be able
+	// to. Releases up to 0.8.0 do not send its code.
+	ErrKubeUnreachable = errors.New("the member cannot reach the Kubernetes API server")
+	// ErrKubeOverloaded means that a request to the API server was throttled. Asking other members would add load.
+	ErrKubeOverloaded = errors.New("there are too many requests for the Kubernetes API server")
 )
 
 // table gives each error its code, which must never change. oldText is what releases without codes have in their
@@ -34,6 +39,8 @@ var table = []struct {
 	{ErrJoinLapsed, "join_lapsed", "the join has lapsed"},
 	{ErrClusterWideCall, "cluster_wide_call", "the call concerns all teams, so a role in a scope does not count"},
 	{ErrUntrustedAuthority, "untrusted_authority", "under an authority that it vouches for"},
+	{ErrKubeOverloaded, "kube_overloaded", "the server has received too many requests"},
+	{ErrKubeUnreachable, "kube_unreachable", "the API server is up, "},
 }
 
 // Of returns the code to send with an error, or "" if it has none.

@@ -18,6 +18,8 @@ func TestCodeDecidesAndOldTextStandsIn(t *testing.T) {
 		{ErrJoinLapsed, "join_lapsed", oldtext.JoinLapsed},
 		{ErrClusterWideCall, "cluster_wide_call", oldtext.ClusterWideCall},
 		{ErrUntrustedAuthority, "untrusted_authority", oldtext.UntrustedAuthority},
+		{ErrKubeUnreachable, "kube_unreachable", oldtext.Text{Words: "Check that the API server is up, and the"}},
+		{ErrKubeOverloaded, "kube_overloaded", oldtext.Text{Words: "the server has received too many requests"}},
 	} {
 		if got := Of(fmt.Errorf("calling: %w", c.err)); got != c.code {
 			t.Errorf("Of(%v) = %q, want %q", c.err, got, c.code)
