@@ -3,6 +3,7 @@ package api
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"slices"
 	"time"
@@ -144,6 +145,9 @@ func X509SVIDFromWire(s *workloadv1.X509SVID, issuer [][]byte) (identity.X509SVI
 		EntryID: s.EntryId, EntryRevision: s.EntryRevision, ID: id,
 		Chain: append([][]byte{s.Leaf}, issuer...), Hint: s.Hint,
 		NotBefore: s.NotBefore.AsTime(), NotAfter: s.NotAfter.AsTime(),
+	}
+	if len(s.EntryDigest) == sha256.Size {
+		out.EntryDigest = s.EntryDigest
 	}
 	for _, f := range s.FederatesWith {
 		td, err := spiffeid.TrustDomainFromString(f)

@@ -508,6 +508,7 @@ type X509SVID struct {
 	NotAfter      time.Time
 	FederatesWith []spiffeid.TrustDomain
 	Authority     string // ID of the x509 authority that it is under; empty at a member
+	EntryDigest   []byte // equal for revisions of the entry that give the same names and rights; may be empty
 }
 
 // JWTSVID is an issued JWT-SVID.

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/trace"
+	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -339,7 +340,8 @@ func (s *Service) signX509(ctx context.Context, w *walk) {
 			fail(errRenewed)
 			return
 		}
-		svids[i].Leaf = svid.Chain[0]
+		digest := entrydigest.Of(g.entry)
+		svids[i].Leaf, svids[i].EntryDigest = svid.Chain[0], digest[:]
 		svids[i].NotBefore, svids[i].NotAfter = timestamppb.New(svid.NotBefore), timestamppb.New(svid.NotAfter)
 	}
 	w.res.Svids = svids

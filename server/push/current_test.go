@@ -40,7 +40,7 @@ func TestStatusOvertakesWaitingUpdates(t *testing.T) {
 		for i := range many {
 			many[i] = uint64(i)
 		}
-		p.session.notifyChanged(many...)
+		p.session.notifyChanged(many, nil)
 		synctest.Wait()
 		// The refusal of this request is in line before the status changes.
 		p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Subscribe{Subscribe: &nodev1.Subscribe{SpiffeId: db}}}

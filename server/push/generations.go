@@ -28,7 +28,7 @@ func (s *Service) keepsEndedSVIDs(a *identity.Agent, hello *nodev1.Hello) bool {
 // outdate makes the next comparison find that the workload must ask again.
 func (w *watch) outdate() {
 	for i := range w.held {
-		w.held[i].revision, w.held[i].digest = 0, 0
+		w.held[i] = held{id: w.held[i].id}
 	}
 }
 

@@ -2,7 +2,6 @@ package push
 
 import (
 	"cmp"
-	"hash/maphash"
 	"maps"
 	"slices"
 	"sync"
@@ -11,6 +10,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -23,7 +23,6 @@ type hub struct {
 	matching func(sel []identity.Selector) ([]*identity.Entry, bool)
 	now      func() time.Time
 	steady   func() time.Time // see Config.Steady
-	seed     maphash.Seed
 	// kubeClusters may be nil. generations holds what it returned last, and is guarded by mu.
 	kubeClusters func() []identity.KubeCluster
 	generations  map[string]uint64
@@ -75,7 +74,7 @@ type watch struct {
 type held struct {
 	id       string
 	revision uint64
-	digest   uint64 // 0: the hub has not seen it at that revision
+	digest   entrydigest.Digest // unknown unless the agent has reported it, or the hub has seen that revision
 }
 
 type expiry struct {
@@ -101,7 +100,7 @@ const (
 
 func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now func() time.Time) *hub {
 	return &hub{
-		matching: matching, now: now, steady: now, seed: maphash.MakeSeed(),
+		matching: matching, now: now, steady: now,
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
 		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]departure{},
@@ -378,10 +377,10 @@ func (h *hub) compare(w *watch) urgency {
 		still++
 		switch x := &w.held[i]; {
 		case x.revision == e.Revision:
-			x.digest = h.digest(e)
-		case x.digest != 0 && x.digest != h.digest(e):
+			x.digest = entrydigest.Of(e)
+		case x.digest.Known() && x.digest != entrydigest.Of(e):
 			how = pressing
-		case x.digest == 0, e.IsDefault(): // its kube cluster has changed, and may refuse the workload's token now
+		case !x.digest.Known(), e.IsDefault(): // its kube cluster has changed, and may refuse the workload's token now
 			how = max(how, routine)
 		default:
 			how = max(how, minor)

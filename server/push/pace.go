@@ -2,18 +2,17 @@ package push
 
 import (
 	"container/list"
-	"hash/maphash"
 	"slices"
 	"time"
 
 	"countersign.io/countersign/identity"
 )
 
-// An agent that is told of a change asks at once, and ends the workload's streams if it gets no answer within ten
-// seconds. A change that concerns more workloads than a member signs in that time would so take their identities. The
-// hub therefore tells only some hundred at a time, and the next ones as those come back with new SVIDs. Its pace thus
-// follows what the member and the agents achieve. The loss of an entry does not wait. After a taint, agents
-// wait in the same line: see taint.go.
+// An agent that is told of a change asks at once. Unless the change is minor, it ends the workload's streams if it gets
+// no answer within ten seconds. A change that concerns more workloads than a member signs in that time would so take
+// their identities. The hub therefore tells only some hundred at a time, and the next ones as those come back with new
+// SVIDs. Its pace thus follows what the member and the agents achieve. The loss of an entry does not wait. After a
+// taint, agents wait in the same line: see taint.go.
 
 const (
 	// maxTold is how many workloads may have been told and not be back. An agent's turn may exceed it.
@@ -68,39 +67,23 @@ type place struct {
 	taint   taintTurn
 }
 
-// digest is equal for entries that give the same names and rights, and never 0. A collision would only delay a
-// notification. A hint counts as a name, because programs choose their identity by it.
-func (h *hub) digest(e *identity.Entry) uint64 {
-	var d maphash.Hash
-	d.SetSeed(h.seed)
-	maphash.WriteComparable(&d, [...]int64{e.ExpiresAt.UnixNano(), e.PowerSince.UnixNano()})
-	if e.Powerful() { // an admin's SVID has no role once either has changed
-		maphash.WriteComparable(&d, [...]uint64{e.Generation, e.PowerGeneration})
-	}
-	maphash.WriteComparable(&d, [...]bool{e.Admin, e.Downstream, e.JWTUnique})
-	single := []string{e.SPIFFEID, e.CommonName, e.Hint, string(e.AdminRole), e.KeepDefault}
-	for _, list := range [][]string{single, e.DNSNames, e.IPAddresses, e.FederatesWith, e.JWTClaims} {
-		for _, s := range list {
-			d.WriteString(s)
-			d.WriteByte(0)
-		}
-		d.WriteByte(1)
-	}
-	return d.Sum64() | 1
-}
-
 // announce tells a workload's agent of a change, or puts it in line for the next tellNext. The caller holds mu.
 func (h *hub) announce(w *watch, how urgency) {
 	p := &w.session.place
 	if how == upToDate {
 		return
 	}
+
+	how = max(how, p.remove(w))            // a minor change must not replace a stricter one that still waits
 	if how == withdrawn || w.told != nil { // the latter is asking already
-		w.session.notifyChanged(w.handle)
-		p.remove(w)
+		if how == minor {
+			w.session.notifyChanged(nil, []uint64{w.handle})
+		} else {
+			w.session.notifyChanged([]uint64{w.handle}, nil)
+		}
 		return
 	}
-	p.remove(w)
+
 	if p.untold[how] == nil {
 		p.untold[how] = map[*watch]struct{}{}
 	}
@@ -110,10 +93,15 @@ func (h *hub) announce(w *watch, how urgency) {
 	}
 }
 
-func (p *place) remove(w *watch) {
-	for _, set := range p.untold {
-		delete(set, w)
+// remove forgets the change that a workload was to be told of, and returns its urgency.
+func (p *place) remove(w *watch) urgency {
+	for how, set := range p.untold {
+		if _, ok := set[w]; ok {
+			delete(set, w)
+			return urgency(how)
+		}
 	}
+	return upToDate
 }
 
 // lineUp puts a stream in line if it has workloads to be told and room for them.
@@ -142,8 +130,8 @@ func (h *hub) tellNext() {
 		s := h.line.next()
 		h.line.remove(&s.place)
 		h.beginTurn(s)
-		var handles []uint64
-		for _, set := range slices.Backward(s.place.untold[:]) {
+		var strict, harmless []uint64
+		for how, set := range slices.Backward(s.place.untold[:]) {
 			for w := range set {
 				if s.place.told >= maxToldOfOne {
 					break
@@ -157,11 +145,15 @@ func (h *hub) tellNext() {
 					h.cameBack(w)
 					h.tellNext()
 				})
-				handles = append(handles, w.handle)
+				if urgency(how) == minor {
+					harmless = append(harmless, w.handle)
+				} else {
+					strict = append(strict, w.handle)
+				}
 			}
 		}
-		if len(handles) > 0 {
-			s.notifyChanged(handles...)
+		if len(strict)+len(harmless) > 0 {
+			s.notifyChanged(strict, harmless)
 		}
 	}
 }
@@ -171,6 +163,15 @@ func (h *hub) proceed() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.tellNext()
+}
+
+// stopWaitingFor is cameBack for a workload that will not ask until its next caller comes. The caller calls proceed.
+func (h *hub) stopWaitingFor(s *Session, handle uint64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if w := s.watches[handle]; w != nil {
+		h.cameBack(w)
+	}
 }
 
 // cameBack stops counting a workload that was told. The caller holds mu, and calls tellNext.

@@ -194,7 +194,7 @@ func TestEndlessClaimsStallNoChange(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c, handle := newCrowd(t, 2*MaxSessions, 0), uint64(0)
 				if name == "routine" { // the hub has not seen what the workload holds
-					c.lone.watches[0].held[0].digest = 0
+					c.lone.watches[0].held[0] = held{id: "one"}
 				}
 				claim := func() { // workloads that have no identity yet, and never come back
 					for _, s := range c.sessions {

@@ -80,7 +80,8 @@ type mail struct {
 	revocations      bool
 	turn             bool // see taint.go
 	showCertificate  bool
-	changed, ended   map[uint64]struct{}
+	changed          map[uint64]bool // by handle: whether all of its changes are harmless
+	ended            map[uint64]struct{}
 }
 
 func newSession(agentID, version string) *Session {
@@ -119,15 +120,32 @@ func (s *Session) refresh(bundles, members bool) {
 	s.post(func(m *mail) { m.bundles, m.members = m.bundles || bundles, m.members || members })
 }
 
-func (s *Session) notifyChanged(handles ...uint64) {
+// notifyChanged posts the handles of changed workloads. If a workload has an unsent notice, the stricter one wins.
+func (s *Session) notifyChanged(strict, harmless []uint64) {
 	s.post(func(m *mail) {
 		if m.changed == nil {
-			m.changed = map[uint64]struct{}{}
+			m.changed = map[uint64]bool{}
 		}
-		for _, handle := range handles {
-			m.changed[handle] = struct{}{}
+		for _, handle := range strict {
+			m.changed[handle] = false
+		}
+		for _, handle := range harmless {
+			if _, unsent := m.changed[handle]; !unsent {
+				m.changed[handle] = true
+			}
 		}
 	})
+}
+
+// notice returns the message for some of the changed workloads.
+func (m *mail) notice(handles []uint64) *nodev1.Changed {
+	c := &nodev1.Changed{Handles: handles}
+	for _, handle := range handles {
+		if m.changed[handle] {
+			c.Harmless = append(c.Harmless, handle)
+		}
+	}
+	return c
 }
 
 func (s *Session) notifyEnded(handle uint64) {
@@ -189,7 +207,7 @@ func (s *Session) wasSent(td string) bool {
 }
 
 // handles lists a set of handles in order.
-func handles(set map[uint64]struct{}) []uint64 {
+func handles[V any](set map[uint64]V) []uint64 {
 	out := keys(set)
 	slices.Sort(out)
 	return out

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -241,6 +242,9 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 	for _, handle := range w.GetUnset() {
 		s.hub.unsetWatch(sess, handle)
 	}
+	for _, handle := range w.GetDeferred() {
+		s.hub.stopWaitingFor(sess, handle)
+	}
 	for _, wl := range w.GetSet() {
 		if len(wl.Selectors) > MaxWatchSelectors || len(wl.Entries) > rpc.MaxIdentities {
 			return fmt.Errorf("%w: workload %d has too many selectors (%d) or entries (%d). The limits are %d and %d",
@@ -263,7 +267,7 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 				return fmt.Errorf("%w: an entry ID of workload %d is too long (%d bytes, the limit is %d)",
 					identity.ErrInvalid, wl.Handle, len(e.GetId()), MaxEntryID)
 			}
-			holds[i] = held{id: e.GetId(), revision: e.GetRevision()}
+			holds[i] = held{id: e.GetId(), revision: e.GetRevision(), digest: entrydigest.FromWire(e.GetDigest())}
 		}
 		if err := s.hub.setWatch(sess, wl.Handle, identity.SortSelectors(identity.WithoutFacts(sel)),
 			holds); err != nil {
@@ -312,12 +316,12 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 	}
 	// Send ended workloads first, so that the agent does not request them again.
 	for chunk := range slices.Chunk(handles(m.ended), maxHandles) {
-		if err := stream.Send(changedMessage(revision, nil, chunk)); err != nil {
+		if err := stream.Send(changedMessage(revision, &nodev1.Changed{Ended: chunk})); err != nil {
 			return err
 		}
 	}
 	for chunk := range slices.Chunk(handles(m.changed), maxHandles) {
-		if err := stream.Send(changedMessage(revision, chunk, nil)); err != nil {
+		if err := stream.Send(changedMessage(revision, m.notice(chunk))); err != nil {
 			return err
 		}
 	}
@@ -329,11 +333,8 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 	return nil
 }
 
-func changedMessage(revision uint64, handles, ended []uint64) *nodev1.SyncResponse {
-	return &nodev1.SyncResponse{
-		Revision: revision,
-		Message:  &nodev1.SyncResponse_Changed{Changed: &nodev1.Changed{Handles: handles, Ended: ended}},
-	}
+func changedMessage(revision uint64, c *nodev1.Changed) *nodev1.SyncResponse {
+	return &nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_Changed{Changed: c}}
 }
 
 // Addresses are where agents reach the members.

@@ -801,9 +801,11 @@ func (x *NodeCertificate) GetError() string {
 // Watch tells which workloads the agent serves, so that the member can say which of them a change concerns. It
 // grants nothing: every issuance is decided anew on evidence.
 type Watch struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Set           []*Watch_Workload      `protobuf:"bytes,1,rep,name=set,proto3" json:"set,omitempty"`
-	Unset         []uint64               `protobuf:"varint,2,rep,packed,name=unset,proto3" json:"unset,omitempty"` // handles
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Set   []*Watch_Workload      `protobuf:"bytes,1,rep,name=set,proto3" json:"set,omitempty"`
+	Unset []uint64               `protobuf:"varint,2,rep,packed,name=unset,proto3" json:"unset,omitempty"` // handles
+	// Handles from Changed.harmless that will ask only when their next caller comes, so the member need not wait for them.
+	Deferred      []uint64 `protobuf:"varint,3,rep,packed,name=deferred,proto3" json:"deferred,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -848,6 +850,13 @@ func (x *Watch) GetSet() []*Watch_Workload {
 func (x *Watch) GetUnset() []uint64 {
 	if x != nil {
 		return x.Unset
+	}
+	return nil
+}
+
+func (x *Watch) GetDeferred() []uint64 {
+	if x != nil {
+		return x.Deferred
 	}
 	return nil
 }
@@ -1245,9 +1254,12 @@ func (x *State) GetYourTurn() bool {
 
 // Changed names the workloads whose entries are no longer those that their SVIDs were issued by.
 type Changed struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Handles       []uint64               `protobuf:"varint,1,rep,packed,name=handles,proto3" json:"handles,omitempty"` // ask again, with fresh evidence
-	Ended         []uint64               `protobuf:"varint,2,rep,packed,name=ended,proto3" json:"ended,omitempty"`     // their pod is gone: serve nothing more
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Handles []uint64               `protobuf:"varint,1,rep,packed,name=handles,proto3" json:"handles,omitempty"` // ask again, with fresh evidence
+	Ended   []uint64               `protobuf:"varint,2,rep,packed,name=ended,proto3" json:"ended,omitempty"`     // their pod is gone: serve nothing more
+	// Those of handles whose entries give the same names and rights as before. They keep their SVIDs until new ones come.
+	// Releases up to 0.8.0 neither send nor read it.
+	Harmless      []uint64 `protobuf:"varint,3,rep,packed,name=harmless,proto3" json:"harmless,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1292,6 +1304,13 @@ func (x *Changed) GetHandles() []uint64 {
 func (x *Changed) GetEnded() []uint64 {
 	if x != nil {
 		return x.Ended
+	}
+	return nil
+}
+
+func (x *Changed) GetHarmless() []uint64 {
+	if x != nil {
+		return x.Harmless
 	}
 	return nil
 }
@@ -2227,6 +2246,7 @@ type Watch_EntryRef struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	Digest        []byte                 `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"` // the SVID's entry_digest; empty if the agent does not know it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2273,6 +2293,13 @@ func (x *Watch_EntryRef) GetRevision() uint64 {
 		return x.Revision
 	}
 	return 0
+}
+
+func (x *Watch_EntryRef) GetDigest() []byte {
+	if x != nil {
+		return x.Digest
+	}
+	return nil
 }
 
 type Ack_Use struct {
@@ -2550,17 +2577,19 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x0fShowCertificate\"=\n" +
 	"\x0fNodeCertificate\x12\x14\n" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"\x8d\x02\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"\xc1\x02\n" +
 	"\x05Watch\x125\n" +
 	"\x03set\x18\x01 \x03(\v2#.countersign.node.v1.Watch.WorkloadR\x03set\x12\x14\n" +
-	"\x05unset\x18\x02 \x03(\x04R\x05unset\x1a\x7f\n" +
+	"\x05unset\x18\x02 \x03(\x04R\x05unset\x12\x1a\n" +
+	"\bdeferred\x18\x03 \x03(\x04R\bdeferred\x1a\x7f\n" +
 	"\bWorkload\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x1c\n" +
 	"\tselectors\x18\x02 \x03(\tR\tselectors\x12=\n" +
-	"\aentries\x18\x03 \x03(\v2#.countersign.node.v1.Watch.EntryRefR\aentries\x1a6\n" +
+	"\aentries\x18\x03 \x03(\v2#.countersign.node.v1.Watch.EntryRefR\aentries\x1aN\n" +
 	"\bEntryRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"\xda\x03\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
+	"\x06digest\x18\x03 \x01(\fR\x06digest\"\xda\x03\n" +
 	"\x03Ack\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x12\x1f\n" +
@@ -2609,10 +2638,11 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\arevoked\x18\x04 \x03(\tR\arevoked\x1a?\n" +
 	"\aMembers\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x16\n" +
-	"\x06agents\x18\x02 \x01(\rR\x06agents\"9\n" +
+	"\x06agents\x18\x02 \x01(\rR\x06agents\"U\n" +
 	"\aChanged\x12\x18\n" +
 	"\ahandles\x18\x01 \x03(\x04R\ahandles\x12\x14\n" +
-	"\x05ended\x18\x02 \x03(\x04R\x05ended\"Q\n" +
+	"\x05ended\x18\x02 \x03(\x04R\x05ended\x12\x1a\n" +
+	"\bharmless\x18\x03 \x03(\x04R\bharmless\"Q\n" +
 	"\x05Proof\x12\x12\n" +
 	"\x04leaf\x18\x01 \x01(\fR\x04leaf\x12\x16\n" +
 	"\x06issuer\x18\x02 \x01(\fR\x06issuer\x12\x1c\n" +

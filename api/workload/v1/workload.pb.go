@@ -423,8 +423,10 @@ type X509SVID struct {
 	NotAfter      *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
 	FederatesWith []string               `protobuf:"bytes,8,rep,name=federates_with,json=federatesWith,proto3" json:"federates_with,omitempty"`
 	// Opaque, and equal for SVIDs that differ only in their key, issuer and times. 0 from a member of 0.4.0.
-	Fingerprint   uint64 `protobuf:"fixed64,9,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
-	Kept          bool   `protobuf:"varint,10,opt,name=kept,proto3" json:"kept,omitempty"` // the request holds this fingerprint, so nothing was signed: leaf and times are not set
+	Fingerprint uint64 `protobuf:"fixed64,9,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
+	Kept        bool   `protobuf:"varint,10,opt,name=kept,proto3" json:"kept,omitempty"` // the request holds this fingerprint, so nothing was signed: leaf and times are not set
+	// Opaque, and equal for revisions of an entry that give the same names and rights. Empty from members up to 0.8.0.
+	EntryDigest   []byte `protobuf:"bytes,11,opt,name=entry_digest,json=entryDigest,proto3" json:"entry_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -527,6 +529,13 @@ func (x *X509SVID) GetKept() bool {
 		return x.Kept
 	}
 	return false
+}
+
+func (x *X509SVID) GetEntryDigest() []byte {
+	if x != nil {
+		return x.EntryDigest
+	}
+	return nil
 }
 
 type IssueJWTRequest struct {
@@ -1419,7 +1428,7 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1d\n" +
 	"\n" +
 	"wrong_time\x18\x03 \x01(\bR\twrongTime\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xe2\x02\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\x85\x03\n" +
 	"\bX509SVID\x12\x19\n" +
 	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12%\n" +
 	"\x0eentry_revision\x18\x02 \x01(\x04R\rentryRevision\x12\x1b\n" +
@@ -1432,7 +1441,8 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\x0efederates_with\x18\b \x03(\tR\rfederatesWith\x12 \n" +
 	"\vfingerprint\x18\t \x01(\x06R\vfingerprint\x12\x12\n" +
 	"\x04kept\x18\n" +
-	" \x01(\bR\x04kept\"\x89\x01\n" +
+	" \x01(\bR\x04kept\x12!\n" +
+	"\fentry_digest\x18\v \x01(\fR\ventryDigest\"\x89\x01\n" +
 	"\x0fIssueJWTRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1a\n" +
 	"\baudience\x18\x02 \x03(\tR\baudience\x12\x1b\n" +

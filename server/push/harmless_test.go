@@ -1,0 +1,84 @@
+package push
+
+import (
+	"testing"
+	"testing/synctest"
+
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/entrydigest"
+	"countersign.io/countersign/server/rpc"
+)
+
+// expectNotice requires a notice for the lone workload, which older agents must find among the handles too.
+func (c *crowd) expectNotice(when string, harmless bool) {
+	c.t.Helper()
+	m := c.lone.takeMail()
+	if got := m.notice(handles(m.changed)); len(got.Handles) != 1 || (len(got.Harmless) == 1) != harmless {
+		c.t.Errorf("%s: the notice is {%v}, want one handle that is harmless: %t", when, got, harmless)
+	}
+}
+
+func (c *crowd) report(s *Session, w *nodev1.Watch) {
+	if err := (&Service{hub: c.h}).HandleWatch(s, w); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func TestOnlyAMinorChangeIsHarmless(t *testing.T) {
+	changes := namesAndRights()
+	changes["lifetime"] = shorter
+	for name, change := range changes {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCrowd(t, 0, 0)
+			digest := entrydigest.Of(c.entries["one"])
+			c.change("one", change)
+			c.expectNotice(name, name == "lifetime")
+
+			for _, reported := range [][]byte{nil, digest[:8], digest[:]} {
+				c.h.RemoveSession(c.lone)
+				c.lone, _ = c.h.OpenSession(rpc.Caller{}, "lone", "")
+				c.report(c.lone, &nodev1.Watch{Set: []*nodev1.Watch_Workload{{
+					Selectors: []string{"k8s:ns:one"}, Entries: []*nodev1.Watch_EntryRef{{Id: "one", Digest: reported}},
+				}}})
+				c.expectNotice(name+", after a reconnection", name == "lifetime" && len(reported) == len(digest))
+			}
+
+			c.remove("one")
+			c.expectNotice(name+", and then a deletion", false)
+		})
+	}
+}
+
+func TestStricterNoticeWins(t *testing.T) {
+	for where, agents := range map[string]int{"in the mailbox": 0, "in the line": 30} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCrowd(t, agents, 20)
+			c.change("all", shorter)
+			for _, hint := range []string{"", "other", ""} {
+				c.change("one", func(e *identity.Entry) { e.Hint = hint })
+			}
+
+			told, _ := c.read()
+			c.answer(told)
+			c.expectNotice(where, false)
+		})
+	}
+}
+
+func TestDeferredWorkloadsHoldUpNobody(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const agents, each = 10, 150
+		c, total := newCrowd(t, agents, each), 0
+		c.change("all", shorter)
+		for told, n := c.read(); n > 0; told, n = c.read() {
+			total += n
+			for s, handles := range told {
+				c.report(s, &nodev1.Watch{Deferred: handles})
+			}
+		}
+		if total != agents*each {
+			t.Errorf("%d workloads were told without a wait, want %d", total, agents*each)
+		}
+	})
+}
