@@ -13,7 +13,8 @@
 //   - A member reports that the pod is gone, or denies the identity.
 //   - Every reachable member refuses the agent itself.
 //   - A member reports that the entries changed or that an SVID is revoked, and no member confirms the identity within
-//     10 seconds. No new caller gets the old SVIDs after such a report.
+//     10 seconds. No new caller gets the old SVIDs after such a report. An edit that the member reports as harmless,
+//     such as another lifetime, ends nothing.
 //
 // Three internal packages do the work, each behind its own lock: link connects to members, cache holds the workloads'
 // SVIDs, and state saves what a restart needs. This package attests the node, holds its SVID and bundles, and passes
@@ -155,6 +156,7 @@ type Agent struct {
 	jwtGo             singleflight.Group
 	jwtsIssued        atomic.Uint64
 	keygen            chan struct{} // bounds the keys being made at once
+	connected         retry.Signal  // there is a new session
 	ownSooner         retry.Signal  // the renewal of the agent's own SVID was moved forward
 	loaded            chan struct{} // closed once the state dir has been read: callers wait for it
 }
@@ -198,6 +200,7 @@ func New(cfg Config) (*Agent, error) {
 	a := &Agent{
 		cfg: cfg, log: cfg.Log, keygen: make(chan struct{}, keysAtOnce()), loaded: make(chan struct{}),
 		ownSooner: retry.NewSignal(), newCompromise: retry.NewSignal(), reportChanged: retry.NewSignal(),
+		connected: retry.NewSignal(),
 	}
 	if err := a.firstTrust(); err != nil {
 		errs = append(errs, err)
@@ -315,6 +318,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		a.cache.MarkUsesUnknown(a.clock.Now())
 	}
 	a.resume(a.clock.Now())
+	a.recallAddress()
 	a.reportUnusedCredential()
 	close(a.loaded)
 	g, ctx := errgroup.WithContext(ctx)
@@ -332,6 +336,7 @@ func (a *Agent) Run(ctx context.Context) error {
 	g.Go(func() error { return a.runIssuer(ctx, a.renewals) })
 	g.Go(func() error { return a.keyFile.Run(ctx) })
 	g.Go(func() error { a.rememberCluster(ctx); return nil })
+	g.Go(func() error { a.rememberAddress(ctx); return nil })
 	g.Go(func() error { a.runCompromised(ctx); return nil })
 	g.Go(func() error { a.reportLateRenewal(ctx); return nil })
 	if a.dir != nil {

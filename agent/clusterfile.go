@@ -29,6 +29,9 @@ type clusterMemory struct {
 	// The servers setting has changed. The members in the state directory are then ignored too. Otherwise a restart
 	// would save them together with the new setting, and the setting would never take effect.
 	newServers bool
+	// The remembered members, if only their roots were rejected. An address grants nothing, because the configured
+	// anchors verify whoever answers there.
+	fallback []string
 }
 
 // lastingKeyFile returns KeyFile if the agent keeps a persistent key in it.
@@ -63,7 +66,11 @@ func (a *Agent) recallCluster() {
 		err = a.acceptSaved(t, saved.Anchor)
 	}
 	if err != nil {
-		a.log.Warn("ignoring the remembered members and roots", "path", m.file.Path, "error", err)
+		a.log.Warn("ignoring the remembered roots", "path", m.file.Path, "error", err)
+		sameDomain := a.cfg.TrustDomain.IsZero() || a.cfg.TrustDomain == saved.Bundle.TrustDomain
+		if sameDomain && !m.newServers {
+			m.fallback = saved.Members
+		}
 		return
 	}
 
@@ -104,7 +111,7 @@ func (a *Agent) rememberCluster(ctx context.Context) {
 // erases nothing.
 func (a *Agent) currentCluster() *state.Cluster {
 	admitted, t := a.own.Load() != nil, a.bundles.Load()
-	serversUntried := a.memory.newServers && a.link.Members() == nil
+	serversUntried := (a.memory.newServers || a.memory.fallback != nil) && a.link.Members() == nil
 	if !admitted || t == nil || serversUntried {
 		return nil
 	}

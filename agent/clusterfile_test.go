@@ -94,6 +94,53 @@ func TestRebootAfterTheClusterHasChanged(t *testing.T) {
 	}
 }
 
+func TestRebootBeginsWithWhatWorkedLast(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, cfg := certificateMachine(t)
+		behindBalancer(c, &cfg)
+		boot(t, cfg).halt()
+
+		a := run(t, cfg)
+		synctest.Wait()
+		if err := a.Ready(); err != nil {
+			t.Errorf("Ready() = %v, want a session without any wait", err)
+		}
+		if order := a.link.Addresses(); order[0] == cfg.Servers[0] {
+			t.Errorf("after the boot, the order is %v, want the members first", order)
+		}
+	})
+}
+
+func TestRememberedMembersOutlastTheirRoots(t *testing.T) {
+	for name, row := range map[string]struct {
+		change  func(*Config)
+		known   int
+		returns bool
+	}{
+		"the new pin":   {func(*Config) {}, 2, true},
+		"a wrong pin":   {func(cfg *Config) { cfg.Pin = agenttest.NewCA().Pin() }, 2, false},
+		"other servers": {func(cfg *Config) { cfg.Servers = []string{"elsewhere:1"} }, 1, false},
+		"another trust domain": {func(cfg *Config) {
+			cfg.TrustDomain = spiffeid.RequireTrustDomainFromString("other.org")
+		}, 1, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c, cfg := certificateMachine(t)
+			boot(t, cfg).halt()
+			c.replaceRoot(agenttest.NewCA())
+			c.members[0].stop()
+
+			cfg.Pin = c.signs.Pin()
+			row.change(&cfg)
+			a := boot(t, cfg)
+			if known := a.link.Addresses(); (a.Ready() == nil) != row.returns || len(known) != row.known {
+				t.Errorf("%s: Ready() = %v with the addresses %v, want %d of them and a return: %t",
+					name, a.Ready(), known, row.known, row.returns)
+			}
+		})
+	}
+}
+
 func TestChangedServersCountAtARestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, cfg := certificateMachine(t)

@@ -187,7 +187,6 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 			s.Close()
 			return s.Addr, s.Err()
 		case next := <-s.Replacement():
-			a.log.Warn("leaving a member that has lost contact with the leader", "member", s.Addr)
 			a.link.Demote(s.Addr)
 			if err := a.replace(s, next); err != nil {
 				return next.Addr, err
@@ -301,6 +300,7 @@ func (a *Agent) adopt(s *link.Session) error {
 	a.cache.WatchAll(stream.wake)
 	s.Start(func() error { return a.receive(stream) }, func() error { return a.send(stream) })
 	a.link.Use(s)
+	a.connected.Notify()
 	a.log.Info("connected to a member", "member", s.Addr, "lags", s.Lags())
 	return nil
 }

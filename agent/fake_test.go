@@ -59,6 +59,7 @@ type testGrant struct {
 	id        string
 	ttl       time.Duration
 	federates []string
+	digest    []byte
 }
 
 // cluster is what the fake members share, as if it were replicated.
@@ -180,6 +181,7 @@ type member struct {
 	hangIssue chan struct{}          // closed to let go
 	clock     time.Duration          // skew of its clock for pod tokens; other tokens are always valid
 	allLate   bool                   // it refuses every token for its time
+	tokenErrs map[string]error       // its answers to these tokens
 	judges    int                    // how many it was shown
 	lag       uint64                 // revisions behind
 	past      map[string][]testGrant // instead of the cluster's grants, as they were then
@@ -606,6 +608,7 @@ func (m *member) IssueX509(ctx context.Context,
 		for _, g := range grants {
 			svid := &workloadv1.X509SVID{
 				EntryId: g.entry, EntryRevision: g.revision, SpiffeId: g.id, FederatesWith: g.federates,
+				EntryDigest: g.digest,
 			}
 			res.Svids = append(res.Svids, svid)
 			if m.c.keeps {

@@ -156,15 +156,10 @@ func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest)
 		results, err = a.issueAt(ctx, s, batch)
 		return err
 	})
-	if err == nil {
-		a.issueElsewhere(traced, at, batch, results)
-	}
 	endBatch(span, batch, err)
 	switch {
 	case err == nil:
-		for i, r := range batch {
-			a.finish(r, &results[i], nil)
-		}
+		a.finishBatch(traced, at, batch, results)
 	case len(batch) > 1 && a.link.NotReady() == nil && ctx.Err() == nil && !errors.Is(err, identity.ErrExhausted):
 		// A connected member rejected the batch. One bad request must not fail the others.
 		a.log.Warn("the member refused a batch of requests: sending them one by one",

@@ -46,6 +46,8 @@ type jwtAnswer struct {
 	unique bool
 	// misdated says that clock.Misdated was true of a token when it arrived.
 	misdated bool
+	// edits is Cache.EditsOf from before the request. After a harmless edit, the answer is only a fallback.
+	edits uint64
 }
 
 // FetchJWT returns JWT-SVIDs for the audience: for the identity id, or for every identity of the workload if id is
@@ -75,18 +77,22 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 	if key.epoch, err = a.cache.EpochOf(w); err != nil {
 		return nil, err
 	}
-	now := a.clock.Now()
-	if got, ok := a.jwts.Get(key); ok && now.Before(got.until) && a.stillAccepts(got, now) {
+	now, edits := a.clock.Now(), a.cache.EditsOf(w)
+	if got, ok := a.jwts.Get(key); ok && got.edits == edits && now.Before(got.until) && a.stillAccepts(got, now) {
 		return got.svids, got.err
 	}
 	if err := a.tokenNeeded(wl.Key, &wl.Evidence); err != nil {
+		if old := a.heldJWTs(w, key); old != nil {
+			return old, nil
+		}
 		return nil, err
 	}
 	// The request is shared and its response is cached even if all callers leave, so it needs its own copy of the
 	// token.
 	ev := cloneEvidence(wl.Evidence)
 	asked := false // by this caller, whose function ran
-	res := a.jwtGo.DoChan(fmt.Sprintf("%d\x00%s\x00%s", key.epoch, key.id, key.audience), func() (any, error) {
+	request := fmt.Sprintf("%d\x00%d\x00%s\x00%s", key.epoch, edits, key.id, key.audience)
+	res := a.jwtGo.DoChan(request, func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), link.CallTries*link.CallTimeout)
 		defer cancel()
 		defer clear(ev.Token)
@@ -95,6 +101,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 		if err != nil {
 			got = jwtAnswer{err: err, until: a.clock.Now().Add(cache.RefusalTTL)}
 		}
+		got.edits = edits
 		switch now, gone := a.cache.EpochOf(w); {
 		case got.unique:
 			a.jwts.Remove(key) // an older answer is no fallback either
@@ -183,6 +190,13 @@ func checkAudience(in []string) ([]string, error) {
 	return slices.Compact(out), nil
 }
 
+// jwtOutcome is what one member has answered.
+type jwtOutcome struct {
+	jwtAnswer
+	verdict error // about the workload: the call itself succeeded
+	at      *link.Session
+}
+
 // issueJWT requests JWT-SVIDs decided at revision since or later. An older revision may include identities that have
 // ended.
 func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []string, id spiffeid.ID,
@@ -191,67 +205,53 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 	if !id.IsZero() {
 		req.SpiffeId = id.String()
 	}
-	var out jwtAnswer
-	var verdict error // about the workload: the call itself succeeded
-	var at *link.Session
-	ask := func(ctx context.Context, s *link.Session) error {
-		at = s
+
+	ask := func(ctx context.Context, s *link.Session) (jwtOutcome, error) {
+		out := jwtOutcome{at: s}
 		resp, err := workloadv1.NewWorkloadClient(s.Conn).IssueJWT(ctx, req)
 		if err = api.FromStatus(err); err != nil {
 			// The call has only one status, so a refusal counts as the workload's. If the agent itself is refused, the
-			// Sync stream ends as well.
-			if !fault.Transient(err) {
-				verdict = err
-				return nil
+			// Sync stream ends as well. An API server may be down for all members, so that does not end the session.
+			if !fault.Transient(err) || isAboutKube(err) {
+				out.verdict = err
+				return out, nil
 			}
-			return fmt.Errorf("asking for JWT-SVIDs: %w", err)
+			return out, fmt.Errorf("asking for JWT-SVIDs: %w", err)
 		}
 		a.link.ObserveRevision(s, resp.Revision, 0)
 		a.store.SawPosition(epoch.Position{Sequence: resp.BundleSequence, Revision: resp.Revision})
 		if resp.Revision < since {
-			verdict = link.ErrLags
-			return nil
+			out.verdict = link.ErrLags
+			return out, nil
 		}
 		step := trace.Step(ctx, "agent.verify")
-		out, err = verifyJWTs(a.bundles.Load().JWT, resp.Svids, audience, id, a.clock.Now())
+		out.jwtAnswer, err = verifyJWTs(a.bundles.Load().JWT, resp.Svids, audience, id, a.clock.Now())
 		step.End(err)
 		a.jwtsIssued.Add(uint64(len(out.svids)))
-		if a.hasRevoked(out, a.clock.Now()) { // the member has not heard of the revocation
-			out, verdict = jwtAnswer{}, link.ErrLags
+		if a.hasRevoked(out.jwtAnswer, a.clock.Now()) { // the member has not heard of the revocation
+			out.jwtAnswer, out.verdict = jwtAnswer{}, link.ErrLags
 		}
+		return out, err
+	}
+
+	var out jwtOutcome
+	err := a.link.Call(ctx, a.link.Slack, func(ctx context.Context, s *link.Session) (err error) {
+		out, err = ask(ctx, s)
 		return err
+	})
+	if err != nil {
+		return jwtAnswer{}, err
 	}
-	err := a.link.Call(ctx, a.link.Slack, ask)
-	refused := errors.Is(verdict, identity.ErrWrongTime) && mayBeInTime(ev.Token, a.clock.Now())
-	if err == nil && (refused || out.misdated) {
-		first, firstVerdict, firstAt := out, verdict, at
-		timeout := link.BetterDatesTimeout
-		if refused {
-			timeout = link.CallTimeout
-		}
-		a.link.RetryTokenElsewhere(ctx, at, timeout, func(ctx context.Context, s *link.Session) (bool, error) {
-			verdict = nil
-			err := ask(ctx, s)
-			if err == nil && verdict == nil && out.misdated && !refused {
-				err = link.ErrSameDates
-			}
-			if err != nil || verdict != nil || s.Lags() {
-				out, verdict, at = first, firstVerdict, firstAt
-				return false, err
-			}
-			return true, nil
-		})
+	out = a.jwtElsewhere(ctx, out, ev.Token, ask)
+
+	if errors.Is(out.verdict, identity.ErrWrongTime) { // it has a live X.509-SVID, and so an identity
+		return jwtAnswer{}, fault.Unavailable(out.verdict)
 	}
-	switch {
-	case errors.Is(verdict, identity.ErrWrongTime): // it has a live X.509-SVID, and so an identity
-		return out, fault.Unavailable(verdict)
-	case verdict != nil:
-		if verdict = at.SoftenRefusal(awaitsToken(&ev, verdict)); !fault.Transient(verdict) {
-			verdict = fault.Denied(verdict)
-		}
-		return out, verdict
+	verdict := out.at.SoftenRefusal(awaitsToken(&ev, out.verdict))
+	if verdict != nil && !fault.Transient(verdict) {
+		verdict = fault.Denied(verdict)
 	}
-	return out, err
+	return out.jwtAnswer, verdict
 }
 
 // verifyJWTs verifies an answer by the bundle's JWT authorities: signature, audience, subject, expiry (JWT-SVID section

@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -10,7 +9,6 @@ import (
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
-	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
@@ -31,60 +29,6 @@ func hasMisdated(res *cache.Result, now time.Time) bool {
 	}
 	return slices.ContainsFunc(res.SVIDs, func(s identity.X509SVID) bool {
 		return clock.Misdated(s.NotBefore, s.NotAfter, now)
-	})
-}
-
-// improves reports whether another member's response is better than the first one. Better dates do not justify an older
-// view of the entries.
-func improves(first, other *cache.Result, now time.Time) bool {
-	if first.Err != nil || other.Err != nil {
-		return other.Err == nil
-	}
-	current := other.Revision >= first.Revision || cache.SameEntries(first.SVIDs, other.SVIDs)
-	return current && !hasMisdated(other, now)
-}
-
-// issueElsewhere replaces refusals and dates caused by a member's clock with the responses of other members.
-func (a *Agent) issueElsewhere(ctx context.Context, first *link.Session, batch []*issueRequest,
-	results []cache.Result) {
-	var again []*issueRequest
-	var at []int
-	now, anyRefused := a.clock.Now(), false
-	for i, r := range batch {
-		refused := errors.Is(results[i].Err, identity.ErrWrongTime) && mayBeInTime(r.evidence.Token, now)
-		if refused || hasMisdated(&results[i], now) {
-			again, at = append(again, r), append(at, i)
-		}
-		anyRefused = anyRefused || refused
-	}
-	if len(again) == 0 {
-		return
-	}
-	// The SVIDs in hand may confirm changed entries. Members that hang must not hold them up beyond cache.ChangedGrace,
-	// or the workloads would lose identities that the first member has granted.
-	if slices.ContainsFunc(results, func(r cache.Result) bool { return r.Err == nil }) {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, cache.ChangedGrace/2)
-		defer cancel()
-	}
-
-	timeout := link.BetterDatesTimeout
-	if anyRefused {
-		timeout = link.CallTimeout
-	}
-	a.link.RetryTokenElsewhere(ctx, first, timeout, func(ctx context.Context, s *link.Session) (bool, error) {
-		got, err := a.issueAt(ctx, s, again)
-		var accepted, misdated bool
-		for i := range got {
-			misdated = misdated || hasMisdated(&got[i], a.clock.Now())
-			if improves(&results[at[i]], &got[i], a.clock.Now()) {
-				results[at[i]], accepted = got[i], true
-			}
-		}
-		if misdated && !accepted && !anyRefused {
-			return false, link.ErrSameDates
-		}
-		return accepted, err
 	})
 }
 

@@ -31,6 +31,13 @@ func podJWT(from, until time.Time) string {
 
 // judge refuses a pod's token by the member's clock as a real one does.
 func (m *member) judge(token string) error {
+	var failure error
+	m.set(func() { failure = m.tokenErrs[token] })
+	if failure != nil {
+		m.set(func() { m.judges++ })
+		return api.ToStatus(failure)
+	}
+
 	var now time.Time
 	var late bool
 	if m.set(func() { now, late = time.Now().Add(m.clock), m.allLate }); late {

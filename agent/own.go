@@ -280,7 +280,7 @@ func (a *Agent) renewOwn(ctx context.Context, s *link.Session) (kept bool, _ err
 			answer, answered, signer = better, a.clock.Now(), other
 			return true, nil
 		}
-		a.link.RetryTokenElsewhere(ctx, s, link.CallTimeout, ask)
+		a.link.RetryTokenElsewhere(ctx, s, link.WrongClock, link.CallTimeout, ask)
 		if signer == s && errors.Is(ctx.Err(), context.Canceled) { // the next session renews instead
 			return false, fmt.Errorf("renewing the agent's SVID: %w", ctx.Err())
 		}

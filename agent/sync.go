@@ -2,6 +2,7 @@ package agent
 
 import (
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -99,8 +100,10 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	case m.GetChanged() != nil:
 		c := m.GetChanged()
 		a.cache.PodsGone(c.Ended)
-		a.cache.EntriesChanged(c.Handles, m.Revision, a.clock.Now())
-		a.boundChange(s.Session, c.Handles)
+		strict := strictHandles(c)
+		a.cache.EntriesChanged(strict, m.Revision, a.clock.Now())
+		a.cache.EntriesEdited(c.Harmless, m.Revision, a.clock.Now())
+		a.boundChange(s.Session, strict)
 	}
 	a.link.ObserveRevision(s.Session, m.Revision, link.SequenceOf(m))
 	s.ackMu.Lock()
@@ -110,8 +113,17 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	return nil
 }
 
+// strictHandles returns the changed workloads for which the member has not said that the change is harmless.
+func strictHandles(c *nodev1.Changed) []uint64 {
+	harmless := slices.Sorted(slices.Values(c.Harmless))
+	return slices.DeleteFunc(slices.Clone(c.Handles), func(h uint64) bool {
+		_, found := slices.BinarySearch(harmless, h)
+		return found
+	})
+}
+
 // send tells the member which workloads the agent serves, and what it has applied. An Ack of a Changed says that none
-// of the SVIDs named is handed to a new caller any more.
+// of the SVIDs named is handed to a new caller any more, unless its change was harmless.
 func (a *Agent) send(s *syncStream) error {
 	for {
 		select {

@@ -55,6 +55,7 @@ type Cache struct {
 
 	load      load                // the sum over the watched workloads
 	unwatched map[uint64]struct{} // handles that the member is to be told about
+	deferred  map[uint64]struct{} // handles for Watch.deferred
 	watchWake retry.Signal        // of the session; nil without one
 
 	unsavedKeys map[string]struct{} // workloads whose files are out of date
@@ -69,6 +70,7 @@ func New(cfg Config) *Cache {
 		byKey:       map[string]*Workload{},
 		byHandle:    map[uint64]*Workload{},
 		unwatched:   map[uint64]struct{}{},
+		deferred:    map[uint64]struct{}{},
 		tombstones:  map[string]uint64{},
 		unsavedKeys: map[string]struct{}{},
 		slots:       pace.Diary{Seats: identity.MaxBatch},
@@ -96,7 +98,7 @@ func (c *Cache) Find(key string, now time.Time, offline bool) (w *Workload, f *F
 	if w == nil {
 		w = c.add(key)
 	}
-	if w.live(now) && (offline || now.Before(w.renewAt)) {
+	if w.live(now) && (offline || !w.needsRenewal(now)) {
 		return w, nil, false
 	}
 	f, mine = w.beginFlight(now)

@@ -35,9 +35,9 @@ func SameEntries(a, b []identity.X509SVID) bool {
 }
 
 // deferEarly returns the response to apply in place of res, or nil if the workload keeps its SVIDs for now. It never
-// keeps them after a revocation, a taint or a change of entries. The caller holds mu.
+// keeps them after a revocation, a taint or a change of names or rights. The caller holds mu.
 func (c *Cache) deferEarly(w *Workload, res *Result, now time.Time) *Result {
-	routine := w.live(now) && !w.distrusted && SameEntries(w.svids, res.SVIDs)
+	routine := w.live(now) && !w.distrusted && sameRights(w.svids, res.SVIDs)
 	if !routine || !res.Starts().After(now) {
 		return res
 	}
@@ -56,6 +56,9 @@ func (c *Cache) deferEarly(w *Workload, res *Result, now time.Time) *Result {
 // stillUsable reports whether a deferred response can stand in for the newest one. No rotation has counted its SVIDs,
 // so they must be under the authority that signs now.
 func (c *Cache) stillUsable(deferred, newest *Result, now time.Time) bool {
+	if deferred.Kept > 0 || !SameEntries(deferred.SVIDs, newest.SVIDs) {
+		return false
+	}
 	return deferred.Starts().Before(newest.Starts()) && !c.anyRevoked(deferred.SVIDs, now) &&
 		slices.EqualFunc(deferred.SVIDs, newest.SVIDs, func(old, fresh identity.X509SVID) bool {
 			return old.Authority == fresh.Authority && now.Before(old.NotAfter)

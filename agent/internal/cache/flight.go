@@ -41,6 +41,7 @@ type Result struct {
 func (w *Workload) beginFlight(now time.Time) (f *Flight, mine bool) {
 	if w.flight == nil {
 		w.flight, mine = &Flight{Held: w.held(now), Done: make(chan struct{})}, true
+		w.unasked = false
 	}
 	return w.flight, mine
 }
@@ -92,10 +93,13 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		if lost(w.svids, res.SVIDs) {
 			w.ended = cmp.Or(w.minRevision, res.Revision)
 		}
+		if w.live(now) && !sameRights(w.svids, res.SVIDs) { // the response has overtaken the report of a change
+			c.newEpoch(w)
+		}
 		w.noteEnded(res)
 		c.replace(w, res.SVIDs)
 		w.noteFingerprints(res)
-		w.selectors, w.update, w.late = res.Selectors, nil, nil
+		w.selectors, w.update, w.late, w.edit = res.Selectors, nil, nil, nil
 		w.changedAt, w.minRevision, w.distrusted = time.Time{}, 0, false
 		earliest, within := pace.AroundHalfLife(now, w.expires())
 		if res.Kept == 0 || earliest.Add(within).Before(w.renewAt) {
@@ -163,5 +167,10 @@ func (c *Cache) retryAt(w *Workload, now time.Time) time.Time {
 	if slices.ContainsFunc(w.svids, startsSoon) {
 		return now.Add(retryEarly)
 	}
-	return now.Add(clock.RetryIn(now, w.expires()))
+
+	wait := clock.RetryIn(now, w.expires())
+	if w.edit != nil { // the waits begin short and double, because an outage may last as long as the SVID
+		wait = min(wait, max(ChangedRetry, now.Sub(w.edit.at).Abs()))
+	}
+	return now.Add(wait)
 }

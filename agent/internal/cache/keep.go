@@ -33,7 +33,8 @@ func (h Held) Find(fingerprint uint64) *identity.X509SVID {
 
 // held returns what a new request may offer.
 func (w *Workload) held(now time.Time) Held {
-	if w.fingerprints == nil || w.changedAt.IsZero() || !now.Before(w.renewAt) {
+	changed := !w.changedAt.IsZero() || w.edit != nil
+	if w.fingerprints == nil || !changed || !now.Before(w.renewAt) {
 		return Held{}
 	}
 	return Held{SVIDs: w.svids, Fingerprints: w.fingerprints}

@@ -12,6 +12,15 @@ const maxTombstones = 4096
 // knownRevision returns the newest revision known to affect the workload. A response decided at an older one is out of
 // date.
 func (w *Workload) knownRevision() uint64 {
+	if w.edit != nil {
+		return max(w.revisionOfRights(), w.edit.revision)
+	}
+	return w.revisionOfRights()
+}
+
+// revisionOfRights is knownRevision without a pending harmless edit. That edit must not make the agent ignore a
+// withdrawal that another member reports at an earlier revision.
+func (w *Workload) revisionOfRights() uint64 {
 	r := max(w.minRevision, w.ended)
 	for i := range w.svids {
 		r = max(r, w.svids[i].EntryRevision)
@@ -40,7 +49,10 @@ func (c *Cache) ResetRevisions(revision uint64) {
 	defer c.mu.Unlock()
 	clear(c.tombstones)
 	for _, w := range c.byKey {
-		w.minRevision, w.ended = 0, 0
+		w.minRevision, w.ended, w.beforeExpiry = 0, 0, nil
+		if w.edit != nil {
+			w.edit.revision = 0
+		}
 		w.keepNone()
 		if w.knownRevision() <= revision {
 			continue
@@ -48,7 +60,7 @@ func (c *Cache) ResetRevisions(revision uint64) {
 		w.svids = slices.Clone(w.svids)
 		for i := range w.svids {
 			if w.svids[i].EntryRevision > revision {
-				w.svids[i].EntryRevision = 0
+				w.svids[i].EntryRevision, w.svids[i].EntryDigest = 0, nil
 			}
 		}
 		c.markUnsaved(w.key)

@@ -24,9 +24,9 @@ func (c *Cache) Attach(w *Workload, s *Stream) error {
 		return w.gone
 	}
 	w.streams, w.delivered = append(w.streams, s), true
-	// The SVID is past half-life, and its timer fired while no caller was connected. It is served only because no
+	// The SVID is due for renewal, and its timer fired while no caller was connected. It is served only because no
 	// member was reachable, so it must be renewed as soon as one is.
-	if now := c.cfg.Clock.Now(); w.flight == nil && w.live(now) && !now.Before(w.renewAt) {
+	if now := c.cfg.Clock.Now(); w.flight == nil && w.live(now) && w.needsRenewal(now) {
 		if at := c.retryAt(w, now); at.Before(w.due) {
 			c.schedule(w, at)
 		}

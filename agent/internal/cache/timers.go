@@ -89,11 +89,11 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 				c.drop(w, fmt.Errorf("%w: the SVID has expired and no member could renew it", identity.ErrUnavailable))
 				continue
 			}
+			issued := w.watchedSVIDs()
 			c.replace(w, slices.DeleteFunc(slices.Clone(w.svids), func(s identity.X509SVID) bool {
 				return !now.Before(s.NotAfter)
 			}))
-			w.update = nil
-			c.watch(w)
+			w.update, w.beforeExpiry = nil, issued
 			c.markUnsaved(w.key)
 			c.wakeStreams(w)
 		}
@@ -110,7 +110,10 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 			c.schedule(w, now.Add(checkFlightEvery))
 		case len(w.streams) == 0: // no renewal: the next caller makes a new request
 			c.schedule(w, w.expires())
+		case w.queued: // a second copy would only add work for an agent that is already slow
+			c.schedule(w, now.Add(ChangedRetry))
 		default:
+			w.queued, w.unasked = true, true
 			renew = append(renew, w)
 			c.schedule(w, c.retryAt(w, now)) // in case the renewal fails
 		}
@@ -133,7 +136,7 @@ func (c *Cache) Run(ctx context.Context, expect func(int), renew func(context.Co
 		waiting = append(waiting, due...)
 		for len(waiting) > 0 {
 			w := waiting[0]
-			if !workers.TryGo(func() error { renew(ctx, w); expect(-1); return nil }) {
+			if !workers.TryGo(func() error { c.renewQueued(ctx, w, renew); expect(-1); return nil }) {
 				break
 			}
 			waiting = waiting[1:]
@@ -153,6 +156,21 @@ func (c *Cache) Run(ctx context.Context, expect func(int), renew func(context.Co
 		case <-c.rearm:
 		}
 	}
+}
+
+// renewQueued calls renew, unless a caller has made a request while the workload was waiting.
+func (c *Cache) renewQueued(ctx context.Context, w *Workload, renew func(context.Context, *Workload)) {
+	c.mu.Lock()
+	needed := w.unasked && w.gone == nil
+	c.mu.Unlock()
+
+	if needed {
+		renew(ctx, w)
+	}
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	w.queued = false
 }
 
 // CheckTimers makes Run compare its timers with the clock again.
@@ -176,6 +194,9 @@ func (c *Cache) ClockSetBack(by time.Duration, now time.Time) {
 		w.renewAt = w.renewAt.Add(-by)
 		if !w.changedAt.IsZero() { // keep asking, and let the grace period start no later than now
 			w.changedAt, w.renewAt = earlier(w.changedAt, now), now
+		}
+		if w.edit != nil {
+			w.edit.at, w.renewAt = now, now
 		}
 		if w.late != nil {
 			w.late.retryAt = now

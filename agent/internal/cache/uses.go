@@ -42,7 +42,7 @@ func (c *Cache) replace(w *Workload, svids []identity.X509SVID) {
 		c.countDetached(w.svids)
 	}
 	w.svids, w.facts, w.delivered = svids, nil, len(w.streams) > 0
-	w.early = nil
+	w.early, w.beforeExpiry = nil, nil
 	w.keepNone()
 	c.count(svids, 1)
 }

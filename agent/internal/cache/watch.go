@@ -40,7 +40,7 @@ func (c *Cache) SelectorsOf(key string) []string {
 func (c *Cache) watch(w *Workload) {
 	weight := 0
 	if w.watched() {
-		weight = weigh(w.selectors, w.svids)
+		weight = weigh(w.selectors, w.watchedSVIDs())
 	}
 	c.load, w.weight = c.loadWith(w.weight, weight), weight
 	c.unwatched[w.handle] = struct{}{}
@@ -74,10 +74,11 @@ const maxWatchWeight = 1 << 20
 func (c *Cache) TakeWatch(n int) *nodev1.Watch {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.unwatched) == 0 {
+	if len(c.unwatched)+len(c.deferred) == 0 {
 		return nil
 	}
-	out, weight := &nodev1.Watch{}, 0
+	out, weight := &nodev1.Watch{Deferred: slices.Collect(maps.Keys(c.deferred))}, 0
+	clear(c.deferred)
 	for _, mayGrow := range []bool{false, true} {
 		for h := range c.unwatched {
 			if len(out.Set)+len(out.Unset) == n || weight >= maxWatchWeight {
@@ -97,10 +98,20 @@ func (c *Cache) TakeWatch(n int) *nodev1.Watch {
 	return out
 }
 
+// watchedSVIDs returns the SVIDs whose entries the member is told of.
+func (w *Workload) watchedSVIDs() []identity.X509SVID {
+	if w.beforeExpiry != nil {
+		return w.beforeExpiry
+	}
+	return w.svids
+}
+
 func (w *Workload) toWire() *nodev1.Watch_Workload {
-	entries := make([]*nodev1.Watch_EntryRef, len(w.svids))
-	for i := range w.svids {
-		entries[i] = &nodev1.Watch_EntryRef{Id: w.svids[i].EntryID, Revision: w.svids[i].EntryRevision}
+	svids := w.watchedSVIDs()
+	entries := make([]*nodev1.Watch_EntryRef, len(svids))
+	for i := range svids {
+		s := &svids[i]
+		entries[i] = &nodev1.Watch_EntryRef{Id: s.EntryID, Revision: s.EntryRevision, Digest: s.EntryDigest}
 	}
 	return &nodev1.Watch_Workload{Handle: w.handle, Selectors: w.selectors.unpack(), Entries: entries}
 }
@@ -112,7 +123,7 @@ func (c *Cache) EntriesChanged(handles []uint64, revision uint64, now time.Time)
 	defer c.mu.Unlock()
 	for _, h := range handles {
 		w := c.byHandle[h]
-		if w == nil || revision < w.knownRevision() { // the report is older than the workload's state: the member lags
+		if w == nil || revision < w.revisionOfRights() { // the member lags behind the workload's state
 			continue
 		}
 		c.change(w, revision, now)

@@ -39,6 +39,16 @@ type Workload struct {
 	due         time.Time  // of its next timer
 	index       int        // in the heap; -1: not there
 
+	edit  *harmlessEdit // nil: none is pending
+	edits uint64        // see EditsOf
+
+	// beforeExpiry is svids as it was before some of them expired; nil: none has. The member goes on watching all their
+	// entries, because it would take a missing one for a change, and that would end the other SVIDs too.
+	beforeExpiry []identity.X509SVID
+
+	queued  bool // Run has it waiting for a worker, or a worker is collecting its evidence
+	unasked bool // no request has begun since it was queued
+
 	distrusted bool    // svids must be replaced, so the next renewal is not routine
 	early      *Result // a response whose SVIDs had not started; see early.go
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -13,7 +12,6 @@ import (
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/network/failover"
 )
 
 // Call runs f against a member, and against the next one when that fails in a way that another may not.
@@ -130,85 +128,6 @@ func (l *Link) CallSticky(ctx context.Context, c StickyCall) error {
 		return fault.Unavailable(fmt.Errorf("member %s: %w", s.Addr, api.FromStatus(err)))
 	}
 	return err
-}
-
-// clocksAgreeFor is how long the agent stops asking other members after they agreed with the first.
-const clocksAgreeFor = time.Minute
-
-// errMemberClock ends the session with a member whose clock disagrees with the others.
-var errMemberClock = fmt.Errorf(
-	"%w: this member's clock seems to be wrong, so the agent is switching to another member. Check the clocks of the "+
-		"members",
-	identity.ErrUnavailable)
-
-// ErrSameDates is for a member whose answer is as misdated as the first member's. This node's clock is then probably
-// the wrong one, so no further member is asked.
-var ErrSameDates = errors.New("two members disagree with this node's clock")
-
-// BetterDatesTimeout is how long a workload whose SVID is already in hand waits for one member to date it better.
-const BetterDatesTimeout = time.Second
-
-// RetryTokenElsewhere retries a token that one member refused for its time, although it is valid by this node's clock.
-// It also retries a request whose answer was misdated. ask reports whether another member does better, and the agent
-// then leaves the first member. Each member gets the timeout. An error of ask other than ErrSameDates means that the
-// member did not answer.
-func (l *Link) RetryTokenElsewhere(ctx context.Context, first *Session, timeout time.Duration,
-	ask func(context.Context, *Session) (accepted bool, err error)) {
-	l.mu.Lock()
-	paused, witness := time.Now().Before(l.clocksAgreeUntil), l.clockWitness
-	l.mu.Unlock()
-	if paused {
-		return
-	}
-	others := slices.DeleteFunc(l.Addresses(), func(addr string) bool { return addr == first.Addr })
-	if i := slices.Index(others, witness); i > 0 { // so that a hung member does not delay a request every minute
-		others[0], others[i] = others[i], others[0]
-	}
-	others = others[:min(len(others), CallTries-1)]
-	ctx, cancel := context.WithTimeout(ctx, (CallTries-1)*CallTimeout) // workloads wait meanwhile, also for slow DNS
-	defer cancel()
-
-	movesOn := func(err error) bool { return !errors.Is(err, ErrSameDates) }
-	err := failover.InTurn(ctx, &l.dialer, others, movesOn, func(addr string) error {
-		accepted, err := l.askAt(ctx, addr, timeout, ask)
-		if errors.Is(err, ErrSameDates) {
-			witness = addr
-			return err
-		}
-		if err != nil {
-			l.cfg.Log.Warn("could not ask another member, whose clock might agree with this node's",
-				"member", addr, "error", err)
-		}
-		if !accepted {
-			return identity.ErrWrongTime
-		}
-		return nil
-	})
-	if err == nil {
-		l.Fail(first, errMemberClock)
-		return
-	}
-	if errors.Is(ctx.Err(), context.Canceled) { // the others had no chance to disagree
-		return
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.clocksAgreeUntil, l.clockWitness = time.Now().Add(clocksAgreeFor), witness
-}
-
-// askAt asks one member beside the connected one.
-func (l *Link) askAt(ctx context.Context, addr string, timeout time.Duration,
-	ask func(context.Context, *Session) (bool, error)) (bool, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	conn, err := l.dialAs(addr, l.cfg.Own(), AttemptTimeout, nil)
-	if err != nil {
-		return false, err
-	}
-	defer conn.Close()
-	s := &Session{Addr: addr, Conn: conn}
-	s.lags.Store(true) // until it has shown that it does not
-	return ask(ctx, s)
 }
 
 // elsewhereFor is how long Share uses other members before it tries the session's again, which may last for hours.

@@ -50,14 +50,14 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 	attempts, cancel := context.WithTimeout(ctx, timeout+time.Duration(len(addrs))*Stagger)
 	queue, pending := slices.Clone(addrs), 0
 	begun := time.Now()
-	var launched []*progress
+	var launched []*atomic.Bool // for each attempt, whether its host has accepted the connection
 	launch := func() {
-		addr, p, conn := queue[0], new(progress), kept
+		addr, reached, conn := queue[0], new(atomic.Bool), kept
 		queue, pending, kept = queue[1:], pending+1, nil
-		p.reached.Store(conn != nil)
-		launched = append(launched, p)
+		reached.Store(conn != nil)
+		launched = append(launched, reached)
 		go func() {
-			s, err := l.open(attempts, addr, conn, timeout, p)
+			s, err := l.open(attempts, addr, conn, timeout, reached)
 			if err != nil {
 				if attempts.Err() == nil {
 					l.Demote(addr)
@@ -107,7 +107,7 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 			}
 			last[r.addr], failed, next = r.err, append(failed, r.addr), true
 		case <-beside.C:
-			next = !launched[len(launched)-1].worthWaiting(time.Since(begun), slack)
+			next = !launched[len(launched)-1].Load() || time.Since(begun) >= BusyAfter+slack
 			if next && time.Since(begun) < timeout/2 { // the rest is for the next member in any case
 				next = !pace.Behind()
 			}
@@ -127,7 +127,7 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 		return second, nil
 	}
 
-	l.reachedNoHost.Store(!slices.ContainsFunc(launched, func(p *progress) bool { return p.reached.Load() }))
+	l.reachedNoHost.Store(!slices.ContainsFunc(launched, (*atomic.Bool).Load))
 	var errs []error
 	for _, addr := range addrs {
 		if fault.Refused(last[addr]) {
@@ -137,6 +137,9 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 	}
 	return nil, fmt.Errorf("%w: %w", identity.ErrUnavailable, errors.Join(errs...))
 }
+
+// ReachedNoHost reports whether the last Connect failed without a connection to any address.
+func (l *Link) ReachedNoHost() bool { return l.reachedNoHost.Load() }
 
 // Reconnect opens the session that is to replace s. While s serves, that can wait, unless hurry is set. It gives up
 // when s ends, because a failover must not wait.
@@ -152,7 +155,7 @@ func (l *Link) Reconnect(ctx context.Context, s *Session, timeout time.Duration,
 
 // open connects to a member as the agent, unless kept is such a connection, and waits for its state.
 func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout time.Duration,
-	p *progress) (_ *Session, err error) {
+	reached *atomic.Bool) (_ *Session, err error) {
 	ctx, stop := context.WithTimeout(ctx, timeout)
 	defer stop()
 	defer func() {
@@ -169,7 +172,7 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 	if kept != nil {
 		s.Conn, s.patient = kept.ClientConn, kept.patient
 	} else {
-		dial, closeUnused, err := dialAhead(ctx, addr, l.dialFunc(&p.reached))
+		dial, closeUnused, err := dialAhead(ctx, addr, l.dialFunc(reached))
 		if err != nil {
 			return nil, err
 		}
@@ -178,9 +181,6 @@ func (l *Link) open(ctx context.Context, addr string, kept *Attesting, timeout t
 			return nil, err
 		}
 	}
-
-	stopAsking := l.askIfStarting(ctx, s.Conn, p)
-	defer stopAsking()
 
 	// The stream outlives the attempt, but not an attempt that fails.
 	var sctx context.Context

@@ -30,8 +30,8 @@ const (
 	maxAliasPause = 2 * time.Minute
 )
 
-// Replacement delivers a session with a current member while this session's member is cut off from the leader. The
-// receiver must adopt or close it.
+// Replacement delivers a session with a current member while this session's member is cut off from the leader, or from
+// the Kubernetes API server. The receiver must adopt or close it.
 func (s *Session) Replacement() <-chan *Session { return s.replacement }
 
 // watchMember runs a search whenever the member says that it is not current, until ctx ends.
@@ -139,31 +139,56 @@ func (s *Session) keepTrying(ctx context.Context, addr string, named bool) {
 // With await, it waits for the member to become current.
 func (s *Session) tryReplacement(ctx context.Context, addr string, await bool, timeout time.Duration) {
 	l := s.link
-	own, patient := l.cfg.Own(), l.Slack() > 0
-	conn, err := l.dialAs(addr, own, timeout, nil)
+	other, err := l.dialBeside(addr, timeout)
 	if err != nil {
 		return
 	}
 	var current bool
-	err = failover.Watch(ctx, conn, func(now bool) bool {
+	err = failover.Watch(ctx, other.Conn, func(now bool) bool {
 		current = now
 		return await && !current
 	})
 	if err != nil || !current || !retry.Sleep(ctx, leaderNews) || !s.isCutOff(ctx) {
-		conn.Close()
+		other.Conn.Close()
 		return
 	}
-	next, err := l.open(ctx, addr, &Attesting{ClientConn: conn, patient: patient}, timeout, new(progress))
-	if err != nil {
+	if err := s.moveTo(ctx, other, timeout, "leaving a member that has lost contact with the leader"); err != nil {
 		l.cfg.Log.Debug("could not move to a member that is up to date", "member", addr, "error", err)
-		return
 	}
-	next.ConnectedAs = own // the agent may have renewed its SVID since the handshake
+}
+
+// dialBeside returns a session without a stream, for calls to a member beside the connected one.
+func (l *Link) dialBeside(addr string, timeout time.Duration) (_ *Session, err error) {
+	s := &Session{Addr: addr, ConnectedAs: l.cfg.Own(), patient: l.Slack() > 0}
+	s.lags.Store(true) // until it has shown that it does not
+	s.Conn, err = l.dialAs(addr, s.ConnectedAs, timeout, nil)
+	return s, err
+}
+
+// moveTo opens a stream on a connection from dialBeside, which it takes over, and offers that as the replacement of s.
+// It must be the same connection, because a load balancer may lead a new one to any member.
+func (s *Session) moveTo(ctx context.Context, other *Session, timeout time.Duration, message string) error {
+	next, err := s.link.open(ctx, other.Addr, &Attesting{ClientConn: other.Conn, patient: other.patient}, timeout, nil)
+	if err != nil {
+		return err
+	}
+	next.ConnectedAs = other.ConnectedAs // the agent may have renewed its SVID since the handshake
+	if next.Lags() && !s.isCutOff(ctx) { // only a member that hears no leader is worse than one that lags
+		next.Close()
+		return ErrLags
+	}
+
 	select {
 	case s.replacement <- next:
+		s.link.cfg.Log.Warn(message, "member", s.Addr)
+		return nil
+	case <-s.done:
+		err = s.why
 	case <-ctx.Done():
-		next.Close()
+		err = ctx.Err()
 	}
+	next.Close()
+	return err
 }
 
 // isCutOff asks the member directly, because a watch reports a new leader up to a second late. A member that is not

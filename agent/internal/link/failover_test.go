@@ -25,7 +25,7 @@ func TestFailoverOfATokenRefusedForItsTime(t *testing.T) {
 			})
 			c.Attach(l.Dialer())
 			err := errors.New("no member was asked")
-			l.RetryTokenElsewhere(t.Context(), &Session{Addr: "refusing.test:8443"}, CallTimeout,
+			l.RetryTokenElsewhere(t.Context(), &Session{Addr: "refusing.test:8443"}, WrongClock, CallTimeout,
 				func(ctx context.Context, s *Session) (bool, error) {
 					_, err = workloadv1.NewWorkloadClient(s.Conn).IssueX509(ctx, &workloadv1.IssueX509Request{})
 					return err == nil, err

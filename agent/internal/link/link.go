@@ -16,6 +16,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
 	nodev1 "countersign.io/countersign/api/node/v1"
@@ -96,23 +98,27 @@ type Link struct {
 
 	members atomic.Pointer[[]string]  // as pushed; nil until then
 	seeds   atomic.Pointer[[]string]  // from the newest join token; nil: none
+	boot    atomic.Pointer[bootOrder] // nil once there has been a session
 	fleet   atomic.Uint32             // how many agents the cluster has
 	kept    atomic.Pointer[Attesting] // see Keep
 
+	kubeRound *semaphore.Weighted // lets one request at a time look for a member that reaches the API server
+
 	reachedNoHost atomic.Bool // see ReachedNoHost
 
-	mu               sync.Mutex // guards what follows, and is never held while a function of cfg runs
-	sess             *Session
-	reason           error           // why there is none; nil until every member was tried
-	changed          retry.Broadcast // fires whenever one of the above changes
-	revision         uint64          // the newest that a member has told
-	sequence         uint64          // of the newest bundle that was pushed
-	lastEnded        time.Time       // when the last session ended
-	hung             int             // sessions in a row that ended because the member did not answer a probe
-	hungAt           time.Time       // the last of them
-	overloadEnds     time.Time       // see ExpectReconnectStorm
-	clocksAgreeUntil time.Time       // RetryTokenElsewhere does nothing before this time
-	clockWitness     string          // the member that last confirmed the dates of another
+	mu           sync.Mutex // guards what follows, and is never held while a function of cfg runs
+	sess         *Session
+	reason       error           // why there is none; nil until every member was tried
+	changed      retry.Broadcast // fires whenever one of the above changes
+	revision     uint64          // the newest that a member has told
+	sequence     uint64          // of the newest bundle that was pushed
+	lastEnded    time.Time       // when the last session ended
+	hung         int             // sessions in a row that ended because the member did not answer a probe
+	hungAt       time.Time       // the last of them
+	overloadEnds time.Time       // see ExpectReconnectStorm
+
+	pausedUntil  [KubeUnreachable + 1]time.Time // by cause: RetryTokenElsewhere does nothing before this time
+	clockWitness string                         // the member that last confirmed the dates of another
 }
 
 // New returns a link without a session. It starts nothing.
@@ -123,7 +129,7 @@ func New(cfg Config) *Link {
 	}
 	l := &Link{
 		cfg: cfg, dialer: resolve.Dialer{Connect: tcp.DialContext}, instance: rand.Text(),
-		slot: time.Now().Add(-pace.Spread(time.Hour)),
+		slot: time.Now().Add(-pace.Spread(time.Hour)), kubeRound: semaphore.NewWeighted(1),
 	}
 	if cfg.Dial != nil { // it gets the addresses as they are, and resolves them itself
 		l.dialer.Lookup = func(_ context.Context, host string) ([]string, error) { return []string{host}, nil }
@@ -143,6 +149,9 @@ func (l *Link) set(s *Session, reason error) {
 	defer l.mu.Unlock()
 	if l.sess != nil {
 		l.lastEnded = time.Now()
+	}
+	if s != nil {
+		l.boot.Store(nil)
 	}
 	l.sess, l.reason = s, reason
 	l.changed.Notify()

@@ -67,7 +67,6 @@ type member struct {
 	healthv1.UnimplementedHealthServer
 	revision uint64
 	frozen   bool
-	starting bool          // it tells probes that it is not ready
 	readyAt  time.Time     // it holds its streams until then
 	roots    [][]byte      // of its first push
 	ca       *agenttest.CA // nil: the cluster's
@@ -88,9 +87,6 @@ func (m *member) Check(ctx context.Context, _ *healthv1.HealthCheckRequest) (*he
 	if m.frozen {
 		<-ctx.Done()
 		return nil, status.Error(codes.DeadlineExceeded, "frozen")
-	}
-	if m.starting {
-		return &healthv1.HealthCheckResponse{Status: healthv1.HealthCheckResponse_NOT_SERVING}, nil
 	}
 	return &healthv1.HealthCheckResponse{Status: healthv1.HealthCheckResponse_SERVING}, nil
 }

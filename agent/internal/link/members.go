@@ -48,7 +48,26 @@ func (l *Link) Addresses() []string {
 	if s := l.seeds.Load(); s != nil {
 		seeds = *s
 	}
-	return l.order.Of(l.Members(), l.cfg.Servers, seeds)
+
+	var first, fallback []string
+	if boot := l.boot.Load(); boot != nil {
+		fallback = boot.fallback
+		if slices.Contains(slices.Concat(l.Members(), l.cfg.Servers, seeds), boot.last) {
+			first = []string{boot.last}
+		}
+	}
+	return l.order.Of(first, l.Members(), l.cfg.Servers, seeds, fallback)
+}
+
+type bootOrder struct {
+	last     string
+	fallback []string
+}
+
+// SetBootOrder changes Addresses until the first session. The address that worked last comes first, if it is one that
+// the link would try anyway, and the fallback comes last. Later choices are random again, which spreads the agents.
+func (l *Link) SetBootOrder(last string, fallback []string) {
+	l.boot.Store(&bootOrder{last: last, fallback: fallback[:min(len(fallback), maxMembers)]})
 }
 
 // WithoutSession returns the members for a single call by a process that keeps no session.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -14,39 +13,6 @@ import (
 )
 
 func refuse(context.Context, string, string) (net.Conn, error) { return nil, syscall.ECONNREFUSED }
-
-func TestConnectionsWhileMembersStart(t *testing.T) {
-	for name, row := range map[string]struct {
-		outage   bool
-		election time.Duration
-		want     int32
-	}{
-		"all were stopped":         {true, 2 * time.Second, 1},
-		"the start takes too long": {true, startingFor + time.Second, 3},
-		"a failover":               {false, 2 * time.Second, 3},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			m := &member{starting: true}
-			l := linkTo(t, m, m, m)
-			if row.outage {
-				l.Down(identity.ErrUnavailable)
-			}
-
-			connect := l.dialer.Connect
-			var connections atomic.Int32
-			l.dialer.Connect = func(ctx context.Context, network, addr string) (net.Conn, error) {
-				connections.Add(1)
-				return connect(ctx, network, addr)
-			}
-			m.readyAt = time.Now().Add(row.election)
-			must(l.Connect(t.Context(), ConnectTimeout(1), 0)).Close()
-			if got := connections.Load(); got != row.want || time.Now().After(m.readyAt) {
-				t.Errorf("%s: %d connections and a session %v after the election, want %d and no delay",
-					name, got, time.Since(m.readyAt), row.want)
-			}
-		})
-	}
-}
 
 // The outage may have been that of the agent's own network, and then the other members are ready.
 func TestHungMemberGetsNoLongerWaitAfterAnOutage(t *testing.T) {
@@ -88,7 +54,7 @@ func TestRefusedConnectionNeedsNoClient(t *testing.T) {
 		t.Errorf("error = %v, want %s", err, want)
 	}
 
-	attempt := testing.AllocsPerRun(20, func() { _, _ = l.open(t.Context(), "m0:1", nil, time.Hour, new(progress)) })
+	attempt := testing.AllocsPerRun(20, func() { _, _ = l.open(t.Context(), "m0:1", nil, time.Hour, nil) })
 	client := testing.AllocsPerRun(20, func() { must(l.dialAs("m0:1", nil, time.Hour, nil)).Close() })
 	if attempt >= client {
 		t.Errorf("a refused attempt has %v allocations, want fewer than the %v of an unused client", attempt, client)

@@ -33,6 +33,7 @@ const (
 //	uses.json    expiry of the SVIDs that callers may use and that have no file
 //	position.json  the newest point in the cluster's history that the agent has seen
 //	svid/HEX.json  one workload each
+//	digests.json  the digests of the entries that those SVIDs were issued by
 //	mesh/        rules and counts of proxies: see package relay
 //
 // Every file is replaced whole. A crash leaves the old one, at worst an SVID that was dropped a moment before: the

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
@@ -52,6 +53,7 @@ func (s *Store) Restore(now time.Time, accept func(t *trust.Bundles, anchor stri
 	}
 	r.Bundles, r.Members = t, members
 	s.restorePosition(t.Own.Sequence)
+	s.restoreDigests()
 	if data, err = readState(s.cfg.Dir.OwnPath(), maxStateFile); data != nil {
 		var o *trust.AgentSVID
 		if o, err = parseOwn(data, t, now); err == nil {
@@ -146,6 +148,7 @@ func (s *Store) restoreWorkload(path string, t *trust.Bundles, now time.Time) er
 	for i := range w.SVIDs {
 		chain := w.SVIDs[i].Chain
 		w.SVIDs[i].Chain = append(chain[:1:1], s.cfg.Cache.Intern(chain[1:])...)
+		w.SVIDs[i].EntryDigest = s.restoredDigests[cache.VersionOf(&w.SVIDs[i])]
 	}
 	for i := range w.SVIDs {
 		s.cfg.SawRevision(w.SVIDs[i].EntryRevision, t.Own.Sequence)

@@ -50,6 +50,8 @@ type Store struct {
 	wake    retry.Signal
 	summary atomic.Pointer[unwritten]
 
+	restoredDigests entryDigests // never changed after Restore
+
 	mu                       sync.Mutex // guards the next six fields
 	ownChanged, trustChanged bool
 	// early lists the files whose SVIDs are not valid yet. They stay, because this node's clock may be corrected.
@@ -65,7 +67,8 @@ type Store struct {
 
 	savedPosition epoch.Position
 	positionDue   <-chan time.Time // nil: a new revision is written at once
-	savedUses     []byte           // what the file of uses holds; nil: unknown
+	savedDigests  entryDigests
+	savedUses     []byte // what the file of uses holds; nil: unknown
 
 	postponed     []string             // keys of workloads
 	postponedUses map[string]time.Time // the latest expiry of their SVIDs, by authority; the file of uses has it too
@@ -103,8 +106,8 @@ func (s *Store) Failures() (files int, why error) {
 
 // unsaved lists the changes that are not in the state dir yet.
 type unsaved struct {
-	keys               map[string]struct{} // of workloads
-	own, bundles, uses bool
+	keys                        map[string]struct{} // of workloads
+	own, bundles, uses, digests bool
 }
 
 // TakeUnsaved returns what changed since the last call. It asks the cache first, so that a pass that writes an SVID
@@ -208,6 +211,10 @@ func (s *Store) writeChanges(all bool) {
 		}
 		data, err := EncodeWorkload(w)
 		s.saveFile(path, data, err, mark)
+		dirty.digests = dirty.digests || s.savedDigests.lacksAny(w.SVIDs)
+	}
+	if dirty.digests {
+		s.saveDigests()
 	}
 	if all {
 		s.postponed, s.postponedUses, s.resume = nil, nil, nil

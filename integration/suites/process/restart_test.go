@@ -156,7 +156,8 @@ func TestARestartCostsOnlyTheSequence(t *testing.T) {
 		if files, _ := filepath.Glob(filepath.Join(cluster.StateDir(b.Dir, b.A.Name), "svid", "*.json")); files == nil {
 			return errors.New("it has no file")
 		}
-		return nil
+		_, err := os.Stat(filepath.Join(cluster.StateDir(b.Dir, b.A.Name), "digests.json")) // it is written last
+		return err
 	})
 	if got := c.take()["issue.x509"]; got != 20 {
 		t.Fatalf("%d SVIDs on record, want 20", got)

@@ -1,0 +1,87 @@
+package cache
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"countersign.io/countersign/identity"
+)
+
+// An edit is harmless if the entry gives the same names and rights as before, for example with another lifetime. Only a
+// member judges that. The workload renews at once, and is served what it holds until that succeeds or the SVIDs expire.
+// Nothing here touches the grace period of another change, so a harmless edit can neither cancel nor extend one.
+
+// harmlessEdit is the latest such edit that a workload's SVIDs do not reflect yet.
+type harmlessEdit struct {
+	at       time.Time // when a member reported it
+	revision uint64    // a response counts only if it was decided at this revision or later
+}
+
+// EntriesEdited handles a member's report that these workloads' entries had a harmless edit at revision.
+func (c *Cache) EntriesEdited(handles []uint64, revision uint64, now time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, h := range handles {
+		w := c.byHandle[h]
+		if w == nil || revision < w.knownRevision() {
+			continue
+		}
+
+		w.edit = &harmlessEdit{at: now, revision: revision}
+		w.edits++
+		c.schedule(w, now)
+
+		// The member tells only some hundred workloads at a time, so one that will not ask must give up its place.
+		if len(w.streams) == 0 && w.flight == nil {
+			c.deferred[h] = struct{}{}
+			c.watchWake.Notify()
+		}
+	}
+}
+
+// EditsOf returns a number that changes with each harmless edit of the workload's entries.
+func (c *Cache) EditsOf(w *Workload) uint64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return w.edits
+}
+
+// needsRenewal reports whether a caller should make the agent ask for newer SVIDs. After a late token or an early
+// response, renewAt already says when that is worth another try.
+func (w *Workload) needsRenewal(now time.Time) bool {
+	postponed := w.late != nil || w.early != nil
+	return !now.Before(w.renewAt) || (w.edit != nil && !postponed)
+}
+
+// sameRights is like SameEntries, but allows for harmless edits.
+func sameRights(a, b []identity.X509SVID) bool {
+	return slices.EqualFunc(a, b, func(x, y identity.X509SVID) bool {
+		sameDigest := len(x.EntryDigest) > 0 && bytes.Equal(x.EntryDigest, y.EntryDigest)
+		return x.EntryID == y.EntryID && x.ID == y.ID && (x.EntryRevision == y.EntryRevision || sameDigest)
+	})
+}
+
+// EntryVersion names one revision of an entry.
+type EntryVersion struct {
+	ID       string
+	Revision uint64
+}
+
+// VersionOf returns the entry that an SVID was issued by.
+func VersionOf(s *identity.X509SVID) EntryVersion { return EntryVersion{s.EntryID, s.EntryRevision} }
+
+// EntryDigests returns the known digests of the entries that the cached SVIDs were issued by.
+func (c *Cache) EntryDigests() map[EntryVersion][]byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	digests := map[EntryVersion][]byte{}
+	for _, w := range c.byKey {
+		for i := range w.svids {
+			if s := &w.svids[i]; len(s.EntryDigest) > 0 {
+				digests[VersionOf(s)] = s.EntryDigest
+			}
+		}
+	}
+	return digests
+}
