@@ -20,6 +20,7 @@ var directed = map[string]struct {
 	"undo-as-a-team":      {[]string{revocations, scopes}, undoAsTeam},
 	revokeAtASite:         {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
 	"lose-a-revocation":   {[]string{revocations}, loseRevocation},
+	loseTheAPIServer:      {nil, loseAPIServer},
 	"restart-and-change":  {nil, restartAndChange},
 	"member-ahead":        {nil, withClockError(clockError{off: 35 * time.Second, lasts: time.Minute})},
 	"node-corrected":      {nil, withClockError(clockError{node: true, off: 70 * time.Second, lasts: atOnce})},

@@ -168,6 +168,7 @@ func (w *world) watchWorkloads() {
 
 // checkUninterrupted requires that no SVID runs out while a majority is healthy. After a change of the entries an agent
 // gives up SVIDs that no member confirms in time, so the promise is only for entries that have not changed.
+// pods_test.go checks it for harmless edits.
 func (w *world) checkUninterrupted() error {
 	t := &w.trouble
 	p := period{from: t.since.Add(-atOnce)}

@@ -28,17 +28,18 @@ import (
 // node is a machine with an agent. It proves itself by a certificate, or else by a join token.
 type node struct {
 	*cluster
-	name, ip, dir string
-	certificate   *tls.Certificate
-	renewed       atomic.Pointer[tls.Certificate] // replaces certificate; the agent reads it out of turn
-	token         evidence.Token
-	pin           string // if set, the agent has it in place of the published roots
-	id            string // of its agent; a new token changes it
-	log           *logPipe
-	workloads     []*workload
-	run           *agentRun // nil while it is down
-	keptDown      int
-	clock         machineClock
+	name, ip, dir         string
+	certificate           *tls.Certificate
+	renewed               atomic.Pointer[tls.Certificate] // replaces certificate; the agent reads it out of turn
+	token                 evidence.Token
+	pin                   string // if set, the agent has it in place of the published roots
+	id                    string // of its agent; a new token changes it
+	kubeCluster, kubeNode string // that its token names, if any
+	log                   *logPipe
+	workloads             []*workload
+	run                   *agentRun // nil while it is down
+	keptDown              int
+	clock                 machineClock
 }
 
 type agentRun struct {
@@ -96,6 +97,7 @@ func (n *node) reinstall() error {
 		}
 		res, err := at.CreateToken(background, &adminv1.CreateTokenRequest{
 			Purpose: identity.JoinAgent, Labels: map[string]string{"node": n.name},
+			KubeCluster: n.kubeCluster, KubeNode: n.kubeNode,
 		})
 		if err != nil {
 			return err

@@ -149,6 +149,9 @@ func newPlan(seed uint64, rounds int) plan {
 	if rounds == wholeSchedule && seed%2 == 1 { // the short schedules of "make test" have no time for it
 		p.makeAged(r)
 	}
+	if rounds == wholeSchedule && seed%8 == 6 {
+		p.Directed = loseTheAPIServer
+	}
 	return p
 }
 
@@ -202,6 +205,9 @@ func (p plan) String() string {
 	}
 	if p.Rotations > 0 {
 		out += fmt.Sprintf("\naged by %d rotations", p.Rotations)
+	}
+	if p.Directed != "" {
+		out += "\nbeginning with " + p.Directed
 	}
 	for i, round := range p.Rounds {
 		out += fmt.Sprintf("\nround %d:", i+1)
