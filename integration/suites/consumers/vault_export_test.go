@@ -40,6 +40,8 @@ func (v *realVault) adminEnv() []string {
 // runWithPolicy runs a script with a token that has only this policy.
 func (v *realVault) runWithPolicy(policy, script string) ([]byte, error) {
 	v.do(http.MethodPut, "sys/policies/acl/export", map[string]any{"policy": policy}, nil)
+	defer v.do(http.MethodDelete, "sys/policies/acl/export", nil, nil)
+
 	cmd := exec.CommandContext(v.t.Context(), "bash", "-c",
 		"VAULT_TOKEN=$(vault token create -policy export -field token)\n"+script)
 	cmd.Env, cmd.Stderr = v.adminEnv(), v.t.Output()

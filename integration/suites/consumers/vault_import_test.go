@@ -122,8 +122,8 @@ func importFrom(t *testing.T, v *realVault) (*secret.Policies, string) {
 	return policies, report.String()
 }
 
-// TestVaultImportDecisions compares the import of seeded random policies with what a real Vault allows. No access may be
-// gained, also for later secrets. No exported secret may be lost, and any other loss must be in the report.
+// TestVaultImportDecisions compares the import of seeded random policies with what a real Vault allows. No access may
+// be gained, also for later secrets. No exported secret may be lost, and any other loss must be in the report.
 func TestVaultImportDecisions(t *testing.T) {
 	t.Parallel()
 	v := startVault(t)
