@@ -38,14 +38,17 @@
           delegate_to: "{{ item }}"
           loop: "{{ groups.members }}"
           register: backup_keys
-        - name: Check that no member has another backup key
+        - name: Compare them with backup.key
           copy: {src: backup.key, dest: /etc/countersign/backup.key}
           check_mode: true
           diff: false
           delegate_to: "{{ item }}"
-          loop: "{{ backup_keys.results | selectattr('stat.exists') | map(attribute='item') | list }}"
+          loop: "{{ backup_keys.results | selectattr('stat', 'defined') | selectattr('stat.exists') | map(attribute='item') | list }}"
           register: compared
-          failed_when: compared is failed or compared is changed
+        - name: Check that no member has another backup key
+          assert:
+            that: compared is not changed
+            fail_msg: A member has another backup key, which was not overwritten. Put your copy of that key into backup.key.
 
 - name: Set up the members that have no data
   hosts: members

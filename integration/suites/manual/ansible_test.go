@@ -129,7 +129,7 @@ func TestAnsibleProduction(t *testing.T) {
 	inPlaybook("mkdir away; mv shared.yaml backup.key away; : >/var/log/collected")
 	f.fails("admin", rejoin, "shared_file: /etc/countersign/shared.yaml")
 	inPlaybook("mv away/shared.yaml .; " + createKey)
-	f.fails("admin", rejoin, `"failed_when_result": true`)
+	f.fails("admin", rejoin, "A member has another backup key")
 	inPlaybook("mv away/backup.key .")
 	f.run("admin", rejoin)
 	f.checkProduction("ca-1", roots)
