@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"time"
 
 	"countersign.io/countersign/api"
@@ -82,7 +83,8 @@ func (v vaultSecrets) principal(ctx context.Context, c vaultapi.Caller) (context
 	ctx = secrets.WithRequest(ctx, c.Request, whoIs(c))
 	p, err := v.establish(ctx, c)
 	if err != nil && !errors.Is(err, identity.ErrUnavailable) && !errors.Is(err, identity.ErrExhausted) {
-		err = fmt.Errorf("%w: %v", identity.ErrUnauthenticated, err)
+		err = fmt.Errorf("%w: %s", identity.ErrUnauthenticated,
+			strings.Replace(err.Error(), identity.ErrUnauthenticated.Error()+": ", "", 1))
 	}
 	if c.Until.IsZero() { // a login, which the handler notes
 		return ctx, p, err
