@@ -180,6 +180,7 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 		{"", b.secretGroups()},
 		{"", []group{{[]string{"kms"}, b.kms}}}, // apart, because its key counts towards the limit of secrets
 		{"", []group{{[]string{vaultReadKey, vaultTransitKey}, b.besideVault}}},
+		{"", []group{{[]string{vaultOperatorKey}, b.vaultOperator}}},
 		{"", b.sdsGroups()},
 		{auditYAML, []group{{[]string{auditDiskKey, auditQueryKey}, b.auditLog}}},
 		{"", []group{{[]string{"taint"}, b.taint}}},

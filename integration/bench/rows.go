@@ -100,6 +100,7 @@ func table() []*row {
 		{"secret-version", "From a new version to the update on an open stream", "p50 20 ms", "p50 5 ms"},
 		{"secret-many", "A member's start, extra memory and listing, by number of secrets", "5 s, 100 MiB, 50 ms", ""},
 		{"kms", "A call of Kubernetes to the KMS provider", "p50 5 ms", ""},
+		{vaultOperatorKey, "A Kubernetes operator refreshes 1,000 secrets through the Vault API", "60 s", ""},
 		{vaultReadKey, "Server CPU per read of a secret", "0.2 times Vault", ""},
 		{vaultTransitKey, "Server CPU per encryption with a transit key", "0.2 times Vault", ""},
 

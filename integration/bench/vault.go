@@ -156,6 +156,8 @@ func (v *vault) configure(ctx context.Context, auditFile string) error {
 	return eventually(ctx, 100*time.Millisecond, func() error { return v.put(ctx, benchSecret) })
 }
 
+var errTooManyRequests = errors.New("too many requests")
+
 // call sends a POST, or a GET if body is nil. answer may be nil.
 func (v *vault) call(ctx context.Context, token, path string, body object, answer any) error {
 	method, text := http.MethodGet, []byte(nil)
@@ -180,6 +182,9 @@ func (v *vault) call(ctx context.Context, token, path string, body object, answe
 	defer res.Body.Close()
 	if text, err = io.ReadAll(res.Body); err != nil {
 		return err
+	}
+	if res.StatusCode == http.StatusTooManyRequests {
+		return fmt.Errorf("%s %s: %w", method, path, errTooManyRequests)
 	}
 	if res.StatusCode >= http.StatusMultipleChoices {
 		return fmt.Errorf("%s %s at Vault: %s: %s", method, path, res.Status, bytes.TrimSpace(text))
