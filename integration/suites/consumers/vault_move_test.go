@@ -183,9 +183,9 @@ func (m *vaultMove) follow(headings ...string) {
 	}
 }
 
-// startAgent starts a Vault Agent with a pod's default token. The function waits until it has rendered a value.
-func (m *vaultMove) startAgent() (renders func(want string)) {
-	harness.WriteFile(m.T, m.file("token"), []byte(m.kube.Token(m.kube.Pod("shop", "web", "web", "node-1"), "")))
+// startAgent starts a Vault Agent with a pod's default token.
+func (m *vaultMove) startAgent(pod string) *cluster.Process {
+	harness.WriteFile(m.T, m.file("token"), []byte(m.kube.Token(m.kube.Pod("shop", pod, "web", "node-1"), "")))
 	harness.WriteFile(m.T, m.file("agent.hcl"), fmt.Appendf(nil, `
 		vault { address = "https://%s", ca_cert = %q }
 		auto_auth {
@@ -196,20 +196,22 @@ func (m *vaultMove) startAgent() (renders func(want string)) {
 			destination = %q
 			contents = "{{ with secret \"secret/shop/db\" }}{{ .Data.data.password }}{{ end }}"
 		}`, m.host.Addr(), m.vault.caFile, m.file("token"), m.file("rendered")))
-	if _, err := m.Start("vault-agent", nil, nil, "env", "-i", "HOME="+m.shell.Dir,
-		cluster.Tool("vault/bin/vault"), "agent", "-config", m.file("agent.hcl")); err != nil {
+	agent, err := m.Start("vault-agent", nil, nil, "env", "-i", "HOME="+m.shell.Dir,
+		cluster.Tool("vault/bin/vault"), "agent", "-config", m.file("agent.hcl"))
+	if err != nil {
 		m.T.Fatal(err)
 	}
+	return agent
+}
 
-	return func(want string) {
-		m.T.Helper()
-		m.Eventually("Vault Agent renders "+want, func() error {
-			if got, err := os.ReadFile(m.file("rendered")); string(got) != want {
-				return fmt.Errorf("the file has %q (%v)", got, err)
-			}
-			return nil
-		})
-	}
+func (m *vaultMove) agentRenders(want string) {
+	m.T.Helper()
+	m.Eventually("Vault Agent renders "+want, func() error {
+		if got, err := os.ReadFile(m.file("rendered")); string(got) != want {
+			return fmt.Errorf("the file has %q (%v)", got, err)
+		}
+		return nil
+	})
 }
 
 // externalSecret reads a key through a SecretStore with this serviceAccountRef, and looks for a text in the result.
@@ -247,8 +249,8 @@ func TestMoveFromVault(t *testing.T) {
 		m.externalSecret(account, "database/", `map[database/orders:{"password":"orders","port":"5432"}]`)
 		m.externalSecret(account, "bank/db", forbiddenByVault)
 	}
-	agentRenders := m.startAgent()
-	agentRenders("first")
+	agent := m.startAgent("web-1")
+	m.agentRenders("first")
 	operatorReads()
 
 	script := harness.TextOf(t, m.file("export-access.sh"))
@@ -272,13 +274,15 @@ func TestMoveFromVault(t *testing.T) {
 		_, _, err := m.shell.Run("countersign secret uses vault/secret/shop/db | grep sa/web")
 		return err
 	})
-	agentRenders("first")
+	m.agentRenders("first")
 	m.shell.OK(`printf '{"password": "second"}' | countersign secret put vault/secret/shop/db`)
-	agentRenders("second")
+	m.agentRenders("second")
 
 	m.follow("Go back")
 	m.host.pointAt(m.vault.address)
-	agentRenders("first")
+	agent.Kill()
+	m.startAgent("web-2")
+	m.agentRenders("first")
 	operatorReads()
 
 	// Tighten the audience.
