@@ -61,7 +61,7 @@ func (d *Domain) RunCommand(ctx context.Context, argv []string, log *slog.Logger
 	if ctx.Err() != nil {
 		err = fmt.Errorf("%q was not started: %w", argv[0], context.Cause(ctx))
 	} else if env != nil {
-		err = command.Run(program.Options{Env: env, Signals: signals, Stop: ended, Log: log})
+		err = command.Run(program.Options{Env: env, Signals: signals, Stop: ended, Log: log, StopLeftovers: true})
 	}
 
 	failedFirst := isClosed(ended)

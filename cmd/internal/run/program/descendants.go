@@ -30,6 +30,8 @@ const (
 	killTime = 5 * time.Second
 	// scanInterval is the pause between two reads of /proc while descendants are ending.
 	scanInterval = 100 * time.Millisecond
+	// leftoverTime lets a process end by itself after the program, such as a tee that still writes the program's log.
+	leftoverTime = time.Second
 )
 
 // process identifies a process. The start time tells it from a later one with the same ID.
@@ -61,6 +63,12 @@ func (p process) signal(sig os.Signal) {
 	_ = handle.Release() // it fails only on Windows
 }
 
+func (p process) inOtherSession() bool {
+	own, _ := unix.Getsid(0) // it cannot fail for this process
+	session, err := unix.Getsid(p.pid)
+	return err == nil && session != own
+}
+
 // childrenByParent returns nothing if /proc is missing, or shows the IDs of another PID namespace.
 func childrenByParent() map[int][]process {
 	if self, err := os.Readlink("/proc/self"); err != nil || self != strconv.Itoa(os.Getpid()) {
@@ -85,6 +93,8 @@ type processTree struct {
 	log *slog.Logger
 	// inherited were below this process before the program started, as after "logger & exec countersign-agent exec".
 	inherited []process
+	// sparesDaemons leaves out the processes that have started a session of their own.
+	sparesDaemons bool
 
 	// beginStop sets these.
 	terminated            map[process]bool // they have had their SIGTERM
@@ -108,7 +118,9 @@ func (t *processTree) scan() (all, own []process) {
 	take := func(parent int) []process {
 		found := children[parent]
 		delete(children, parent) // /proc is not a snapshot, so a reused ID could form a cycle
-		return slices.DeleteFunc(found, func(p process) bool { return slices.Contains(t.inherited, p) })
+		return slices.DeleteFunc(found, func(p process) bool {
+			return slices.Contains(t.inherited, p) || (t.sparesDaemons && p.inOtherSession())
+		})
 	}
 	own = take(os.Getpid())
 	all = slices.Clone(own)
@@ -139,6 +151,22 @@ func (t *processTree) terminate(all []process) {
 			p.signal(unix.SIGTERM)
 		}
 	}
+}
+
+// stopLeftovers stops what a program has left running. It spares daemons, because other commands may be using them,
+// as with the server of a build tool.
+func (t *processTree) stopLeftovers(signals <-chan os.Signal) {
+	t.sparesDaemons = true
+	for range leftoverTime / scanInterval {
+		reapOrphans()
+		if left, _ := t.scan(); len(left) == 0 {
+			return
+		}
+		time.Sleep(scanInterval)
+	}
+
+	t.beginStop(defaultSchedule)
+	t.await(signals)
 }
 
 // await stops the descendants of a program that has ended, and waits for them.

@@ -36,6 +36,9 @@ type Options struct {
 	Orders  <-chan os.Signal // further signals for the program; may be nil
 	Stop    <-chan struct{}  // closing it stops the program and its descendants
 	Log     *slog.Logger
+
+	// StopLeftovers also stops the descendants of a program that has ended by itself, except for daemons.
+	StopLeftovers bool
 }
 
 // Run runs the program to its end. The program's failure is a *exit.Error.
@@ -50,5 +53,9 @@ func (p *Program) Run(o Options) error {
 		}
 	}()
 
+	if o.StopLeftovers {
+		tree := newProcessTree(o.Log)
+		defer tree.stopLeftovers(o.Signals)
+	}
 	return runProgram(p.path, p.argv, o.Env, o.Signals, o.Orders, stop, o.Log)
 }
