@@ -11,5 +11,5 @@ import (
 
 func TestMain(m *testing.M) {
 	harness.Main(m, "servers", "postgresql", "mysql", "mariadb-plugins", "vault", "vaultclients",
-		"oidcprovider", "migrations", "apt:iproute2", "apt:openssl")
+		"oidcprovider", "migrations", "apt:curl", "apt:iproute2", "apt:openssl")
 }
