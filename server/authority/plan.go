@@ -67,7 +67,9 @@ func plan(s *situation) (steps []step) {
 			steps = append(steps, step{action: actionDiscard, authority: &a, why: "it " + whyUnusable(&a, s.now)})
 		case !slices.Contains(s.barred, a.ID):
 			prepared = cmp.Or(prepared, &a)
-		case !activates(&s.rotation): // a rotation replaces the authority itself, and would end if it disappeared
+		case s.rotation.Phase == identity.RotationPrepare, activates(&s.rotation) && a.ID == s.rotation.New:
+			// The rotation replaces the authority itself, and would end if it disappeared.
+		default:
 			steps = append(steps, step{action: actionDiscard, authority: &a, why: "its chain is no longer trusted"})
 		}
 	}

@@ -9,6 +9,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -150,5 +151,28 @@ func TestRotationActivatesNothingBelowATaintedKey(t *testing.T) {
 		if got := s.Active(x509Kind).ID != old; got == tainted {
 			t.Errorf("tainted = %t: the new authority signs = %t, want %t", tainted, got, !tainted)
 		}
+	}
+}
+
+// A rotation looks only at the authority that it has chosen. The upstream may have signed that one before an earlier
+// one was discarded.
+func TestWaitingRotationKeepsNoStolenRoot(t *testing.T) {
+	s := newSite(t)
+	s.memberIsDown()
+	s.begin(x509Kind)
+	s.run(3 * time.Second)
+	chosen := s.rotation(x509Kind).New
+
+	s.up.Rotate(t)
+	stolen := s.up.Root
+	s.State.Must(s.loop.renew(t.Context(), s.x509By(identity.AuthorityActive), false))
+	s.srv.cfg.Compromised.Add(distrust.Hash(stolen.RawSubjectPublicKeyInfo))
+	s.run(3 * time.Second)
+
+	if contains(s.State.Bundle().X509, stolen.Raw) {
+		t.Error("the bundle has the stolen root, want the prepared authority below it discarded")
+	}
+	if r := s.rotation(x509Kind); r.Phase != identity.RotationActivate || r.New != chosen {
+		t.Errorf("the rotation is %+v, want it to wait with authority %s", r, chosen)
 	}
 }
