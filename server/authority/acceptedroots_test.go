@@ -13,6 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -183,9 +184,16 @@ func TestUnusableRootHoldsUpNoOther(t *testing.T) {
 		if got := s.State.Bundle().X509; len(got) != 2 || !contains(got, next) || len(s.Active(x509Kind).Roots) != 1 {
 			t.Errorf("%s: the bundle has %d roots, want the two usable ones", name, len(got))
 		}
-		err := s.srv.compareRoots([][]byte{odd, s.root.Raw, next})
-		if err == nil || !strings.Contains(err.Error(), "root 1") {
-			t.Errorf("%s: the probe reports %v, want it to name the root", name, err)
+
+		s.companyReports(odd, s.root.Raw, next)
+		for want, roots := range map[string][][]byte{
+			"root 1": {odd, s.root.Raw, next}, "other roots than the leader's": {odd, s.root.Raw},
+		} {
+			try := func(context.Context) ([][]byte, error) { return roots, nil }
+			err := s.srv.tryUpstream(t.Context(), probe.UpstreamCA{Try: try})
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("%s: the probe reports %v, want %q", name, err, want)
+			}
 		}
 	}
 }

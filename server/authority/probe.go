@@ -37,7 +37,18 @@ func (s *Service) tryUpstream(ctx context.Context, up probe.UpstreamCA) error {
 	if err != nil && !errors.Is(err, probe.NotVerified) {
 		return err
 	}
-	return cmp.Or(probe.Differs.On(s.compareRoots(roots)), s.upstream.followError(), err)
+	// A root that is left out stops no renewal, so it must not hide the other failures.
+	return cmp.Or(probe.Differs.On(s.compareRoots(roots)), s.upstream.followError(),
+		probe.Differs.On(s.checkAllPublished(roots)), err)
+}
+
+// checkAllPublished names the first unexpired root that is left out of the bundle.
+func (s *Service) checkAllPublished(roots [][]byte) error {
+	if _, err := ca.UsableRoots(liveOr(roots, nil, s.cfg.Now())); err != nil {
+		return probe.Certain.On(fmt.Errorf("one of the upstream CA's roots is left out of the trust bundle, so "+
+			"replace it or remove it from the upstream: %w", err))
+	}
+	return nil
 }
 
 // compareRoots compares the upstream's roots, as this member sees them, with those that the leader has stored.
@@ -45,11 +56,9 @@ func (s *Service) compareRoots(roots [][]byte) error {
 	if _, err := s.acceptedRoots(roots); err != nil {
 		return probe.Certain.On(err)
 	}
-	if _, err := ca.UsableRoots(liveOr(roots, nil, s.cfg.Now())); err != nil {
-		return probe.Certain.On(fmt.Errorf("one of the upstream CA's roots is left out of the trust bundle, so "+
-			"remove it from the upstream: %w", err))
-	}
 	current, now := s.upstreamBundle().X509, s.cfg.Now()
+	current, _ = ca.UsableRoots(current) // a leader of an earlier release may have stored others
+	roots, _ = ca.UsableRoots(roots)
 	same := slices.Equal(livePins(roots, now), livePins(current, now))
 	if s.belowCluster() { // its roots change by themselves, and one shared root shows that it is the same cluster
 		same = slices.ContainsFunc(roots, func(root []byte) bool { return rootcert.KeyIn(root, current...) })
