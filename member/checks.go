@@ -42,9 +42,7 @@ func (m *member) checks() []checkup.Check {
 			m.examinePeers(ctx, x)
 		}),
 		ofMember("first-start", m.examineFirstStart),
-		ofMember("next-start", func(ctx context.Context, x *checkup.Report) {
-			examineNextStart(ctx, x, m.c.Name, m.configPath)
-		}),
+		ofMember("next-start", m.examineNextStart),
 		ofMember("tpm", func(_ context.Context, x *checkup.Report) {
 			examineTPMAgents(x, m.c.TPM.KeysFile, m.store.Agents)
 		}),

@@ -95,6 +95,8 @@ type member struct {
 	development   bool   // Options.Development
 	configPath    string // empty if c was not read from a file
 
+	checkTraces func(config.Traces) error // may be nil; see memberfiles.WithTracesCheck
+
 	// The simulation replaces these: see moveTo.
 	bind         func(network, address string) (net.Listener, error)
 	bindAdmin    func(path string) (net.Listener, error)
@@ -181,7 +183,7 @@ func Run(ctx context.Context, c *config.Server, o Options) error {
 	for {
 		m := current.Load()
 		m.version, m.level, m.tracer, m.quickRotation = o.Version, o.Level, o.Tracer, o.QuickRotation
-		m.configPath = memberfiles.ConfigPath(ctx)
+		m.configPath, m.checkTraces = memberfiles.ConfigPath(ctx), memberfiles.TracesCheck(ctx)
 		m.development = o.Development
 		if o.Listen != nil {
 			m.bind = o.Listen

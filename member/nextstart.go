@@ -3,9 +3,13 @@ package member
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
+	"net"
 	"os"
 	"path/filepath"
+	"reflect"
+	"regexp"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -17,13 +21,18 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
 
 // examineNextStart warns if the settings on disk would keep the member from starting. A member reads them only once, so
 // a mistake that is copied to every member would otherwise first show after a power cut.
-func examineNextStart(ctx context.Context, x *checkup.Report, member, path string) {
+//
+// The advice does not rely on the exit code of "config check". Without the packaged unit, that command only warns of a
+// missing file or a wrong key.
+func (m *member) examineNextStart(ctx context.Context, x *checkup.Report) {
+	path := m.configPath
 	if path == "" || durable.IsStdin(path) {
 		return
 	}
@@ -31,15 +40,16 @@ func examineNextStart(ctx context.Context, x *checkup.Report, member, path strin
 		return // a pipe can be read only once
 	}
 
-	fault := firstFaultOfStart(ctx, path)
+	fault := m.firstFaultOfStart(ctx)
 	if fault == nil {
 		return
 	}
 
 	reason := redact.String(strings.Join(strings.Fields(fault.Error()), " "))
-	addFinding(x, checkup.Warning, place.Member(member),
+	addFinding(x, checkup.Warning, place.Member(m.c.Name),
 		"the member could not start with the settings that are now on its disk: "+rpc.ShortText(reason),
-		"do not restart the member until this command passes on its machine: `countersign config check "+
+		"correct the settings, and do not restart the member until this warning has gone, unless they are meant for "+
+			"a new release or pod. To see more, run this on its machine: `countersign config check "+
 			shellword.Quote(path)+"`")
 	if loose, ok := errors.AsType[*durable.ModeError](fault); ok && x.Omitted == 0 {
 		x.Findings[len(x.Findings)-1].Cause = &adminv1.Finding_Cause{
@@ -48,16 +58,63 @@ func examineNextStart(ctx context.Context, x *checkup.Report, member, path strin
 	}
 }
 
-func firstFaultOfStart(ctx context.Context, path string) error {
-	c, err := config.LoadServer(path)
+func (m *member) firstFaultOfStart(ctx context.Context) error {
+	c, err := config.LoadServer(m.configPath)
 	if err != nil {
-		return err
+		return withoutValues(err)
 	}
 
 	if faults, _ := Preflight(ctx, c, checkWritable); len(faults) > 0 {
 		return faults[0]
 	}
+
+	// Preflight accepts the following, because it also checks the files of new members and of other machines.
+	if _, err := os.Stat(filepath.Join(c.DataDir, "member.json")); err != nil {
+		return fmt.Errorf("data_dir does not hold this member's data: %w", err)
+	}
+	for _, address := range []string{
+		c.Listen, c.Health, c.Public.Listen, c.Public.SPIFFEListen, c.VaultAPI.Listen, c.ACMEServer.Listen,
+	} {
+		if err := preflightAddress(address); err != nil && isUnavailable(address) {
+			return fmt.Errorf("cannot listen on %s: %w", address, err)
+		}
+	}
+
+	// The credential that is in use has a probe of its own.
+	v := c.Seal.Vault
+	if v != nil && strings.HasPrefix(c.Seal.Key, "transit:") && !reflect.DeepEqual(v, m.c.Seal.Vault) {
+		if err := sealkey.VaultConfig(v).CheckCredentialFile(); err != nil {
+			return fmt.Errorf("seal.vault: %w", err)
+		}
+	}
+
+	if m.checkTraces != nil {
+		return m.checkTraces(c.Traces)
+	}
 	return nil
+}
+
+// withoutValues reduces an error of config.LoadServer to its first position. The error may quote a token that somebody
+// has pasted in place of a path, and every admin of the cluster can read findings.
+func withoutValues(err error) error {
+	if unread, ok := errors.AsType[*fs.PathError](err); ok {
+		return unread
+	}
+	if position := regexp.MustCompile(`(/\S+: )?line \d+`).FindString(err.Error()); position != "" {
+		return fmt.Errorf("the configuration is invalid (%s)", position)
+	}
+	return errors.New("the configuration is invalid")
+}
+
+// isUnavailable asks the kernel whether a listener's IP address can be bound. With ip_nonlocal_bind, it accepts a
+// floating address that no interface has.
+func isUnavailable(address string) bool {
+	host, _, _ := net.SplitHostPort(address)
+	l, err := net.Listen("tcp", net.JoinHostPort(host, "0"))
+	if err == nil {
+		l.Close()
+	}
+	return errors.Is(err, unix.EADDRNOTAVAIL)
 }
 
 // checkWritable says why this process cannot write in a directory, or create it. The process runs as the service's user

@@ -24,9 +24,14 @@ func TestSettingsOnDiskAreChecked(t *testing.T) {
 		"unchanged":       {sameKey, ""},
 		"a harmless edit": {sameKey + "log: {level: debug}\n", ""},
 		"a planned key":   {"seal: {key: 'file:" + newKey + "', old_keys: ['" + c.Seal.Key + "']}\n", ""},
-		"a typo":          {sameKey + "bakup: {}\n", "bakup"},
+		"a typo":          {sameKey + "bakup: {}\n", "line 9"},
+		"a pasted key":    {"seal: {key: s3cret}\n", "line 8"},
 		"a missing key":   {"seal: {key: 'file:" + newKey + "'}\n", "seal.key"},
-		"a PIN":           {"seal: {key: 'pkcs11:token=a;object=b?pin-value=s3cret'}\n", "seal.key"},
+		"a PIN":           {"seal: {key: 'pkcs11:token=a;object=b?pin-value=s3cret'}\n", "could not start"},
+		"a missing token": {
+			"seal: {key: 'transit:a/b', vault: {address: 'https://127.0.0.1:1', token_file: " + newKey + "}}\n",
+			"seal.vault",
+		},
 	} {
 		if err := os.WriteFile(file, []byte(common+edit.settings), 0o600); err != nil {
 			t.Fatal(err)
@@ -37,6 +42,15 @@ func TestSettingsOnDiskAreChecked(t *testing.T) {
 			t.Errorf("%s: check reports %q, want %q and no secret", name, got, edit.want)
 		}
 	}
+
+	moved := strings.Replace(common, "data_dir: "+c.DataDir, "data_dir: "+filepath.Join(dir, "empty"), 1)
+	if err := os.WriteFile(file, []byte(moved+sameKey), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if got := m.findings(t, "next-start"); !strings.Contains(got, "does not hold this member's data") {
+		t.Errorf("with an empty data_dir, check reports %q, want a warning", got)
+	}
+
 	if exists(newKey) {
 		t.Error("the check has created the planned key")
 	}

@@ -47,7 +47,8 @@ token, or, without one, begins a new cluster. docs/reference/settings.md lists t
 			defer stop()
 			footprint.Configure(footprint.MemberGOGC)
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
-			err = member.Run(memberfiles.WithConfigPath(cmd.Context(), file), c,
+			ctx := memberfiles.WithTracesCheck(memberfiles.WithConfigPath(cmd.Context(), file), otlp.Validate)
+			err = member.Run(ctx, c,
 				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})
 			notifier.Ended(err)
 			return err

@@ -49,3 +49,16 @@ func ConfigPath(ctx context.Context) string {
 	path, _ := ctx.Value(pathKey{}).(string)
 	return path
 }
+
+type tracesKey struct{}
+
+// WithTracesCheck tells member.Run how to validate the settings of traces, which the program uses before it calls Run.
+func WithTracesCheck(ctx context.Context, check func(config.Traces) error) context.Context {
+	return context.WithValue(ctx, tracesKey{}, check)
+}
+
+// TracesCheck returns the function of WithTracesCheck, or nil.
+func TracesCheck(ctx context.Context) func(config.Traces) error {
+	check, _ := ctx.Value(tracesKey{}).(func(config.Traces) error)
+	return check
+}
