@@ -11,16 +11,11 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-var (
-	// loginPath matches the login of a method at any mount, such as auth/kubernetes/prod/login.
-	loginPath = regexp.MustCompile(`^auth/.+/login(/|$)`)
-	// otherMethod matches a path in which a segment names one of Vault's methods other than cert.
-	otherMethod = regexp.MustCompile(
-		`/(alicloud|approle|aws|azure|cf|gcp|github|jwt|kerberos|kubernetes|ldap|oci|oidc|okta|radius|userpass)/`)
-)
+// loginPath matches the login of a method at any mount, such as auth/kubernetes/prod/login.
+var loginPath = regexp.MustCompile(`^auth/.+/login(/|$)`)
 
 var errNoCredential = refusal{http.StatusBadRequest, "missing jwt: log in with a token in the field jwt, or with a " +
-	"client certificate and no other credential. Other methods, such as AppRole and passwords, are not supported"}
+	"client certificate at auth/cert/login. Other methods, such as AppRole and passwords, are not supported"}
 
 // login exchanges an SVID or a workload's token for a Vault token. It ignores the role, because policies name
 // identities, and any token in the header, which clients keep sending after its end.
@@ -80,23 +75,22 @@ func (h *Handler) fromLogin(r *request, body object) (credential, error) {
 	return h.fromWorkloadToken(r, token, claimed)
 }
 
-// asksForCertificateLogin reports whether a login without a JWT shows no sign of another credential.
+// asksForCertificateLogin reports whether a login without a JWT says that its credential is the certificate.
 //
-// The certificate may be that of a proxy in front of the port. A client whose token file is empty, or that sends a
-// password, must not get the proxy's identity. A certificate login sends at most the field name. Only at
-// auth/cert/login, where the client's intent is plain, may it also send a role and empty fields.
+// The certificate may be that of a proxy in front of the port, so the mere lack of a token is not enough. The client
+// must use the path auth/cert/login with no other credential, or send only the field name, which no other method has.
 func (r *request) asksForCertificateLogin(body object) bool {
-	explicit := r.path == "auth/cert/login"
-	for name, value := range body {
-		harmless := name == "role" || value == nil || value == ""
-		if name != "name" && !(explicit && harmless) {
+	if r.path != "auth/cert/login" {
+		_, named := body["name"]
+		return named && len(body) == 1
+	}
+
+	for field, value := range body {
+		if field != "name" && field != "role" && value != nil && value != "" {
 			return false
 		}
 	}
-
-	scheme, _, _ := strings.Cut(r.Header.Get("Authorization"), " ")
-	inHeader := scheme != "" && !strings.EqualFold(scheme, "Bearer") // as Kerberos sends it
-	return explicit || (!inHeader && !otherMethod.MatchString(r.path) && strings.HasSuffix(r.path, "/login"))
+	return true
 }
 
 // fromWorkloadToken has the Service verify the token of a service account or an identity provider.

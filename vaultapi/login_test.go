@@ -14,7 +14,7 @@ func TestCredentialChoosesTheVerifier(t *testing.T) {
 			w.expect(200, web, "GET auth/token/lookup-self", w.login(mount, shown, proxy))
 		}
 	}
-	for _, body := range []string{"", "null", "{}", `{"name":"web"}`} {
+	for _, body := range []string{`{"name":""}`, `{"name":"web"}`} {
 		w.expect(200, "example.org/proxy", "PUT auth/tls/prod/login "+body, proxy)
 		w.expect(403, "permission denied", "PUT auth/tls/prod/login "+body)
 	}
@@ -36,6 +36,7 @@ func TestLoginNeverFallsBackToTheCertificate(t *testing.T) {
 	for _, line := range []string{
 		`prod/login {"jwt":""}`, `prod/login {"jwt":" "}`, `prod/login {"jwt":null}`, `prod/login {"role":"web"}`,
 		"kubernetes/login", "kubernetes/prod/login {}", "approle/login", "people/login/name",
+		"k8s-prod/login", "k8s-prod/login {}", "k8s-prod/login null", `prod/login {"name":"web","jwt":""}`,
 	} {
 		w.expect(400, "missing jwt", "PUT auth/"+line, proxy)
 	}
