@@ -26,6 +26,9 @@ const (
 	// vaultReviewRate is the port's budget of TokenReviews per second, for each member and API server.
 	vaultReviewRate  = 200
 	vaultReviewBurst = 400
+	// vaultReviewReserve is the part of the burst that is kept for tokens that a known key has signed. Anybody can
+	// cause reviews for a cluster that is registered without keys.
+	vaultReviewReserve = vaultReviewBurst / 2
 	// maxVaultReviews is more than the budget allows within vaultReviewLife.
 	maxVaultReviews = 4096
 )
@@ -208,7 +211,8 @@ func (c *cluster) reviewForVault(ctx context.Context, t *token) error {
 
 	owner := fmt.Sprintf("Kubernetes cluster %q", c.Name)
 	return request.do(ctx, &cfg, "TokenReview", owner, func(ctx context.Context) (err error) {
-		if reviews.budget.AllowN(cfg.Now(), 1) {
+		eligible := reviews.budget.TokensAt(cfg.Now()) > vaultReviewReserve || c.signers().signed(t)
+		if eligible && reviews.budget.AllowN(cfg.Now(), 1) {
 			err = c.askForReview(ctx, t)
 		} else {
 			// This is not ErrUnavailable, on which a joined cluster would do without reviews.

@@ -187,6 +187,24 @@ func TestVaultReviewsHaveTheirOwnBudget(t *testing.T) {
 	r.wantReviews(2)
 }
 
+func TestForgedTokensLeaveReviewsForRealOnes(t *testing.T) {
+	r := newVaultRig(t)
+	r.set(t, r.api.cluster(t, nil)) // only the review decides
+	api, forger := r.clusters.Load().all[0].api, newIssuer(t, "one", r.clock.now)
+	if err := api.own.refresh(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	r.api.setReview(func(tr *authv1.TokenReview) { tr.Status.Error = "invalid signature" })
+	api.vaultReviews.budget.AllowN(r.clock.now(), vaultReviewBurst-vaultReviewReserve-1)
+	r.want(forger.token(t), identity.ErrUnauthenticated, "rejected the token")
+	r.want(forger.token(t, forVault), identity.ErrExhausted, "per second")
+
+	r.api.setReview(agree)
+	r.want(r.signer.token(t, forVault), nil, "")
+	r.wantReviews(2)
+}
+
 func reviewNegotiator(t *testing.T) runtime.ClientNegotiator {
 	scheme := runtime.NewScheme()
 	if err := authv1.AddToScheme(scheme); err != nil {
