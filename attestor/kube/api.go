@@ -68,6 +68,8 @@ type apiServer struct {
 	reviewFailed atomic.Pointer[time.Time]
 	// refusedSince is when the present run of 401s began. It is nil after any other answer.
 	refusedSince atomic.Pointer[time.Time]
+	// throttledAt is when the API server last answered with a 429.
+	throttledAt atomic.Pointer[time.Time]
 	// recoveries counts the runs of 401s that have ended.
 	recoveries atomic.Uint64
 
@@ -419,7 +421,7 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 	hint := "Check that the API server is up, and the kubeconfig's server and CA"
 	kind := errUnreachable
 	switch {
-	case isOverload(err):
+	case isOverload(err), a.timedOutThrottled(err):
 		kind, hint = errOverloaded, "There are too many requests for the API server. Try again later"
 	case a.fixed != nil && apierrors.IsUnauthorized(err) && !a.keepsRefusing():
 		hint = "If this persists, " + joinAgain(a.cluster)

@@ -161,7 +161,7 @@ func errAmbiguousKey(issuer string, a, b *cluster) error {
 func errSignerUnknown(issuer string, c *cluster, fault error) error {
 	return fmt.Errorf("verifying service account token: %w: cannot tell which cluster has the issuer %s. The keys of "+
 		"Kubernetes cluster %q could not be checked (%v). To register the issuer, %s",
-		identity.ErrUnavailable, issuer, c.Name, fault, alsoIssuer)
+		errUnreachable, issuer, c.Name, fault, alsoIssuer)
 }
 
 // belongsToOther reports whether the known keys attribute a token to another cluster than c, which has no registered

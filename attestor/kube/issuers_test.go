@@ -131,7 +131,7 @@ func TestIssuerOfNobody(t *testing.T) {
 		{"a cluster that may have signed it and does not say", both, func() {
 			west.publish(t, "https://west.example.org", signer)
 			east.setRefuse("jwks", http.StatusForbidden)
-		}, tok, identity.ErrUnavailable, `"east" could not be checked`},
+		}, tok, errUnreachable, `"east" could not be checked`},
 		{
 			"held keys without an API server", []identity.KubeCluster{offline("east", jwksOf(t, signer))}, func() {},
 			tok, identity.ErrUnauthenticated, "not registered for that cluster",

@@ -79,6 +79,10 @@ func (b bearer) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 func (a *apiServer) noteAnswer(status int) {
+	if status == http.StatusTooManyRequests {
+		a.throttledAt.Store(new(a.cfg.Now()))
+	}
+
 	if status == http.StatusUnauthorized {
 		a.refusedSince.CompareAndSwap(nil, new(a.cfg.Now()))
 	} else {

@@ -3,6 +3,8 @@ package kube
 import (
 	"context"
 	"errors"
+	"net/http"
+	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
@@ -242,4 +244,23 @@ func TestKubeconfigHeals(t *testing.T) {
 		t.Fatal(err)
 	}
 	verify(nil) // the existing client stays in use
+}
+
+// A real API server sends Retry-After with its 429, and client-go then returns nothing but the timeout.
+func TestThrottledUntilTheDeadline(t *testing.T) {
+	c := newClock()
+	a := newAPIServer(Config{Now: c.now, RequestTimeout: time.Second}, "east", "kubeconfig")
+	expect := func(cause, want error) {
+		t.Helper()
+		if err := a.failure(&apiClient{host: &url.URL{}}, "asking", reviewRight, cause, ""); !errors.Is(err, want) {
+			t.Errorf("after %q the code is %q, want %q", cause, errcode.Of(err), errcode.Of(want))
+		}
+	}
+
+	a.noteAnswer(http.StatusTooManyRequests)
+	expect(context.DeadlineExceeded, errcode.ErrKubeOverloaded)
+	expect(errors.New("connection refused"), errcode.ErrKubeUnreachable)
+
+	c.add(time.Minute)
+	expect(context.DeadlineExceeded, errcode.ErrKubeUnreachable)
 }

@@ -40,7 +40,7 @@ func (v *Verifier) VerifyTerminating(ctx context.Context, agent *identity.Agent,
 	case !watching:
 		return nil, fmt.Errorf("%w: this member cannot watch the pods of Kubernetes cluster %q now, so it cannot "+
 			"verify a terminating pod",
-			identity.ErrUnavailable, named.Cluster)
+			errUnreachable, named.Cluster)
 	}
 	claims, err := v.lookUpTerminating(ctx, named, agent.KubeNode)
 	if err != nil {

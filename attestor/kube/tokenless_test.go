@@ -78,7 +78,7 @@ func (p *endingPod) want(proven bool, want error) {
 }
 
 func TestWhoMayProveATerminatingPod(t *testing.T) {
-	rejected, invalid, unknown := identity.ErrUnauthenticated, identity.ErrInvalid, identity.ErrUnavailable
+	rejected, invalid, unknown := identity.ErrUnauthenticated, identity.ErrInvalid, errUnreachable
 	for name, c := range map[string]struct {
 		change func(*endingPod)
 		proven bool
