@@ -152,6 +152,7 @@ type Agent struct {
 	skew       clock.Skew
 	// Renewals can wait for a slow member, and must not keep callers waiting meanwhile.
 	callers, renewals queues
+	secondTries       sync.WaitGroup // see finishBatch
 	jwts              *lru.Cache[jwtKey, jwtAnswer]
 	jwtGo             singleflight.Group
 	jwtsIssued        atomic.Uint64
@@ -343,6 +344,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		g.Go(func() error { return a.store.Run(ctx) })
 	}
 	err := g.Wait()
+	a.secondTries.Wait()
 	stopped := fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrAgentStopping)
 	a.link.Down(stopped)
 	for _, r := range slices.Concat(a.callers.pods.Stop(), a.callers.processes.Stop(), a.renewals.pods.Stop(),

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"time"
 
 	"countersign.io/countersign/agent/internal/cache"
@@ -41,14 +40,14 @@ func (a *Agent) finishBatch(ctx context.Context, first *link.Session, batch []*i
 		}
 	}
 
-	var wg sync.WaitGroup
-	if len(wrongClock.requests) > 0 {
-		wg.Go(func() { a.issueElsewhere(ctx, first, link.WrongClock, wrongClock) })
-	}
+	// This round may last as long as cache.ChangedGrace, so it must not hold one of the queue's few workers. The link
+	// runs one at a time. It has no such limit for a wrong clock, where the workers are the limit.
 	if len(unreachable.requests) > 0 {
-		a.issueElsewhere(ctx, first, link.KubeUnreachable, unreachable)
+		a.secondTries.Go(func() { a.issueElsewhere(ctx, first, link.KubeUnreachable, unreachable) })
 	}
-	wg.Wait()
+	if len(wrongClock.requests) > 0 {
+		a.issueElsewhere(ctx, first, link.WrongClock, wrongClock)
+	}
 }
 
 // issueElsewhere finishes the requests with the results of other members, where those are better.

@@ -142,6 +142,27 @@ func TestRestOfABatchDoesNotWaitForOtherMembers(t *testing.T) {
 	})
 }
 
+func TestLaterBatchesDoNotWaitForOtherMembers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, first, other := agentAtFirstOfTwo(t)
+		other.set(func() { other.hangIssue = make(chan struct{}) })
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		for i := range issueWorkers {
+			token := fmt.Sprint("pod", i)
+			first.set(func() { first.tokenErrs = map[string]error{token: errNoAPIServer} })
+			wg.Go(func() { _, _ = a.Current(t.Context(), caller(token)) })
+			synctest.Wait()
+		}
+
+		began := time.Now()
+		current(t, a.Agent, caller("web"))
+		if took := time.Since(began); took != 0 {
+			t.Errorf("a pod that needs no API server was served after %v, want no delay", took)
+		}
+	})
+}
+
 // behindBalancer lets an agent reach only a load balancer, which leads to each member in turn.
 func behindBalancer(c *cluster, cfg *Config) {
 	dial := cfg.Dial

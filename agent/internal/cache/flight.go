@@ -93,9 +93,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		if lost(w.svids, res.SVIDs) {
 			w.ended = cmp.Or(w.minRevision, res.Revision)
 		}
-		if w.live(now) && !sameRights(w.svids, res.SVIDs) { // the response has overtaken the report of a change
-			c.newEpoch(w)
-		}
+		c.noteUnreported(w, res, now)
 		w.noteEnded(res)
 		c.replace(w, res.SVIDs)
 		w.noteFingerprints(res)

@@ -40,6 +40,18 @@ func (c *Cache) EntriesEdited(handles []uint64, revision uint64, now time.Time) 
 	}
 }
 
+// noteUnreported outdates the workload's JWT-SVIDs if a response has overtaken the report of a change. That report will
+// never come, because the member finds the new SVIDs up to date.
+func (c *Cache) noteUnreported(w *Workload, res *Result, now time.Time) {
+	switch {
+	case !w.live(now):
+	case !sameRights(w.svids, res.SVIDs):
+		c.newEpoch(w)
+	case w.edit == nil && !SameEntries(w.svids, res.SVIDs):
+		w.edits++
+	}
+}
+
 // EditsOf returns a number that changes with each harmless edit of the workload's entries.
 func (c *Cache) EditsOf(w *Workload) uint64 {
 	c.mu.Lock()

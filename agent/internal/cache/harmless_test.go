@@ -105,3 +105,35 @@ func TestExpiryOfOneSVIDIsNoChange(t *testing.T) {
 		t.Errorf("%d SVIDs are served and %d entries reported, want 1 and 2", len(w.svids), len(reported))
 	}
 }
+
+func TestRenewalOvertakesAHarmlessEdit(t *testing.T) {
+	c, now := New(Config{}), clock.Now()
+	w := issue(c, now)
+	w.svids[0].EntryDigest = []byte("same")
+	edited, epoch := w.svids[0], w.epoch
+	edited.EntryRevision = 20
+
+	for range 2 {
+		c.FinishFlight(w, c.BeginRenewal(w), "web", &Result{SVIDs: []identity.X509SVID{edited}, Revision: 20}, now)
+		if n := c.EditsOf(w); n != 1 || w.epoch != epoch {
+			t.Errorf("%d edits in epoch %d, want 1 in epoch %d", n, w.epoch, epoch)
+		}
+	}
+}
+
+func TestChangeKeepsAQueuedWorkloadsTurn(t *testing.T) {
+	c, now := New(Config{}), clock.Now()
+	w := issue(c, now)
+	attach(t, c, w)
+	c.EntriesEdited([]uint64{w.handle}, 20, now)
+	c.expire(now)
+	c.FinishFlight(w, c.BeginRenewal(w), "web", &Result{SVIDs: w.svids, Revision: 20}, now) // a caller's request
+
+	c.EntriesChanged([]uint64{w.handle}, 21, now)
+	c.expire(now)
+	var asked bool
+	c.renewQueued(t.Context(), w, func(context.Context, *Workload) { asked = true })
+	if !asked {
+		t.Error("the workload's turn has passed without a request")
+	}
+}

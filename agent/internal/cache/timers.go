@@ -111,6 +111,7 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 		case len(w.streams) == 0: // no renewal: the next caller makes a new request
 			c.schedule(w, w.expires())
 		case w.queued: // a second copy would only add work for an agent that is already slow
+			w.unasked = true // it is due again, so it must not lose its turn over an earlier request
 			c.schedule(w, now.Add(ChangedRetry))
 		default:
 			w.queued, w.unasked = true, true

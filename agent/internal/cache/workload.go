@@ -47,7 +47,7 @@ type Workload struct {
 	beforeExpiry []identity.X509SVID
 
 	queued  bool // Run has it waiting for a worker, or a worker is collecting its evidence
-	unasked bool // no request has begun since it was queued
+	unasked bool // no request has begun since it was last due
 
 	distrusted bool    // svids must be replaced, so the next renewal is not routine
 	early      *Result // a response whose SVIDs had not started; see early.go
