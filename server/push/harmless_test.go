@@ -82,3 +82,24 @@ func TestDeferredWorkloadsHoldUpNobody(t *testing.T) {
 		}
 	})
 }
+
+func TestWithdrawalWhileLabelsAreUnknown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 0, 0)
+		c.h.matching = func([]identity.Selector) ([]*identity.Entry, bool) { return nil, false }
+		c.h.entry = func(id string) (*identity.Entry, bool) { return c.entries[id], c.entries[id] != nil }
+
+		c.report(c.lone, &nodev1.Watch{Set: []*nodev1.Watch_Workload{{
+			Handle: 1, Entries: []*nodev1.Watch_EntryRef{{Id: identity.DefaultEntryID("main")}},
+		}}})
+		c.change("one", shorter)
+		if m := c.lone.takeMail(); len(m.changed) > 0 {
+			t.Errorf("notices for %v, want none for a default entry or another lifetime", m.changed)
+		}
+
+		c.change("one", func(e *identity.Entry) { e.SPIFFEID = "spiffe://example.org/other" })
+		c.expectNotice("another ID", false)
+		c.remove("one")
+		c.expectNotice("a deletion", false)
+	})
+}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -23,6 +24,8 @@ type hub struct {
 	matching func(sel []identity.Selector) ([]*identity.Entry, bool)
 	now      func() time.Time
 	steady   func() time.Time // see Config.Steady
+	// entry looks up an entry by its ID, and may be nil.
+	entry func(id string) (*identity.Entry, bool)
 	// kubeClusters may be nil. generations holds what it returned last, and is guarded by mu.
 	kubeClusters func() []identity.KubeCluster
 	generations  map[string]uint64
@@ -353,8 +356,7 @@ func (h *hub) stopTelling(w *watch) {
 	h.cameBack(w)
 }
 
-// compare holds a workload's entries against the matching ones. While those are unknown, it counts as up to date. It
-// schedules another check for when an entry expires.
+// compare holds a workload's entries against the matching ones. It schedules another check for when an entry expires.
 func (h *hub) compare(w *watch) urgency {
 	sel := w.selectors()
 	if h.hasBlockedID != nil && h.hasBlockedID(sel) {
@@ -364,7 +366,7 @@ func (h *hub) compare(w *watch) urgency {
 	}
 	entries, decided := h.matching(sel)
 	if !decided {
-		return upToDate
+		return h.compareHeld(w)
 	}
 	h.federate(w, entries)
 	how, still := upToDate, 0
@@ -394,6 +396,25 @@ func (h *hub) compare(w *watch) urgency {
 		return withdrawn
 	case still == 0 && len(entries) > 0:
 		return pressing
+	}
+	return how
+}
+
+// compareHeld is for a workload whose matching entries are unknown, as a pod's may be while the API server is down.
+// That alone takes nothing from it. But no label of the pod can undo a deletion, or a change of names or rights.
+func (h *hub) compareHeld(w *watch) urgency {
+	how := upToDate
+	for _, x := range w.held {
+		if h.entry == nil || strings.HasPrefix(x.id, identity.DefaultEntryID("")) { // a default entry is not stored
+			continue
+		}
+
+		switch e, ok := h.entry(x.id); {
+		case !ok:
+			return withdrawn
+		case x.digest.Known() && x.digest != entrydigest.Of(e):
+			how = pressing
+		}
 	}
 	return how
 }

@@ -18,6 +18,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -115,6 +116,9 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{cfg: resolve(cfg), hub: newHub(cfg.Issuer.Matching, cfg.Now)}
 	s.hub.steady, s.hub.kubeClusters, s.hub.hasBlockedID = cfg.Steady, cfg.KubeClusters, s.hasBlockedID
+	if records := adapt.RecordsOf(cfg.State); records != nil {
+		s.hub.entry = records.Entry
+	}
 	s.hub.outdatePods()
 	s.revocations.state, s.revocations.ids = s.cfg.State, s.cfg.Issuer
 	s.revocations.seen = s.revocations.current()
