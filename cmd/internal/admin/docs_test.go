@@ -16,7 +16,7 @@ func TestEveryCommandIsWhole(t *testing.T) {
 	clidoc.CheckWhole(t, newRoot(), 30, "countersign server run", "countersign dev",
 		"countersign install kube", "countersign login", "countersign logout", "countersign context use",
 		"countersign context unset", "countersign context delete", "countersign import spire",
-		"countersign import consul",
+		"countersign import consul", "countersign import vault",
 		"countersign uninstall kube", "countersign mesh export", "countersign mesh import", "countersign inject")
 }
 
