@@ -36,7 +36,8 @@ func (h *Handler) login(r *request) (*envelope, error) {
 		h.limitLife(&c)
 		err = h.admit(r, c)
 	}
-	if svid := r.caller; err == nil && c.PodToken == "" {
+	if err == nil && c.PodToken == "" {
+		svid := r.caller
 		svid.Until = time.Time{}
 		_, err = h.cfg.Service.Identify(r.Context(), svid)
 	}
@@ -56,7 +57,8 @@ func (h *Handler) login(r *request) (*envelope, error) {
 func (h *Handler) fromLogin(r *request, body object) (credential, error) {
 	var token string
 	for name, value := range body {
-		if text, _ := value.(string); name == "jwt" || (token == "" && strings.EqualFold(name, "jwt")) {
+		if name == "jwt" || (token == "" && strings.EqualFold(name, "jwt")) {
+			text, _ := value.(string)
 			token = strings.TrimSpace(text) // it often comes from a file
 		}
 	}
