@@ -72,11 +72,9 @@ func (m *member) firstFaultOfStart(ctx context.Context) error {
 	if _, err := os.Stat(filepath.Join(c.DataDir, "member.json")); err != nil {
 		return fmt.Errorf("data_dir does not hold this member's data: %w", err)
 	}
-	for _, address := range []string{
-		c.Listen, c.Health, c.Public.Listen, c.Public.SPIFFEListen, c.VaultAPI.Listen, c.ACMEServer.Listen,
-	} {
-		if err := preflightAddress(address); err != nil && isUnavailable(address) {
-			return fmt.Errorf("cannot listen on %s: %w", address, err)
+	for _, l := range listenSettings(c) {
+		if err := preflightAddress(l.address); err != nil && isUnavailable(l.address) {
+			return fmt.Errorf("cannot listen on %s: %w", l.address, err)
 		}
 	}
 

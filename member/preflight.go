@@ -52,12 +52,9 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	if strings.HasPrefix(c.Seal.Key, "pkcs11:") && hsm.Available() == nil {
 		note("seal.key", preflightToken(c.Seal.Key))
 	}
-	doubt("listen", preflightAddress(c.Listen))
-	doubt("health", preflightAddress(c.Health))
-	doubt("public.listen", preflightAddress(c.Public.Listen))
-	doubt("public.spiffe_listen", preflightAddress(c.Public.SPIFFEListen))
-	doubt("vault_api.listen", preflightAddress(c.VaultAPI.Listen))
-	doubt("acme_server.listen", preflightAddress(c.ACMEServer.Listen))
+	for _, l := range listenSettings(c) {
+		doubt(l.name, preflightAddress(l.address))
+	}
 
 	// The member uses the remaining settings only after it has started.
 	m := newMember(c, slog.New(slog.DiscardHandler))
@@ -162,6 +159,20 @@ func preflightNewKey(c *config.Server, writable func(dir string) error) error {
 			u.Path, err)
 	}
 	return nil
+}
+
+type listenSetting struct{ name, address string }
+
+// listenSettings returns the addresses that must be this machine's. That of a closed port is empty.
+func listenSettings(c *config.Server) []listenSetting {
+	return []listenSetting{
+		{"listen", c.Listen},
+		{"health", c.Health},
+		{"public.listen", c.Public.Listen},
+		{"public.spiffe_listen", c.Public.SPIFFEListen},
+		{"vault_api.listen", c.VaultAPI.Listen},
+		{"acme_server.listen", c.ACMEServer.Listen},
+	}
 }
 
 // preflightAddress returns an error if a listener's host is an IP address that this machine does not have.
