@@ -47,10 +47,10 @@ func (m *member) examineNextStart(ctx context.Context, x *checkup.Report) {
 
 	reason := redact.String(strings.Join(strings.Fields(fault.Error()), " "))
 	addFinding(x, checkup.Warning, place.Member(m.c.Name),
-		"the member could not start with the settings that are now on its disk: "+rpc.ShortText(reason),
-		"correct the settings, and do not restart the member until this warning has gone, unless they are meant for "+
-			"a new release or pod. To see more, run this on its machine: `countersign config check "+
-			shellword.Quote(path)+"`")
+		"the member is running, but a restart would fail with the settings on its disk: "+rpc.ShortText(reason),
+		"correct the settings, and do not restart the member until this warning has gone. If the settings are for "+
+			"an upgrade or a rollout in progress, the warning may end with that. For details, run this on the "+
+			"member's machine: `countersign config check "+shellword.Quote(path)+"`")
 	if loose, ok := errors.AsType[*durable.ModeError](fault); ok && x.Omitted == 0 {
 		x.Findings[len(x.Findings)-1].Cause = &adminv1.Finding_Cause{
 			Kind: cause.Effect, Key: cause.LooseFile(loose.Path),

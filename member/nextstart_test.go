@@ -27,7 +27,7 @@ func TestSettingsOnDiskAreChecked(t *testing.T) {
 		"a typo":          {sameKey + "bakup: {}\n", "line 9"},
 		"a pasted key":    {"seal: {key: s3cret}\n", "line 8"},
 		"a missing key":   {"seal: {key: 'file:" + newKey + "'}\n", "seal.key"},
-		"a PIN":           {"seal: {key: 'pkcs11:token=a;object=b?pin-value=s3cret'}\n", "could not start"},
+		"a PIN":           {"seal: {key: 'pkcs11:token=a;object=b?pin-value=s3cret'}\n", "line 8"},
 		"a missing token": {
 			"seal: {key: 'transit:a/b', vault: {address: 'https://127.0.0.1:1', token_file: " + newKey + "}}\n",
 			"seal.vault",

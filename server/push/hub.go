@@ -382,7 +382,7 @@ func (h *hub) compare(w *watch) urgency {
 			x.digest = entrydigest.Of(e)
 		case x.digest.Known() && x.digest != entrydigest.Of(e):
 			how = pressing
-		case !x.digest.Known(), e.IsDefault(): // its kube cluster has changed, and may refuse the workload's token now
+		case !x.digest.Known(), e.IsDefault(): // a changed Kubernetes cluster may now reject the workload's token
 			how = max(how, routine)
 		default:
 			how = max(how, minor)
