@@ -289,13 +289,13 @@ func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSe
 	if err != nil {
 		failure := failedToConnect(name, err)
 		if errors.Is(err, dbcreds.ErrPassword) && s.isCurrent(name, c) {
-			failure = probe.Rejected.On(failure)
+			failure = rejectionMark(c.Engine).On(failure)
 		}
 		s.cfg.Probes.Used(ctx, dependencyID(name), failure)
 		return nil, failure
 	}
-	if s.passwordRejected(name) && !probe.Active(ctx) { // the password works again
-		s.cfg.Probes.Retry(dependencyID(name))
+	if !probe.Active(ctx) {
+		s.cfg.Probes.Accepted(dependencyID(name))
 	}
 	return session, nil
 }

@@ -47,9 +47,6 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 		if !retry.Sleep(ctx, pause) {
 			return 0, ctx.Err()
 		}
-		if s.passwordRejected(name) { // the probe reports that, and finds out when the password works again
-			return 0, nil
-		}
 		canCreate, owners, err := s.handOverOnce(ctx, name)
 		if err == nil {
 			err = unfinished(leases, pending, owners)

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 )
@@ -81,6 +83,9 @@ func TestFailedQueryEndsNoLease(t *testing.T) {
 
 func TestLookForMissingLoginsRetriesNoRejectedPassword(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
+		w.must(w.add("shop", "a:1", func(r *adminv1.AddDatabaseRequest) {
+			r.Replace, r.Database.Engine = true, dbcreds.MariaDB
+		}))
 		w.cfg.Probes = &probe.Monitor{}
 		go w.cfg.Probes.Run(t.Context(), probe.Config{List: w.Dependencies, Now: w.now, Log: w.cfg.Log})
 		w.pass(time.Second)

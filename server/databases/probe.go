@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/task/probe"
 )
 
@@ -46,6 +47,15 @@ func (s *Service) tryDatabase(ctx context.Context, name, address string) error {
 	}
 	defer session.Close()
 	return session.CanCreate(ctx)
+}
+
+// rejectionMark says how a rejected password is treated. MySQL and MariaDB can lock an account after failed logins, so
+// their probes and background tasks pause. PostgreSQL does not count failed logins.
+func rejectionMark(engine string) probe.Mark {
+	if engine == dbcreds.PostgreSQL {
+		return probe.Certain
+	}
+	return probe.Rejected
 }
 
 // passwordRejected reports whether a further connection would only count towards locking the management account.

@@ -50,9 +50,6 @@ func TestDatabaseProbes(t *testing.T) {
 				} else {
 					w.Db.Root(f.repair)
 				}
-				if f.says == "password" { // the probes pause until it is saved again
-					w.MustAdmin(w.Db.Add("shop", "--replace")...)
-				}
 				w.DependencyStates("databases", "shop", "ok ok")
 			}
 			w.Db.StopServer()

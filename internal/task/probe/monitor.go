@@ -235,12 +235,16 @@ func (m *Monitor) Used(ctx context.Context, id ID, err error) {
 // out of date.
 func (m *Monitor) Retry(id ID) { m.with(id, (*entry).request) }
 
-// Accepted says that a real use has got past authentication. That ends the pause after a rejection, and otherwise does
-// nothing. It is for a use that shows less than Used requires.
+// Accepted says that a real use has got past authentication, so a failing dependency is tried again early. It is for a
+// use that shows less than Used requires.
 func (m *Monitor) Accepted(id ID) {
 	m.with(id, func(e *entry) {
-		if errors.Is(e.result.Err, Rejected) {
+		switch {
+		case errors.Is(e.result.Err, Rejected):
 			e.request()
+		case e.result.State == StateFailing && e.earliest.Before(e.due): // frequent uses must not each cause a try
+			e.due = e.earliest
+			e.wake.Notify()
 		}
 	})
 }

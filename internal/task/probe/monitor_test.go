@@ -137,6 +137,18 @@ func TestAcceptedCredentialEndsThePause(t *testing.T) {
 	})
 }
 
+func TestRealUseEndsAWarningEarly(t *testing.T) {
+	inRig(t, func(r *rig) {
+		r.set(func() { r.err = Certain.On(errDown) })
+		r.after(Interval, StateFailing, true, 1)
+
+		r.set(func() { r.err = nil })
+		r.Accepted(UpstreamID())
+		r.after(0, StateFailing, true, 0)
+		r.after(freshFor, StateOK, false, 1)
+	})
+}
+
 func TestOnlyChecksTryADependencyOnDemand(t *testing.T) {
 	inRig(t, func(r *rig) {
 		r.set(func() { r.list[0].OnDemand, r.list[0].Version = true, "new" })
