@@ -223,7 +223,7 @@
         that: agents | rejectattr('banned') | list | length > 0
         fail_msg: >-
           No agent is named {{ inventory_hostname }}, so this machine runs under another name or in another cluster.
-          See "Start over" in docs/identities/machines.md.
+          See "Start over" in docs/operate/agents.md.
     - *current
     - name: Write the proxy's flags
       copy: {content: "{{ proxy_env }}\n", dest: "/etc/countersign/proxy-{{ proxy_user }}.env", mode: "0644"}

@@ -67,7 +67,8 @@ func (d *drill) furnish(m *machine) {
 	m.query(`install -d -o countersign -m 700 /srv/backups /srv/keys
 		mount -t tmpfs -o mode=700,uid=$(id -u countersign) keys /srv/keys
 		install -d ` + dropIns)
-	m.write(dropIns+"/paths.conf", "[Service]\n"+d.manual.command("install/linux: ReadWritePaths=")+" /srv/keys\n")
+	m.write(dropIns+"/paths.conf",
+		"[Service]\n"+d.manual.command("reference/linux-services: ReadWritePaths=")+" /srv/keys\n")
 	for file, text := range d.safe {
 		m.writePrivate(file, text, "countersign")
 	}

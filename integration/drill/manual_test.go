@@ -62,7 +62,15 @@ func formerPages(t *testing.T) map[string][]string {
 	for _, m := range row.FindAllStringSubmatch(harness.TextOf(t, "../docs/moved-pages.md"), -1) {
 		former[m[2]] = append(former[m[2]], m[1])
 	}
-	return former
+
+	// A page that was split off also comes from the former pages of the page that it left.
+	all := map[string][]string{}
+	for page, sources := range former {
+		for _, source := range sources {
+			all[page] = slices.Concat(all[page], []string{source}, former[source])
+		}
+	}
+	return all
 }
 
 // locate splits "PAGE: words", where PAGE is today's name. It returns the first of that page and its former pages that

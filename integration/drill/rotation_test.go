@@ -53,7 +53,7 @@ func (d *drill) rotateJWTKey() {
 }
 
 func (d *drill) taintCommand() string {
-	return d.manual.command("fix/stolen-key: taint --now --watch") + " " +
+	return d.manual.command("fix/stolen-authority: taint --now --watch") + " " +
 		d.manual.command("operate/rotation: --use-deadline 5m", "5m", "30s")
 }
 
@@ -80,7 +80,7 @@ func (d *drill) dropRoot(command string) {
 	}
 	d.member().run(command)
 	d.pins = []string{d.pin()}
-	if d.manual.says("fix/stolen-key: until you send it a new invite") {
+	if d.manual.says("fix/stolen-authority: until you send it a new invite") {
 		if d.plan.has("partner") && !d.plan.has("company") {
 			d.checkReports("partner.org")
 		}

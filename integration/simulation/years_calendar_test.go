@@ -174,5 +174,5 @@ func replaceRoot(y *years) {
 	y.replacePins(pin)
 	y.rebootAll()
 	y.announced = nil
-	y.skipDay() // docs/operate/upstream-ca.md says that the warning stays that long
+	y.skipDay() // docs/operate/upstream-changes.md says that the warning stays that long
 }

@@ -203,7 +203,7 @@ func (y *years) checkWarnsOf(text string) error {
 // settle waits until no cluster has a step to take today, and runs check all the while.
 func (y *years) settle() {
 	const checkEvery = 10 * time.Second   // less than an activation waits for partners
-	const newRootWaits = 10 * time.Minute // docs/operate/upstream-ca.md
+	const newRootWaits = 10 * time.Minute // docs/operate/upstream-changes.md
 	var checked time.Time
 	y.expectWithin(newRootWaits+recoveryTime, keepsSchedule, func() error {
 		y.sleep(2 * time.Second)

@@ -107,7 +107,7 @@ func (y *years) checkNotRevoked(s identity.X509SVID, by *workload) error {
 	})
 }
 
-// replaceCompromised follows docs/fix/stolen-key.md. That page says that clients are cut off until they are
+// replaceCompromised follows docs/fix/stolen-authority.md. That page says that clients are cut off until they are
 // updated, and that check warns of partners for a day.
 func (y *years) replaceCompromised() error {
 	if y.signed[y.home.activeID("x509")] == nil { // checkRejected needs an SVID from it, so wait for the renewals
@@ -177,7 +177,7 @@ func (y *years) replaceLeader() error {
 	return y.await(recoveryTime, y.home.joinLost)
 }
 
-// restoreBackup follows "Restore" in docs/operate/backup.md.
+// restoreBackup follows docs/operate/restore.md.
 func (y *years) restoreBackup() error {
 	first := y.home.intact()
 	file, err := y.saveBackup(first)

@@ -18,14 +18,14 @@ import (
 // backupsPage are the lines of code in a part of the documentation of backups, as they are to be typed.
 func backupsPage(t *testing.T, begins, ends string) (lines []string) {
 	t.Helper()
-	raw, err := os.ReadFile("../docs/operate/backup.md")
+	raw, err := os.ReadFile("../docs/operate/backup-kubernetes.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, part, ok := strings.Cut(string(raw), begins)
 	part, _, ok2 := strings.Cut(part, ends)
 	if !ok || !ok2 {
-		t.Fatalf("docs/operate/backup.md has nothing from %q to %q", begins, ends)
+		t.Fatalf("docs/operate/backup-kubernetes.md has nothing from %q to %q", begins, ends)
 	}
 	for _, l := range strings.Split(part, "\n") {
 		if code, ok := strings.CutPrefix(l, "    "); ok {
@@ -79,7 +79,7 @@ func TestStageBackup(t *testing.T) {
 	if from < 0 {
 		t.Fatal("the values are not there")
 	}
-	raw, err := os.ReadFile("../docs/operate/backup.md")
+	raw, err := os.ReadFile("../docs/operate/backup-kubernetes.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -14,7 +14,7 @@ const (
 	installGuide    = "install/kubernetes.md"
 	clusterGuide    = "operate/cluster.md"
 	upgradeGuide    = "operate/upgrade.md"
-	backupGuide     = "operate/backup.md"
+	backupGuide     = "operate/backup-kubernetes.md"
 	podsGuide       = "identities/pods.md"
 	intentionsGuide = "access/intentions.md"
 	secretsGuide    = "secrets/kubernetes.md"

@@ -18,7 +18,7 @@ func TestPodmanSocketAfterBoot(t *testing.T) {
 	const mayConnect = " -- test -w /run/podman/podman.sock"
 	f := newFleet(t, 4)
 	f.run("web-1", "dpkg -i /packages/new/*.deb")
-	f.saveBlock("web-1", "docs/identities/machines.md", dropIn, dropIn)
+	f.saveBlock("web-1", "docs/identities/containers.md", dropIn, dropIn)
 
 	f.prints("web-1", fmt.Sprintf(`cp $(find %[1]q -path '*/system/podman.s*') /etc/systemd/system
 		systemd-tmpfiles --create --boot --prefix /run/podman %[1]q/usr/lib/tmpfiles.d/podman.conf

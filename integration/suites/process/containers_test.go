@@ -99,7 +99,7 @@ tmp_dir = "%[2]s/tmp"
 runc = ["%[1]s/usr/sbin/runc"]
 `
 
-// TestPodman runs docs/identities/machines.md with a Podman of its own, and then containers that must get nothing.
+// TestPodman runs docs/identities/containers.md with a Podman of its own, and then containers that must get nothing.
 func TestPodman(t *testing.T) {
 	harness.Slow(t, "podman")
 	harness.NeedRoot(t)
@@ -148,7 +148,7 @@ func TestPodman(t *testing.T) {
 	for _, l := range harness.DutyLines(t) {
 		shell.OK(l.Text)
 	}
-	page, err := os.ReadFile("../docs/identities/machines.md")
+	page, err := os.ReadFile("../docs/identities/containers.md")
 	if err != nil {
 		t.Fatal(err)
 	}

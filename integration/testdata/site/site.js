@@ -11,7 +11,7 @@ const searches = {
   "firewall ports": "reference/ports",
   "upgrade": "operate/upgrade",
   "certificate lifetime": "identities/machines",
-  "retire a machine": "identities/machines",
+  "retire a machine": "operate/agents",
   "tls.crt": "identities/pods",
   "EKS": "install/kubernetes",
   "backup": "operate/backup",
@@ -60,8 +60,8 @@ async function trySite(page, site) {
   const sidebar = page.locator(".md-sidebar--primary");
   assert.equal(await sidebar.locator('a[href*="dev/"]').count(), 0, "the sidebar lists developer pages");
   await sidebar.getByText("Operate", { exact: true }).first().click();
-  await sidebar.getByRole("link", { name: "Back up and restore" }).click();
-  await page.waitForURL(`${site}docs/operate/backup.html`);
+  await sidebar.getByRole("link", { name: "Restore a backup" }).click();
+  await page.waitForURL(`${site}docs/operate/restore.html`);
   const restore = page.locator("pre", { hasText: "countersign backup restore" });
   assert.ok(await restore.count(), "the command for a restore is not shown as code");
 

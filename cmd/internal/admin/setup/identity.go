@@ -21,7 +21,7 @@ import (
 // This file notices that an agent's saved identity is not the one that the caller of init means: the machine is a clone
 // of another, or the token is for another cluster. It guards against mistakes, and changes no trust.
 
-const startOverPage = "docs/identities/machines.md#start-over"
+const startOverPage = "docs/operate/agents.md#start-over"
 
 // nameFile holds the machine's name. A token does not show its name, and older agents would reject a new setting.
 func (a *Answers) nameFile() string { return filepath.Join(a.Dir, "agent.name") }
