@@ -31,6 +31,8 @@ then read and list what its roles allowed. docs/migrate/from-vault.md has the sc
 		"MOUNT=PREFIX/: the prefix of a KV mount's secrets in Countersign, or / for none (required, repeatable)")
 	f.StringVar(&o.Owner, "owner", "",
 		"the --owner with which you apply the output, so that a repeated import replaces its earlier policies")
+	f.BoolVar(&o.IgnoreAudiences, "ignore-audiences", false,
+		"also translate roles that require an audience; tokens for the other accepted audiences gain their access")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if file == "" || existing == "" || domain == "" || len(o.Auth) == 0 || len(o.Mounts) == 0 {

@@ -122,6 +122,22 @@ func importFrom(t *testing.T, v *realVault) (*secret.Policies, string) {
 	return policies, report.String()
 }
 
+// wantVersionMetadata checks that Vault tells the reader of a version all that our path metadata/ says about it. That
+// is why an imported read discloses nothing new, even to a role for which Vault denies metadata/.
+func wantVersionMetadata(t *testing.T, answer []byte) {
+	t.Helper()
+	var read struct {
+		Data struct{ Metadata map[string]any }
+	}
+	harness.ParseJSON(t, string(answer), &read)
+
+	for _, field := range []string{"version", "created_time", "deletion_time", "destroyed"} {
+		if read.Data.Metadata[field] == nil {
+			t.Fatalf("Vault's answer for data/ lacks %s: %s", field, answer)
+		}
+	}
+}
+
 // TestVaultImportDecisions compares the import of seeded random policies with what a real Vault allows. No access may
 // be gained, also for later secrets. No exported secret may be lost, and any other loss must be in the report.
 func TestVaultImportDecisions(t *testing.T) {
@@ -171,7 +187,10 @@ func TestVaultImportDecisions(t *testing.T) {
 		compare := func(can secret.Capability, method, base, name string, excused func(role) bool) {
 			ours := policies.Decide([]string{"spiffe://example.org/ns/shop/sa/" + account}, "v/"+name, can).Allowed
 			by := slices.IndexFunc(roles, func(r role) bool {
-				status, _ := call(r.token, method, base+name, "")
+				status, answer := call(r.token, method, base+name, "")
+				if can == secret.Read && status == http.StatusOK {
+					wantVersionMetadata(t, answer)
+				}
 				return status != http.StatusForbidden
 			})
 

@@ -21,8 +21,8 @@ type role struct {
 	NoDefaultPolicy bool     `json:"token_no_default_policy"`
 }
 
-// knownFields are the fields of a role that are translated, or that do not restrict who may read what. Any other field
-// with a value is a condition that we cannot enforce, such as token_bound_cidrs.
+// knownFields are the fields of a role that addRole examines, or that do not restrict who may read what. Any other
+// field with a value is a condition that we cannot enforce, such as token_bound_cidrs.
 var knownFields = []string{
 	"bound_service_account_names", "bound_service_account_namespaces", "bound_service_account_namespace_selector",
 	"audience", "token_policies", "policies", "token_no_default_policy", "alias_name_source", "alias_metadata",
@@ -146,6 +146,13 @@ func (t *translation) addRole(m *method, path string) {
 		t.report.Leave(path, "Countersign cannot enforce %s", strings.Join(conditions, ", "))
 		return
 	}
+	if r.Audience != "" && !t.ignoreAudiences {
+		t.report.Leave(path, "it requires the audience %.200q, but a policy applies to tokens for every audience that "+
+			"Countersign accepts from the Kubernetes cluster %s. If that is safe for your roles, add "+
+			"--ignore-audiences", r.Audience, m.cluster)
+		return
+	}
+
 	if !r.NoDefaultPolicy {
 		r.Policies = append(r.Policies, "default")
 	}

@@ -27,6 +27,8 @@ type Options struct {
 	Auth        []string // each MOUNT=CLUSTER
 	Existing    []any    // all records that Countersign has, as package manifest reads them
 	Owner       string   // of the policies of an earlier import, which the result replaces
+
+	IgnoreAudiences bool // translate the roles that require an audience, as if they did not
 }
 
 type translation struct {
@@ -36,6 +38,8 @@ type translation struct {
 	enforcements map[string]enforcement
 	mounts       []*mount
 	identities   *identities
+
+	ignoreAudiences bool
 
 	accesses map[string]*access // by their rules, which many accounts share
 	allowed  map[allowance]bool
@@ -68,6 +72,8 @@ func Policies(file string, data []byte, o Options) ([]*secret.Policy, *importer.
 		identities:   newIdentities(o.TrustDomain, o.Existing),
 		accesses:     map[string]*access{},
 		allowed:      map[allowance]bool{},
+
+		ignoreAudiences: o.IgnoreAudiences,
 	}
 	for name, p := range answersBelow[struct{ Policy string }](x, "sys/policies/acl/") {
 		rules, err := parsePolicy(p.Policy)

@@ -28,6 +28,7 @@ type setup struct {
 	mfa                            string // the fields of a login enforcement
 	prefix, defaultID              string
 	existing                       []any
+	ignoreAudiences                bool
 }
 
 // rules writes a policy from words such as data/shop/*=read,list.
@@ -61,7 +62,7 @@ func (s setup) options() Options {
 	main := &identity.KubeCluster{Name: "main", DefaultID: cmp.Or(s.defaultID, identity.DefaultKubeID)}
 	return Options{
 		TrustDomain: spiffeid.RequireTrustDomainFromString(domain), Owner: "vault", Existing: append(s.existing, main),
-		Mounts: []string{"kv=" + cmp.Or(s.prefix, "v/")}, Auth: []string{"k=main"},
+		Mounts: []string{"kv=" + cmp.Or(s.prefix, "v/")}, Auth: []string{"k=main"}, IgnoreAudiences: s.ignoreAudiences,
 	}
 }
 
@@ -122,7 +123,9 @@ func TestRoles(t *testing.T) {
 	setup{role: `"token_bound_cidrs": [], "token_num_uses": 0,`}.check(t, shopForWeb, "")
 	setup{role: `"a_later_condition": true,`}.check(t, "", "cannot enforce a_later_condition")
 	setup{role: `"bound_service_account_namespace_selector": "{}",`}.check(t, shopForWeb, "selects by label")
-	setup{role: `"audience": "vault",`}.check(t, shopForWeb, `the audience "vault"`)
+	setup{role: `"audience": "vault",`}.check(t, "", "--ignore-audiences")
+	setup{role: `"audience": "vault",`, ignoreAudiences: true}.check(t, shopForWeb, `must accept the audience "vault"`)
+	setup{role: `"audience": "vault", "token_num_uses": 1,`, ignoreAudiences: true}.check(t, "", "token_num_uses")
 	setup{mfa: `"auth_method_types": ["kubernetes"]`}.check(t, "", "second factor")
 	setup{mfa: `"identity_entity_ids": ["e"]`}.check(t, "", "second factor")
 
