@@ -216,7 +216,11 @@ func (v vaultLeases) Lease(ctx context.Context, c vaultapi.Caller, database, id 
 	if err != nil {
 		return vaultapi.Version{}, err
 	}
-	l, err := v.databases.Held(p, database, id)
+
+	var l *secret.Lease
+	if err = v.secrets.CheckLeaseAccess(p, database); err == nil {
+		l, err = v.databases.Held(p, database, id)
+	}
 	if err != nil {
 		v.note(c, p, "database.lookup", database, id, err)
 		return vaultapi.Version{}, err
@@ -229,7 +233,10 @@ func (v vaultLeases) Revoke(ctx context.Context, c vaultapi.Caller, database, id
 	if err != nil {
 		return err
 	}
-	err = v.databases.Release(ctx, p, database, id)
+
+	if err = v.secrets.CheckLeaseAccess(p, database); err == nil {
+		err = v.databases.Release(ctx, p, database, id)
+	}
 	v.note(c, p, "database.revoke", database, id, err)
 	if errors.Is(err, identity.ErrNotFound) {
 		return nil

@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/store/storetest"
@@ -79,6 +80,36 @@ func TestWhoIsAuthorized(t *testing.T) {
 	for _, unready = range []error{nil, identity.ErrUnavailable} {
 		if _, err := s.Authorize(with(web), "shop/", secret.List); !errors.Is(err, unready) {
 			t.Errorf("listing a directory: got the error %v, want the member's readiness, %v", err, unready)
+		}
+	}
+}
+
+func TestRestrictedTokens(t *testing.T) {
+	const web = "spiffe://example.org/web"
+	m := newest.Member(t)
+	state, read := &policyState{State: m.State}, []secret.Capability{secret.Read}
+	names := []string{"shop/open", "shop/guarded", "database/open", "database/guarded"}
+	for _, name := range names {
+		state.policies.Put(&secret.Policy{Prefix: name, ID: web, Can: read, Guarded: strings.Contains(name, "guarded")})
+	}
+	s := New(Config{Self: m.Self, State: state, Clock: stoppedClock{now: m.Now}, Ready: func() error { return nil }})
+
+	denied := identity.ErrDenied
+	for restriction, want := range map[vaultlogin.Restriction][]error{
+		vaultlogin.Unrestricted:    {nil, nil, nil, nil},
+		vaultlogin.FurtherAudience: {nil, denied, nil, denied},
+		vaultlogin.AccountToken:    {nil, denied, denied, denied},
+	} {
+		p := Principal{IDs: []string{web}, restriction: restriction}
+		for i, name := range names {
+			if _, err := s.Authorize(p, name, secret.Read); !errors.Is(err, want[i]) {
+				t.Errorf("with restriction %d, reading %s gives %v, want %v", restriction, name, err, want[i])
+			}
+
+			database, hasLeases := strings.CutPrefix(name, secret.DatabasePrefix)
+			if err := s.CheckLeaseAccess(p, database); hasLeases && !errors.Is(err, want[i]) {
+				t.Errorf("with restriction %d, a lease of %s gives %v, want %v", restriction, name, err, want[i])
+			}
 		}
 	}
 }

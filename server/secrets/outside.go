@@ -93,6 +93,16 @@ func (p *Principal) checkRestriction(name string, d secret.Decision) error {
 	return nil
 }
 
+// CheckLeaseAccess applies a token's restriction to looking up and revoking a database's leases, which need no policy.
+// Otherwise, a service that replays a pod's token could revoke a guarded login of that pod.
+func (s *Service) CheckLeaseAccess(p Principal, database string) error {
+	name := secret.DatabasePrefix + database
+	if secret.CheckName(name) != nil {
+		return identity.ErrNotFound
+	}
+	return p.checkRestriction(name, s.decide(p.IDs, name, secret.Read))
+}
+
 // PodPrincipal takes the issuing walk for a pod's token that came without an agent and outside gRPC. The caller limits
 // the rate, and records a refusal.
 func (s *Service) PodPrincipal(ctx context.Context, token string) (Principal, error) {

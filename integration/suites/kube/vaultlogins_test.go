@@ -18,6 +18,7 @@ import (
 
 	authv1 "k8s.io/api/authentication/v1"
 
+	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/testing/idptest"
 )
@@ -45,6 +46,7 @@ func TestVaultLogins(t *testing.T) {
 	v.callAsCSIProvider()
 	v.callAsVaultAction()
 	v.checkRestrictions()
+	v.checkDuringUpgrade()
 	v.checkAccountsIdentity()
 	harness.LogsLack(t, v.Dir, "eyJhbGci", "csv1.")
 }
@@ -235,6 +237,7 @@ func (v *vaultLogins) checkRestrictions() {
 	allow("transit/guarded", "encrypt", "--guarded")
 	allow("apps/shop/guarded", "read,list", "--guarded")
 	allow("database/", "read")
+	allow("database/guarded", "read", "--guarded")
 
 	for line, statuses := range map[string][3]int{
 		"GET " + vaultLoginPath:                             {200, 200, 200},
@@ -243,6 +246,11 @@ func (v *vaultLogins) checkRestrictions() {
 		`POST transit/encrypt/open {"plaintext":"AA=="}`:    {200, 200, 403},
 		`POST transit/encrypt/guarded {"plaintext":"AA=="}`: {200, 403, 403},
 		"GET database/creds/absent":                         {400, 400, 403},
+
+		`PUT sys/leases/lookup {"lease_id":"database/creds/absent/a"}`:  {400, 400, 403},
+		`PUT sys/leases/lookup {"lease_id":"database/creds/guarded/a"}`: {400, 403, 403},
+		"PUT sys/leases/revoke/database/creds/absent/a":                 {204, 204, 403},
+		"PUT sys/leases/revoke/database/creds/guarded/a":                {204, 403, 403},
 	} {
 		for i, token := range []string{own, further, account} {
 			v.expect(statuses[i], "", token, line)
@@ -251,6 +259,42 @@ func (v *vaultLogins) checkRestrictions() {
 	v.expect(200, `["db","guarded"]`, own, "LIST kv/metadata/shop")
 	v.expect(200, `["db"]`, further, "LIST kv/metadata/shop")
 	v.expect(200, `["db"]`, account, "LIST kv/metadata/shop")
+}
+
+// checkDuringUpgrade shows the Vault tokens of an upgraded member to a member of the last release. That member must
+// reject the restricted ones, because it would give them guarded secrets.
+func (v *vaultLogins) checkDuringUpgrade() {
+	w := harness.NewWorldOf(v.T, harness.BuildRelease(v.T, harness.LastCommit), 2, "")
+	harness.Register(w, "--jwks-file", v.k.Jwks(),
+		"--kubeconfig", v.k.Kubeconfig("mixed", harness.MayReview(), harness.MayWatch()))
+	w.MustAdmin("secret", "put", "shop/db", "--file", v.write([]byte("value")))
+	w.MustAdmin("secret", "policy", "set", "shop/", "--id", vaultLoginID, "--can", "read")
+
+	openPort := func(m *cluster.Member, settings string) *vaultLogins {
+		address := harness.FreeAddress(v.T)
+		m.Kill()
+		harness.Change(v.T, filepath.Join(m.Dir, "server.yaml"), func(file []byte) []byte {
+			return fmt.Appendf(file, "\nvault_api: {listen: %q, cert_file: %s/web.pem, key_file: %[2]s/web.key, %s}\n",
+				address, v.dir, settings)
+		})
+		if err := w.RestartMember(w.Ctx, m); err != nil {
+			v.T.Fatal(err)
+		}
+		return &vaultLogins{World: w, url: "https://" + address + "/v1/", client: v.client}
+	}
+	old := openPort(w.Members[0], "")
+	w.Members[1].Bin = filepath.Join(harness.Bin, "countersign")
+	upgraded := openPort(w.Members[1], "kube_audiences: {kube: [vault]}, kube_account_tokens: [kube]")
+
+	const read = "GET secret/data/shop/db"
+	ordinary := v.k.Token(v.pod, "countersign")
+	upgraded.await(200, "", "", vaultLoginLine("POST", "kubernetes", ordinary))
+	old.await(200, "value", upgraded.logIn(ordinary), read)
+	for _, restricted := range []string{v.k.Token(v.pod, "vault"), v.requestToken(600, nil, "countersign")} {
+		token := upgraded.logIn(restricted)
+		upgraded.await(200, "value", token, read)
+		old.expect(403, "permission denied", token, read)
+	}
 }
 
 func (v *vaultLogins) checkWhatAdminsSee() {
