@@ -18,6 +18,7 @@ func TestCredentialChoosesTheVerifier(t *testing.T) {
 		w.expect(200, "example.org/proxy", "PUT auth/tls/prod/login "+body, proxy)
 		w.expect(403, "permission denied", "PUT auth/tls/prod/login "+body)
 	}
+	w.expect(200, "example.org/proxy", `PUT auth/cert/login {"name":"web","mount":null}`, proxy)
 }
 
 func TestLoginNeverFallsBackToTheCertificate(t *testing.T) {

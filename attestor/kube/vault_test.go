@@ -123,6 +123,7 @@ func TestVaultRejectsBeforeAnyReview(t *testing.T) {
 	} {
 		r.want(token, identity.ErrUnauthenticated, words)
 	}
+	r.want([]byte("hvs.a-token-that-Vault-issued"), identity.ErrInvalid, "not a JWT")
 	r.wantReviews(0)
 }
 
@@ -230,4 +231,31 @@ func TestVaultTokenIsNotSentToAnotherCluster(t *testing.T) {
 		r.wantReviews(0)
 		r.want(r.signer.token(t, forVault), nil, "")
 	}
+}
+
+// East must not get west's token by publishing west's new key before that key is registered.
+func TestVaultTokenIsNotSentElsewhereAfterAKeyChange(t *testing.T) {
+	const westIssuer = "https://west.example.org"
+	r, westAPI := newVaultRig(t), newFakeAPI(t)
+	oldKey, newKey := newIssuer(t, "old", r.clock.now), newIssuer(t, "new", r.clock.now)
+	westAPI.publish(t, westIssuer, oldKey, newKey)
+	west := westAPI.cluster(t, jwksOf(t, oldKey))
+	west.Name, west.Issuer = "west", westIssuer
+
+	r.east.JWKS = jwksOf(t, r.signer, newKey)
+	r.api.publish(t, "https://alias.example.org", r.signer, newKey)
+	r.set(t, r.east, west)
+	r.want(newKey.token(t, forVault, from("https://alias.example.org")), identity.ErrPrecondition, "share a signing")
+	r.wantReviews(0)
+}
+
+// One cluster can be registered twice, with two audiences. Only a further audience needs a signing key of its own.
+func TestVaultAcceptsTheOwnAudienceOfASharedKey(t *testing.T) {
+	r := newVaultRig(t)
+	again := offline("again", r.east.JWKS)
+	again.Audience = "second"
+	r.set(t, r.east, again)
+
+	r.want(r.signer.token(t), nil, "")
+	r.want(r.signer.token(t, forVault), identity.ErrUnauthenticated, "signing key of its own")
 }
