@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/backup/bucket/standin"
+	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )
 
@@ -34,4 +35,13 @@ func TestManualBucket(t *testing.T) {
 	harness.RunPlan(t, filepath.Join(harness.Plans, "bucket.bash"), "env", "BUCKET="+standin.Name, "KEY_ID="+standin.ID,
 		"HOST="+strings.TrimPrefix(s.URL, "https://"), "CA_FILE="+s.CAFile,
 		"LISTEN="+harness.FreeAddress(t), "HEALTH="+harness.FreeAddress(t))
+}
+
+// TestMoveFromStepCA moves a real certbot from another ACME server.
+func TestMoveFromStepCA(t *testing.T) {
+	harness.Slow(t, "acmeclients")
+	harness.NeedRoot(t)
+	harness.RunPlan(t, filepath.Join(harness.Plans, "step-ca.bash"),
+		"unshare", "--net", "--pid", "--mount-proc", "--kill-child",
+		"env", "CERTBOT="+cluster.Tool("acmeclients/python"))
 }

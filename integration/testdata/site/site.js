@@ -29,6 +29,11 @@ const searches = {
   "workload gets no certificate": "fix/troubleshooting",
   "Grafana": "operate/monitoring",
   "maximum size": "reference/limits",
+  "nginx virtual machine": "consumers/nginx",
+  "GitHub Actions": "identities/github-actions",
+  "locked out": "fix/locked-out",
+  "debug logging": "fix/debug-logging",
+  "zero trust": "admin/zero-trust",
 };
 
 /**

@@ -1,0 +1,31 @@
+//go:build integration
+
+package kube
+
+import (
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/integration/internal/harness"
+)
+
+// TestUpgradeWithoutHelm applies the guide's manifests over an installation. No pod runs, so it shows only that the API
+// server accepts the change, and that the members would get the new image and hold the feature level.
+func TestUpgradeWithoutHelm(t *testing.T) {
+	t.Parallel()
+	harness.TypesManual(t)
+	m := harness.NewKubeAPI(t, "--allow-privileged=true").Terminal()
+	m.OK(documented(t, installGuide, installLine))
+
+	m.OK("echo 'image: {registry: registry.example, tag: next}' > bin/image/values.yaml")
+	for _, l := range harness.DutyLines(t) {
+		m.OK(l.Text)
+	}
+
+	got := m.OK("kubectl get statefulset -n countersign countersign -o jsonpath='{.spec.template.spec.containers}'")
+	for _, want := range []string{`countersign:next"`, `"COUNTERSIGN_HOLD_LEVEL","value":"true"`} {
+		if !strings.Contains(got, want) {
+			t.Errorf("the members' containers lack %s: %s", want, got)
+		}
+	}
+}
