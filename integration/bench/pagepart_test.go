@@ -97,3 +97,12 @@ func TestSizingGivesNoCPULimitBelowTheRequest(t *testing.T) {
 		}
 	}
 }
+
+func TestSizingNeverGivesALargerFleetFewerCores(t *testing.T) {
+	small, large := madeUpDay(1000, 0, 0), madeUpDay(10000, 0, 0)
+	small.step("rest").members, large.step("rest").members = 202*time.Millisecond, 198*time.Millisecond
+
+	var table strings.Builder
+	sizing(&table, []*outcome{small, large}, auditCost{256, 1024})
+	wantText(t, table.String(), true, "| 1,000 | 0.2 | 0.2 |", "| 10,000 | 0.2 | 0.2 |")
+}

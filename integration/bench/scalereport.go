@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -189,6 +190,14 @@ func dayTable(w io.Writer, days []*outcome, cores int) {
 	}
 }
 
+// roundedCores rounds up to a tenth of a core, or to whole cores from ten on.
+func roundedCores(cores float64) string {
+	if cores >= 10 {
+		return figure(math.Ceil(cores))
+	}
+	return fmt.Sprintf("%.1f", max(1, math.Ceil(cores*10))/10)
+}
+
 // sizing computes what one of three members needs, at the sizes that were run and at larger ones.
 func sizing(w io.Writer, days []*outcome, audit auditCost) {
 	top := days[len(days)-1]
@@ -199,12 +208,16 @@ func sizing(w io.Writer, days []*outcome, audit auditCost) {
 		top.step("steady").signature, audit.plain/audit.compressed)
 	tableHead(w, "workloads", "cores, steady", "cores to start all in a minute", "peak memory", "disk for state",
 		"audit log for 90 days")
+
+	// Small fleets differ by less than the noise of a measurement, so no row may fall below the one before it.
+	var steadyCores, startCores float64
 	row := func(name string, workloads int, rest, memory, disk float64) {
 		share, renewals := float64(workloads)/float64(top.workloads), float64(workloads)/(time.Hour/2).Seconds()
 		steady := (rest + renewals*top.perRenewal().Seconds()) / 2
 		// The guide uses these as the CPU request and limit. A small fleet's start alone costs less than the request.
 		start := steady + top.step("start").members.Seconds()*share/60/2
-		tableRow(w, name, figure(max(steady, 0.01)), figure(max(start, 0.01)), mib(memory), mib(disk),
+		steadyCores, startCores = max(steadyCores, steady), max(startCores, start)
+		tableRow(w, name, roundedCores(steadyCores), roundedCores(startCores), mib(memory), mib(disk),
 			mib(renewals*90*86400*audit.compressed/3/(1<<20)))
 	}
 	for _, o := range days {
