@@ -155,7 +155,7 @@ func (c *conn) review(s *state, now time.Time) {
 	}
 }
 
-// watchPeer arranges a review for the end of Limits.PeerGrace, or of a rule about an outside destination. Each review
+// watchPeer arranges a review for the end of Limits.PeerGrace, or for outside.nextExpiry. Each review
 // does so anew, as the clock may have been set.
 func (c *conn) watchPeer(now time.Time) {
 	peer, grace, outside := c.peer.Load(), c.p.cfg.Limits.PeerGrace, c.outside()

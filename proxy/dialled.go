@@ -149,7 +149,7 @@ func (c *conn) refuse(d intention.Decision, attrs ...any) {
 // chooseTransport sets c.plain if the answer calls for plaintext. If it allows neither that nor mutual TLS,
 // chooseTransport refuses the connection and returns false.
 func (c *conn) chooseTransport(to netip.AddrPort, answer *Destination) bool {
-	if answer.Kind == KindOutside || answer.Kind == KindMixed {
+	if answer.takesPlaintext() {
 		c.plain = newOutside(to, answer)
 		if answer.Kind == KindMixed && c.decide(c.p.state.Load(), nil, c.p.cfg.Now()).Verdict != intention.Allowed {
 			c.plain = nil

@@ -147,3 +147,48 @@ func TestPermissiveEgressWaitsForNoAgent(t *testing.T) {
 	k.set("192.0.2.1:443", nil)
 	w.through(w.dial())
 }
+
+func TestConnectionsDrainWhenTheirServiceJoins(t *testing.T) {
+	t.Parallel()
+	ca := newAuthority("example.org")
+	answers := func(next *Destination) func(*cluster, *conn) {
+		return func(k *cluster, c *conn) { k.set(c.outside().to.String(), next) }
+	}
+	for name, end := range map[string]func(*cluster, *conn){
+		"a deny":               answers(legacyAnswer(KindMesh, deny(web))),
+		"unreadable rules":     answers(&Destination{Kind: KindMesh, Services: []OutsideService{{}}}),
+		"a strict destination": answers(&Destination{Kind: KindMesh}),
+		"a refusal":            answers(legacyAnswer(KindRefused)),
+		"restricted egress":    func(_ *cluster, c *conn) { c.p.SetStrict(true) },
+		"the time is up": func(_ *cluster, c *conn) {
+			c.outside().drainEnd.Store(new(time.Now().Add(50 * time.Millisecond)))
+			c.reviewNow()
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w, k := newSource(t, ca, "db.legacy")
+			w.SetMode(permissiveEgress)
+			k.set(w.program.Addr().String(), legacyAnswer(KindMixed))
+			client, server := w.through(w.dial())
+
+			c := w.openConns()[0]
+			k.set(w.program.Addr().String(), legacyAnswer(KindMesh))
+			c.askAgain() // The watch does the same, but in the background.
+			pass(t, client, server, "a request in flight")
+			w.dial()
+			wantText(t, w.accepted(), "\x16\x03") // A new connection begins with TLS.
+
+			end(k, c)
+			wantBroken(t, client, server)
+		})
+	}
+}
+
+func TestFurtherAnswersDoNotProlongDraining(t *testing.T) {
+	o, joined := newOutside(netip.MustParseAddrPort("192.0.2.1:80"), legacyAnswer(KindOutside)).outside, time.Now()
+	o.setAnswer(legacyAnswer(KindMesh), joined)
+	o.setAnswer(legacyAnswer(KindMesh), joined.Add(joinGrace/2))
+	if got, want := o.nextExpiry(joined), joined.Add(joinGrace); !got.Equal(want) {
+		t.Errorf("the draining ends at %v, want %v", got, want)
+	}
+}

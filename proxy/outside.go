@@ -22,6 +22,8 @@ const (
 	dnsPort = 53
 	// outsideDialTimeout is about as long as the kernel would try for the program.
 	outsideDialTimeout = 2 * time.Minute
+	// joinGrace is how long a plaintext connection may stay open after its Service has joined the mesh.
+	joinGrace = time.Minute
 )
 
 // outside is the destination of a plain outbound connection.
@@ -31,6 +33,28 @@ type outside struct {
 	host      atomic.Pointer[host] // nil: no DNS name is known
 	asking    sync.Mutex           // held from a question to the store, so that the last answer stays
 	stopWatch func()               // set before the tunnel starts
+
+	drainEnd atomic.Pointer[time.Time] // nil unless the destination has joined the mesh during the connection
+}
+
+// takesPlaintext reports whether a new connection to the destination may be plaintext.
+func (d *Destination) takesPlaintext() bool { return d.Kind == KindOutside || d.Kind == KindMixed }
+
+// setAnswer reports whether the answer is new. It needs o.asking.
+func (o *outside) setAnswer(answer *Destination, now time.Time) bool {
+	if answer.Kind == KindMesh && o.answer.Load().takesPlaintext() {
+		o.drainEnd.Store(new(now.Add(joinGrace))) // A concurrent review must not see the answer without this.
+	}
+	return o.answer.Swap(answer) != answer
+}
+
+// isDraining reports whether the connection may still finish its requests, although its Service has joined the mesh.
+//
+// The answer must name the Service with its current intentions, because a new deny could not close the connection
+// otherwise. Members leave the Service out if its namespace is strict, and those up to 0.8.0 always do.
+func (o *outside) isDraining(answer *Destination, now time.Time) bool {
+	end := o.drainEnd.Load()
+	return answer.Kind == KindMesh && len(answer.Services) > 0 && end != nil && now.Before(*end)
 }
 
 func newOutside(to netip.AddrPort, answer *Destination) *plain {
@@ -84,12 +108,13 @@ func (c *conn) decideOutside(s *state, by func(*intention.Set, intention.Query, 
 }
 
 // decideEgress returns the decision of a strict pod. With listsAll, it decides as if the pod's annotation were "*". So
-// a deny still wins, and a destination in the mesh never gets plaintext.
+// a deny still wins, and a destination in the mesh gets no new plaintext connection.
 func (c *conn) decideEgress(s *state, by func(*intention.Set, intention.Query, time.Time) intention.Decision,
 	now time.Time, listsAll bool) intention.Decision {
 	o := c.outside()
 	answer := o.answer.Load()
-	if answer.Kind != KindOutside && answer.Kind != KindMixed {
+	draining := listsAll && o.isDraining(answer, now)
+	if !answer.takesPlaintext() && !draining {
 		return refusal(reasonNotOutside)
 	}
 	own, _ := spiffeid.FromString(s.name)
@@ -149,9 +174,12 @@ func (c *conn) decideEgress(s *state, by func(*intention.Set, intention.Query, t
 	return d
 }
 
-// nextExpiry returns when the first of the answer's rules ends, or the zero time.
+// nextExpiry returns when the draining or the first of the answer's rules ends, or the zero time.
 func (o *outside) nextExpiry(now time.Time) (first time.Time) {
 	answer := o.answer.Load()
+	if o.isDraining(answer, now) {
+		first = *o.drainEnd.Load()
+	}
 	for _, service := range slices.Concat(append(slices.Collect(maps.Values(answer.EndpointOf)), answer.Services)...) {
 		if service.Rules == nil {
 			continue
@@ -242,7 +270,7 @@ func (c *conn) askAgain() {
 	o := c.outside()
 	o.asking.Lock()
 	defer o.asking.Unlock()
-	if answer, err := c.p.askForCall(o.to, newerAnswerWait); err == nil && o.answer.Swap(answer) != answer {
+	if answer, err := c.p.askForCall(o.to, newerAnswerWait); err == nil && o.setAnswer(answer, c.p.cfg.Now()) {
 		c.reviewNow()
 	}
 }

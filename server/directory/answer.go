@@ -330,8 +330,14 @@ func (v *view) dialledService(s *service, number uint16) *meshv1.Destination {
 	t := tallyOf(v.backends(s, port))
 	// Plaintext passes a permissive proxy without its rules, so it takes a backend that needs it now. If one becomes
 	// ready before the caller's proxy hears of it, the handshake fails, and it tries again with the newer answer.
-	if !t.needsPlaintext() || t.captured > 0 && v.namespaces[s.Namespace].strict() {
-		return t.mutual(name, number)
+	strict := v.namespaces[s.Namespace].strict()
+	if !t.needsPlaintext() || (t.captured > 0 && strict) {
+		to := t.mutual(name, number)
+		if to.GetKind() == meshv1.Destination_KIND_MESH && !strict {
+			// Callers may let their plaintext connections from the rollout finish, unless one of these rules denies.
+			to.Services = v.withRules([]mesh.Service{s.Service})
+		}
+		return to
 	}
 	to := &meshv1.Destination{
 		Kind: meshv1.Destination_KIND_OUTSIDE, Name: name, Services: v.withRules([]mesh.Service{s.Service}),

@@ -9,6 +9,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/mesh"
 )
@@ -93,5 +94,28 @@ func TestRolloutsAndJobsAreDated(t *testing.T) {
 	}
 	if got := w.describe("shop").Namespace.JobsSince.AsTime(); !got.Equal(w.now) {
 		t.Errorf("after one was forgotten, Jobs are known since %v, want %v", got, w.now)
+	}
+}
+
+func TestWhichServicesLetConnectionsDrain(t *testing.T) {
+	const key = "dialled/10.96.0.1:80"
+	w := newWorld(t, podOf("web-0", "10.1.0.1"), serviceOf("web", "10.96.0.1"))
+	woken := w.watch(key)
+	w.want(key, "MESH web.")
+
+	deny := &identity.Intention{
+		ID: "no-web", From: "spiffe://example.org", To: "spiffe://example.org/countersign/outside/shop/web",
+		Action: identity.Deny,
+	}
+	w.rules = append(w.rules, deny)
+	w.apply(&identity.Change{NewIntention: deny})
+	w.catchUp()
+	if got := w.Answer(w.key(key)).GetDestination().Services; !woken() || len(got) != 1 || len(got[0].Rules) != 1 {
+		t.Errorf("a permissive namespace gives the Services %v, want a new answer with the deny", got)
+	}
+
+	w.Put(namespaceOf("shop", mesh.Strict))
+	if got := w.Answer(w.key(key)).GetDestination().Services; !woken() || len(got) > 0 {
+		t.Errorf("a strict namespace gives the Services %v, want a new answer with none", got)
 	}
 }

@@ -135,6 +135,9 @@ func summary(a *meshv1.Answer) string {
 		if words = append(words, to.ServerName); to.Paused {
 			words[0] = "PAUSED"
 		}
+		if to.Kind == meshv1.Destination_KIND_MESH {
+			break // Its Service matters only to open connections: see TestWhichServicesLetConnectionsDrain.
+		}
 		for _, s := range to.Services {
 			words = append(words, s.Name)
 			for _, r := range s.Rules {

@@ -374,9 +374,11 @@ type Destination struct {
 	Reason string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"` // of REFUSED: what is wrong and what to do
 	// Of an imported Service: dial one of these gateways (host:port) with this TLS server name.
 	// Of export/ with MESH: the gateway dials one of these addresses, and server_name is empty.
-	Via        []string          `protobuf:"bytes,5,rep,name=via,proto3" json:"via,omitempty"`
-	ServerName string            `protobuf:"bytes,6,opt,name=server_name,json=serverName,proto3" json:"server_name,omitempty"`
-	Services   []*OutsideService `protobuf:"bytes,7,rep,name=services,proto3" json:"services,omitempty"` // of OUTSIDE and MIXED: the Services that the address belongs to
+	Via        []string `protobuf:"bytes,5,rep,name=via,proto3" json:"via,omitempty"`
+	ServerName string   `protobuf:"bytes,6,opt,name=server_name,json=serverName,proto3" json:"server_name,omitempty"`
+	// Of OUTSIDE and MIXED: the Services that the address belongs to. Of MESH: the Service with this cluster IP, unless
+	// its namespace is strict. Open plaintext connections may then drain. Members up to 0.8.0 never set it with MESH.
+	Services []*OutsideService `protobuf:"bytes,7,rep,name=services,proto3" json:"services,omitempty"`
 	// Of export/ with REFUSED: the export stands, but its pods cannot be called just now. Open connections stay.
 	Paused bool `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
 	// Of OUTSIDE: the ports of Services whose cluster IP leads to this address and port. A network plugin may have put
