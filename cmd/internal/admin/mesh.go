@@ -70,7 +70,7 @@ func (a *admin) addMeshTraffic(ctx context.Context, cmd *cobra.Command, conn *gr
 	if err != nil {
 		return err
 	}
-	include := callers.Namespaces(seen.Traffic)
+	include := meshstatus.PeerNamespaces(seen.Traffic)
 	all, err := a.listMesh(ctx, conn, &adminv1.ListMeshRequest{Include: include})
 	if err != nil {
 		return err

@@ -57,6 +57,8 @@ func (x *index) settledOutside(n *Namespace, c *Call) string {
 		return ""
 	case all(callers, func(h holder) bool { return x.listsDestination(h, c) }):
 		return cmp.Or(c.Settled, "an annotation allows it now")
+	case x.allListWhatPassed(c, callers):
+		return allowedSince
 	case !all(callers, func(h holder) bool { return x.lists(h, c, callers) }):
 		return ""
 	case !isHost:
@@ -78,19 +80,50 @@ func (c *Call) lackedAnnotation() bool {
 }
 
 // mayStillPass reports whether the only caller still has what may have allowed its later calls, because an annotation
-// can be rolled back. A record of an endpoint does not name its Service, so any listed Service may be the one.
-// A record of a pod or a Service has no address, so a range counts once a call has passed since the last rollout.
+// can be rolled back.
 func (x *index) mayStillPass(h holder, c *Call) bool {
-	isUnknownService := func(o mesh.Outside) bool {
-		return o.Service != (mesh.Service{}) && len(x.servicesOf(h.cluster, c.To)) == 0
-	}
-	_, isHost := hostnames.FromPeer(c.To)
-	byEndpoint := !isHost && slices.ContainsFunc(h.listedOthers(), isUnknownService)
+	byEndpoint := slices.ContainsFunc(h.listedOthers(), func(o mesh.Outside) bool {
+		return x.mayBeEndpoint(h.cluster, c, o.Service)
+	})
+	return !c.lackedAnnotation() || x.lists(h, c, []holder{h}) || byEndpoint
+}
 
-	inCluster := !isHost && !isAddress(c.To) && c.To != identity.Folded
-	byRange := inCluster && slices.ContainsFunc(h.listedOthers(), c.mayBeInRange) &&
-		c.passed.last.After(api.TimeFromWire(h.RolledOutAt))
-	return !c.lackedAnnotation() || x.lists(h, c, []holder{h}) || byEndpoint || byRange
+// mayBeEndpoint reports whether the call may have gone to an endpoint of the Service. Such a record names only a pod or
+// an address, and an admin with a scope does not see the Services of other teams.
+func (x *index) mayBeEndpoint(cluster string, c *Call, s mesh.Service) bool {
+	if namespace, _, isPod := strings.Cut(c.To, "/"); isPod {
+		known := x.servicesOf(cluster, c.To)
+		return slices.Contains(known, s) || (len(known) == 0 && s.Namespace == namespace)
+	}
+	return s != (mesh.Service{}) && (isAddress(c.To) || c.To == identity.Folded)
+}
+
+// allListWhatPassed settles a call whose record cannot be compared with the annotations. An endpoint's record has no
+// Service, and that of a pod or a Service has no address. But if a call has passed since the last rollout, and every
+// caller lists every item that may have allowed it, then the calls of all of them pass.
+func (x *index) allListWhatPassed(c *Call, callers []holder) bool {
+	_, isHost := hostnames.FromPeer(c.To)
+	if isHost || c.To == identity.Folded || c.passedByRule || !c.hasPassedSince() {
+		return false
+	}
+
+	var items []mesh.Outside
+	for _, h := range callers {
+		// If this caller is known to list the destination, the calls that passed say nothing about the others.
+		if x.lists(h, c, callers) || !c.passed.last.After(api.TimeFromWire(h.RolledOutAt)) {
+			return false
+		}
+		for _, o := range h.listedOthers() {
+			if x.mayBeEndpoint(h.cluster, c, o.Service) || (!isAddress(c.To) && c.mayBeInRange(o)) {
+				items = append(items, o)
+			}
+		}
+	}
+
+	return all(callers, func(h holder) bool {
+		own := h.listedOthers()
+		return all(items, func(o mesh.Outside) bool { return slices.Contains(own, o) })
+	})
 }
 
 // mayBeInRange reports whether an annotation's item allows some addresses on the call's port.
@@ -105,10 +138,8 @@ func (c *Call) mayBeInRange(o mesh.Outside) bool {
 // with only one known caller, the records also show since when that caller has listed the destination.
 func outlastsRollouts(c *Call, callers []holder) bool {
 	listedLongBefore := len(callers) == 1 && !c.firstListed.IsZero() && c.Last.Sub(c.firstListed) > longestRollout
-	rolledOutBefore := all(callers, func(h holder) bool {
-		return h.RolledOutAt != nil && c.Last.After(api.TimeFromWire(h.RolledOutAt))
-	})
-	return c.lackedAnnotation() && (listedLongBefore || rolledOutBefore)
+	rolledOut := all(callers, func(h holder) bool { return rolledOutBefore(h.MeshWorkload, c.Last) })
+	return c.lackedAnnotation() && (listedLongBefore || rolledOut)
 }
 
 // lists reports whether either annotation of one of the call's callers has the destination.
@@ -154,18 +185,26 @@ func (x *index) hasJoined(cluster, peer string) bool {
 	})
 }
 
-// servicesOf returns the Service that a peer names, or those that are known to select its workload.
+// servicesOf returns the Service that a peer names, or those that are known to select its workload. A Service
+// that selects only some of the pods, such as one broker or a primary, comes last, because the advice takes the first.
 func (x *index) servicesOf(cluster, peer string) (out []mesh.Service) {
 	if s, err := mesh.ParseService(peer); err == nil {
 		return []mesh.Service{s}
 	}
+
+	var partial []mesh.Service
 	namespace, workload, _ := strings.Cut(peer, "/")
 	for _, v := range x.namespaces[place{cluster, namespace}].GetServices() {
-		if s, err := mesh.ParseService(v.Name + "." + namespace); err == nil && slices.Contains(v.Workloads, workload) {
+		s, err := mesh.ParseService(v.Name + "." + namespace)
+		switch {
+		case err != nil, !slices.Contains(v.Workloads, workload):
+		case v.Pods < x.workload(cluster, peer).GetPods():
+			partial = append(partial, s)
+		default:
 			out = append(out, s)
 		}
 	}
-	return out
+	return append(out, partial...)
 }
 
 // standingRules returns the intentions that have denied the call, and may do so again. An admin with a scope may not

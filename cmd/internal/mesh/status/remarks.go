@@ -33,6 +33,11 @@ func doubtOfStrays(ids []string) string {
 		few(ids)
 }
 
+func doubtOfRecentPlaintext(callers []string) string {
+	return "cannot tell yet whether the plaintext calls of " + few(callers) + " have ended with the rollout. Run " +
+		"this command again in two minutes"
+}
+
 func doubtOfCallback(service, purpose string) string {
 	return fmt.Sprintf("the API server calls Service %s for %s, but the Service has no pods. Its pods will need the "+
 		"annotation %s", service, purpose, mesh.AnnotationPermissive)

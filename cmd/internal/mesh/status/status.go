@@ -34,7 +34,7 @@ The exit code does not depend on a verdict.`
 // Input is what the members have answered.
 type Input struct {
 	Shown []*adminv1.MeshNamespace // the namespaces that were asked for
-	All   []*adminv1.MeshNamespace // those of the mesh and of its plaintext callers, in all clusters
+	All   []*adminv1.MeshNamespace // those of the mesh and of PeerNamespaces, in all clusters
 
 	Intentions []*identity.Intention
 
@@ -43,6 +43,18 @@ type Input struct {
 	Elsewhere []string // gaps of clusters with no namespace on the page; they do not affect a verdict
 	Since     time.Duration
 	Now       time.Time
+}
+
+// PeerNamespaces returns the namespaces of the pods that have called or were called in plaintext. The record of a call
+// to a headless Service names only a pod, so the page needs the Services of that pod's namespace.
+func PeerNamespaces(traffic []identity.Traffic) []string {
+	names := map[string]bool{}
+	for _, t := range traffic {
+		if namespace, _, isPod := strings.Cut(t.Peer, "/"); isPod {
+			names[namespace] = true
+		}
+	}
+	return slices.Sorted(maps.Keys(names))
 }
 
 // Status is the page. Its texts are as others wrote them, until Table makes them printable.

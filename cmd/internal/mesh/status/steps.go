@@ -50,7 +50,7 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 		return
 	}
 
-	ofCallers := slices.Concat(callbackDoubts(n), x.needDoubts(n))
+	ofCallers := slices.Concat(callbackDoubts(n), x.needDoubts(n), x.plainDoubts(n))
 	n.Notes = slices.Concat(n.Notes, x.needNotes(n), x.leftovers(n))
 	first.Doubts = slices.Concat(ofRecords, ofCallers, about(n.listed.GetEgress().GetSilent(), doubtOfVersions))
 	first.Verdict = verdictOf(first.Obstacles, first.Doubts)

@@ -24,9 +24,15 @@ func (x *index) settledPlain(n *Namespace, c *Call) string {
 	if c.Denied && c.Reason == intention.ReasonDenied {
 		return deniedInAnyMode
 	}
-	if w := x.callers.Workload(n.Cluster, c.From); allMeshed(w) && len(w.SkipOutbound) == 0 && !x.goesAround(w, c) {
+	w := x.callers.Workload(n.Cluster, c.From)
+	if allMeshed(w) && len(w.SkipOutbound) == 0 && !x.goesAround(w, c) && !x.openedAfterRollouts(n, w, c) {
 		return hasProxyNow
 	}
+	return x.settledByPort(n, c)
+}
+
+// settledByPort says why strict mode accepts plaintext on the call's port, if it does.
+func (x *index) settledByPort(n *Namespace, c *Call) string {
 	servers := x.servers(n, c.ToID, c.Port)
 	if all(servers, func(h holder) bool { return slices.Contains(h.SkipInbound, uint32(c.Port)) }) {
 		return "the port is skipped now"
@@ -53,6 +59,38 @@ func (x *index) goesAround(caller *adminv1.MeshWorkload, c *Call) bool {
 		shared := slices.ContainsFunc(x.holders[id], func(h holder) bool { return h.MeshWorkload != caller })
 		return longBefore(id) && (!shared || x.now.Sub(opened) < settleTime)
 	})
+}
+
+// openedAfterRollouts reports whether a plaintext connection was opened when neither end had an old pod any more. It
+// notices sooner than goesAround, but cannot replace that rule, because every new pod moves the time of a rollout.
+func (x *index) openedAfterRollouts(n *Namespace, caller *adminv1.MeshWorkload, c *Call) bool {
+	rolledOut := func(w *adminv1.MeshWorkload) bool { return allMeshed(w) && rolledOutBefore(w, c.opened) }
+	backendRolledOut := func(name string) bool { return rolledOut(x.workload(n.Cluster, n.Name+"/"+name)) }
+
+	return rolledOut(caller) && all(x.servers(n, c.ToID, c.Port), func(h holder) bool {
+		// Calls to a Service use plaintext until the last of its workloads has the proxy.
+		wasMixed := func(s Service) bool {
+			return slices.Contains(s.Workloads, h.Name) && !all(s.Workloads, backendRolledOut)
+		}
+		return rolledOut(h.MeshWorkload) && !slices.ContainsFunc(n.Services, wasMixed)
+	})
+}
+
+// rolledOutBefore is false if the member is too old to say when the workload's earlier pods were gone.
+func rolledOutBefore(w *adminv1.MeshWorkload, t time.Time) bool {
+	return w.RolledOutAt != nil && t.After(api.TimeFromWire(w.RolledOutAt))
+}
+
+// plainDoubts names the callers with a proxy whose last plaintext connection is so recent that the next one would not
+// be on record yet. Without this, a call through a load balancer would look cured after each restart of either end.
+func (x *index) plainDoubts(n *Namespace) []string {
+	var names []string
+	for _, c := range n.Plain {
+		if c.Settled == hasProxyNow && x.now.Sub(c.opened) < recordDelay && x.settledByPort(n, c) == "" {
+			names = append(names, c.From)
+		}
+	}
+	return about(names, doubtOfRecentPlaintext)
 }
 
 // all is false for an empty list, of which nothing is known.

@@ -165,8 +165,8 @@ func (f blockedCall) obstacle() Obstacle {
 	case deniedByIntention:
 		o.Do = "change the intention that denies the call: " + strings.Join(f.Rules, ", ")
 	case noServiceKnown:
-		o.Do = "bring the destination into the mesh, or add its Service or range to the caller's annotation " +
-			mesh.AnnotationOutside
+		o.Do = "bring the destination into the mesh, or add its Service or range to the annotation " +
+			mesh.AnnotationOutside + " of every workload with the caller's ID. Then wait for further calls"
 	case rolloutUnfinished:
 		o.Do = "the caller's pods have different annotations. Wait until its old pods are gone"
 	case hostUnconfirmed:
