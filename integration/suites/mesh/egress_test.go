@@ -3,30 +3,39 @@
 package mesh
 
 import (
+	"context"
 	"fmt"
 	"net"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/integration/node"
 )
 
-// TestEgressLabel has what TestGuideToStrict leaves out: an agent that hangs, and the programs of an older release.
+// TestEgressLabel has what TestGuideToStrict leaves out: calls that do not go to a cluster IP, a destination that joins
+// the mesh later, an agent that hangs, and the programs of an older release.
 func TestEgressLabel(t *testing.T) {
 	harness.Slow(t)
 	released := harness.BuildRelease(t, harness.SeventhCommit) // the last release that ignores the label
 	p := newMeshCluster(t, "example.org")
+	ctx, cancel := context.WithTimeout(context.Background(), 25*time.Minute)
+	t.Cleanup(cancel)
+	p.Ctx, p.m.Ctx = ctx, ctx
 	p.installMesh()
+	p.sideBySide(map[string]func(*meshPlay){
+		"load_balancer": callThroughLoadBalancer, "headless": callHeadlessService, "joining": callJoiningService,
+	})
 	egressWithoutAgent(p.namespace("depot", "strict"))
 	egressWithRelease(p.namespace("aged", ""), released)
 }
 
 // egressWithoutAgent calls a new address on the port of a listed name. With restricted egress, that needs a member.
 func egressWithoutAgent(p *meshPlay) {
-	p.m.OK("kubectl label namespace " + p.NS + " countersign.io/egress=permissive")
+	p.permitEgress()
 	address, app := p.serveBeyond(), clientApp("client", "")
 	_, port, err := net.SplitHostPort(address)
 	p.must(err)
