@@ -47,3 +47,26 @@ func TestTurningTheMeshOffTakesAValue(t *testing.T) {
 		}
 	}
 }
+
+func TestNotesTurnTheMeshOffBeforeUninstalling(t *testing.T) {
+	type object = map[string]any
+	for _, agents := range []bool{true, false} {
+		chart, values, err := prepare(&Options{Values: object{
+			"trustDomain": "example.org", "mesh": object{"enabled": true}, "agent": object{"enabled": agents},
+		}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		templates, _, err := parse(chart)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		var notes strings.Builder
+		err = templates.ExecuteTemplate(&notes, "countersign/templates/NOTES.txt",
+			object{"Values": values, "Chart": chart, "Release": object{"Namespace": "countersign"}})
+		if want := "1. If you use the mesh, turn it off"; err != nil || !strings.Contains(notes.String(), want) {
+			t.Errorf("with agents: %t, the notes lack %q (%v):\n%s", agents, want, err, &notes)
+		}
+	}
+}

@@ -42,7 +42,8 @@ func uninstallKube() *cobra.Command {
 the same values, except for the namespace and the CustomResourceDefinitions. The volumes that hold the CA's data are
 kept, and installing again reuses them.
 
-First delete the pods that have a csi.countersign.io volume, because they cannot terminate without the agent on their
+If you use the mesh, first turn it off in every namespace (docs/access/mesh-off.md). Otherwise its calls fail.
+Then delete the pods that have a csi.countersign.io volume, because they cannot terminate without the agent on their
 node. docs/install/kubernetes.md says how to find them, what to do if they are stuck, and how to remove the rest.`,
 		Example: `  countersign uninstall kube | kubectl delete --ignore-not-found -f -
   countersign uninstall kube -f values.yaml | kubectl delete --ignore-not-found -f -     # as it was installed`,
@@ -57,7 +58,8 @@ node. docs/install/kubernetes.md says how to find them, what to do if they are s
 			}
 			if bytes.Contains(out, []byte("kind: CSIDriver")) {
 				fmt.Fprintln(cmd.ErrOrStderr(),
-					"note: pods that have a volume of csi.countersign.io cannot terminate once the agents are gone. "+
+					"note: if you use the mesh, turn it off first. Its pods, and others that have a volume of "+
+						"csi.countersign.io, cannot terminate once the agents are gone. "+
 						"If any are left, see \"Uninstall\" in docs/install/kubernetes.md")
 			}
 			_, err = cmd.OutOrStdout().Write(out)

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-// TestGuideToStrict follows docs/access/mesh.md from start to end while a connection pool, two CronJobs, Prometheus and
+// TestGuideToStrict follows the mesh's guides from start to end while a connection pool, two CronJobs, Prometheus and
 // a client of outside hosts make calls. None of these calls may fail.
 func TestGuideToStrict(t *testing.T) {
 	harness.Slow(t, "prometheus")
@@ -88,11 +88,31 @@ func TestGuideToStrict(t *testing.T) {
 
 	t.Log("DEBUG and TURN IT OFF, first in a namespace that calls the strict one")
 	shop.typeGuide("Troubleshooting", "kubectl logs")
-	s.legacy.typeGuide("Turn it off", "")
+	s.legacy.typeGuide("Take a namespace out", "")
 	s.awaitCalls()
-	shop.typeGuide("Turn it off", "")
+
+	t.Log("UNINSTALL, after which the pods can still be replaced")
+	s.uninstall()
+	shop.restart("statefulset/api")
+	s.awaitCalls()
+}
+
+// uninstall follows the steps for uninstalling, which begin with turning the mesh off.
+func (s *busyShop) uninstall() {
+	p := s.shop
+	labelled := p.typeGuide("Remove the mesh completely", "")
+	for _, name := range regexp.MustCompile(`namespace/(\S+)`).FindAllStringSubmatch(labelled, -1) {
+		leaving := p.in(p.T, name[1])
+		leaving.typeGuide("Take a namespace out", "countersign.io/mesh-")
+		leaving.typeGuide("Take a namespace out", "kubectl rollout")
+	}
 	s.awaitRollouts()
-	s.awaitCalls()
+
+	if left := p.typeGuide("Uninstall", "kubectl get namespaces"); left != "" {
+		p.T.Fatalf("these namespaces are still in the mesh, want none:\n%s", left)
+	}
+	p.m.OK("countersign uninstall kube --set mesh.enabled=true | kubectl delete --ignore-not-found -f -")
+	p.m.OK("kubectl wait --for=delete --timeout=3m -n countersign pods --all")
 }
 
 func checkFirstStepIsShort(t *testing.T) {
@@ -156,13 +176,16 @@ func (p *meshPlay) asAdmin(line string) string {
 	return out
 }
 
-// typeGuide runs the commands of a section of docs/access/mesh.md that contain the words, for the play's namespace.
+// typeGuide runs the commands of a section of the mesh's guides that contain the words, for the play's namespace.
 func (p *meshPlay) typeGuide(heading, words string) string {
 	p.T.Helper()
+	pages := []string{
+		"docs/access/mesh.md", "docs/access/mesh-egress.md", "docs/access/mesh-off.md", "docs/install/kubernetes.md",
+	}
 	var outputs []string
 	names := strings.NewReplacer("shop", p.NS, "NAMESPACE", "shop")
 	for _, l := range harness.ManualLines(p.T) {
-		if l.Page == "docs/access/mesh.md" && l.Heading == heading && strings.Contains(l.Text, words) {
+		if slices.Contains(pages, l.Page) && l.Heading == heading && strings.Contains(l.Text, words) {
 			outputs = append(outputs, p.asAdmin(names.Replace(l.Text)))
 		}
 	}
