@@ -65,9 +65,6 @@ func (m *member) backUpRevocations(ctx context.Context) {
 // saveBackup writes a backup of this member's state as of now.
 func (m *member) saveBackup(ctx context.Context, w io.Writer) error {
 	_, err := m.writeBackup(ctx, w)
-	if err == nil {
-		m.probes.Accepted(backupKeyID())
-	}
 	return err
 }
 
@@ -85,7 +82,12 @@ func (m *member) writeBackup(ctx context.Context, w io.Writer) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	return m.encodeBackup(ctx, w, kek, confirmed)
+
+	revision, err := m.encodeBackup(ctx, w, kek, confirmed)
+	if err == nil {
+		m.backupKeyWorked(ctx)
+	}
+	return revision, err
 }
 
 func (m *member) encodeBackup(ctx context.Context, w io.Writer, kek seal.KEK, confirmed bool) (uint64, error) {

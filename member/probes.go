@@ -4,14 +4,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"net"
 	"path/filepath"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/cloudauth"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/member/backups"
@@ -40,10 +38,10 @@ func (m *member) dependencies() []probe.Dependency {
 	c := m.c
 	all := []probe.Dependency{{
 		ID: sealKeyID(), Local: isKeyFile(c.Seal.Key), Try: m.trySealKey,
-		Version: m.sealKeyVersion(),
+		Version: probe.FileVersions(pinFile(c.Seal.Key), m.data.File("keyring")) + vaultVersion(c.Seal.Vault),
 	}}
 	if c.CA.Key != "" {
-		version := keyVersion(c.CA.Key)
+		version := probe.FileVersions(pinFile(c.CA.Key))
 		for _, a := range m.signingAuthorities() {
 			version += a.ID
 		}
@@ -59,7 +57,7 @@ func (m *member) dependencies() []probe.Dependency {
 	if m.backups != nil && c.Backup.Key != c.Seal.Key {
 		all = append(all, probe.Dependency{
 			ID: backupKeyID(), Local: isKeyFile(c.Backup.Key),
-			Version: keyVersion(c.Backup.Key) + vaultVersion(c.Seal.Vault),
+			Version: probe.FileVersions(pinFile(c.Backup.Key)) + vaultVersion(c.Seal.Vault),
 			Try:     m.beforeBackup(m.tryBackupKey),
 		})
 	}
@@ -76,11 +74,9 @@ func (m *member) upstreamDependency() probe.UpstreamCA {
 	switch u := m.c.CA.Upstream; {
 	case u.Disk != nil:
 		d.Local = filepath.IsAbs(u.Disk.KeyFile)
-		d.Version = probe.FileVersions(u.Disk.CertFile, u.Disk.RootsFile) + keyVersion(u.Disk.KeyFile)
+		d.Version = probe.FileVersions(u.Disk.CertFile, u.Disk.RootsFile, pinFile(u.Disk.KeyFile))
 	case u.Vault != nil:
 		d.Version = vaultVersion(&u.Vault.Vault)
-	case u.Google != nil:
-		d.Version = probe.FileVersions(cloudauth.GoogleFile(u.Google.Credentials))
 	}
 	return d
 }
@@ -134,16 +130,7 @@ func (m *member) tryCollector(ctx context.Context) error {
 		return err
 	}
 	defer sink.Close()
-	return markRejectedCertificate(sink.Write(ctx, nil))
-}
-
-// markRejectedCertificate marks a peer's TLS alert about our certificate. crypto/tls exports only the alert's text.
-func markRejectedCertificate(err error) error {
-	alert, ok := errors.AsType[*net.OpError](err)
-	if ok && alert.Op == "remote error" && strings.Contains(alert.Err.Error(), "certificate") {
-		return probe.Rejected.On(err)
-	}
-	return err
+	return sink.Write(ctx, nil)
 }
 
 // collectorUsed receives the outcomes of the audit log's own connection.
@@ -151,7 +138,7 @@ func (m *member) collectorUsed(ctx context.Context, err error) {
 	if a := m.c.Audit; a.Syslog.Required || a.File.Off {
 		err = probe.Reported.On(err)
 	}
-	m.probes.Used(ctx, collectorID(), markRejectedCertificate(err))
+	m.probes.Used(ctx, collectorID(), err)
 }
 
 // namesCollector reports whether a problem of the audit log is about the collector. Each names its sink's setting.
@@ -172,25 +159,15 @@ func (m *member) countFailingDependencies() (n int) {
 
 func isKeyFile(uri string) bool { return strings.HasPrefix(uri, "file:") }
 
+func isCloudKey(uri string) bool {
+	scheme, _, _ := strings.Cut(uri, ":")
+	return slices.Contains([]string{"awskms", "gcpkms", "cloudkms", "azurekeyvault", "azurekms"}, scheme)
+}
+
 // pinFile returns the file with the PIN of a key in an HSM, and nothing for any other key.
 func pinFile(uri string) string {
 	u, _ := hsm.ParseURI(uri)
 	return u.PINSource
-}
-
-// keyVersion follows the files with the PIN or the cloud credentials of a key.
-func keyVersion(uri string) string {
-	return probe.FileVersions(append(cloudauth.Files(uri), pinFile(uri))...)
-}
-
-// sealKeyVersion also follows the keyring if the key is in a cloud, whose credentials may be in no file. A new keyring
-// shows that a real use of the key has succeeded.
-func (m *member) sealKeyVersion() string {
-	version := keyVersion(m.c.Seal.Key) + vaultVersion(m.c.Seal.Vault)
-	if cloudauth.Files(m.c.Seal.Key) != nil {
-		version += probe.FileVersions(m.data.File("keyring"))
-	}
-	return version
 }
 
 func vaultVersion(v *config.Vault) string {

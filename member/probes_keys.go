@@ -9,13 +9,13 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"sync"
 
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/cloudauth"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/task/probe"
@@ -24,15 +24,20 @@ import (
 )
 
 // probedKeys holds what the probes of keys reuse, because opening a key in a KMS creates a client and logs in. A
-// cloud's client reads its credentials only once, so the probes discard it after a rejection.
+// cloud's client reads its credentials only once, so the probes discard it after any failure.
 type probedKeys struct {
 	loggingIn sync.Mutex // held while a probe uses a PIN
+	seal      seal.KEK   // only trySealKey uses it, and only for a key in a cloud
 	backup    seal.KEK   // only tryBackupKey uses it
 	signers   sync.Map   // the last *kmskey.Key that was opened, by the URI that was asked for
+}
 
-	// Only trySealKey uses these. Once the member's own client has been rejected, seal takes its place.
-	sealRejected bool
-	seal         seal.KEK
+// discardKEK closes a probe's client, if it has one, so that the next try opens another.
+func discardKEK(kek *seal.KEK) {
+	if client, ok := (*kek).(io.Closer); ok {
+		_ = client.Close() // closing cannot lose data
+	}
+	*kek = nil
 }
 
 // loginOf names the token and the PIN file of a key in an HSM. Several keys often share one token, which counts their
@@ -64,11 +69,6 @@ func (m *member) withPIN(uri string, try func() error) error {
 func (m *member) trySealKey(ctx context.Context) error {
 	err := m.withPIN(m.c.Seal.Key, func() error { return m.checkKeyring(ctx) })
 	switch {
-	case cloudauth.Rejected(err):
-		m.probed.sealRejected, m.probed.seal = true, nil
-		// The outer error has the advice for a lost key.
-		return probe.Rejected.On(fmt.Errorf("the cloud rejects this member's credentials: %w",
-			cmp.Or(errors.Unwrap(err), err)))
 	case errors.Is(err, vault.ErrLimited):
 		return probe.NotVerified.On(vault.ErrLimited)
 	case errors.Is(err, seal.ErrOpen) && !isKeyFile(m.c.Seal.Key):
@@ -80,7 +80,7 @@ func (m *member) trySealKey(ctx context.Context) error {
 }
 
 func (m *member) checkKeyring(ctx context.Context) error {
-	if !m.probed.sealRejected {
+	if !isCloudKey(m.c.Seal.Key) {
 		return m.data.CheckKeyring(ctx)
 	}
 
@@ -92,6 +92,9 @@ func (m *member) checkKeyring(ctx context.Context) error {
 		m.probed.seal = kek
 	}
 	_, _, err := seal.LoadKeyring(ctx, m.data.File("keyring"), m.probed.seal, m.td)
+	if err != nil {
+		discardKEK(&m.probed.seal)
+	}
 	return err
 }
 
@@ -113,9 +116,8 @@ func (m *member) tryBackupKey(ctx context.Context) error {
 		_, err := m.probed.backup.Wrap(ctx, make([]byte, 32), []byte("countersign/1|"+m.c.TrustDomain+"|trial"))
 		return err
 	})
-	if cloudauth.Rejected(err) {
-		m.probed.backup = nil
-		err = probe.Rejected.On(err)
+	if err != nil && isCloudKey(uri) {
+		discardKEK(&m.probed.backup)
 	}
 
 	missing := errors.Is(err, probe.NotVerified) && !errors.Is(err, vault.ErrLimited)
@@ -127,6 +129,19 @@ func (m *member) tryBackupKey(ctx context.Context) error {
 		return err
 	}
 	return fmt.Errorf("cannot use backup.key: %w", err)
+}
+
+// backupKeyWorked ends the warning about backup.key after a real backup, which logs in to Vault with its own client.
+func (m *member) backupKeyWorked(ctx context.Context) {
+	id := backupKeyID()
+	if m.c.Backup.Key == m.c.Seal.Key {
+		id = sealKeyID()
+	}
+
+	if m.probes.Result(id).State == probe.StateFailing && strings.HasPrefix(m.c.Backup.Key, "transit:") {
+		m.data.Vault.ResumeLogins(ctx)
+	}
+	m.probes.Accepted(id)
 }
 
 // backupKeyExisted reports whether backup.key has worked since the start, or has encrypted the newest backup.
@@ -209,9 +224,8 @@ func (m *member) trySigner(ctx context.Context, uri string, public crypto.Public
 		}
 		return nil
 	})
-	if cloudauth.Rejected(err) || errors.Is(err, probe.Rejected) {
+	if err != nil && isCloudKey(uri) {
 		m.probed.signers.Delete(uri)
-		return nil, probe.Rejected.On(err)
 	}
 	return key, err
 }

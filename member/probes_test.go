@@ -204,8 +204,8 @@ func TestProbesOfKeys(t *testing.T) {
 	opens := &handles[p.members[1].member].opens
 	opens.Store(0)
 	p.breakEach("issuing", probe.CAKey, "is disabled", func(m *member) { handles[m].signs.Store(nil) }, repair)
-	if n := opens.Load(); n > 0 {
-		t.Errorf("the probes opened the key %d times, want them to reuse it", n)
+	if opens.Load() == 0 {
+		t.Error("the probes kept their client after a failure, want them to open the key again")
 	}
 	p.breakEach("issuing", probe.CAKey, "another key", func(m *member) { handles[m].signs.Store(&wrong) }, repair)
 	p.breakEach("seal", probe.SealKey, "do not restart",

@@ -15,8 +15,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-
-	"countersign.io/countersign/internal/keys/cloudauth"
 )
 
 // fakeAWS stands in for KMS (JSON 1.1), STS (query) and the instance metadata service, as their API references
@@ -223,14 +221,6 @@ func TestAWSFailures(t *testing.T) {
 		_, err := k.Unwrap(t.Context(), wrapped, nil)
 		if !errors.Is(err, c.want) || !strings.Contains(err.Error(), code+": said the stand-in") {
 			t.Errorf("%s: got %v, want %v", code, err, c.want)
-		}
-	}
-	for code, want := range map[string]bool{
-		"UnrecognizedClientException": true, "ExpiredTokenException": true, "AccessDeniedException": false,
-	} {
-		f.set(func() { f.refusal, f.status = code, http.StatusBadRequest })
-		if _, err := k.Unwrap(t.Context(), wrapped, nil); cloudauth.Rejected(err) != want {
-			t.Errorf("%s: got %v, want a rejected credential: %t", code, err, want)
 		}
 	}
 	ctx, cancel := context.WithCancel(t.Context())

@@ -13,8 +13,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-
-	"countersign.io/countersign/internal/keys/cloudauth"
 )
 
 // TestAzureWaitsForCredentials runs Azure's SDK against a vault and a token service on loopback. The vault challenges
@@ -32,7 +30,7 @@ func TestAzureWaitsForCredentials(t *testing.T) {
 	defer tokens.Close()
 	vault := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch {
-		case r.Header.Get("Authorization") == "", strings.Contains(r.URL.Path, "/rejected"):
+		case r.Header.Get("Authorization") == "":
 			w.Header().Set("WWW-Authenticate", `Bearer authorization="`+tokens.URL+`/tenant", resource="https://`+
 				strings.TrimPrefix(r.Host, "127.")+`"`)
 			w.WriteHeader(http.StatusUnauthorized)
@@ -73,15 +71,7 @@ func TestAzureWaitsForCredentials(t *testing.T) {
 			t.Errorf("%s: got %v, want a wait with %q", source, err, says)
 		}
 	}
-	if err := open("ManagedIdentityCredential", "key"); cloudauth.Rejected(err) {
-		t.Errorf("an identity that is not assigned yet counts as rejected: %v", err)
-	}
 	assigned.Store(true)
-	for key, want := range map[string]bool{"rejected": true, "absent": false} {
-		if err := open("ManagedIdentityCredential", key); cloudauth.Rejected(err) != want {
-			t.Errorf("the key %s: got %v, want a rejected credential: %t", key, err, want)
-		}
-	}
 	if err := open("ManagedIdentityCredential", "key"); err != nil {
 		t.Errorf("with an identity: %v", err)
 	}

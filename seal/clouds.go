@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/url"
 	"time"
@@ -84,6 +85,14 @@ func (k *cloudKEK) isAway(err error) bool {
 
 // URI names the key.
 func (k *cloudKEK) URI() string { return k.uri }
+
+// Close releases the connection of a client that would otherwise keep it open.
+func (k *cloudKEK) Close() error {
+	if client, ok := k.wrapper.(io.Closer); ok {
+		return client.Close()
+	}
+	return nil
+}
 
 // Wrap implements KEK.
 func (k *cloudKEK) Wrap(ctx context.Context, plaintext, ad []byte) (_ []byte, err error) {

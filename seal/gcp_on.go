@@ -42,11 +42,13 @@ func (w gcpWrapper) SetConfig(ctx context.Context, options ...wrapping.Option) (
 		return nil, err
 	}
 	if err := checkGCPKey(ctx, w.Client(), w.key); err != nil {
-		_ = w.Client().Close() // the next attempt makes another
+		_ = w.Close() // the next attempt makes another
 		return nil, err
 	}
 	return config, nil
 }
+
+func (w gcpWrapper) Close() error { return w.Client().Close() }
 
 func checkGCPKey(ctx context.Context, client *kms.KeyManagementClient, key string) error {
 	if _, err := client.GetCryptoKey(ctx, &kmspb.GetCryptoKeyRequest{Name: key}); err != nil {

@@ -16,8 +16,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
-
-	"countersign.io/countersign/internal/keys/cloudauth"
 )
 
 // The errors are those of DetectDefault in cloud.google.com/go/auth, and of gRPC when it gets no token.
@@ -70,11 +68,7 @@ func TestGCPWaitsAtItsFirstCall(t *testing.T) {
 		"RESOURCE_EXHAUSTED": true, "INTERNAL": true, "UNAUTHENTICATED": true,
 		"NOT_FOUND": false, "PERMISSION_DENIED": false,
 	} {
-		err := checkGCPKey(t.Context(), client, code)
-		if cloudauth.Rejected(err) != (code == "UNAUTHENTICATED") {
-			t.Errorf("%s: %v; want a rejected credential only for UNAUTHENTICATED", code, err)
-		}
-		if err == nil || k.isAway(err) != want {
+		if err := checkGCPKey(t.Context(), client, code); err == nil || k.isAway(err) != want {
 			t.Errorf("%s: %v; want an error, and waiting to be %t", code, err, want)
 		}
 	}

@@ -58,9 +58,8 @@ func (s *Server) kubeDependencies() (all []probe.Dependency) {
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		all = append(all, probe.Dependency{
-			ID:      probe.ID{Kind: probe.KubeCluster, Name: k.Name},
-			Version: fmt.Sprintln(k.Revision, verifier.CredentialVersion(k.Name)),
-			Local:   k.Kubeconfig == "" && k.JWKSURL == "",
+			ID: probe.ID{Kind: probe.KubeCluster, Name: k.Name}, Version: fmt.Sprint(k.Revision),
+			Local: k.Kubeconfig == "" && k.JWKSURL == "",
 			Try: func(ctx context.Context) error {
 				var token []byte
 				if read := s.cfg.Probes.OwnToken; read != nil && k.Name == s.cfg.Home.Cluster {

@@ -70,8 +70,6 @@ type apiServer struct {
 	refusedSince atomic.Pointer[time.Time]
 	// throttledAt is when the API server last answered with a 429.
 	throttledAt atomic.Pointer[time.Time]
-	// recoveries counts the runs of 401s that have ended.
-	recoveries atomic.Uint64
 
 	clientMu sync.Mutex // guards the next three fields; held while the kubeconfig is read, which may be slow
 	current  *apiClient
@@ -130,7 +128,6 @@ func (a *apiServer) client() (*apiClient, error) {
 		return nil, fault
 	}
 	a.tried = now
-	a.endRefusal() // it concerned the previous kubeconfig
 	c, err := newAPIClient(a.kubeconfig, a.cfg.Dial)
 	if err != nil {
 		a.current = nil

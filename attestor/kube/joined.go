@@ -86,7 +86,7 @@ func (a *apiServer) noteAnswer(status int) {
 	if status == http.StatusUnauthorized {
 		a.refusedSince.CompareAndSwap(nil, new(a.cfg.Now()))
 	} else {
-		a.endRefusal()
+		a.refusedSince.Store(nil)
 	}
 }
 

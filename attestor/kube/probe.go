@@ -23,16 +23,7 @@ func (v *Verifier) ProbeCluster(ctx context.Context, name string, ownToken []byt
 	if i < 0 {
 		return probe.NotVerified.Because(notLoaded)
 	}
-
 	c := all[i]
-	err := v.probeCluster(ctx, c, ownToken)
-	if c.api != nil && c.api.rejectsCredential() {
-		return probe.Rejected.On(err)
-	}
-	return err
-}
-
-func (v *Verifier) probeCluster(ctx context.Context, c *cluster, ownToken []byte) error {
 	if c.fault != nil {
 		return probe.Reported.On(c.fault)
 	}
@@ -42,7 +33,7 @@ func (v *Verifier) probeCluster(ctx context.Context, c *cluster, ownToken []byte
 	err := cmp.Or(c.keys.probe(ctx), c.verifyOwnToken(ctx, ownToken), probe.Certain.On(c.outdatedKeys(v.cfg.Now())))
 	for _, status := range v.Status() {
 		switch {
-		case status.Cluster != c.Name:
+		case status.Cluster != name:
 		case status.Unverified != nil: // pods already get no SVIDs
 			return probe.Reported.On(status.Unverified)
 		default:

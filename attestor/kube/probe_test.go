@@ -4,12 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"os"
 	"strings"
 	"testing"
 	"time"
 
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 )
 
@@ -54,45 +52,6 @@ func TestProbeDoesNotDelayANewKey(t *testing.T) {
 	}
 }
 
-func TestProbeOfARejectedKubeconfig(t *testing.T) {
-	c, api := newClock(), newFakeAPI(t)
-	r, path := newRig(t, c.now), api.kubeconfig(t)
-	signer := newIssuer(t, "k1", c.now)
-	k := offline("home", jwksOf(t, signer))
-	k.Kubeconfig, k.TokenReview = path, true
-	r.set(t, k)
-	api.setReview(agree)
-	probeWith := func(code int) (version string) {
-		api.setRefuse("rights", code)
-		err := r.ProbeCluster(t.Context(), "home", nil)
-		if !errors.Is(err, identity.ErrUnavailable) ||
-			errors.Is(err, probe.Rejected) != (code == http.StatusUnauthorized) {
-			t.Fatalf("HTTP %d gives %v, want a failure, and a rejection only for 401", code, err)
-		}
-		return r.CredentialVersion("home")
-	}
-
-	before := probeWith(http.StatusInternalServerError)
-	if probeWith(http.StatusUnauthorized) != before {
-		t.Error("the rejection changed the version, so the probe would not pause")
-	}
-
-	if _, err := r.Verify(t.Context(), signer.token(t)); err != nil {
-		t.Fatalf("real work fails during the pause: %v", err)
-	}
-	if r.CredentialVersion("home") == before {
-		t.Error("an accepted request left the version as it was, so the warning would stay")
-	}
-
-	before = probeWith(http.StatusUnauthorized)
-	if err := os.Chtimes(path, time.Time{}, time.Unix(1, 0)); err != nil {
-		t.Fatal(err)
-	}
-	if r.CredentialVersion("home") == before {
-		t.Error("a new kubeconfig left the version as it was, so the warning would stay")
-	}
-}
-
 func TestProbeOfKeysTellsARejectionFromAMissingPermission(t *testing.T) {
 	for code, cure := range map[int]string{http.StatusUnauthorized: "Renew them", http.StatusForbidden: "ClusterRole"} {
 		r, api, k := newRig(t, newClock().now), newFakeAPI(t), offline("home", nil)
@@ -103,9 +62,8 @@ func TestProbeOfKeysTellsARejectionFromAMissingPermission(t *testing.T) {
 		r.set(t, k)
 
 		err := r.ProbeCluster(t.Context(), "home", nil)
-		rejected := code == http.StatusUnauthorized
-		if !strings.Contains(fmt.Sprint(err), cure) || errors.Is(err, probe.Rejected) != rejected {
-			t.Errorf("HTTP %d gives %v, want %q, and a rejection: %t", code, err, cure, rejected)
+		if !strings.Contains(fmt.Sprint(err), cure) || errors.Is(err, probe.Rejected) {
+			t.Errorf("HTTP %d gives %v, want %q, and no pause", code, err, cure)
 		}
 	}
 }

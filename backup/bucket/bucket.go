@@ -22,7 +22,6 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/task/probe"
 )
 
 const (
@@ -208,9 +207,6 @@ func (b *Bucket) wrapError(doing string, err error) error {
 		kind = identity.ErrPrecondition
 	case minio.AccessDenied, "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken":
 		kind, advice = identity.ErrDenied, " (check the credentials and their permissions on the bucket)"
-		if refused.Code != minio.AccessDenied {
-			kind = probe.Rejected.On(kind)
-		}
 	case "PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException":
 		advice = " (check region= in the bucket's URL)"
 		if refused.Region != "" {

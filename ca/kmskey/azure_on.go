@@ -25,9 +25,7 @@ import (
 	"github.com/Azure/azure-sdk-for-go/sdk/security/keyvault/azkeys"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/cloudauth"
 	"countersign.io/countersign/internal/keys/fips"
-	"countersign.io/countersign/internal/task/probe"
 )
 
 // azureTime bounds one signature.
@@ -154,9 +152,6 @@ func azureError(err error) error {
 	kind := identity.ErrUnavailable
 	if e.StatusCode == http.StatusNotFound {
 		kind = identity.ErrNotFound
-	}
-	if cloudauth.Rejected(err) {
-		kind = probe.Rejected.On(kind)
 	}
 	var said struct{ Error struct{ Message string } }
 	if e.RawResponse != nil {

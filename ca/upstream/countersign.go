@@ -9,7 +9,6 @@ import (
 	"net"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -55,8 +54,6 @@ type Countersign struct {
 	cfg     CountersignConfig
 	dialer  resolve.Dialer
 	refused refusedIDs
-	// rejections has the last rejection for each SPIFFE ID.
-	rejections sync.Map
 }
 
 // NewCountersign checks the configuration. It does not connect.

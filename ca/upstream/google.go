@@ -13,9 +13,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable/dryrun"
-	"countersign.io/countersign/internal/keys/cloudauth"
 	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
-	"countersign.io/countersign/internal/task/probe"
 )
 
 // GoogleConfig names an authority of Google's Certificate Authority Service.
@@ -89,9 +87,6 @@ func (g *Google) Sign(ctx context.Context, req *x509.CertificateRequest,
 
 func (g *Google) roots(context.Context) ([][]byte, error) {
 	resp, err := g.cas.GetCertificateAuthority(&casapi.GetCertificateAuthorityRequest{Name: g.cfg.Authority})
-	if cloudauth.Rejected(err) {
-		return nil, probe.Rejected.On(fmt.Errorf("%w: %v", identity.ErrUnavailable, err))
-	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
 	}

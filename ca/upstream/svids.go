@@ -2,13 +2,11 @@ package upstream
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
@@ -16,7 +14,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
-	"countersign.io/countersign/internal/task/probe"
 )
 
 // svidSource holds the upstream's bundle and all of this member's SVIDs in the upstream cluster.
@@ -67,9 +64,7 @@ func (c *Countersign) call(ctx context.Context, source *svidSource, movesOn func
 	request func(*failover.Conn) error) error {
 	var refusals []error
 	for _, svid := range c.refused.order(*source.all.Load()) {
-		err := c.unlessPaused(ctx, svid, func() error {
-			return c.members(source, svid.ID).Follow(ctx, movesOn, request)
-		})
+		err := c.members(source, svid.ID).Follow(ctx, movesOn, request)
 		if !errors.Is(err, identity.ErrDenied) && !errors.Is(err, identity.ErrUnauthenticated) {
 			return err
 		}
@@ -77,34 +72,4 @@ func (c *Countersign) call(ctx context.Context, source *svidSource, movesOn func
 		refusals = append(refusals, err)
 	}
 	return errors.Join(refusals...)
-}
-
-// rejection is the upstream's answer to a probe whose SVID it did not accept.
-type rejection struct {
-	leaf *x509.Certificate
-	at   time.Time
-	err  error
-}
-
-// unlessPaused keeps probes from presenting a rejected SVID again. probe.Rejected would not do, because the member
-// learns of a new SVID only when a probe asks the agent. A missing entry or a wrong clock starts no pause, since the
-// same SVID works after the repair.
-func (c *Countersign) unlessPaused(ctx context.Context, svid *x509svid.SVID, present func() error) error {
-	stored, _ := c.rejections.Load(svid.ID)
-	last, ok := stored.(rejection)
-	paused := ok && last.leaf.Equal(svid.Certificates[0]) && time.Since(last.at) < probe.RejectionPause
-	if paused && probe.Active(ctx) {
-		return last.err
-	}
-
-	err := present()
-	mayPass := errors.Is(err, identity.ErrWrongTime) || errors.Is(err, identity.ErrUnavailable)
-	switch {
-	case err == nil:
-		c.rejections.Delete(svid.ID)
-	case probe.Active(ctx) && errors.Is(err, identity.ErrUnauthenticated) && !mayPass:
-		err = probe.Certain.On(err)
-		c.rejections.Store(svid.ID, rejection{svid.Certificates[0], time.Now(), err})
-	}
-	return err
 }

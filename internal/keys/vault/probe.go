@@ -86,7 +86,7 @@ func (c *Client) mayUpdate(ctx context.Context, mount, path string) error {
 		return denial
 	}
 	if err = c.askCapabilities(ctx, fresh, mount, path); !errors.Is(err, ErrDenied) {
-		c.resetRelogin(ctx)
+		c.ResumeLogins(ctx)
 	}
 	return err
 }
@@ -141,7 +141,7 @@ func (c *Client) askCapabilities(ctx context.Context, token, mount, path string)
 	err = c.call(ctx, http.MethodGet, "sys/internal/ui/mounts/"+mount, token, nil, &answer{})
 	switch {
 	case errors.Is(err, ErrDenied):
-		return probe.Rejected.On(fmt.Errorf("%w: the token has expired, was revoked, or has no access to %s. "+
+		return probe.Certain.On(fmt.Errorf("%w: the token has expired, was revoked, or has no access to %s. "+
 			"Replace the token, or correct its policies", ErrDenied, mount))
 	case errors.Is(err, ErrUnavailable):
 		return err
@@ -152,7 +152,8 @@ func (c *Client) askCapabilities(ctx context.Context, token, mount, path string)
 // unlockAdvice goes with every rejected secret ID, because the other members' failed logins count towards the lock too,
 // and Vault's answer does not mention a lock.
 const unlockAdvice = "Write a valid secret ID to secret_id_file. If \"vault read sys/locked-users\" lists the role, " +
-	"first unlock it with \"vault write -f sys/locked-users/MOUNT_ACCESSOR/unlock/ROLE_ID\""
+	"first unlock it with \"vault write -f sys/locked-users/MOUNT_ACCESSOR/unlock/ROLE_ID\". To avoid a lockout, " +
+	"the next test waits for an hour, or until you write that file"
 
 // rejectedLogin is the last login that the server rejected.
 type rejectedLogin struct {

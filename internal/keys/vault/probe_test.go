@@ -79,7 +79,7 @@ func TestProbeFindsAMissingCredentialFile(t *testing.T) {
 	}
 }
 
-func TestOnlyABadCredentialCountsAsRejected(t *testing.T) {
+func TestOnlyABadCredentialWarnsAtOnce(t *testing.T) {
 	f := newFake(t)
 	f.handle = func(w http.ResponseWriter, r *http.Request) bool {
 		denied := r.URL.Path == "/v1/echo"
@@ -89,15 +89,63 @@ func TestOnlyABadCredentialCountsAsRejected(t *testing.T) {
 		return denied
 	}
 	for _, c := range []*Client{f.client(t), f.client(t, approle(t, "sid-1"))} {
-		if err := probeEcho(t, c); !errors.Is(err, ErrDenied) || errors.Is(err, probe.Rejected) {
+		if err := probeEcho(t, c); !errors.Is(err, ErrDenied) || errors.Is(err, probe.Certain) {
 			t.Errorf("got %v for a missing permission, want a denial that is no rejection", err)
 		}
 	}
 
 	f.set(func() { clear(f.tokens) })
-	wantErr(t, probeEcho(t, f.client(t)), probe.Rejected)
+	wantErr(t, probeEcho(t, f.client(t)), probe.Certain)
 	err := probeEcho(t, f.client(t, approle(t, "sid-expired")))
-	if !errors.Is(err, probe.Rejected) || !strings.Contains(err.Error(), "unlock") {
+	if !errors.Is(err, probe.Certain) || !strings.Contains(err.Error(), "unlock") {
 		t.Errorf("got %v for an expired secret ID, want a rejection with advice on unlocking the role", err)
 	}
+}
+
+// Vault denies a pod's login whenever the API server cannot review its token.
+func TestProbeRepeatsADeniedKubernetesLogin(t *testing.T) {
+	f := newFake(t)
+	c := f.client(t, func(c *Config) {
+		c.TokenFile, c.Kubernetes = "", &Kubernetes{Role: "cs", TokenPath: write(t, "jwt", "jwt-1", 0o644)}
+	})
+	mustEcho(t, c)
+
+	f.set(func() { clear(f.tokens); f.handle = denyAll })
+	if err := probeEcho(t, c); err == nil || errors.Is(err, probe.Rejected) || errors.Is(err, probe.Certain) {
+		t.Errorf("got %v during the outage, want a failure that neither pauses the probe nor warns at once", err)
+	}
+
+	f.set(func() { f.handle = nil })
+	if err := probeEcho(t, c); err != nil {
+		t.Errorf("the probe still fails after the outage: %v", err)
+	}
+}
+
+func TestRealWorkEndsThePauseOfASecretID(t *testing.T) {
+	for name, work := range map[string]func(*Client){
+		"this client":    func(c *Client) { mustEcho(t, c) },
+		"another client": func(c *Client) { c.ResumeLogins(t.Context()) },
+	} {
+		f := newFake(t)
+		c := f.client(t, approle(t, "sid-1"))
+		f.set(func() { f.handle = denyAll })
+		for range 5 {
+			wantErr(t, probeEcho(t, c), ErrDenied)
+			f.add(time.Minute)
+		}
+		if len(f.calls) != 1 {
+			t.Errorf("the probes sent %v, want one login", f.calls)
+		}
+
+		f.set(func() { f.handle = nil })
+		work(c)
+		if err := probeEcho(t, c); err != nil {
+			t.Errorf("the probe still fails after a login of %s: %v", name, err)
+		}
+	}
+}
+
+func denyAll(w http.ResponseWriter, _ *http.Request) bool {
+	w.WriteHeader(http.StatusForbidden)
+	return true
 }

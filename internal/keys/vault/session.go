@@ -107,6 +107,9 @@ func (c *Client) liveToken(ctx context.Context, stale string) (string, error) {
 	}
 	fresh, err := c.obtainToken(ctx, now)
 	if err != nil {
+		if c.cfg.AppRole == nil { // the failed login has created no token, and cannot lock anything
+			c.reloginAt = time.Time{}
+		}
 		return "", fmt.Errorf("%w: %w", ErrLogin, err)
 	}
 	if c.mayBeMistyped(fresh, now) &&
@@ -135,12 +138,13 @@ func (c *Client) unlock() {
 	<-c.lock
 }
 
-// resetRelogin resets the login backoff, after a new token has made a denied call succeed.
-func (c *Client) resetRelogin(ctx context.Context) {
+// ResumeLogins ends the login backoff, and the pause after a rejected secret ID. Call it when a new token has made a
+// call succeed, in this client or in another with the same settings.
+func (c *Client) ResumeLogins(ctx context.Context) {
 	select {
 	case c.lock <- struct{}{}:
 		c.relogin.Reset()
-		c.reloginAt = time.Time{}
+		c.reloginAt, c.rejected = time.Time{}, rejectedLogin{}
 		c.unlock()
 	case <-ctx.Done(): // so the next login waits for a minute
 	}
@@ -339,12 +343,15 @@ func (c *Client) exchangeSecretID(ctx context.Context, now time.Time) (session, 
 	s, err := c.exchange(ctx, now, mount(role.Mount, "approle"),
 		map[string]string{"role_id": role.RoleID, "secret_id": secret})
 	c.rejected = rejectedLogin{}
-	if errors.Is(err, probe.Rejected) {
-		err = fmt.Errorf("%w. %s", err, unlockAdvice)
+	if isRejection(err) {
+		err = probe.Certain.On(fmt.Errorf("%w. %s", err, unlockAdvice))
 		c.rejected = rejectedLogin{err, now, written}
 	}
 	return s, err
 }
+
+// isRejection reports whether the server has rejected a login. A wrong secret ID gets status 400.
+func isRejection(err error) bool { return errors.Is(err, ErrInvalid) || errors.Is(err, ErrDenied) }
 
 func mount(m, def string) string {
 	if m == "" {
@@ -356,8 +363,7 @@ func mount(m, def string) string {
 func (c *Client) exchange(ctx context.Context, now time.Time, mount string, in map[string]string) (session, error) {
 	var a answer
 	if err := c.call(ctx, http.MethodPost, "auth/"+mount+"/login", "", in, &a); err != nil {
-		if errors.Is(err, ErrInvalid) || errors.Is(err, ErrDenied) { // a wrong secret ID gets status 400
-			err = probe.Rejected.On(err)
+		if isRejection(err) {
 			c.limitedLogins = false // so that probes report the rejection
 		}
 		return session{}, fmt.Errorf("at auth/%s/login: %w", mount, err)

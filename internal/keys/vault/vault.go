@@ -209,13 +209,13 @@ func (c *Client) do(ctx context.Context, method, path string, in, out any) error
 				err = loginErr
 			case fresh != token:
 				if err = c.call(ctx, method, path, fresh, in, &answer{Data: out}); !errors.Is(err, ErrDenied) {
-					c.resetRelogin(ctx)
+					c.ResumeLogins(ctx)
 				}
 			}
 		}
 	}
 	if s := c.last.Load(); s != nil && s.unknown { // if the lookup had worked, only a policy could deny the call
-		err = probe.Rejected.If(err, ErrDenied)
+		err = probe.Certain.If(err, ErrDenied)
 	}
 	if err != nil {
 		return fmt.Errorf("asking Vault at %s: %s %s: %w", c, method, path, err)

@@ -80,8 +80,9 @@ type Mark string
 const (
 	// NotVerified is no failure. The try was forbidden, or only a real use could tell.
 	NotVerified Mark = "not verified"
-	// Rejected is for a rejected credential. Its warning does not wait, and the tries stop until Version changes or
-	// RejectionPause has passed. It is not for a missing permission, whose repair changes no Version.
+	// Rejected is only for a rejected credential that further tries could lock, such as a password for MySQL. Its
+	// warning does not wait, and the tries stop until Version changes or RejectionPause has passed. A client that
+	// holds such a credential back by itself, as those for AppRole and HSMs do, uses Certain instead.
 	Rejected Mark = "rejected"
 	// Certain is for a failure that no restart of a service explains, so its warning does not wait.
 	Certain Mark = "certain"

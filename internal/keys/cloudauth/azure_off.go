@@ -1,5 +1,0 @@
-//go:build !azure
-
-package cloudauth
-
-func azureRejected(error) bool { return false }
