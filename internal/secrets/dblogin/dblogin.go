@@ -34,12 +34,15 @@ const (
 const (
 	connectTime = 5 * time.Second
 	stepTime    = 10 * time.Second
+	// idleSeconds is how long the server keeps a silent session. A member that has vanished would otherwise hold its
+	// locks and a reserved connection until TCP gives up, which takes hours. Creating a login takes less time.
+	idleSeconds = "30"
 	// MaxCA bounds Target.CA.
 	MaxCA = 512 << 10
 	// MaxPassword bounds the broker's password.
 	MaxPassword = 1024
 	maxRows     = 100_000
-	maxReason   = 400
+	maxReason   = 500
 )
 
 // ErrPassword says that the database refused the broker's name or password.

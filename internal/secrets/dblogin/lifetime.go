@@ -20,21 +20,6 @@ type keeper interface {
 	handOverFinished(ctx context.Context) (canCreate bool, err error)
 }
 
-// IsCurrent reports whether a login equals one that would be created now. A login that differs must be replaced and
-// not corrected, because its open sessions would keep their settings. Only PostgreSQL's logins can differ: Extend
-// updates the one thing that the others copy from their group.
-func (s *Session) IsCurrent(ctx context.Context, id string) (current bool, err error) {
-	p, ok := s.engine.(*postgres)
-	if !ok {
-		return true, nil
-	}
-	err = s.stepOn(ctx, "examining", id, func(ctx context.Context, user string) (err error) {
-		current, err = p.isCurrent(ctx, user)
-		return err
-	})
-	return current, err
-}
-
 // Extend makes a login last for at least life from now, by the database's clock.
 func (s *Session) Extend(ctx context.Context, id string, life time.Duration) error {
 	return s.stepOn(ctx, "extending", id, func(ctx context.Context, user string) error {

@@ -34,7 +34,7 @@ func openMaria(ctx context.Context, t Target, password string) (_ *maria, err er
 	// The broker selects no database, because it needs no rights in one.
 	c.Net, c.Addr, c.User, c.Passwd, c.Logger = "tcp", t.Address, t.User, password, &mysql.NopLogger{}
 	c.ReadTimeout, c.WriteTimeout = stepTime, stepTime
-	c.Params = map[string]string{"lock_wait_timeout": "2"}
+	c.Params = map[string]string{"lock_wait_timeout": "2", "wait_timeout": idleSeconds}
 	if c.TLS, err = t.tls(); err != nil {
 		return nil, err
 	}

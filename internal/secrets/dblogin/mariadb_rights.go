@@ -130,7 +130,16 @@ func (m *maria) members(ctx context.Context) ([]string, error) {
 // inspect needs no advice on connections, because the server keeps one free for an account with CONNECTION ADMIN.
 func (m *maria) inspect(ctx context.Context) (Setup, error) {
 	users, err := m.members(ctx)
-	return Setup{Logins: idsOf(users)}, err
+	if err != nil {
+		return Setup{}, err
+	}
+
+	found := Setup{Logins: idsOf(users)}
+	advice, err := m.adviseOnPasswordExpiry(ctx)
+	if advice != nil {
+		found.Advice = append(found.Advice, *advice)
+	}
+	return found, err
 }
 
 // canEnd has nothing to check, because CREATE USER covers the accounts of any creator.

@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -30,7 +29,7 @@ type postgres struct {
 	conn     *pgconn.PgConn
 	target   Target
 	password string   // to reach other databases in which a login owns something
-	warnings []string // set by attributes and warnOfSettings
+	warnings []Advice // set by attributes and warnOfSettings
 	asGroup  bool     // see Session.ActAsGroup
 }
 
@@ -51,6 +50,7 @@ func pgConfig(t Target, password string) (*pgconn.Config, error) {
 	c.RuntimeParams = map[string]string{
 		"application_name": "countersign", "search_path": "pg_catalog", "client_encoding": "UTF8", "role": "none",
 		"statement_timeout": "8s", "lock_timeout": "2s", "default_transaction_read_only": "off",
+		"idle_in_transaction_session_timeout": "5s",
 	}
 	c.TLSConfig, err = t.tls()
 	return c, err
@@ -68,7 +68,17 @@ func openPostgres(ctx context.Context, t Target, password string) (*postgres, er
 	if failed, ok := errors.AsType[*pgconn.ConnectError](err); ok {
 		err = failed.Unwrap()
 	}
-	return &postgres{conn: conn, target: t, password: password}, err
+	if err != nil {
+		return nil, blameLoginTrigger(err)
+	}
+
+	// Before PostgreSQL 14, this parameter does not exist, so it cannot be among those of the connection.
+	p := &postgres{conn: conn, target: t, password: password}
+	if err := unlessGone(p.exec(ctx, "SET idle_session_timeout = '"+idleSeconds+"s'")); err != nil {
+		p.close()
+		return nil, err
+	}
+	return p, nil
 }
 
 // pgConnect connects and logs in. In the strict FIPS mode the driver panics if the server asks for MD5 or sends a
@@ -104,7 +114,7 @@ func pgCode(err error) string {
 	return ""
 }
 
-// unlessGone ignores the error about a role that does not exist.
+// unlessGone ignores the error about a role or parameter that does not exist.
 func unlessGone(err error) error {
 	if pgCode(err) == "42704" {
 		return nil
@@ -125,23 +135,12 @@ func (p *postgres) exec(ctx context.Context, statements ...string) error {
 	return blameTrigger(p.conn.Exec(ctx, strings.Join(statements, "; ")).Close())
 }
 
-// triggerFunction matches a function without arguments in an error's context. The statements of exec call no such
-// function themselves, so it belongs to an event trigger.
-var triggerFunction = regexp.MustCompile(`PL/pgSQL function (\S+\(\))`)
-
-// blameTrigger adds the cure to the error of an event trigger. The management account cannot adopt the search_path that
-// the trigger expects, because it would then run whatever the group has put into those schemas.
-func blameTrigger(err error) error {
-	failure, ok := errors.AsType[*pgconn.PgError](err)
-	if !ok {
+// blameTransaction adds the usual cause to a lock timeout on a role.
+func blameTransaction(err error) error {
+	if pgCode(err) != pgLockNotAvailable {
 		return err
 	}
-	function := triggerFunction.FindStringSubmatch(failure.Where)
-	if function == nil {
-		return err
-	}
-	return fmt.Errorf("an event trigger failed in %s: %w. Give that function a search_path of its own (ALTER "+
-		"FUNCTION ... SET search_path), and make it accept the management account", function[1], err)
+	return fmt.Errorf("%w. Look in pg_stat_activity for an open transaction that has changed or granted a role", err)
 }
 
 // column returns the first column of a query's rows.
@@ -205,11 +204,7 @@ func (p *postgres) creation(user, options string) []string {
 	if p.hasGrantOptions() {
 		join += fmt.Sprintf(" WITH INHERIT TRUE, SET %t", p.asGroup)
 	}
-	statements := []string{"CREATE ROLE " + role + " INHERIT " + options, join, p.managing(user)}
-	if p.asGroup {
-		statements = append(statements, setting{Name: "role", Value: p.target.Group}.set(user))
-	}
-	return statements
+	return []string{"CREATE ROLE " + role + " INHERIT " + options, join, p.managing(user)}
 }
 
 // managing makes the broker a member of a login. From PostgreSQL 16 on, the broker needs the ADMIN OPTION too, and gets
@@ -221,13 +216,10 @@ func (p *postgres) managing(user string) string {
 	return "GRANT " + pgQuote(user) + " TO CURRENT_USER WITH ADMIN OPTION"
 }
 
-// definition returns all statements that create a login, and the settings that they try to give it.
-func (p *postgres) definition(ctx context.Context, user, options string) ([]string, []setting, error) {
-	sharing, err := p.sharing(ctx, user)
-	if err != nil {
-		return nil, nil, err
-	}
-	attributes, err := p.attributes(ctx)
+// defaults returns the statements that give a new login its default privileges and settings, and the group's settings
+// that they try to copy.
+func (p *postgres) defaults(ctx context.Context, user string) ([]string, []setting, error) {
+	statements, err := p.sharing(ctx, user)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -235,7 +227,7 @@ func (p *postgres) definition(ctx context.Context, user, options string) ([]stri
 	if err != nil {
 		return nil, nil, err
 	}
-	return slices.Concat(p.creation(user, options+attributes), sharing, configuring(user, settings)), settings, nil
+	return append(statements, p.configuring(user, settings)...), settings, nil
 }
 
 func (p *postgres) create(ctx context.Context, user string, l Login) error {
@@ -249,12 +241,16 @@ func (p *postgres) create(ctx context.Context, user string, l Login) error {
 	}
 	p.handOverEarly(ctx) // first, because it may change the group's defaults
 	options := fmt.Sprintf("LOGIN PASSWORD '%s' %s CONNECTION LIMIT %d", verifier, until, l.Connections)
-	statements, settings, err := p.definition(ctx, user, options)
+	attributes, err := p.attributes(ctx)
 	if err != nil {
 		return err
 	}
-	if err := p.exec(ctx, statements...); err != nil {
+	defaults, settings, err := p.defaults(ctx, user)
+	if err != nil {
 		return err
+	}
+	if err := p.exec(ctx, append(p.creation(user, options+attributes), defaults...)...); err != nil {
+		return blameTransaction(err)
 	}
 	if err := p.warnOfSettings(ctx, user, settings); err != nil {
 		return err

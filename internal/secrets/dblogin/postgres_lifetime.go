@@ -54,43 +54,7 @@ func (p *postgres) extend(ctx context.Context, user string, life time.Duration) 
 	if !p.hasGrantOptions() { // the logins of earlier releases lack the ADMIN OPTION
 		statements = append(statements, p.managing(user))
 	}
-	return p.exec(ctx, statements...)
-}
-
-// isCurrent creates a login in a transaction that it rolls back, and compares the two. It thus needs no second copy of
-// the rules for what a login gets.
-func (p *postgres) isCurrent(ctx context.Context, user string) (bool, error) {
-	// A new login would get the changes that this one has made to its own defaults.
-	if err := p.handOverDefaults(ctx, user, quickly); raisedByTrigger(err) {
-		return false, nil
-	} else if err != nil {
-		return false, err
-	}
-	model := Username(NewID())
-	statements, _, err := p.definition(ctx, model, "NOLOGIN")
-	if err != nil {
-		return false, err
-	}
-	shares, err := p.needsSharing(ctx)
-	if err != nil {
-		return false, err
-	}
-	// Default privileges have no effect if the group cannot create objects. Release 0.5.0 copied them even then, so
-	// comparing them would make an upgrade replace its logins.
-	compareDefaultPrivileges := strconv.FormatBool(shares || p.asGroup)
-	var descriptions []string
-	err = p.exec(ctx, append([]string{"BEGIN"}, statements...)...)
-	if err == nil {
-		descriptions, err = p.column(ctx, `SELECT sha256(convert_to(json_build_array(
-			rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolreplication, rolbypassrls,
-			CASE WHEN $4::boolean THEN `+defaultsOfRole+` END,
-			(SELECT jsonb_agg(DISTINCT jsonb_build_array(setdatabase, c)) FROM pg_db_role_setting, unnest(setconfig) c
-				WHERE setrole = r.oid),
-			(SELECT jsonb_agg(DISTINCT to_jsonb(m) - 'oid' - 'member' - 'grantor') FROM pg_auth_members m
-				WHERE member = r.oid))::text, 'UTF8'))
-			FROM pg_roles r WHERE rolname IN ($2, $3)`, p.target.Group, user, model, compareDefaultPrivileges)
-	}
-	return len(descriptions) == 2 && descriptions[0] == descriptions[1], errors.Join(err, p.exec(ctx, "ROLLBACK"))
+	return blameTransaction(p.exec(ctx, statements...))
 }
 
 // timeLeft can be trusted, because a login may change its own password but not its expiry.

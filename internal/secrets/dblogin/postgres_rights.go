@@ -88,12 +88,14 @@ func (p *postgres) attributes(ctx context.Context) (options string, err error) {
 		if slices.Contains(found, name) {
 			options += " " + name
 		} else if slices.Contains(found, name+" withheld") {
-			advice := "To let the management account grant it, run this SQL: `ALTER ROLE " + pgQuote(p.target.User) +
+			advice := "to let the management account grant it, run this SQL: `ALTER ROLE " + pgQuote(p.target.User) +
 				" " + name + "`"
 			if name == "BYPASSRLS" && !p.hasGrantOptions() {
-				advice = "Give the group a row security policy that allows all rows instead"
+				advice = "give the group a row security policy that allows all rows instead"
 			}
-			p.warnings = append(p.warnings, "logins do not get the group's "+name+" attribute. "+advice)
+			p.warnings = append(p.warnings, Advice{
+				Problem: "logins do not get the group's " + name + " attribute", Remedy: advice,
+			})
 		}
 	}
 	return options, err
@@ -160,4 +162,9 @@ func (p *postgres) signIn(ctx context.Context, user, password string) error {
 	return err
 }
 
-func (p *postgres) shortcomings() []string { return p.warnings }
+func (p *postgres) shortcomings() (texts []string) {
+	for _, advice := range p.warnings {
+		texts = append(texts, advice.Text())
+	}
+	return texts
+}

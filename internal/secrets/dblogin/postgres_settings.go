@@ -3,6 +3,7 @@ package dblogin
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"regexp"
 	"slices"
@@ -170,7 +171,10 @@ func (p *postgres) databaseSearchPath(ctx context.Context) (string, error) {
 }
 
 // configuring returns the statements that give a login the settings that the broker is able to give.
-func configuring(user string, settings []setting) (statements []string) {
+func (p *postgres) configuring(user string, settings []setting) (statements []string) {
+	if p.asGroup {
+		statements = append(statements, setting{Name: "role", Value: p.target.Group}.set(user))
+	}
 	for _, s := range settings {
 		if !s.switchesRole() {
 			statements = append(statements, unlessRefused(s.set(user)))
@@ -191,12 +195,33 @@ func (p *postgres) warnOfSettings(ctx context.Context, user string, wanted []set
 		}) {
 			continue
 		}
-		advice := "To let the management account copy it (PostgreSQL 15 or later), run this SQL: `GRANT SET ON " +
+		advice := "to let the management account copy it (PostgreSQL 15 or later), run this SQL: `GRANT SET ON " +
 			"PARAMETER " + pgQuote(s.Name) + " TO " + pgQuote(p.target.User) + "`"
 		if s.switchesRole() {
-			advice = "With that setting, a session would keep the other role's privileges after its login is dropped"
+			advice = "with that setting, a session would keep the other role's privileges after its login is dropped"
 		}
-		p.warnings = append(p.warnings, "logins do not get the group's setting "+pgQuote(s.Name)+". "+advice)
+		p.warnings = append(p.warnings, Advice{
+			Problem: "logins do not get the group's setting " + pgQuote(s.Name), Remedy: advice,
+			Fault: !s.switchesRole(),
+		})
 	}
 	return err
+}
+
+// adviseOnInheritance names the group's attributes and settings that a new login would not get.
+func (p *postgres) adviseOnInheritance(ctx context.Context) ([]Advice, error) {
+	if _, err := p.attributes(ctx); err != nil {
+		return nil, err
+	}
+	settings, err := p.settingsOf(ctx, p.target.Group)
+	if err != nil || len(settings) == 0 {
+		return p.warnings, err
+	}
+
+	model := Username(NewID())
+	err = p.beginTrial(ctx, model, p.configuring(model, settings))
+	if err == nil {
+		err = p.warnOfSettings(ctx, model, settings)
+	}
+	return p.warnings, errors.Join(err, p.exec(ctx, "ROLLBACK"))
 }

@@ -13,7 +13,8 @@ func TestSettingIsQuoted(t *testing.T) {
 			t.Errorf("got %s, want %s", got, want)
 		}
 	}
-	if got := configuring("r", []setting{{"", "ROLE", "admin"}, {"", "session_authorization", "admin"}}); got != nil {
+	var p postgres
+	if got := p.configuring("r", []setting{{"", "ROLE", "admin"}, {"", "session_authorization", "admin"}}); got != nil {
 		t.Errorf("a login would begin as another role: %q", got)
 	}
 }

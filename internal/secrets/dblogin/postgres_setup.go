@@ -12,6 +12,7 @@ const MaintenanceDatabase = "postgres"
 
 func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 	for _, advise := range []func(context.Context) (*Advice, error){
+		p.adviseOnPasswordExpiry, p.adviseOnTables,
 		p.adviseOnConnections, p.adviseOnDatabaseLimit, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations,
 		p.adviseOnReplicas, p.adviseOnLargeObjects, p.adviseOnDroppedRoles, p.adviseOnEventTriggers,
 	} {
@@ -24,11 +25,50 @@ func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 		}
 	}
 	users, err := p.members(ctx)
+	if err != nil {
+		return found, err
+	}
 	found.Logins = idsOf(users)
+
+	withheld, err := p.adviseOnInheritance(ctx)
+	found.Advice = append(found.Advice, withheld...)
 	return found, err
 }
 
 func (p *postgres) dependents(context.Context) (map[string]string, error) { return nil, nil }
+
+// adviseOnTables finds a group that can use none of the tables, as when they belong to the application's old account.
+// That may be intended if the group has yet to create its own, only monitors, or calls SECURITY DEFINER routines.
+func (p *postgres) adviseOnTables(ctx context.Context) (*Advice, error) {
+	example, err := p.column(ctx, `WITH tables AS NOT MATERIALIZED (SELECT c.oid, relnamespace FROM pg_class c
+			JOIN pg_namespace n ON n.oid = relnamespace
+			WHERE relkind IN ('r', 'p', 'v', 'm', 'f') AND nspname !~ '^(pg_|information_schema$)'
+			AND NOT EXISTS (SELECT FROM pg_depend
+				WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e'))
+		SELECT oid::regclass FROM tables WHERE NOT EXISTS (SELECT FROM tables
+			WHERE has_schema_privilege($1::name, relnamespace, 'USAGE')
+			AND (has_any_column_privilege($1::name, oid, 'SELECT, INSERT, UPDATE')
+				OR has_table_privilege($1::name, oid, 'DELETE, TRUNCATE'))) ORDER BY 1 LIMIT 1`, p.target.Group)
+	if len(example) == 0 {
+		return nil, err
+	}
+
+	canCreate, err := p.groupCanCreate(ctx)
+	if err != nil {
+		return nil, err
+	}
+	hasOtherUse, err := p.finds(ctx, `SELECT 1 WHERE pg_has_role($1::name, 'pg_read_all_stats', 'USAGE')
+		OR EXISTS (SELECT FROM pg_proc WHERE prosecdef AND has_function_privilege($1::name, oid, 'EXECUTE')
+			AND prorettype NOT IN ('trigger'::regtype, 'event_trigger'::regtype))`, p.target.Group)
+	useless := !canCreate && !hasOtherUse
+	return &Advice{
+		Risk: useless, Fault: useless,
+		Problem: fmt.Sprintf("the role %s cannot use any of the database's tables, such as %q, and neither can its "+
+			"logins", pgQuote(p.target.Group), example[0]),
+		Remedy: "grant that role the privileges that the application needs. If the tables belong to the " +
+			"application's old account, follow docs/previews/postgresql-existing.md",
+	}, err
+}
 
 // adviseOnConnections asks for a reserved connection. Before PostgreSQL 16, only a superuser can have one.
 func (p *postgres) adviseOnConnections(ctx context.Context) (*Advice, error) {
@@ -48,8 +88,9 @@ func (p *postgres) adviseOnConnections(ctx context.Context) (*Advice, error) {
 	}
 	if p.hasGrantOptions() {
 		advice.Risk = true
-		advice.Remedy = fmt.Sprintf("set the PostgreSQL parameter reserved_connections to 5 or more, which needs a "+
-			"restart, and run this SQL: `GRANT pg_use_reserved_connections TO %s;`", pgQuote(p.target.User))
+		advice.Remedy = fmt.Sprintf("if a managed server cannot reserve one, keep the sum of all connection pools "+
+			"below max_connections. Otherwise, set the PostgreSQL parameter reserved_connections to 5 or more, which "+
+			"needs a restart, and run this SQL: `GRANT pg_use_reserved_connections TO %s;`", pgQuote(p.target.User))
 	}
 	return advice, nil
 }

@@ -1,14 +1,56 @@
 package dblogin
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/jackc/pgx/v5/pgconn"
 )
+
+// triggerCure is all that helps. The management account cannot adopt the search_path that a trigger expects, because it
+// would then run whatever the group has put into those schemas.
+const triggerCure = "Give the trigger's function a search_path of its own (ALTER FUNCTION ... SET search_path), and " +
+	"make it accept the management account"
+
+// functionCall matches the name of a function without arguments. PostgreSQL quotes any name that is not plain ASCII.
+var functionCall = regexp.MustCompile(`(?:(?:\w+|(?:"[^"]*")+)\.)?(?:\w+|(?:"[^"]*")+)\(\)`)
+
+// triggerFunction returns the outermost function without arguments in an error's context, or "". Our statements call
+// no such function themselves, so it belongs to an event trigger. The server translates the context, so this relies
+// only on the name of the language, and not on other words or their order.
+func triggerFunction(where string) string {
+	for _, line := range slices.Backward(strings.Split(where, "\n")) {
+		if name := functionCall.FindString(line); name != "" && strings.Contains(line, "PL/pgSQL") {
+			return name
+		}
+	}
+	return ""
+}
+
+// blameTrigger adds the cure to a statement's error, if that comes from an event trigger.
+func blameTrigger(err error) error {
+	if failure, ok := errors.AsType[*pgconn.PgError](err); ok {
+		if function := triggerFunction(failure.Where); function != "" {
+			return fmt.Errorf("an event trigger failed in %s: %w. %s", function, err, triggerCure)
+		}
+	}
+	return err
+}
+
+// blameLoginTrigger does the same for a connection's error, which has a context only if a login trigger has run.
+func blameLoginTrigger(err error) error {
+	failure, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok || failure.Where == "" {
+		return err
+	}
+	function := cmp.Or(triggerFunction(failure.Where), "its function")
+	return fmt.Errorf("a login event trigger failed in %s: %w. %s", function, failure, triggerCure)
+}
 
 // A login's default privileges can be neither set nor removed without running the database's event triggers. If a
 // trigger fails, logins do without them, and the group gets its privileges on a new object only with the handover.
@@ -24,8 +66,7 @@ func (p *postgres) trySharing(ctx context.Context, clauses []string) (blocked, e
 	}
 
 	model := Username(NewID())
-	err = p.exec(ctx, slices.Concat([]string{"BEGIN", "CREATE ROLE " + pgQuote(model), p.managing(model)},
-		alteringDefaults(model, clauses), []string{"DROP OWNED BY " + pgQuote(model)})...)
+	err = p.beginTrial(ctx, model, append(alteringDefaults(model, clauses), "DROP OWNED BY "+pgQuote(model)))
 	rollbackErr := p.exec(ctx, "ROLLBACK")
 	if raisedByTrigger(err) {
 		return err, rollbackErr

@@ -8,11 +8,17 @@ import (
 // Advice is something that the operator should know about how a database is set up.
 type Advice struct {
 	Problem, Remedy string
-	// Risk says that a revoked login may not be removed, and that the advice goes away once the remedy is applied.
+	// Risk says that a revoked login may not be removed, or that logins get the wrong access. The advice goes away
+	// once the remedy is applied.
 	Risk bool
 	// Fault says that the application is probably failing already or will fail under load, or that a login has kept
 	// access that it should have lost.
 	Fault bool
+}
+
+// Text joins the problem and its remedy.
+func (a Advice) Text() string {
+	return a.Problem + ". " + strings.ToUpper(a.Remedy[:1]) + a.Remedy[1:]
 }
 
 // Setup is what Inspect finds.
@@ -25,6 +31,8 @@ type Setup struct {
 // advisor examines a server, and changes nothing on it.
 type advisor interface {
 	inspect(ctx context.Context) (Setup, error)
+	// hasCurrentRights reports whether a login has the rights of a new one. It MUST only read.
+	hasCurrentRights(ctx context.Context, user string) (bool, error)
 	// dependents describes, by user, the objects that fail for good if that login loses its privileges.
 	dependents(ctx context.Context) (map[string]string, error)
 	// missing is Session.Missing. It MUST NOT take an incomplete answer for the absence of a login.
