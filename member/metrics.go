@@ -56,6 +56,7 @@ func (m *member) metrics() (http.Handler, error) {
 		collectSecrets(set, usage, counts.SecretPolicies)
 		expiring.collect(set, usage.Secrets+counts.SecretPolicies, time.Now())
 		collectDatabases(set, m.store.Databases(), m.store.Leases(""))
+		set("countersign_database_logins_failing", float64(m.server.Databases().Renewals().CountFailing()))
 	}, m.log, m.timings.all...)
 	if err != nil {
 		return nil, err

@@ -26,6 +26,8 @@ func secretMetrics() []metrics.Def {
 				"countersign database resume NAME."},
 		{Name: "countersign_database_leases", Labels: label("state", "live", "ending", "stuck"),
 			Help: "Database logins. stuck: the login must end, could not be ended, and may still work."},
+		{Name: "countersign_database_logins_failing",
+			Help: "Databases in which this member keeps failing to create, extend or replace the logins of workloads."},
 		{Name: "countersign_database_leases_limit", Help: "How many logins there may be in all databases together."},
 	}
 }

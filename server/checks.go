@@ -55,7 +55,7 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("scopes", records(s.scopes.ExamineStranded)),
 		checks.New("intentions", records(s.rules.Examine)),
 		checks.New("secrets", records(s.secrets.Examine)),
-		checks.New("databases", records(s.databases.Examine)),
+		checks.New("databases", records(s.databases.Examine), member(s.examineRenewals)),
 		checks.New("kube-clusters", cluster(s.operator.ExamineKubeClusters), member(s.rereadPins)),
 		checks.New("providers", member(s.providers.Examine)),
 		checks.New("acme", records(s.accounts.Examine)),
@@ -76,6 +76,14 @@ func (s *Server) checks() []checkup.Check { return s.declaredChecks().Runnable()
 
 func (s *Server) checksForOtherMember() []checkup.Check {
 	return s.declaredChecks().ForOtherMember().Runnable()
+}
+
+// examineRenewals answers another member. The member that was asked reports its own failures with the databases, so
+// that a scoped admin sees them too.
+func (s *Server) examineRenewals(ctx context.Context, x *checkup.Report) {
+	if rollcall.IsAlone(ctx) {
+		s.databases.Renewals().Examine(ctx, x)
+	}
 }
 
 // rereadPins brings the other members' metrics up to date. The member that was asked has just read the pins.

@@ -60,7 +60,9 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		return nil, fmt.Errorf("%w: the limit of %d databases is reached. Delete a database first",
 			identity.ErrExhausted, MaxDatabases)
 	case old != nil && !req.Replace && len(req.Update) == 0:
-		return nil, fmt.Errorf("%w: database %s. Use --replace to replace its settings", identity.ErrExists, name)
+		return nil, fmt.Errorf("%w: database %s. To change its password or some settings, use \"countersign database "+
+			"update\". With --replace, the settings that you leave out return to their defaults",
+			identity.ErrExists, name)
 	case old != nil:
 		c.version = old.version
 	}
@@ -80,10 +82,12 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		return nil, fmt.Errorf("%w: database %s was not stored: %v", identity.ErrPrecondition, name, err)
 	}
 	blocking := slices.Clone(warnings)
-	for _, f := range s.inspect(ctx, session, name, c) {
-		warnings = append(warnings, f.text())
+	for _, f := range s.inspect(ctx, session, name, c, s.findAliases(ctx, session, name, c)) {
+		if !slices.Contains(warnings, f.Text()) { // the test login may have shown it already
+			warnings = append(warnings, f.Text())
+		}
 		if f.Risk && !c.keepsGroup(old, req.Moved) { // otherwise the risk was there before this change
-			blocking = append(blocking, f.text())
+			blocking = append(blocking, f.Text())
 		}
 	}
 	if err := effects.RefuseIfStrict(ctx, blocking); err != nil {
@@ -140,6 +144,8 @@ func (c *settings) updated(in *settings, fields []string) (*settings, error) {
 			out.PerIdentity = in.PerIdentity
 		case "act_as_group":
 			out.ActAsGroup = in.ActAsGroup
+		case "password":
+			out.Password = in.Password // an empty one fails the check
 		default:
 			return nil, fmt.Errorf("%w: the field %.40q cannot be updated", identity.ErrInvalid, field)
 		}

@@ -157,8 +157,9 @@ func (s *Service) trouble(l *secret.Lease) string {
 	}
 }
 
-// Examine reports databases that wait for an operator, logins that cannot be ended, and risky set-ups.
+// Examine reports databases that wait for an operator, logins that cannot be renewed or ended, and risky set-ups.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+	s.renewals.Examine(ctx, x)
 	s.examineRecords(ctx, x)
 	s.examineSetups(ctx, x)
 }

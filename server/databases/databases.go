@@ -27,6 +27,7 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/renewals"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/secrets"
 )
@@ -103,6 +104,8 @@ type Service struct {
 	warned sync.Map      // the warnings about logins that are in the log already
 	marked sync.Map      // the IDs of the leases whose ending Apply has seen, until they are deleted
 
+	renewals *renewals.Tracker
+
 	mu        sync.Mutex               // guards what follows
 	creating  map[string]chan struct{} // by database: a slot for each create or extension that is under way
 	nextPhase map[string]int           // by database: see newID
@@ -122,7 +125,7 @@ func New(cfg Config) *Service {
 	}
 	return &Service{
 		cfg: resolve(cfg), wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
-		nextPhase: map[string]int{},
+		nextPhase: map[string]int{}, renewals: renewals.New(cfg.State, cfg.Now),
 	}
 }
 
@@ -302,7 +305,8 @@ func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSe
 
 func failedToConnect(name string, err error) error {
 	if errors.Is(err, dbcreds.ErrPassword) {
-		err = fmt.Errorf("%w. Set the correct password with \"countersign database add %s --replace\"", err, name)
+		err = fmt.Errorf("%w. If the password has expired (VALID UNTIL in PostgreSQL), extend it in the database. If "+
+			"it has changed, run: `countersign database update %s --password-file FILE`", err, shellword.Quote(name))
 	}
 	return failed(name, err)
 }

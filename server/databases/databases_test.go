@@ -259,7 +259,7 @@ func TestStoredPasswordStaysWithItsAddress(t *testing.T) {
 		w.must(w.add("shop", "b:1", func(r *adminv1.AddDatabaseRequest) { r.Replace, r.Moved = true, true }))
 		w.servers["b:1"].password = "changed"
 		_, _, err := w.Login(t.Context(), grant("shop"), "")
-		w.refused(err, identity.ErrUnavailable, "--replace")
+		w.refused(err, identity.ErrUnavailable, "update shop --password-file")
 		if tried := slices.Compact(w.servers["b:1"].tried); len(tried) != 1 {
 			t.Errorf("the new address was sent %d passwords", len(tried))
 		}

@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
@@ -137,6 +138,7 @@ func (s *Service) Extend(ctx context.Context, g secrets.Grant, id string) (*secr
 		return nil, fmt.Errorf("%w: the lease has expired", identity.ErrNotFound)
 	}
 	extended, err := s.extend(ctx, g, l)
+	s.recordOutcome(l.Database, l, err)
 	if err == nil || errors.Is(err, identity.ErrDenied) || errors.Is(err, identity.ErrUnauthenticated) {
 		return extended, err
 	}
@@ -174,11 +176,21 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 		return nil, err
 	}
 	defer session.Close()
-	if current, err := session.IsCurrent(ctx, l.ID); err != nil {
-		return nil, failed(l.Database, err)
-	} else if !current {
+
+	current, compareErr := session.IsCurrent(ctx, l.ID)
+	switch {
+	case errors.Is(compareErr, dblogin.ErrPartlyCompared): // that is no reason to stop a program
+		session.Close()
+		if session, err = s.connect(ctx, l.Database, c); err != nil {
+			return nil, err
+		}
+		defer session.Close()
+	case compareErr != nil:
+		return nil, failed(l.Database, compareErr)
+	case !current:
 		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errOutdated)
 	}
+
 	// 1. Record it, which also checks that the holder is still allowed.
 	if _, err := s.cfg.Secrets.Record(ctx, g, "database.extend",
 		audit.Detail{Key: "username", Value: dbcreds.Username(l.ID)},
@@ -193,6 +205,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 	if next, err = s.cfg.State.PutLease(ctx, next); err != nil {
 		return nil, failed(l.Database, fmt.Errorf("extending the lease: %w", err))
 	}
+	s.renewals.RecordComparison(&next, compareErr)
 	return &next, nil
 }
 

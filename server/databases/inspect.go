@@ -37,10 +37,6 @@ type setupFinding struct {
 	severity string
 }
 
-func (f setupFinding) text() string {
-	return f.Problem + ". " + strings.ToUpper(f.Remedy[:1]) + f.Remedy[1:]
-}
-
 // addTo keeps notices within the report's limit, because exceeding that is itself a warning.
 func (f setupFinding) addTo(x *checkup.Report, name string) {
 	switch room := checkup.MaxFindings - len(x.Findings); {
@@ -91,7 +87,7 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 		}
 		inspections.Go(func() {
 			err := s.ask(ctx, d.Name, c, func(session fullSession) error {
-				found[i] = s.inspect(ctx, session, d.Name, c)
+				found[i] = s.inspect(ctx, session, d.Name, c, nil)
 				return nil
 			})
 			if err != nil {
@@ -111,10 +107,12 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 	}
 }
 
-// inspect returns what is wrong inside a database.
-func (s *Service) inspect(ctx context.Context, session fullSession, name string, c *settings) (found []setupFinding) {
+// inspect returns what is wrong inside a database. aliases is the result of findAliases, if that is known.
+func (s *Service) inspect(ctx context.Context, session fullSession, name string, c *settings,
+	aliases []string) (found []setupFinding) {
 	before := s.cfg.State.Leases("")
 	setup, setupErr := session.Inspect(ctx)
+	found = s.adviseOnSharedGroup(ctx, name, c, aliases, setup.Logins)
 	for _, advice := range setup.Advice {
 		severity := checkup.Notice
 		if advice.Fault {

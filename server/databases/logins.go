@@ -99,6 +99,7 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 	if l == nil && err == nil {
 		l, value, err = s.issue(ctx, g, old)
 	}
+	s.recordOutcome(databaseOf(g), old, err)
 	// A hold or a conflict is no decision against the workload, which must keep the login that it has.
 	if errors.Is(err, identity.ErrPrecondition) {
 		err = fmt.Errorf("%w: %s", identity.ErrUnavailable,

@@ -68,6 +68,7 @@ type server struct {
 	busy, searched     bool // for orphaned sessions
 	full, groupChanged bool
 	madeAsGroup        bool // the last login
+	compareErr         error
 	advice             []dblogin.Advice
 }
 
@@ -317,7 +318,7 @@ func (s *session) ActAsGroup() error {
 
 func (s *session) IsCurrent(context.Context, string) (bool, error) {
 	defer s.w.lock()()
-	return !s.groupChanged, nil
+	return !s.groupChanged, s.compareErr
 }
 
 func (s *session) Owners(context.Context) ([]string, error) {

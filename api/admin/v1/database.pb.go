@@ -221,7 +221,7 @@ type AddDatabaseRequest struct {
 	Moved    bool                   `protobuf:"varint,4,opt,name=moved,proto3" json:"moved,omitempty"` // the new address is the same server, with the logins that were made at the old one
 	// If set, only these fields of a stored database change: address, database, group, ca, no_tls, ttl_seconds,
 	// max_ttl_seconds, connections, max_logins, max_logins_per_identity or act_as_group. Without a password, the stored
-	// one is kept.
+	// one is kept. To change nothing but the password, name the field password.
 	Update        []string `protobuf:"bytes,5,rep,name=update,proto3" json:"update,omitempty"`
 	SkipLoginTest bool     `protobuf:"varint,6,opt,name=skip_login_test,json=skipLoginTest,proto3" json:"skip_login_test,omitempty"` // for a server that accepts logins only from the workloads' addresses
 	unknownFields protoimpl.UnknownFields

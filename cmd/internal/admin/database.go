@@ -100,11 +100,11 @@ func (a *admin) databaseRotate() *cobra.Command {
 		Annotations: map[string]string{cli.Warns: "true", noDryRun: "true"},
 		Long: `Replace the management account's password with a random one that nobody is shown. The workloads' logins
 stay. If the server refuses the change, the old password stays. If the outcome is unknown, both passwords are kept and
-tried until the next rotation or "database add --replace". A management account that another database also uses is not
-rotated.
+tried until the next rotation or "database update --password-file". A management account that another database also
+uses is not rotated.
 
 Earlier backups hold the earlier password. After restoring one, set a password in the database and give it to
-"database add --replace".`,
+"database update --password-file".`,
 		Example: "  countersign database rotate shop", ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {

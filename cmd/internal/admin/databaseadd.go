@@ -155,9 +155,13 @@ existing logins keep their expiry and limits. --ttl and --max-ttl apply to their
 --address, --ca-file, --no-tls, --connections or --act-as-group, they are replaced within --ttl instead of being
 extended.
 
+If the management account's password was changed in the database, give only --password-file.
+
 A change of --address, --ca-file or --no-tls needs --password-file, because the stored password is used only with the
 server that it was given for. If it has been rotated, set a new one in the database first.`,
-		Example: "  countersign database update shop --ttl 2h", ValidArgsFunction: a.completeDatabases,
+		Example: `  countersign database update shop --ttl 2h
+  countersign database update shop --password-file password`,
+		ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			for _, pair := range [][2]string{
 				{"address", "address"}, {"database", "database"}, {"group", "group"}, {"ca-file", "ca"},
@@ -168,6 +172,10 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				if cmd.Flags().Changed(pair[0]) {
 					req.Update = append(req.Update, pair[1])
 				}
+			}
+			// Members up to 0.8.0 reject this field, but accept a password together with any other.
+			if len(req.Update) == 0 && passwordFile != "" {
+				req.Update = []string{"password"}
 			}
 			if len(req.Update) == 0 {
 				return fmt.Errorf("%w: nothing to update. Give a setting to change, such as --ttl 2h",

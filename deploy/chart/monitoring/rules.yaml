@@ -119,6 +119,16 @@ groups:
           command: countersign check -o wide
           runbook: docs/RUNBOOKS.md#countersigndependencyfails
 
+      # The member has waited already, and with the default --ttl a replacement may have only five minutes left.
+      - alert: CountersignDatabaseLoginsFail
+        expr: max by (job) (countersign_database_logins_failing) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Workloads cannot get or renew their database logins, and lose the database when those expire.
+          command: countersign check
+          runbook: docs/RUNBOOKS.md#countersigndatabaseloginsfail
+
       # A version that lives less than a week raises no alert, because a job may replace it shortly before it expires.
       - alert: CountersignSecretExpires
         expr: max by (job) (countersign_secrets_expiring{lifetime="long"}) > 0

@@ -248,3 +248,14 @@ tests:
       - {eval_time: 32m, expr: *firing, exp_samples: []}
       - {eval_time: 40m, expr: *firing, exp_samples: [{labels: '{alertname="CountersignSecretExpires"}', value: 1}]}
       - {eval_time: 65m, expr: *firing, exp_samples: []}
+
+  - name: one member fails to renew database logins, first briefly and then for ten minutes
+    interval: 1m
+    input_series:
+      - *ready
+      - {series: 'countersign_database_logins_failing{job="m", instance="a"}', values: 0x9 1 0x18 1x9 0x20}
+      - {series: 'countersign_database_logins_failing{job="m", instance="b"}', values: 0x60}
+    promql_expr_test:
+      - {eval_time: 10m, expr: *firing, exp_samples: []}
+      - {eval_time: 31m, expr: *firing, exp_samples: [{labels: '{alertname="CountersignDatabaseLoginsFail"}', value: 1}]}
+      - {eval_time: 41m, expr: *firing, exp_samples: []}

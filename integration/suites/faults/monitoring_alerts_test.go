@@ -136,11 +136,12 @@ func TestAlertsInFaults(t *testing.T) {
 		noAgent, noProxy = "CountersignAgentIsDown", "CountersignProxyIsDown"
 		secretExpires    = "CountersignSecretExpires"
 		dependency       = "CountersignDependencyFails"
+		databaseLogins   = "CountersignDatabaseLoginsFail"
 		shorterLifetimes = "x509_ttl: 1m\n"
 	)
 	made := []string{
 		care, authority, fails, spare, leader, cannot, workload, proxy, diverged, noAgent, noProxy, secretExpires,
-		dependency,
+		dependency, databaseLogins,
 	}
 	_, rules := shippedRules(t)
 	for _, r := range rules {
@@ -206,6 +207,31 @@ func TestAlertsInFaults(t *testing.T) {
 		w.Must(w.has("sum(countersign_secrets_expiring) == 1"))
 		w.runbook(secretExpires, w.Members[0], "shop/key.*expires in")
 		w.MustAdmin("secret", "put", "shop/key", "--file", value, "--ttl", "720h")
+		w.firing()
+	})
+
+	t.Run("a transaction locks a database's roles", func(t *testing.T) {
+		t.Parallel()
+		w := newWatchedWorld(t, 1, "").watchAlerts()
+		d := &harness.DBWorld{World: w.World}
+		d.Db = harness.NewSQLServer(d, "postgresql")
+		d.Db.Empower()
+		w.MustAdmin(d.Db.Add("shop", "--ttl", "2m", "--max-ttl", "1h")...)
+		w.CreateEntry(append(harness.UIDSelectors(), "--id", harness.ShopID)...)
+		w.MustAdmin("secret", "policy", "set", "database/shop", "--id", harness.ShopID, "--can", "read")
+		program, err := w.Start("program", nil, os.Stderr, filepath.Join(harness.Bin, "countersign-agent"), "exec",
+			"--socket", w.Agent().Socket, "--secret", "database/shop#url=URL", "--on-change", "exit",
+			"--", "sleep", "900")
+		w.Must(err)
+		t.Cleanup(program.Kill)
+		d.Shows(true, "active", "database", "leases")
+		w.firing()
+
+		admin := d.Db.Session("root", "", "shop")
+		d.Db.Ask(admin, "BEGIN; LOCK pg_authid IN SHARE MODE")
+		w.firing(databaseLogins)
+		w.runbook(databaseLogins, w.Members[0], "keeps failing.*lock timeout")
+		d.Db.Ask(admin, "ROLLBACK")
 		w.firing()
 	})
 

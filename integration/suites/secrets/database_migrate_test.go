@@ -113,6 +113,12 @@ func testGroupSettings(b *harness.Broker, w *harness.DBWorld) {
 			t.Errorf("want a warning of %s, without values: %s", name, out)
 		}
 	}
+	db.Ask(root, "ALTER ROLE app SET log_statement = mod")
+	w.Finds(`setting "log_statement"`)
+	db.Ask(root, "GRANT SET ON PARAMETER log_statement TO broker")
+	if report := b.Sh("countersign check || true"); strings.Contains(report, "log_statement") {
+		t.Errorf("after the grant, check still names the setting: %s", report)
+	}
 	sees := func(query, want string) {
 		t.Helper()
 		if got := b.Sh(`%s -- sh -c 'psql -XAtq "$URL" -c "$0"' "%s"`, asJob, query); got != want+"\n" {

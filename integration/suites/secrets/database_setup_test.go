@@ -109,6 +109,12 @@ func comparesLoginsWithNewOnes(w *harness.DBWorld) {
 	try("ALTER ROLE app SET search_path = public, \"$user\"", false)
 	try("ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT SELECT ON TABLES TO PUBLIC", false)
 	try("GRANT pg_monitor TO $login", false)
+	for _, attribute := range []string{"CREATEDB", "CREATEROLE", "NOINHERIT"} {
+		try("ALTER ROLE $login "+attribute, false)
+	}
+	try("GRANT app TO $login WITH ADMIN OPTION", false)
+	try("CREATE TABLE own (); ALTER TABLE own OWNER TO app; GRANT ALL ON own TO $login", true)
+	try("GRANT ALL ON SCHEMA public TO $login", true)
 	try("GRANT pg_monitor TO app", true)
 	try("ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT INSERT ON TABLES TO PUBLIC", true)
 	try(`ALTER DEFAULT PRIVILEGES FOR ROLE $login GRANT UPDATE ON TABLES TO PUBLIC;

@@ -85,7 +85,7 @@ var Kinds = []Kind{
 			"cached values served after an error, and lost versions of Kubernetes " +
 			"encryption keys"},
 	{"databases", "countersign database list",
-		"databases in which no login can be created, " +
+		"databases in which logins cannot be created, extended or replaced, expiring management passwords, " +
 			"logins that cannot be dropped or have no lease, risky set-ups, large objects that logins cannot " +
 			"share, and databases that are waiting for `database resume`"},
 	{"acme", "countersign acme account list",

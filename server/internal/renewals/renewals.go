@@ -1,0 +1,230 @@
+// Package renewals records what became of the workloads' requests to create, extend and replace database logins. A
+// probe can only try what is known to go wrong, whereas the outcome of real requests covers every cause.
+//
+// Failures are kept in the memory of the member that saw them, because the cause may be that it cannot write. A success
+// at any member shows in the replicated leases, and ends the report here too.
+package renewals
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/finding"
+)
+
+const (
+	// grace is how long requests must keep failing before they are reported. A login that expires soon gets less.
+	grace = 30 * time.Second
+	// quietTime ends the report of a failure that nobody has repeated. It outlasts the restart delay of a pod.
+	quietTime = 10 * time.Minute
+)
+
+// State is the part of the replicated state that a Tracker reads.
+type State interface {
+	Database(name string) (*secret.Database, bool)
+	Lease(database, id string) (*secret.Lease, bool)
+	Leases(database string) []*secret.Lease
+}
+
+// Tracker is safe for concurrent use.
+type Tracker struct {
+	state State
+	now   func() time.Time
+
+	mu         sync.Mutex                    // guards what follows
+	failures   map[string]map[string]failure // by database and lease ID; requests without a lease share the empty ID
+	uncompared map[string]uncompared         // by database
+	prunedAt   time.Time
+}
+
+// failure is a series of failed requests.
+type failure struct {
+	first, last time.Time
+	expiresAt   time.Time // of the lease, if there is one
+	reason      string
+}
+
+// uncompared is the last extension in a database, if it was granted without a complete comparison.
+type uncompared struct {
+	lease  *secret.Lease
+	reason string
+}
+
+// New starts nothing.
+func New(state State, now func() time.Time) *Tracker {
+	return &Tracker{
+		state: state, now: now, failures: map[string]map[string]failure{}, uncompared: map[string]uncompared{},
+	}
+}
+
+// Record notes the outcome of a request. held is the workload's lease before the request, or nil.
+func (t *Tracker) Record(database string, held *secret.Lease, err error) {
+	if _, ok := t.state.Database(database); !ok { // the caller chooses the name
+		return
+	}
+	if held == nil {
+		held = &secret.Lease{}
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := t.now()
+	if now.Sub(t.prunedAt).Abs() >= time.Second { // a burst of requests must not read all leases each time
+		t.prune(now)
+	}
+	if err == nil {
+		delete(t.failures[database], held.ID)
+		return
+	}
+
+	if t.failures[database] == nil {
+		t.failures[database] = map[string]failure{}
+	}
+	f, ok := t.failures[database][held.ID]
+	if !ok {
+		f.first = now
+	}
+	f.last, f.expiresAt, f.reason = now, held.ExpiresAt, checkup.Reason(err)
+	t.failures[database][held.ID] = f
+}
+
+// RecordComparison notes why an extended lease's login could not be fully compared with a new one, or that it was.
+func (t *Tracker) RecordComparison(extended *secret.Lease, err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if err == nil {
+		delete(t.uncompared, extended.Database)
+	} else {
+		t.uncompared[extended.Database] = uncompared{extended, err.Error()}
+	}
+}
+
+// prune forgets what the leases show to be over.
+func (t *Tracker) prune(now time.Time) {
+	t.prunedAt = now
+	for database, failures := range t.failures {
+		t.pruneFailures(database, now)
+		if d, ok := t.state.Database(database); !ok || d.Deleting || len(failures) == 0 {
+			delete(t.failures, database)
+		}
+	}
+	maps.DeleteFunc(t.uncompared, func(database string, u uncompared) bool {
+		l, ok := t.state.Lease(database, u.lease.ID)
+		return !ok || l.Revision > u.lease.Revision
+	})
+}
+
+func (t *Tracker) pruneFailures(database string, now time.Time) {
+	var lastCreated time.Time
+	replaced := map[string]bool{}
+	for _, l := range t.state.Leases(database) {
+		if !l.Made {
+			continue
+		}
+		if l.Replaces != "" {
+			replaced[l.Replaces] = true
+		}
+		if l.CreatedAt.After(lastCreated) {
+			lastCreated = l.CreatedAt
+		}
+	}
+
+	maps.DeleteFunc(t.failures[database], func(id string, f failure) bool {
+		l, ok := t.state.Lease(database, id)
+		switch {
+		case replaced[id], ok && l.ExpiresAt.After(f.expiresAt):
+			return true
+		case now.Before(f.expiresAt):
+			return !ok || l.Ending != "" // it was revoked
+		}
+		// The workload has no login now. The report must not fall silent just when the harm is done.
+		return lastCreated.After(f.last) || now.Sub(f.last) > quietTime
+	})
+}
+
+// lasting sums up a database's recent failures, and reports whether they have gone on for too long. It judges them
+// together, because a single Vault client repeats its request only after many minutes.
+func (t *Tracker) lasting(database string, now time.Time) (sum failure, _ bool) {
+	for _, f := range t.failures[database] {
+		if now.Sub(f.last) > quietTime {
+			continue
+		}
+		sum.first, sum.expiresAt = earliest(sum.first, f.first), earliest(sum.expiresAt, f.expiresAt)
+		if f.last.After(sum.last) {
+			sum.last, sum.reason = f.last, f.reason
+		}
+	}
+
+	allowed := grace
+	if !sum.expiresAt.IsZero() {
+		allowed = min(grace, max(0, sum.expiresAt.Sub(sum.first)/4))
+	}
+	return sum, sum.last.Sub(sum.first) > allowed
+}
+
+// earliest ignores a zero time.
+func earliest(a, b time.Time) time.Time {
+	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
+		return b
+	}
+	return a
+}
+
+// CountFailing returns the number of databases in which requests keep failing.
+func (t *Tracker) CountFailing() (n int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := t.now()
+	t.prune(now)
+
+	for database := range t.failures {
+		if _, failing := t.lasting(database, now); failing {
+			n++
+		}
+	}
+	return n
+}
+
+// Examine warns of those databases, and of logins that were extended without a complete comparison.
+func (t *Tracker) Examine(ctx context.Context, x *checkup.Report) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := t.now()
+	t.prune(now)
+
+	subject := func(database string) any { return finding.Secret(secret.DatabasePrefix + database) }
+	for database := range finding.Each(ctx, x, slices.Sorted(maps.Keys(t.failures)), subject) {
+		if sum, failing := t.lasting(database, now); failing {
+			finding.Add(x, checkup.Warning, place.Database(database), sum.describe(now),
+				"fix the cause now, because a program loses the database when its login expires. Agents retry by "+
+					"themselves. The list of leases shows when each login expires")
+			x.Command("countersign database leases " + database)
+		}
+	}
+	for database := range finding.Each(ctx, x, slices.Sorted(maps.Keys(t.uncompared)), subject) {
+		finding.Add(x, checkup.Warning, place.Database(database),
+			"a login was extended, although "+t.uncompared[database].reason,
+			"fix the cause, so that changes to the group reach running programs. The next extension compares again")
+	}
+}
+
+func (f failure) describe(now time.Time) string {
+	if f.expiresAt.IsZero() {
+		return "creating logins keeps failing. The last error was: " + f.reason
+	}
+
+	harm := "A login has already expired"
+	if now.Before(f.expiresAt) {
+		harm = "The first login expires in " + prose.Duration(f.expiresAt.Sub(now))
+	}
+	return fmt.Sprintf("extending or replacing the logins of running workloads keeps failing. %s. The last error "+
+		"was: %s", harm, f.reason)
+}
