@@ -168,7 +168,7 @@ func (d *drill) installDatabase() {
 	db.writePrivate("/etc/web.key", d.safe["/etc/countersign/web.key"], "shop")
 	db.serve("database", "shop", "/packages/postgresql")
 	d.await("PostgreSQL has started", db.succeeds("pg_isready -h /tmp"))
-	help, _, _ := strings.Cut(ca.follow("previews/database-logins: database add --help"), "In MariaDB")
+	help, _, _ := strings.Cut(ca.follow("previews/mysql: database add --help"), "In MariaDB")
 	db.write("/tmp/roles.sql", strings.Join(regexp.MustCompile(`(?m)^  [A-Z]+ .*;`).FindAllString(help, -1), "\n"))
 	db.run(`psql -h /tmp -U shop postgres -v ON_ERROR_STOP=1 -f roles.sql ` +
 		`-c "ALTER ROLE countersign PASSWORD 'first'" -c 'CREATE DATABASE shop OWNER shop_app'`)

@@ -38,8 +38,7 @@ var clientScripts = map[string]string{
 
 // writeClients writes a script for each of the table's rows for this server, and returns the names of the files.
 func writeClients(b *harness.Broker, w *harness.DBWorld) (names []string) {
-	page, err := os.ReadFile("../docs/previews/database-logins.md")
-	w.Must(err)
+	page := guidePages(w)
 	rows := regexp.MustCompile(`(?mi)^\| [\w, ]*` + w.Db.Engine + `[\w, ]* \| (.+) \| (.+) \|$`)
 	env := fmt.Sprintf("export NODE_PATH=%s/node_modules PYTHONPATH=%[1]s/python:%s CLASSPATH='.:%[1]s/java/*'\n",
 		cluster.Tool("dbclients"), cluster.Tool("migrations"))
@@ -137,7 +136,7 @@ func TestDatabasePermanentMigrationAccount(t *testing.T) {
 		t.Run(engine, func(t *testing.T) {
 			w := newDBWorld(t, engine)
 			db, password := w.Db, dbcreds.NewPassword()
-			page, err := os.ReadFile("../docs/previews/database-logins.md")
+			page, err := os.ReadFile("../docs/previews/mysql.md")
 			w.Must(err)
 			db.Empower()
 			db.Root("CREATE ROLE shop_app")

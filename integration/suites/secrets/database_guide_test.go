@@ -31,15 +31,18 @@ type guide struct {
 	env   string
 }
 
-// guideBlock returns the guide's first fenced block with these words.
-func guideBlock(w *harness.DBWorld, words string) string {
-	var pages []byte
-	for _, name := range []string{"previews/database-logins.md", "previews/postgresql.md"} {
-		page, err := os.ReadFile(filepath.Join("../docs", name))
+func guidePages(w *harness.DBWorld) (pages []byte) {
+	for _, name := range []string{"database-logins", "postgresql", "postgresql-existing", "postgresql-pools", "mysql"} {
+		page, err := os.ReadFile(filepath.Join("../docs/previews", name+".md"))
 		w.Must(err)
 		pages = append(pages, page...)
 	}
-	for i, text := range strings.Split(string(pages), "```") {
+	return pages
+}
+
+// guideBlock returns the guide's first fenced block with these words.
+func guideBlock(w *harness.DBWorld, words string) string {
+	for i, text := range strings.Split(string(guidePages(w)), "```") {
 		if i%2 == 1 && strings.Contains(text, words) {
 			_, body, _ := strings.Cut(text, "\n")
 			return body
@@ -110,7 +113,7 @@ func testGuide(b *harness.Broker, w *harness.DBWorld) {
 	g.traffic()(func() {})
 }
 
-// Each login has its own pool in PgBouncer. Six full pools would be more than the server's 100 connections.
+// Each login has its own pool in PgBouncer. The guide has room for eight, however busy the earlier ones are.
 func TestDatabasePgBouncerLimitsAllPools(t *testing.T) {
 	harness.Slow(t, "pgbouncer")
 	b, w := newJobWorld(t, harness.PostgreSQL18)
@@ -118,25 +121,28 @@ func TestDatabasePgBouncerLimitsAllPools(t *testing.T) {
 	g.setUp()
 	address := g.startPgBouncer()
 
-	for range 6 {
+	for range 8 {
 		login, err := url.Parse(strings.TrimSpace(b.Sh("%s --on-change none -- printenv URL", asJob)))
 		w.Must(err)
 		login.Host = address
-		peak := make([]*pgconn.PgConn, 20)
-		for i := range peak {
+		clients := make([]*pgconn.PgConn, 12) // together just below PgBouncer's default max_client_conn
+		for i := range clients {
 			w.Eventually("PgBouncer accepts the login", func() (err error) {
-				peak[i], err = pgconn.Connect(w.Ctx, login.String())
+				clients[i], err = pgconn.Connect(w.Ctx, login.String()+"&connect_timeout=20")
 				return err
 			})
-			w.Must(peak[i].Exec(w.Ctx, "BEGIN").Close())
+			defer clients[i].Conn().Close()
 		}
-		for _, conn := range peak {
-			w.Must(conn.Exec(w.Ctx, "COMMIT").Close())
-			conn.Close(w.Ctx)
+
+		// Each client keeps a server connection or waits for one, so nothing reads the answers.
+		for _, client := range clients {
+			client.Exec(w.Ctx, "BEGIN")
 		}
+		awaitValue(w, "t", "SELECT count(*) >= 5 FROM pg_stat_activity WHERE state = 'idle in transaction' "+
+			"AND usename = '"+login.User.Username()+"'")
 	}
-	if w.Db.Root("SELECT count(*) < 60 FROM pg_stat_activity WHERE usename ~ '^cs_'") != "t" {
-		t.Error("the logins hold 60 connections or more, want about 50, which is the guide's limit")
+	if got := w.Db.Root("SELECT count(*) FROM pg_stat_activity WHERE usename ~ '^cs_'"); got != "40" {
+		t.Errorf("the logins hold %s connections, want eight pools of five", got)
 	}
 }
 
@@ -145,6 +151,7 @@ func (g *guide) setUp() (replica *harness.SQLServer) {
 	db := g.Db
 	db.Root("CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'p'; ALTER DATABASE shop OWNER TO admin")
 	db.Root("CREATE DATABASE fixed OWNER admin")
+	db.Root("REVOKE CONNECT ON DATABASE shop FROM PUBLIC")
 	roles := guideBlock(g.DBWorld, "CREATE ROLE shop_owner")
 	db.Ask(db.Session("admin", "p", "shop"), roles)
 	db.Ask(db.Session("admin", "p", "fixed"),

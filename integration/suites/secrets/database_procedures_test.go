@@ -178,6 +178,46 @@ func TestDatabaseProcedures(t *testing.T) {
 	})
 }
 
+func TestDatabaseOfAnOldAccount(t *testing.T) {
+	harness.Slow(t)
+	onBothVersions(t, func(b *harness.Broker, w *harness.DBWorld) {
+		db := w.Db
+		db.Root(`CREATE ROLE shop LOGIN PASSWORD 'p'; ALTER DATABASE shop OWNER TO shop;
+			REVOKE ALL ON DATABASE shop FROM PUBLIC`)
+		db.Root("CREATE DATABASE reports OWNER shop")
+		p, old := &procedures{w, b, db.Session("root", "", "shop")}, db.Session("shop", "p", "shop")
+		db.Ask(old, `CREATE TABLE orders (id serial); INSERT INTO orders DEFAULT VALUES; CREATE TABLE log ();
+			ALTER TABLE orders ENABLE ROW LEVEL SECURITY; REVOKE DELETE ON log FROM shop`)
+		statements := []string{"SELECT count(*) FROM orders", "ALTER TABLE orders ADD note text", "CREATE TABLE t ()"}
+		before := privilegesOf(w, old, statements...)
+
+		p.runBlock("CREATE ROLE shop_owner")
+		db.Root("ALTER ROLE countersign PASSWORD $$" + harness.BrokerPassword + "$$")
+		const problem = "cannot use any of the database's tables"
+		w.Refuses(problem, db.Add("shop", "--user", "countersign", "--group", "shop_app", "--strict")...)
+		addShop(w, "--user", "countersign", "--group", "shop_app")
+		w.Finds(problem)
+
+		move := func() {
+			p.runBlock("REASSIGN OWNED BY shop TO")
+			p.runBlock("REASSIGN OWNED BY shop_app")
+		}
+		move()
+		wantDifferences(w, "the move", before, privilegesOf(w, db.Session("shop", "p", "shop"), statements...))
+		wantDifferences(w, "a login", before, privilegesOf(w, p.session("shop"), statements...),
+			"-(CREATE|TRIGGER|REFERENCES|ALTER) ")
+		w.MustAdmin("check")
+		if got := db.Root(`SELECT string_agg(datdba::regrole::text, ' ' ORDER BY datname) FROM pg_database
+			WHERE datname IN ('reports', 'shop')`); got != "shop root" {
+			w.T.Errorf("the databases reports and shop belong to %q, want the old account and the administrator", got)
+		}
+
+		db.Ask(old, "CREATE TABLE later ()")
+		move()
+		db.Ask(p.session("shop"), "TABLE later")
+	})
+}
+
 func TestDatabaseRestoreKeepsPrivileges(t *testing.T) {
 	harness.Slow(t)
 	onBothVersions(t, func(b *harness.Broker, w *harness.DBWorld) {

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// TestDatabasePoolOnAReplica follows "Use a read replica" in docs/previews/postgresql.md with SQLAlchemy. The script
-// fails if the pool that follows the advice loses a query.
+// TestDatabasePoolOnAReplica follows "Use a read replica" in docs/previews/postgresql-pools.md with SQLAlchemy.
+// The script fails if the pool that follows the advice loses a query.
 func TestDatabasePoolOnAReplica(t *testing.T) {
 	harness.Slow(t)
 	t.Parallel()

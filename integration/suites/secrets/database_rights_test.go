@@ -107,7 +107,7 @@ func testRightsEnd(w *harness.DBWorld) {
 	db.Ask(root, "RESET ROLE")
 	db.Ask(root, "COMMIT PREPARED 'order'")
 	if denied(w, reading, "TABLE public.cards"); before16 {
-		db.Ask(switched, "TABLE public.cards") // the limit that docs/previews/postgresql.md states
+		db.Ask(switched, "TABLE public.cards") // the limit that docs/reference/database-logins.md states
 	} else {
 		denied(w, switched, "TABLE public.cards")
 	}

@@ -9,7 +9,7 @@ import org.springframework.vault.core.lease.event.SecretLeaseCreatedEvent;
 
 /** Queries through a pool whose login comes from Spring Cloud Vault. Arguments: a JDBC URL, the seconds, the mode. */
 public class Pool {
-    /** The listener of docs/previews/database-logins.md. */
+    /** The listener of docs/reference/database-logins.md. */
     static void listen(SecretLeaseContainer leases, HikariDataSource pool) {
         leases.addLeaseListener(event -> {
             if (event instanceof SecretLeaseCreatedEvent e && e.getSource().getPath().equals("database/creds/shop")) {
