@@ -12,6 +12,7 @@ import (
 // TestUpgradeWithoutHelm applies the guide's manifests over an installation. No pod runs, so it shows only that the API
 // server accepts the change, and that the members would get the new image and hold the feature level.
 func TestUpgradeWithoutHelm(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
 	harness.TypesManual(t)
 	m := harness.NewKubeAPI(t, "--allow-privileged=true").Terminal()
