@@ -56,7 +56,7 @@ func (f firstStart) examine(ctx context.Context, x *checkup.Report) {
 			"backup.restore names the backup "+name+", but it was not restored, because this member had already "+
 				"created a new cluster",
 			"remove the setting to keep this cluster. To replace it with the backup, follow "+
-				"docs/operate/backup.md#restore-on-kubernetes")
+				"docs/operate/backup-kubernetes.md#restore-on-kubernetes")
 	}
 	if signs := f.jwtAlgorithm(); signs != "" && signs != c.CA.JWTAlgorithm {
 		addFinding(x, checkup.Notice, where,

@@ -271,8 +271,8 @@ func (f *former) joinByPod(ctx context.Context, d *datadir.Dir, roots []*x509.Ce
 	if !reached {
 		err = errors.Join(err, fmt.Errorf("%w: ConfigMap %s shows that a cluster exists, but none of its members "+
 			"answers. They may still be starting. If their volumes are gone, restore a backup "+
-			"(docs/operate/backup.md). If the volumes are gone and you want %s-0 to create a new CA, delete the "+
-			"ConfigMap that is left over: `kubectl -n %s delete configmap %s`",
+			"(docs/operate/backup-kubernetes.md). If the volumes are gone and you want %s-0 to create a new CA, "+
+			"delete the ConfigMap that is left over: `kubectl -n %s delete configmap %s`",
 			identity.ErrUnavailable, f.home.ConfigMapName(), f.c.Kubernetes.StatefulSet,
 			f.c.Kubernetes.Namespace, kube.BundleConfigMap))
 	}

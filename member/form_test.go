@@ -215,7 +215,7 @@ func TestFormWaits(t *testing.T) {
 		},
 		"a ConfigMap left over": {
 			"countersign-0", &fakeFormHome{published: ours}, []string{"127.0.0.1:1"},
-			[]string{"left over", "kubectl -n ns delete configmap countersign-bundle", "docs/operate/backup.md"},
+			[]string{"left over", "kubectl -n ns delete configmap countersign-bundle", "backup-kubernetes.md"},
 		},
 		"a ConfigMap of another cluster": {
 			"countersign-1", &fakeFormHome{published: ours}, []string{denies.address},

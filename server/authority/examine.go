@@ -100,7 +100,7 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 				severity = checkup.Error
 			}
 			x.Add(severity, "trust bundle", "the root "+what+". No SVID under this root is valid after that time",
-				"switch the upstream CA to a newer root (docs/operate/upstream-ca.md)")
+				"switch the upstream CA to a newer root (docs/operate/upstream-changes.md)")
 		case ended:
 			x.Add(checkup.Warning, "trust bundle",
 				"the root "+what+". Some programs reject a bundle that contains an expired root",
@@ -196,7 +196,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 					"this authority's private key is not encrypted in a format that this version knows, so the key "+
 						"may have been exposed",
 					"treat the authority as compromised, and replace it "+
-						"(docs/fix/stolen-key.md#replace-a-compromised-authority)")
+						"(docs/fix/stolen-authority.md)")
 			}
 		}
 	}

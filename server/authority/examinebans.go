@@ -14,7 +14,7 @@ import (
 
 // This file tells operators whom a ban shuts out, and when a theft has led to no ban.
 
-const allowRootGuide = "docs/operate/upstream-ca.md#return-to-an-earlier-root"
+const allowRootGuide = "docs/operate/upstream-changes.md#return-to-an-earlier-root"
 
 // stillTrusted reports the stolen authorities whose root's key stays in the chain of next, which may be nil.
 func (s *Service) stillTrusted(next *identity.Authority) (all []holders.Status) {

@@ -103,7 +103,8 @@ func (s *Service) acceptedRoots(roots [][]byte) (accepted [][]byte, err error) {
 	for _, root := range roots {
 		if pin := pinOf(root); slices.Contains(rejected, pin) {
 			err = fmt.Errorf("this member's ca.upstream has a root that the cluster left after a compromise (CA pin "+
-				"%s). The cluster rejects that root, so remove it from the upstream (docs/operate/upstream-ca.md)", pin)
+				"%s). The cluster rejects that root, so remove it from the upstream (docs/fix/stolen-authority.md)",
+				pin)
 		} else {
 			accepted = append(accepted, root)
 		}

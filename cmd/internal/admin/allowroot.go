@@ -17,14 +17,14 @@ func allowRootCommand(a *admin) *cobra.Command {
 which countersign check shows while the upstream has that root.
 
 Do this only if neither the root nor an unexpired authority under it was stolen. Proxies may keep rejecting the root, so
-follow "Return to an earlier root" in docs/operate/upstream-ca.md.`,
+follow "Return to an earlier root" in docs/operate/upstream-changes.md.`,
 		Example: "  countersign bundle allow-root " +
 			"sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08",
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Pin = args[0]
 			const warning = `proxies may still reject this root. Before it signs, follow "Return to an earlier ` +
-				`root" in docs/operate/upstream-ca.md`
+				`root" in docs/operate/upstream-changes.md`
 			if err := warnFirst(cmd, warning); err != nil {
 				return err
 			}

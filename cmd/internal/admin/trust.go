@@ -358,7 +358,7 @@ If the active authority is compromised, use --now. It starts an emergency rotati
 --now also taints and revokes all earlier authorities of that kind that are still trusted. With the ID of an earlier
 authority, it does only that, and the active authority keeps signing.
 
-docs/fix/stolen-key.md#replace-a-compromised-authority says what to do afterwards.`,
+docs/fix/stolen-authority.md says what to do afterwards.`,
 		Example: strings.ReplaceAll(`  countersign GROUP taint --kind x509
   countersign GROUP taint --now --watch
   countersign GROUP taint --now --kind jwt --use-deadline 10m`, "GROUP", group),

@@ -46,7 +46,7 @@ func (r *Replacement) keepsRoot() bool {
 
 // LeaveCrossSigner is the remedy for a stolen authority whose root's key is an intermediate of the current chain.
 const LeaveCrossSigner = "move to a root that has not cross-signed the old root " +
-	"(docs/operate/upstream-ca.md#replace-a-stolen-root)"
+	"(docs/fix/stolen-authority.md#replace-a-stolen-root)"
 
 // rootRemedy says how to take the root of a stolen authority out of the bundle.
 func (r *Replacement) rootRemedy() string {
@@ -55,7 +55,7 @@ func (r *Replacement) rootRemedy() string {
 		return LeaveCrossSigner
 	case !r.RootWithdrawn || r.RootKeeper == nil:
 		return "replace the upstream's root, and remove the old one from the upstream's roots " +
-			"(docs/operate/upstream-ca.md)"
+			"(docs/fix/stolen-authority.md)"
 	case r.RootKeeper.State == identity.AuthorityActive:
 		return "switch to the upstream's new root: `countersign authority taint --now`"
 	}

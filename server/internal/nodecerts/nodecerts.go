@@ -120,7 +120,7 @@ func (c *Checker) accept(x *checkup.Report, a *identity.Agent, valid validChain)
 		warn(x, a, fmt.Sprintf("now has a certificate with the common name %q. After a reboot, the entries and bans "+
 			"for that name apply to it instead", harmless(valid.commonName)),
 			"give the machine a certificate with its old name, or update its entries and let the agent attest again "+
-				"(docs/identities/machines.md)")
+				"(docs/identities/machine-certificates.md)")
 	}
 }
 

@@ -39,7 +39,7 @@ func examineAgent(r *Report, c *config.Server) {
 	if severity, why := agentReach(agent.Uid, data.Uid, string(status)); why != "" {
 		r.Add(severity, "agent-here", socket, "the agent on this machine "+why+", so an attacker who controls "+
 			"the agent can read the CA's keys",
-			"restrict the agent's privileges (docs/install/linux.md, \"The agent's rights\"), or run the member on a "+
+			"restrict the agent's privileges (docs/reference/linux-services.md), or run the member on a "+
 				"separate machine")
 	}
 }

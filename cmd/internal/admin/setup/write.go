@@ -171,7 +171,7 @@ func (a *Answers) reportKept(out io.Writer, newToken bool) {
 	case a.ReplaceToken:
 		fmt.Fprint(out, "\nA running agent that was evicted or banned now joins again. Any other keeps its ID and "+
 			"labels while it runs.\nEvict it on a member before the token expires: "+
-			"docs/identities/machines.md#change-a-machines-labels\n")
+			"docs/operate/agents.md#join-an-agent-again\n")
 	case a.TokenFile != "" && a.Role == RoleAgent: // "token create" has just advised an eviction
 		fmt.Fprintln(out, "This machine has already joined, so the token was not used. Do not evict its agent.\n"+
 			"To relabel or rejoin the machine, use --replace-token instead of --ensure")
