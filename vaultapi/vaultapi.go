@@ -212,6 +212,10 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 	if status == http.StatusTooManyRequests {
 		w.Header().Set("Retry-After", "1")
 	}
+	// A client that pools connections would otherwise never reach another member behind the same name.
+	if status == http.StatusServiceUnavailable {
+		w.Header().Set("Connection", "close")
+	}
 	// A client can show a renewed SVID only on a new connection.
 	if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 && (errors.Is(err, identity.ErrUnauthenticated) ||
 		r.TLS.PeerCertificates[0].NotAfter.Sub(h.cfg.Now()) < reconnectBefore) {

@@ -269,6 +269,20 @@ func TestUnreadyMember(t *testing.T) {
 	w.expect(503, "another member", `PUT auth/jwt/login {"jwt":"`+w.goodJWT()+`"}`)
 }
 
+func TestUnavailableMemberEndsTheConnection(t *testing.T) {
+	w := newWorld(t)
+	for unready, want := range map[error]string{nil: "", identity.ErrUnavailable: "close"} {
+		r, rec := httptest.NewRequest("GET", "/v1/secret/data/shop/db", nil), httptest.NewRecorder()
+		r.Header.Set("X-Vault-Token", w.goodJWT())
+		w.unready = unready
+
+		w.ServeHTTP(rec, r)
+		if got := rec.Header().Get("Connection"); got != want {
+			t.Errorf("with status %d, the header Connection is %q, want %q", rec.Code, got, want)
+		}
+	}
+}
+
 func TestStrangersAreLimited(t *testing.T) {
 	w := newWorld(t)
 	known, pod := w.goodJWT(), w.login("kubernetes", w.pod)
