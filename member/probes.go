@@ -159,9 +159,9 @@ func (m *member) countFailingDependencies() (n int) {
 
 func isKeyFile(uri string) bool { return strings.HasPrefix(uri, "file:") }
 
-func isCloudKey(uri string) bool {
+func isCloudSigner(uri string) bool {
 	scheme, _, _ := strings.Cut(uri, ":")
-	return slices.Contains([]string{"awskms", "gcpkms", "cloudkms", "azurekeyvault", "azurekms"}, scheme)
+	return slices.Contains([]string{"awskms", "cloudkms", "azurekms"}, scheme)
 }
 
 // pinFile returns the file with the PIN of a key in an HSM, and nothing for any other key.

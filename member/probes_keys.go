@@ -9,7 +9,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"sync"
@@ -24,20 +23,12 @@ import (
 )
 
 // probedKeys holds what the probes of keys reuse, because opening a key in a KMS creates a client and logs in. A
-// cloud's client reads its credentials only once, so the probes discard it after any failure.
+// cloud's client reads its credentials only once, so the probes discard a signer after any failure. A seal.KEK
+// replaces its client by itself.
 type probedKeys struct {
 	loggingIn sync.Mutex // held while a probe uses a PIN
-	seal      seal.KEK   // only trySealKey uses it, and only for a key in a cloud
 	backup    seal.KEK   // only tryBackupKey uses it
 	signers   sync.Map   // the last *kmskey.Key that was opened, by the URI that was asked for
-}
-
-// discardKEK closes a probe's client, if it has one, so that the next try opens another.
-func discardKEK(kek *seal.KEK) {
-	if client, ok := (*kek).(io.Closer); ok {
-		_ = client.Close() // closing cannot lose data
-	}
-	*kek = nil
 }
 
 // loginOf names the token and the PIN file of a key in an HSM. Several keys often share one token, which counts their
@@ -67,7 +58,7 @@ func (m *member) withPIN(uri string, try func() error) error {
 
 // trySealKey decrypts the keyring as the next start will.
 func (m *member) trySealKey(ctx context.Context) error {
-	err := m.withPIN(m.c.Seal.Key, func() error { return m.checkKeyring(ctx) })
+	err := m.withPIN(m.c.Seal.Key, func() error { return m.data.CheckKeyring(ctx) })
 	switch {
 	case errors.Is(err, vault.ErrLimited):
 		return probe.NotVerified.On(vault.ErrLimited)
@@ -75,25 +66,6 @@ func (m *member) trySealKey(ctx context.Context) error {
 		// The outer error has the advice for a member that cannot start. This one still has its data keys in memory.
 		return fmt.Errorf("%w. If an old version of the key was retired, run \"countersign seal rewrap\" on each "+
 			"affected member, and then save a new backup", cmp.Or(errors.Unwrap(err), err))
-	}
-	return err
-}
-
-func (m *member) checkKeyring(ctx context.Context) error {
-	if !isCloudKey(m.c.Seal.Key) {
-		return m.data.CheckKeyring(ctx)
-	}
-
-	if m.probed.seal == nil {
-		kek, err := seal.OpenKEK(ctx, m.c.Seal.Key, seal.Options{MustExist: true})
-		if err != nil {
-			return err
-		}
-		m.probed.seal = kek
-	}
-	_, _, err := seal.LoadKeyring(ctx, m.data.File("keyring"), m.probed.seal, m.td)
-	if err != nil {
-		discardKEK(&m.probed.seal)
 	}
 	return err
 }
@@ -116,9 +88,6 @@ func (m *member) tryBackupKey(ctx context.Context) error {
 		_, err := m.probed.backup.Wrap(ctx, make([]byte, 32), []byte("countersign/1|"+m.c.TrustDomain+"|trial"))
 		return err
 	})
-	if err != nil && isCloudKey(uri) {
-		discardKEK(&m.probed.backup)
-	}
 
 	missing := errors.Is(err, probe.NotVerified) && !errors.Is(err, vault.ErrLimited)
 	switch {
@@ -224,7 +193,7 @@ func (m *member) trySigner(ctx context.Context, uri string, public crypto.Public
 		}
 		return nil
 	})
-	if err != nil && isCloudKey(uri) {
+	if err != nil && isCloudSigner(uri) {
 		m.probed.signers.Delete(uri)
 	}
 	return key, err

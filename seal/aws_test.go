@@ -97,7 +97,8 @@ func (f *fakeAWS) kms(w http.ResponseWriter, r *http.Request) {
 	if f.onKMS != nil {
 		f.onKMS(r)
 	}
-	if f.refusal != "" {
+	// Only a request with a ciphertext can have an invalid one.
+	if f.refusal != "" && (f.refusal != "InvalidCiphertextException" || in.CiphertextBlob != nil) {
 		w.WriteHeader(f.status)
 		fmt.Fprintf(w, `{"__type": %q, "message": "said the stand-in"}`, f.refusal)
 		return
@@ -229,4 +230,29 @@ func TestAWSFailures(t *testing.T) {
 	if _, err := k.Unwrap(ctx, wrapped, nil); !errors.Is(err, context.Canceled) || errors.Is(err, ErrOpen) {
 		t.Errorf("while KMS hangs: %v", err)
 	}
+}
+
+// A member keeps seal.key open for as long as it runs, and "seal rewrap" must work after its access key was replaced.
+func TestAWSReadsNewCredentialsAfterAFailure(t *testing.T) {
+	f := newFakeAWS(t)
+	t.Setenv("AWS_ACCESS_KEY_ID", "OLD")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "s")
+	k, err := OpenKEK(t.Context(), "awskms:alias/x?region=eu-west-1", Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	f.set(func() { f.refusal, f.status = "UnrecognizedClientException", 400 })
+	if _, err := k.Wrap(t.Context(), []byte("keys"), nil); err == nil {
+		t.Fatal("a deleted access key still works")
+	}
+
+	t.Setenv("AWS_ACCESS_KEY_ID", "NEW")
+	f.set(func() { f.refusal = "" })
+	_, err = k.Wrap(t.Context(), []byte("keys"), nil)
+	f.set(func() {
+		if err != nil || !strings.HasPrefix(f.scope, "NEW/") {
+			t.Errorf("signed as %q: %v", f.scope, err)
+		}
+	})
 }

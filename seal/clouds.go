@@ -63,6 +63,9 @@ func openCloud(ctx context.Context, uri string, w cloudWrapper, denied, busy fun
 	case k.isAway(err):
 		return nil, fmt.Errorf("opening %s: %w: %w", uri, ErrAway, err)
 	case err != nil:
+		if denied(err) {
+			err = &classified{err, ErrDenied}
+		}
 		return nil, fmt.Errorf("cannot access the key %s (%w). Check the key's name and the member's permissions "+
 			"(see docs/operate/sealing.md)",
 			uri, err)

@@ -63,11 +63,11 @@ func OpenKEK(ctx context.Context, uri string, o Options) (KEK, error) {
 	case "transit":
 		k, err = openTransit(rest, o.Vault)
 	case "awskms":
-		k, err = openAWS(ctx, rest)
+		k, err = openReopening(ctx, rest, openAWS)
 	case "gcpkms":
-		k, err = openGCP(ctx, rest)
+		k, err = openReopening(ctx, rest, openGCP)
 	case "azurekeyvault":
-		k, err = openAzure(ctx, rest)
+		k, err = openReopening(ctx, rest, openAzure)
 	default:
 		return nil, fmt.Errorf("%w: unknown key type %q. Use file, pkcs11, transit, awskms, gcpkms or azurekeyvault",
 			ErrKEK, scheme)

@@ -13,9 +13,8 @@ import (
 var assertedInterfaces = map[string][]string{
 	"server/mtls/mtls.go":                {"c"}, // a connection
 	"member/internal/acmeport/revoke.go": {"leaf.PublicKey"},
-	"member/syslog.go":                   {"sink"},   // a failure panics
-	"member/sealkey/sealkey.go":          {"kek"},    // only some kinds of key hold a connection
-	"member/probes_keys.go":              {"(*kek)"}, // likewise
+	"member/syslog.go":                   {"sink"}, // a failure panics
+	"member/sealkey/sealkey.go":          {"kek"},  // only some kinds of key hold a connection
 }
 
 func inMember(pkg string) bool {
