@@ -12,8 +12,7 @@ import (
 	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
 )
 
-// signerOf asks a cloud's KMS for its signer of the key. The connection stays open for as long as the signer is used:
-// the clouds' clients hold no session.
+// signerOf asks a cloud's KMS for its signer of the key. km must stay open for as long as the signer is used.
 func signerOf(key string, km kmsapi.KeyManager, err error) (crypto.Signer, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", identity.ErrUnavailable, err)
