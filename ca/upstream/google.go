@@ -3,9 +3,13 @@
 package upstream
 
 import (
+	"cmp"
 	"context"
 	"crypto/x509"
+	"errors"
 	"fmt"
+	"os"
+	"sync/atomic"
 	"time"
 
 	casapi "github.com/smallstep/certificates/cas/apiv1"
@@ -14,6 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable/dryrun"
 	_ "countersign.io/countersign/internal/keys/cloudguard" // keeps tests away from the real clouds
+	"countersign.io/countersign/internal/task/probe"
 )
 
 // GoogleConfig names an authority of Google's Certificate Authority Service.
@@ -26,8 +31,14 @@ type GoogleConfig struct {
 
 // Google is an authority of Google's Certificate Authority Service.
 type Google struct {
-	cfg GoogleConfig
-	cas *cloudcas.CloudCAS
+	cfg     GoogleConfig
+	connect func(context.Context, casapi.Options) (*cloudcas.CloudCAS, error)
+	client  atomic.Pointer[googleClient]
+}
+
+type googleClient struct {
+	*cloudcas.CloudCAS
+	credentials string // the version of the file that it has read
 }
 
 // NewGoogle creates the client. It sends no request.
@@ -35,12 +46,28 @@ func NewGoogle(ctx context.Context, cfg GoogleConfig) (*Google, error) {
 	if dryrun.Active(ctx) { // the library may ask the machine's metadata service for credentials
 		return nil, dryrun.ErrStopped
 	}
-	cas, err := cloudcas.New(ctx, casapi.Options{CertificateAuthority: cfg.Authority, CredentialsFile: cfg.Credentials})
-	if err != nil {
-		return nil, fmt.Errorf("%w: creating the client for Google's Certificate Authority Service: %v",
-			identity.ErrInvalid, err)
+	g := &Google{cfg: cfg, connect: cloudcas.New}
+	if err := g.open(ctx); err != nil {
+		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
-	return &Google{cfg: cfg, cas: cas}, nil
+	return g, nil
+}
+
+// open creates a client, unless the present one has read the same credentials. The library cannot close a client, so a
+// new one after every failure would leak connections. A client refreshes the machine's own credentials by itself.
+func (g *Google) open(ctx context.Context) error {
+	credentials := probe.FileVersions(cmp.Or(g.cfg.Credentials, os.Getenv("GOOGLE_APPLICATION_CREDENTIALS")))
+	if c := g.client.Load(); c != nil && c.credentials == credentials {
+		return nil
+	}
+
+	options := casapi.Options{CertificateAuthority: g.cfg.Authority, CredentialsFile: g.cfg.Credentials}
+	cas, err := g.connect(ctx, options)
+	if err != nil {
+		return fmt.Errorf("creating the client for Google's Certificate Authority Service: %w", err)
+	}
+	g.client.Store(&googleClient{cas, credentials})
+	return nil
 }
 
 // String names the authority.
@@ -61,7 +88,8 @@ func (g *Google) Sign(ctx context.Context, req *x509.CertificateRequest,
 	}
 	done := make(chan answer, 1)
 	go func() { // the client takes no context; it has deadlines of its own
-		resp, err := g.cas.CreateCertificate(&casapi.CreateCertificateRequest{Template: tmpl, CSR: req, Lifetime: ttl})
+		cas := g.client.Load()
+		resp, err := cas.CreateCertificate(&casapi.CreateCertificateRequest{Template: tmpl, CSR: req, Lifetime: ttl})
 		if err != nil {
 			done <- answer{err: fmt.Errorf("%w: %v. Check the service account's permissions and the CA pool's "+
 				"issuance policy (docs/operate/upstream-ca.md)", identity.ErrUnavailable, err)}
@@ -85,9 +113,10 @@ func (g *Google) Sign(ctx context.Context, req *x509.CertificateRequest,
 	}
 }
 
-func (g *Google) roots(context.Context) ([][]byte, error) {
-	resp, err := g.cas.GetCertificateAuthority(&casapi.GetCertificateAuthorityRequest{Name: g.cfg.Authority})
+func (g *Google) roots(ctx context.Context) ([][]byte, error) {
+	resp, err := g.client.Load().GetCertificateAuthority(&casapi.GetCertificateAuthorityRequest{Name: g.cfg.Authority})
 	if err != nil {
+		err = errors.Join(err, g.open(context.WithoutCancel(ctx))) // the client outlives this call
 		return nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
 	}
 	return [][]byte{resp.RootCertificate.Raw}, nil
