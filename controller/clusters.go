@@ -136,9 +136,9 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 			errConflict, k.Name, who)
 	}
 	// Only an operator may let two clusters share identities (countersign kube add --default-id). A resource may not.
-	if shape := pathOf("spiffe://x" + s.DefaultID); s.DefaultID != "" {
+	if shape := pathOf("spiffe://x" + inCluster(s.DefaultID, k.Name)); s.DefaultID != "" {
 		i := slices.IndexFunc(others, func(o *adminv1.KubeCluster) bool {
-			other := pathOf("spiffe://x" + o.DefaultId)
+			other := pathOf("spiffe://x" + inCluster(o.DefaultId, o.Name))
 			return o.DefaultId != "" && (below(shape, other) || below(other, shape))
 		})
 		if i >= 0 {

@@ -219,7 +219,7 @@ func (r *identities) entriesOf(ctx context.Context, w *v1alpha1.WorkloadIdentity
 			identity.ErrPrecondition, r.cfg.Cluster, nameLabel)
 	}
 	pinned := pinnedTo(all)
-	if err := checkShape(w.Spec.SPIFFEIDTemplate, pinned, kube.own, kube.others); err != nil {
+	if err := checkShape(w.Spec.SPIFFEIDTemplate, r.cfg.Cluster, pinned, kube.own, kube.others); err != nil {
 		return nil, nil, err
 	}
 	names, left, err := r.names(ctx, w.Spec.DNSNames, pinned)
@@ -280,12 +280,14 @@ func shapesOf(cluster string, all []*adminv1.KubeCluster) (shapes, error) {
 		if k.Name == cluster {
 			known, out.usual, out.sees = true, k.DefaultId, k.Kubeconfig != ""
 		}
+	}
+	for _, k := range all {
 		switch {
 		case k.DefaultId == "":
 		case k.Name == cluster:
 			out.own = append(out.own, k.DefaultId)
-		default:
-			out.others = append(out.others, k.DefaultId)
+		case k.DefaultId != out.usual: // the rules for our own template cover a cluster that shares it
+			out.others = append(out.others, inCluster(k.DefaultId, k.Name))
 		}
 	}
 	if !known {
@@ -325,14 +327,15 @@ func (r *identities) cameLater(e *identity.Entry, w *v1alpha1.WorkloadIdentity) 
 // conflict refuses an ID that an older resource, or an entry that we do not manage, could also yield. An ID that names
 // its namespace and service account cannot belong to another workload, whichever entry grants it.
 func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error {
-	path := pathOf(w.Spec.SPIFFEIDTemplate)
+	template := inCluster(w.Spec.SPIFFEIDTemplate, r.cfg.Cluster)
+	path := pathOf(template)
 	harmless := slices.ContainsFunc(own, func(shape string) bool {
-		s := pathOf("spiffe://x" + shape)
+		s := pathOf("spiffe://x" + inCluster(shape, r.cfg.Cluster))
 		return ownOnly(s) && len(path) == len(s) && slices.Equal(path, s)
 	})
-	for _, e := range r.entries.overlapping(w.Spec.SPIFFEIDTemplate) {
+	for _, e := range r.entries.overlapping(template) {
 		powerful := e.Power() != "" || e.Downstream
-		if !overlap(pinnedTemplate(e, ""), w.Spec.SPIFFEIDTemplate) || !powerful && r.cameLater(e, w) {
+		if !overlap(pinnedTemplate(e, ""), template) || (!powerful && r.cameLater(e, w)) {
 			continue
 		}
 		// a resource's time has whole seconds
@@ -437,7 +440,7 @@ func (r *identities) names(ctx context.Context, all []string, pinned string) (go
 }
 
 func (r *identities) shortName(name, pinned string) (shortName, error) {
-	return checkDNS(strings.ReplaceAll(name, "{k8s:cluster}", r.cfg.Cluster), pinned)
+	return checkDNS(inCluster(name, r.cfg.Cluster), pinned)
 }
 
 // pinnedBy is the one namespace that a resource's selector allows; empty: it allows several, or is refused.

@@ -32,6 +32,11 @@ func pathOf(template string) []string {
 	return strings.Split(path, "/")
 }
 
+// inCluster returns what a template means for the pods of one cluster.
+func inCluster(template, cluster string) string {
+	return strings.ReplaceAll(template, clusterPart, cluster)
+}
+
 // mayEqual reports whether two segments could expand to the same text. If either has a placeholder it assumes so,
 // unless their literal prefixes or suffixes differ.
 func mayEqual(a, b string) bool {
@@ -88,8 +93,8 @@ func ownOnly(template []string) bool {
 
 // checkShape refuses a template that could yield the default ID of other pods. own holds the default ID templates of
 // this kube cluster, and others those of other clusters.
-func checkShape(template, pinned string, own, others []string) error {
-	path := pathOf(template)
+func checkShape(template, cluster, pinned string, own, others []string) error {
+	path := pathOf(inCluster(template, cluster))
 	for _, shape := range others {
 		if below(path, pathOf("spiffe://x"+shape)) && !slices.Contains(own, shape) {
 			return fmt.Errorf("%w: the SPIFFE ID could collide with the default ID of pods in another Kubernetes "+
@@ -103,7 +108,7 @@ func checkShape(template, pinned string, own, others []string) error {
 			continue
 		}
 		for i := range s {
-			if path[i] != s[i] && (s[i] != nsPart || pinned == "" || path[i] != pinned) {
+			if path[i] != inCluster(s[i], cluster) && (s[i] != nsPart || pinned == "" || path[i] != pinned) {
 				return fmt.Errorf("%w: the SPIFFE ID could collide with another service account's default ID (%s). "+
 					"Change %q to %q in the ID, or use a different path prefix",
 					identity.ErrInvalid, shape, path[i], s[i])

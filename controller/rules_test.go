@@ -59,7 +59,7 @@ func TestCheckShape(t *testing.T) {
 		{"/west/{k8s:ns}/web", "", "another Kubernetes cluster"},
 		{"/west/shop/web", "shop", "another Kubernetes cluster"},
 	} {
-		err := checkShape("spiffe://example.org"+tc.template, tc.pinned, own, others)
+		err := checkShape("spiffe://example.org"+tc.template, "east", tc.pinned, own, others)
 		if tc.says == "" && err != nil ||
 			tc.says != "" && (!errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), tc.says)) {
 			t.Errorf("%s pinned to %q: %v, want %q", tc.template, tc.pinned, err, tc.says)
