@@ -85,7 +85,7 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	if len(token) == 0 {
 		return nil
 	}
-	c, err := s.newToken(ctx, api, account)
+	c, _, err := s.newToken(ctx, api, account)
 	if err != nil {
 		return fmt.Errorf("%w: member %s cannot use the service account token: %s. If the address belongs to another "+
 			"cluster or an authenticating proxy, set --api-server to the API server's own address. With Rancher, "+
@@ -119,23 +119,24 @@ func addressHint(server string, err error) string {
 	return flags
 }
 
-// newToken returns a credential without keys.
-func (s *Service) newToken(ctx context.Context, api kube.Joined, account string) (identity.KubeCredential, error) {
+// newToken returns a credential without keys, and the ID of the key that signed its token.
+func (s *Service) newToken(ctx context.Context, api kube.Joined,
+	account string) (_ identity.KubeCredential, kid string, _ error) {
 	c := identity.KubeCredential{Account: account, IssuedAt: s.cfg.Now().UTC().Truncate(time.Second)}
 	in, err := readInstallation(ctx, api, account)
 	if err != nil {
-		return c, err
+		return c, "", err
 	}
 	token, expires, err := api.NewTokenFor(ctx, account, in.tokenLife)
 	if err != nil {
-		return c, err
+		return c, "", err
 	}
 	defer clear(token)
 	c.ExpiresAt = c.IssuedAt.Add(min(expires.Sub(c.IssuedAt), in.tokenLife))
 	if c.SealedToken, err = s.cfg.Seal(token, api.Cluster.TokenAD(s.cfg.TrustDomain)); err != nil {
-		return c, fmt.Errorf("encrypting the token: %w", err)
+		return c, "", fmt.Errorf("encrypting the token: %w", err)
 	}
-	return c, nil
+	return c, keyID(token), nil
 }
 
 // RunLeader keeps the credentials current for as long as this member leads. s may be nil.
@@ -181,8 +182,8 @@ func (s *Service) keepCurrent(ctx context.Context, name string) {
 	})
 }
 
-// refresh stores a new token if one is due, and the keys if they have changed. Either may fail alone. A token that is
-// not stored is lost without harm, because the old one stays valid.
+// refresh stores a new token if one is due or the signing key has changed, and the keys if they have changed. Either
+// may fail alone. A token that is not stored is lost without harm, because the old one stays valid.
 func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	token, err := s.cfg.Open(k.Credential.SealedToken, k.TokenAD(s.cfg.TrustDomain))
 	if err != nil {
@@ -193,9 +194,11 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	defer cancel()
 	api, next, changed := kube.Joined{Cluster: k, Token: token}, k.Credential, false
 	var fault error
-	if now := s.cfg.Now(); now.Sub(next.IssuedAt) >= renewAfter(&next) || now.Before(next.IssuedAt) {
+	now := s.cfg.Now()
+	due := now.Sub(next.IssuedAt) >= renewAfter(&next) || now.Before(next.IssuedAt)
+	if due {
 		var c identity.KubeCredential
-		if c, fault = s.newToken(actx, api, next.Account); fault == nil {
+		if c, _, fault = s.newToken(actx, api, next.Account); fault == nil {
 			c.JWKS = next.JWKS
 			next, changed = c, true
 		}
@@ -209,6 +212,11 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 		}
 	} else if err == nil && !bytes.Equal(keys, next.JWKS) {
 		next.JWKS, changed = keys, true
+	}
+	if !due && fault == nil {
+		var replaced bool
+		replaced, fault = s.followSigningKey(actx, api, &next)
+		changed = changed || replaced
 	}
 	if !changed {
 		return fault

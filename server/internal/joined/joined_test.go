@@ -45,8 +45,9 @@ type world struct {
 	life    time.Duration        // the most that the API server grants
 	objects map[string]string    // by the last part of their path; the others are forbidden
 	tokens  map[string]time.Time // with their expiry
-	kid     string
-	hiccup  bool // the next request is refused
+	kid     string               // the published keys, separated by spaces
+	signer  string               // the kid of new tokens; empty: they are no JWTs
+	hiccup  bool                 // the next request is refused
 }
 
 func newWorld(t *testing.T) *world {
@@ -94,10 +95,14 @@ func (w *world) ServeHTTP(out http.ResponseWriter, r *http.Request) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	token := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")
-	keys := func(kid string) {
-		fmt.Fprintf(out, `{"keys": [{"kty": "EC", "kid": %q, "crv": "P-256",
+	keys := func(kids string) {
+		var all []string
+		for kid := range strings.FieldsSeq(kids) {
+			all = append(all, fmt.Sprintf(`{"kty": "EC", "kid": %q, "crv": "P-256",
 			"x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4",
-			"y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}`, kid)
+			"y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}`, kid))
+		}
+		fmt.Fprintf(out, `{"keys": [%s]}`, strings.Join(all, ","))
 	}
 	switch issuer := "https://" + r.Host + "/issuer"; {
 	case token == "" && r.URL.Path == "/issuer/.well-known/openid-configuration":
@@ -112,6 +117,10 @@ func (w *world) ServeHTTP(out http.ResponseWriter, r *http.Request) {
 		keys(w.kid)
 	case r.URL.Path == "/api/v1/namespaces/ns/serviceaccounts/sa/token":
 		token = fmt.Sprint("a-token-of-the-members-", len(w.tokens))
+		if w.signer != "" {
+			encode := base64.RawURLEncoding.EncodeToString
+			token = encode([]byte(`{"alg":"ES256","kid":"`+w.signer+`"}`)) + ".e30." + encode([]byte(token))
+		}
 		var ask struct {
 			Spec struct{ ExpirationSeconds int }
 		}
