@@ -1,12 +1,17 @@
 package apply
 
 import (
+	"context"
+	"fmt"
+
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -27,7 +32,16 @@ func kubeClusters() *kind[identity.KubeCluster] {
 			k.Credential = identity.KubeCredential{}
 		},
 		writes: func(x *run) *write.Kind[identity.KubeCluster] {
-			return x.future.operator.KubeClusters(&adminv1.KubeCluster{Try: !x.options.Untried})
+			writes := x.future.operator.KubeClusters(&adminv1.KubeCluster{Try: !x.options.Untried})
+			plan := writes.Plan
+			writes.Plan = func(ctx context.Context, r *effects.Report,
+				old, next *identity.KubeCluster) (write.Write[identity.KubeCluster], error) {
+				if err := checkAccessKept(old, next); err != nil {
+					return nil, err
+				}
+				return plan(ctx, r, old, next)
+			}
+			return writes
 		},
 		normalize: func(x *run, r *identity.KubeCluster) (*identity.KubeCluster, error) {
 			if _, _, err := pubkeys.OfKube(r).Accept(); err != nil {
@@ -38,6 +52,36 @@ func kubeClusters() *kind[identity.KubeCluster] {
 		},
 		key: func(k *identity.KubeCluster) string { return k.Name },
 	}
+}
+
+// checkAccessKept refuses an update that discards the members' token for a joined cluster, or replaces a working
+// registration with a join that has none. No file has that token, so no later apply could repair the damage. Such a
+// file is usually an old export. Deleting a cluster stays possible, because that is how files end the trust in it.
+func checkAccessKept(old, next *identity.KubeCluster) error {
+	if old == nil || next == nil {
+		return nil
+	}
+
+	const outdated = `If the file is out of date, copy the cluster from the output of "countersign export"`
+	name := shellword.Quote(old.Name)
+	stored := *next
+	stored.CAPEM = pubkeys.OfKube(next).Replacing(pubkeys.OfKube(old)).CA
+
+	switch hasToken := len(old.Credential.SealedToken) > 0; {
+	case hasToken && !next.Joined():
+		return fmt.Errorf("%w: this change would undo \"countersign kube join %s\", and discard the members' token "+
+			"for that cluster. %s. To end the join, first run \"countersign kube add NAME\" with --replace",
+			identity.ErrPrecondition, name, outdated)
+	case hasToken && !old.SameAPIServer(&stored):
+		return fmt.Errorf("%w: the file has another address or CA for the API server of Kubernetes cluster %s, so "+
+			"the members would discard their token for it. %s. To change the address or CA, use \"countersign kube "+
+			"join %[2]s\" with --api-server or --ca-file", identity.ErrPrecondition, name, outdated)
+	case !old.Joined() && next.Joined():
+		return fmt.Errorf("%w: the file says that Kubernetes cluster %s is joined, but the members have no token for "+
+			"it, so its pods would lose their identities. %s. Otherwise, first run \"countersign kube join %[2]s\" "+
+			"with --replace", identity.ErrPrecondition, name, outdated)
+	}
+	return nil
 }
 
 func identityProviders() *kind[identity.Provider] {
