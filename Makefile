@@ -171,7 +171,7 @@ mesh: ## The mesh under nginx, PostgreSQL and NATS, also on three nodes and acro
 	SLOW=1 SUITE=mesh ./integration/run
 
 clusters: ## Joining a kube cluster: its guide on two clusters, a rotation of its keys and a lapse (root)
-	SLOW=1 SUITE='kube mesh' TEST='TestKubeJoin$$|TestJoinedCluster|TestGuideOnTwoClusters' ./integration/run
+	SLOW=1 SUITE='kube mesh' TEST='TestKubeJoin$$|TestJoinedCluster|TestGuideOnTwoClusters|TestLostMembersCluster' ./integration/run
 
 thirdparty: ## The tests with Helm and with gVisor, which takes five minutes to build (root)
 	SLOW=1 SUITE=kube TEST='Helm|Sandboxed' ./integration/run

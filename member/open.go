@@ -72,7 +72,10 @@ func (m *member) open(ctx context.Context) error {
 	if err := m.loadKnown(); err != nil {
 		return err
 	}
-	m.pods, err = kube.New(kube.Config{Log: m.log, Now: m.hooks.now, OpenToken: m.openKubeToken, Dial: m.dialKube})
+	m.pods, err = kube.New(kube.Config{
+		Log: m.log, Now: m.hooks.now, OpenToken: m.openKubeToken, Dial: m.dialKube,
+		HomeCluster: m.c.Kubernetes.Cluster, HomeKubeconfig: m.c.Kubernetes.Kubeconfig,
+	})
 	if err != nil {
 		return err
 	}

@@ -294,7 +294,7 @@ func (s *Server) makeServices() (err error) {
 		})
 	}
 	s.home, err = home.New(home.Config{
-		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home,
+		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home, KubeClusters: c.State.KubeClusters,
 		Operator: kubedrift.Guard{Operator: s.operator, State: c.State}, ReadBarrier: cluster.ReadBarrier,
 	})
 	if err != nil {

@@ -27,7 +27,7 @@ const (
 
 // clusterOf finds the one cluster that issued the token.
 func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
-	set, now := v.clusters.Load(), v.cfg.Now()
+	set, now := v.clusters.Load().candidatesFor(t), v.cfg.Now()
 	c, err := set.findByIssuer(ctx, t, now)
 	var r *reasonError
 	if errors.As(err, &r) && (r.why == badIssuer || r.why == badKey) {

@@ -70,6 +70,8 @@ type Config struct {
 	OpenToken func(*identity.KubeCluster) ([]byte, error)
 	// Dial opens the connections to the API server of a cluster that is registered with a kubeconfig; nil: TCP.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
+	// HomeCluster and HomeKubeconfig are the member's settings for the cluster that it runs in, if there is one.
+	HomeCluster, HomeKubeconfig string
 }
 
 // Verifier verifies service account tokens of the clusters it was given. It is safe for concurrent use.
@@ -95,6 +97,7 @@ type Verifier struct {
 type clusterSet struct {
 	all      []*cluster // sorted by name
 	byIssuer map[string][]*cluster
+	move     *move // usually nil
 }
 
 // cluster is one registered kube cluster. It is immutable. Its replacement inherits keys and api if their settings are
@@ -173,6 +176,7 @@ func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 		errs = append(errs, faultAmbiguous(set.byIssuer[issuer])...)
 	}
 	slices.SortFunc(set.all, func(a, b *cluster) int { return strings.Compare(a.Name, b.Name) })
+	set.move = v.findMove(set.all)
 	v.clusters.Store(set)
 	v.set.Notify()
 	v.changed.Notify()

@@ -30,6 +30,9 @@ func (v *Verifier) ProbeCluster(ctx context.Context, name string, ownToken []byt
 	if c.TokenReview {
 		_ = c.api.checkReviewAccess(ctx) // Status has its result
 	}
+	if c.followsMembers() && len(c.api.issuers()) == 0 {
+		_ = c.api.refreshIssuer(ctx) // findTwin needs it, and the member may have just started
+	}
 	err := cmp.Or(c.keys.probe(ctx), c.verifyOwnToken(ctx, ownToken), probe.Certain.On(c.outdatedKeys(v.cfg.Now())))
 	for _, status := range v.Status() {
 		switch {

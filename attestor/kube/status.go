@@ -27,8 +27,9 @@ type Status struct {
 	// Unverified says why no token of the cluster is accepted now. It is one of the three faults below, or a mismatch
 	// between the registration and the pods' tokens. nil: no problem is known.
 	Unverified error
-	// Fault says why no token of the cluster can be verified. JWKSFault is the error of the last fetch of its keys;
-	// known keys stay in use. APIFault is the error of the last request or watch at its API server.
+	// Fault says why no token of the cluster can be verified. JWKSFault is the error of the last fetch of its keys,
+	// or says that they are outdated or another cluster's; known keys stay in use. APIFault is the error of the last
+	// request or watch at its API server.
 	Fault, JWKSFault, APIFault error
 	Keys                       int    // how many are known
 	Watching                   bool   // its pods are being watched
@@ -39,14 +40,18 @@ type Status struct {
 // Status returns the state of each cluster, sorted by name.
 func (v *Verifier) Status() []Status {
 	var out []Status
-	now := v.cfg.Now()
-	for _, c := range v.clusters.Load().all {
+	set, now := v.clusters.Load(), v.cfg.Now()
+	for _, c := range set.all {
 		s := Status{Cluster: c.Name, Fault: c.fault}
 		if c.keys != nil {
 			s.Keys, s.JWKSFault = c.keys.status()
 		}
 		if err := c.outdatedKeys(now); err != nil {
 			s.JWKSFault = err
+		}
+		rejects, twin := v.findTwin(set, c)
+		if twin != nil {
+			s.JWKSFault = twin
 		}
 		var review error
 		if c.api != nil {
@@ -64,6 +69,8 @@ func (v *Verifier) Status() []Status {
 		switch {
 		case c.fault != nil:
 			s.Unverified = c.fault
+		case rejects:
+			s.Unverified = twin
 		case review != nil:
 			s.Unverified = review
 		case c.keys != nil && s.Keys == 0:

@@ -142,7 +142,7 @@ func (set *clusterSet) findByIssuer(ctx context.Context, t *token, now time.Time
 		return fits[0], nil
 	}
 	return nil, fmt.Errorf("verifying service account token: %w: Kubernetes clusters %q and %q both have the token's "+
-		"signing key. Register each cluster only once, or give each its own audience",
+		"signing key. Before you delete either registration, run: `countersign check`",
 		identity.ErrPrecondition, fits[0].Name, fits[1].Name)
 }
 

@@ -30,7 +30,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Home is optional.
+// Config is what a Service needs. Only Home and KubeClusters are optional.
 type Config struct {
 	peers.Self
 	State    State
@@ -39,6 +39,8 @@ type Config struct {
 	Home     Settings
 	// ReadBarrier is that of peers.Cluster.
 	ReadBarrier func(ctx context.Context) error
+	// KubeClusters lists the registrations. Without it, the members do not notice that their cluster has two names.
+	KubeClusters func() []identity.KubeCluster
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -139,6 +141,7 @@ func (h *Settings) validate() error {
 type leaderStatus struct {
 	problem atomic.Pointer[string] // nil: none
 	warn    sync.Once              // warns once if the registration differs from the settings
+	moved   atomic.Bool            // adopt has seen the registration of a former cluster
 }
 
 // troubles returns the problem for operators.
@@ -275,7 +278,7 @@ func (s *Service) checkSameCluster(own *identity.Bundle, found *kube.PublishedBu
 const NoDefaultID = "none"
 
 // Register registers the kube cluster as an operator would with countersign kube add. One that is registered stays as
-// it is, unless the settings turn its default ID off.
+// it is, unless the settings turn its default ID off, or it was joined before the members moved there.
 func (s *Service) Register(ctx context.Context) error {
 	h := &s.cfg.Home
 	if _, ok := s.cfg.State.KubeCluster(h.Cluster); !ok {
@@ -299,7 +302,13 @@ func (s *Service) Register(ctx context.Context) error {
 				}
 			}
 		})
+		if k.Joined() {
+			return s.adopt(ctx, k)
+		}
 		return s.endDefaultID(ctx, k)
+	}
+	if err := s.checkNotJoined(ctx); err != nil {
+		return err
 	}
 	audience := h.Audience
 	if audience == "" {

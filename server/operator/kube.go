@@ -53,6 +53,7 @@ func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity
 				r.Lose("but %s", rest)
 			}
 			p.present.warnOfUpstream(r, "these pods")
+			p.present.warnOfRemainingTwin(r, old)
 			return write.ByKey[cluster](p.present.deleteKubeCluster, old.Name), nil
 		},
 	}
@@ -89,7 +90,8 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 		keys = keys.Replacing(pubkeys.OfKube(old))
 		k.CAPEM, k.JWKS = keys.CA, keys.JWKS
 	}
-	if old == nil || !kube.OtherKeys(old, &k) || s.cfg.State.Level() < featurelevel.LastingKeys {
+	keepsAgents := old == nil || !kube.OtherKeys(old, &k) || (options.Try && replacesJoinInPlace(ctx, old, &k))
+	if keepsAgents || s.cfg.State.Level() < featurelevel.LastingKeys {
 		return func(ctx context.Context) (identity.KubeCluster, error) {
 			return s.cfg.State.PutKubeCluster(ctx, k, old != nil)
 		}, nil

@@ -1,12 +1,16 @@
 package operator
 
 import (
+	"context"
+	"errors"
 	"slices"
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/write"
 )
 
 // warnOfTwins warns if a Kubernetes cluster seems to be registered under another name too. A join and the members' own
@@ -47,4 +51,29 @@ func acceptSameTokens(a, b *identity.KubeCluster) bool {
 		return !kube.OtherKeys(a, b)
 	}
 	return a.Kubeconfig != "" && !a.Joined() && a.Kubeconfig == b.Kubeconfig
+}
+
+// warnOfRemainingTwin warns before the wrong one of two registrations is deleted. It does not refuse, because a hostile
+// cluster that publishes another's keys must not be able to keep itself registered.
+func (s *Service) warnOfRemainingTwin(r *effects.Report, deleted *identity.KubeCluster) {
+	for _, status := range s.cfg.Pods.Status() {
+		twin, ok := errors.AsType[*kubetwin.Error](status.JWKSFault)
+		if ok && status.Cluster == deleted.Name && twin.Survivor == deleted.Name {
+			r.Warn(warning.AccessRemains, "Kubernetes cluster %s has the same signing key, so the pods of %s can "+
+				"get the IDs of %[1]s. If the members were restored into %[2]s, follow %s instead",
+				twin.Other, deleted.Name, kubetwin.Guide)
+		}
+	}
+}
+
+// replacesJoinInPlace reports whether next reaches the joined cluster old by a kubeconfig, and lets its API server
+// review every token. The cluster's agents can then stay.
+func replacesJoinInPlace(ctx context.Context, old, next *identity.KubeCluster) bool {
+	if len(old.Credential.JWKS) == 0 || !next.TokenReview || write.Offline(ctx) {
+		return false
+	}
+
+	known := *old
+	known.JWKS = old.Credential.JWKS
+	return kube.CheckSame(ctx, next.Kubeconfig, known) == nil
 }

@@ -98,6 +98,7 @@ func ManualDuties() []Duty {
 		of("TestTutorialOnKubernetes", "docs/start/kubernetes-tutorial.md", "", ""),
 		of("TestGuideOnTwoClusters", "docs/previews/joined-clusters.md", "ca.example.org:8443 east.example.org:8443",
 			""),
+		of("TestLostMembersCluster", "docs/fix/lost-kubernetes-cluster.md", "", ""),
 		of("TestManualOnTwoClusters", "docs/access/mesh-recipes.md", "example.org east.example.org:8443",
 			"#Export and import the Service"),
 		of("TestMeshRecipes/machines", "docs/access/mesh-recipes.md",

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/integration/node"
+	"countersign.io/countersign/internal/testing/manual"
 )
 
 // eastAndWest starts two empty clusters. The terminal of east has a context for each. West reaches the node ports
@@ -47,19 +48,48 @@ mesh: {proxy: {resources: {requests: {cpu: 10m}}}, gateway: {replicas: 1, servic
 	return east, west
 }
 
-// TestGuideOnTwoClusters types docs/previews/joined-clusters.md as it stands.
-func TestGuideOnTwoClusters(t *testing.T) {
-	harness.Slow(t, "apt:python3")
-	harness.TypesManual(t)
-	east, west := eastAndWest(t, "example.org")
+// guideClusters is eastAndWest with the images, examples and volumes that the guides need for three members.
+func guideClusters(t *testing.T) (east, west *meshPlay) {
+	t.Helper()
+	east, west = eastAndWest(t, "example.org")
+	east.m.OK("sed -i 's/^members:.*/members: {replicas: 3, antiAffinity: preferred}/' bin/image/values.yaml")
+
 	images := shopImages(east)
 	east.must(images[0].AddLinked("/bin", "/bin/cat"))
 	examples, err := filepath.Abs("../examples")
 	east.must(errors.Join(err, os.Symlink(examples, filepath.Join(east.m.Dir, "examples")),
-		east.N.Build(east.Ctx, append(east.Installed.Images(), images...)...), east.N.Volumes(east.Ctx, 1),
-		west.N.Build(west.Ctx, images...)))
+		east.N.Build(east.Ctx, append(east.Installed.Images(), images...)...), east.N.Volumes(east.Ctx, 3),
+		west.N.Build(west.Ctx, images...), west.N.Volumes(west.Ctx, 3)))
+	return east, west
+}
 
-	here := strings.NewReplacer("ca.example.org:8443", node.Beyond+":"+farMembers)
+// typeOnClusters types a line of a guide into the terminal that has both contexts.
+func typeOnClusters(t *testing.T, east *meshPlay, l manual.Line) {
+	t.Helper()
+	typeIt := func() error {
+		out, faults, err := east.m.Run(strings.ReplaceAll(l.Text, "ca.example.org:8443", node.Beyond+":"+farMembers))
+		if err == nil && l.Transcript && !l.Shows(out) {
+			err = fmt.Errorf("the page shows other output:\n%s", l.Output)
+		}
+		if err != nil {
+			return fmt.Errorf("%w: %s", err, faults)
+		}
+		return nil
+	}
+
+	if l.Transcript { // pods may still be starting, and changes take effect a moment later
+		east.eventuallyWithin(5*time.Minute, l.Where(), typeIt)
+	} else if err := typeIt(); err != nil {
+		t.Fatalf("%s: %v", l.Where(), err)
+	}
+}
+
+// TestGuideOnTwoClusters types docs/previews/joined-clusters.md as it stands.
+func TestGuideOnTwoClusters(t *testing.T) {
+	harness.Slow(t, "apt:python3")
+	harness.TypesManual(t)
+	east, west := guideClusters(t)
+
 	const member = "kubectl -n countersign get pod countersign-0 -o jsonpath='{.metadata.uid} {..restartCount}'"
 	var before string
 	for _, l := range harness.DutyLines(t) {
@@ -71,21 +101,7 @@ func TestGuideOnTwoClusters(t *testing.T) {
 			east.m.OK("kubectl --context east annotate -n countersign service countersign-gateway " +
 				"countersign.io/gateway-address=" + node.Beyond + ":" + farGateway)
 		}
-		typeIt := func() error {
-			out, faults, err := east.m.Run(here.Replace(l.Text))
-			if err == nil && l.Transcript && !l.Shows(out) {
-				err = fmt.Errorf("the page shows other output:\n%s", l.Output)
-			}
-			if err != nil {
-				return fmt.Errorf("%w: %s", err, faults)
-			}
-			return nil
-		}
-		if l.Transcript { // the pods of east may still be starting, and rules reach a proxy a moment later
-			east.eventuallyWithin(5*time.Minute, l.Where(), typeIt)
-		} else if err := typeIt(); err != nil {
-			t.Fatalf("%s: %v", l.Where(), err)
-		}
+		typeOnClusters(t, east, l)
 		if joins && east.m.OK(member) != before {
 			t.Errorf("%s: the member has restarted", l.Where())
 		}

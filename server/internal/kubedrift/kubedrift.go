@@ -46,6 +46,9 @@ func (c Checker) Examine(_ context.Context, x *checkup.Report) {
 	all := c.State.KubeClusters()
 	own := identity.KubeCluster{Name: c.Settings.Cluster, Kubeconfig: c.Settings.Kubeconfig}
 	i := slices.IndexFunc(all, func(k identity.KubeCluster) bool { return k.Name == own.Name })
+	if i >= 0 && all[i].Joined() && otherName(all, &own) != "" {
+		return // The settings may be those of another cluster. The check kube-home says what to do.
+	}
 	if i >= 0 {
 		own = all[i]
 		c.examineFields(x, &own)
@@ -89,12 +92,14 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 	idDiffers := s.DefaultID != "" && s.DefaultID != home.NoDefaultID && s.DefaultID != k.DefaultID
 	if idDiffers && strings.HasPrefix(k.ManagedBy, resourceOwner) && !resourceAccepts(s.DefaultID) {
 		c.reportRejectedID(x, k)
+	} else if idDiffers && namesCluster(k.DefaultID, k.Name) && !namesCluster(s.DefaultID, k.Name) {
+		c.reportForeignID(x, k)
 	} else if idDiffers {
 		next.DefaultID = s.DefaultID
 		differences = append(differences, fmt.Sprintf("The ID of pods without an entry is %q, but %s is %q",
 			cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, s.DefaultID))
 		effects = append(effects, "The update changes the SPIFFE IDs of running pods, so first make their peers "+
-			"accept the new IDs")
+			"accept the new IDs. Do not update if the value is left over from another cluster")
 	}
 	if len(differences) > 0 {
 		how, command := remedy(k, &next)
@@ -136,6 +141,24 @@ func (c Checker) reportRejectedID(x *checkup.Report, k *identity.KubeCluster) {
 			"the registration does not accept that value", current, defaultIDSetting, c.Settings.DefaultID),
 		"to change the pods' IDs, choose a path that starts with a fixed name and contains {k8s:ns} and {k8s:sa}, "+
 			"such as /prod/{k8s:ns}/{k8s:sa}. To keep their IDs, set the value to the current ID"+how)
+	x.Command(command)
+}
+
+// namesCluster reports whether a default ID has a segment with the cluster's name, as that of a join does.
+func namesCluster(id, name string) bool {
+	segments := strings.Split(id, "/")
+	return slices.Contains(segments, name) || slices.Contains(segments, "{k8s:cluster}")
+}
+
+// reportForeignID advises changing the setting. Members that were restored into a joined cluster may still have the
+// value of the lost one, whose IDs the intentions and secret policies still name.
+func (c Checker) reportForeignID(x *checkup.Report, k *identity.KubeCluster) {
+	how, command := c.setValue("members.defaultID", k.DefaultID)
+	finding.Add(x, checkup.Warning, place.KubeCluster(k.Name),
+		fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q, which may belong to another cluster",
+			k.DefaultID, defaultIDSetting, c.Settings.DefaultID),
+		`if you mean to change the pods' IDs, use "countersign kube update NAME". To keep their IDs, set the value `+
+			"to the current ID"+how)
 	x.Command(command)
 }
 

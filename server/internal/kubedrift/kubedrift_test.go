@@ -15,6 +15,7 @@ import (
 type world struct {
 	chart      home.Settings
 	registered identity.KubeCluster
+	others     []identity.KubeCluster
 }
 
 type homeAPI struct{ home.API }
@@ -31,10 +32,13 @@ func newWorld() *world {
 			Name: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
 			DefaultID: "/{k8s:sa}", Issuer: "one", OtherIssuers: []string{"two"}, JWKSURL: "keys", TokenReview: true,
 		},
+		nil,
 	}
 }
 
-func (w *world) KubeClusters() []identity.KubeCluster { return []identity.KubeCluster{w.registered} }
+func (w *world) KubeClusters() []identity.KubeCluster {
+	return append([]identity.KubeCluster{w.registered}, w.others...)
+}
 
 func (w *world) Agents(string, int) ([]*identity.Agent, string) {
 	return []*identity.Agent{{Kind: "kube", KubeCluster: "main", KubeAccount: "a/used"}}, ""
@@ -119,6 +123,24 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 		"renamed": {
 			func(w *world) { w.chart.Cluster = "b" },
 			"warning helm upgrade countersign deploy/chart -n ca --reuse-values --set-string cluster=main",
+		},
+		"both names": {
+			func(w *world) {
+				w.others = []identity.KubeCluster{w.registered}
+				w.others[0].Name = "lost"
+			},
+			"warning",
+		},
+		"moving into a joined cluster": {
+			func(w *world) {
+				w.chart.Cluster = "west"
+				w.others = []identity.KubeCluster{{Name: "west", Kubeconfig: identity.KubeconfigJoined}}
+			},
+			"",
+		},
+		"the lost cluster's default ID": {
+			func(w *world) { w.registered.DefaultID = "/main/{k8s:sa}" },
+			strings.Replace(keepID, "/{", "/main/{", 1),
 		},
 		"renamed on hosts": {func(w *world) { w.chart.Cluster, w.chart.Forms = "b", false }, "warning"},
 		"another":          {func(w *world) { w.chart.Cluster, w.registered.Kubeconfig = "b", "/west" }, ""},

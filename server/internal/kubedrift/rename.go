@@ -32,14 +32,17 @@ func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
 	name := c.Settings.Cluster
 	effect := "Agents that use the new name are rejected"
 	how, command := c.setBack(old)
-	if both {
+	todo := "to keep the running agents, " + how
+	if both { // Either may be the stale one, and keeping that could give the pods the IDs of a lost cluster.
 		effect = "Both names are registered, and a token that fits two registrations is rejected"
-		how += fmt.Sprintf(`. After the members have restarted, delete %q with "countersign kube delete NAME"`, name)
+		todo = "keep the name under which this cluster's pods got their IDs. Once all members have that name as " +
+			`their value, delete the other one with "countersign kube delete NAME"`
+		command = ""
 	}
 	finding.Add(x, checkup.Warning, place.KubeCluster(old),
 		fmt.Sprintf("the members' Kubernetes cluster is registered as %q, but %s is %q. %s",
 			old, clusterSetting, name, effect),
-		"to keep the running agents, "+how)
+		todo)
 	x.Command(command)
 }
 

@@ -1,0 +1,110 @@
+package kube
+
+import (
+	"slices"
+
+	"countersign.io/countersign/internal/checks/kubetwin"
+	"countersign.io/countersign/internal/task/probe"
+)
+
+// This file deals with two registrations that lead to one cluster. Package kubetwin says how that comes about.
+
+// move is the state of members whose settings say that they run in a joined cluster, while the registration of their
+// former cluster still has their kubeconfig.
+type move struct {
+	home *cluster
+	rest *clusterSet // without the former cluster
+}
+
+// findMove returns nil unless the members have moved.
+func (v *Verifier) findMove(all []*cluster) *move {
+	m := &move{rest: &clusterSet{byIssuer: map[string][]*cluster{}}}
+	for _, c := range all {
+		if c.Name == v.cfg.HomeCluster && c.Joined() && c.fault == nil {
+			m.home = c
+		} else if v.usesHomeKubeconfig(c) {
+			continue
+		}
+
+		m.rest.all = append(m.rest.all, c)
+		for _, issuer := range c.Issuers() {
+			m.rest.byIssuer[issuer] = append(m.rest.byIssuer[issuer], c)
+		}
+	}
+
+	if m.home == nil || len(m.rest.all) == len(all) {
+		return nil
+	}
+	return m
+}
+
+func (v *Verifier) usesHomeKubeconfig(c *cluster) bool {
+	return c.Kubeconfig != "" && c.Kubeconfig == v.cfg.HomeKubeconfig
+}
+
+// candidatesFor returns the clusters to which a token may belong.
+//
+// After a move, the former cluster's registration verifies the new cluster's tokens. It would make each of them
+// ambiguous or, if the audiences differ, give the lost cluster's IDs to any pod that asks for its audience. The
+// settings and the signature must agree, so that neither a wrong setting nor a joined cluster that publishes foreign
+// keys can take a registration out of use.
+func (set *clusterSet) candidatesFor(t *token) *clusterSet {
+	if m := set.move; m != nil && m.home.keys.signed(t) {
+		return m.rest
+	}
+	return set
+}
+
+// findTwin returns a fault that wraps a *kubetwin.Error if c seems to be registered under another name too. rejects
+// says that c accepts no token for that reason.
+func (v *Verifier) findTwin(set *clusterSet, c *cluster) (rejects bool, fault error) {
+	for _, other := range set.all {
+		if other == c || !c.sharesKey(other) {
+			continue
+		}
+
+		twin := probe.Certain.On(&kubetwin.Error{Other: other.Name, Survivor: survivorOf(c, other)})
+		switch m := set.move; {
+		case m != nil && c == m.home && v.usesHomeKubeconfig(other):
+			fault = twin
+		case m != nil && other == m.home && v.usesHomeKubeconfig(c):
+			return true, twin
+		case c.Audience == other.Audience && c.hasAnyIssuer(other.Issuers()):
+			return true, twin
+		case c.leadsTo(other) || other.leadsTo(c):
+			fault = twin
+		}
+	}
+	return false, fault
+}
+
+func (c *cluster) sharesKey(other *cluster) bool {
+	a, b := c.signers(), other.signers()
+	return a != nil && b != nil && a.current().shares(b.current())
+}
+
+func (c *cluster) hasAnyIssuer(issuers []string) bool {
+	return slices.ContainsFunc(c.Issuers(), func(issuer string) bool { return slices.Contains(issuers, issuer) })
+}
+
+// followsMembers reports whether the registration leads to whichever API server the members' surroundings name.
+func (c *cluster) followsMembers() bool { return c.api != nil && !c.Joined() }
+
+// leadsTo reports whether c's kubeconfig leads to an API server with the issuer of a cluster that has no kubeconfig
+// file.
+func (c *cluster) leadsTo(other *cluster) bool {
+	// An operator may register a cluster a second time, with its own audience. A join refuses the members' cluster.
+	onPurpose := !other.Joined() && c.Audience != other.Audience
+	return c.followsMembers() && !other.followsMembers() && !onPurpose && other.hasAnyIssuer(c.api.issuers())
+}
+
+// survivorOf returns the name of the twin that still means what it did before a restore, or "".
+func survivorOf(a, b *cluster) string {
+	switch {
+	case a.followsMembers() == b.followsMembers():
+		return ""
+	case a.followsMembers():
+		return b.Name
+	}
+	return a.Name
+}

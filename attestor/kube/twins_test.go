@@ -1,0 +1,72 @@
+package kube
+
+import (
+	"errors"
+	"testing"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/kubetwin"
+	"countersign.io/countersign/internal/task/probe"
+)
+
+// The kubeconfig of main leads to the members' API server. The join edge has either its key or another.
+func TestMembersRestoredIntoAJoinedCluster(t *testing.T) {
+	const lost = "https://lost.test"
+	for name, tc := range map[string]struct {
+		setting          string
+		issuer, audience string // of main; the pod asks for that audience
+		moved            bool
+		want             string // the pod's cluster; empty: it is rejected
+		edgeRejects      bool
+	}{
+		"old name":                   {"main", testIssuer, testAudience, true, "", true},
+		"old name, another issuer":   {"main", lost, testAudience, true, "edge", false},
+		"old name, another audience": {"main", testIssuer, "other", true, "main", false},
+		"new name":                   {"edge", testIssuer, testAudience, true, "edge", false},
+		"new name, another audience": {"edge", testIssuer, "other", true, "", false},
+		"new name, both differ":      {"edge", lost, "other", true, "", false},
+		"no move":                    {"main", testIssuer, testAudience, false, "main", false},
+		"new name by mistake":        {"edge", testIssuer, testAudience, false, "main", false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, f := newClock(), newFakeAPI(t)
+			signer, kubeconfig := newIssuer(t, "here", c.now), f.kubeconfig(t)
+			f.addPod("web-0", testUID)
+			f.setReview(agree)
+			f.publishToMembers(jwksOf(t, signer))
+
+			edge := f.joined("", jwksOf(t, signer))
+			if !tc.moved {
+				edge.Credential.JWKS = jwksOf(t, newIssuer(t, "far", c.now))
+			}
+			r := newRig(t, c.now, func(cfg *Config) { cfg.HomeCluster, cfg.HomeKubeconfig = tc.setting, kubeconfig })
+			r.set(t, edge, identity.KubeCluster{
+				Name: "main", Issuer: tc.issuer, Audience: tc.audience, JWKSURL: ownKeys, Kubeconfig: kubeconfig,
+				TokenReview: true,
+			})
+			if err := r.ProbeCluster(t.Context(), "main", nil); errors.Is(err, probe.Certain) != tc.moved {
+				t.Errorf("the first probe says %v, want a warning at once: %t", err, tc.moved)
+			}
+
+			for _, s := range r.Status() {
+				twin, found := errors.AsType[*kubetwin.Error](s.JWKSFault)
+				if found != tc.moved || (found && twin.Survivor != "edge") {
+					t.Errorf("%s has the fault %v, want the advice to keep edge: %t", s.Cluster, s.JWKSFault, tc.moved)
+				}
+				if s.Cluster == "edge" && (s.Unverified != nil) != tc.edgeRejects {
+					t.Errorf("edge is unverified because of %v, want a reason: %t", s.Unverified, tc.edgeRejects)
+				}
+			}
+
+			got := ""
+			token := signer.token(t, func(claims map[string]any) { claims["aud"] = []string{tc.audience} })
+			claims, err := r.Verify(t.Context(), token)
+			if err == nil {
+				got = claims.Cluster
+			}
+			if got != tc.want {
+				t.Errorf("the pod belongs to %q (%v), want %q", got, err, tc.want)
+			}
+		})
+	}
+}

@@ -1,0 +1,170 @@
+package server
+
+import (
+	"encoding/pem"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path"
+	"path/filepath"
+	"reflect"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc/credentials/insecure"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/idptest"
+	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/servertest"
+)
+
+func joinedWest(keys []byte) identity.KubeCluster {
+	return identity.KubeCluster{
+		Name: "west", Issuer: "https://west.test", Audience: "of-west", DefaultID: "/west/{k8s:ns}/{k8s:sa}",
+		AgentAccounts: []string{"west/agent"}, Kubeconfig: identity.KubeconfigJoined, APIServer: "https://127.0.0.1:1",
+		Credential: identity.KubeCredential{JWKS: keys},
+	}
+}
+
+// westKubeconfig leads to an API server with the issuer of joinedWest, and with these keys.
+func westKubeconfig(t *testing.T, keys []byte) string {
+	api := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch path.Base(r.URL.Path) {
+		case "jwks":
+			w.Write(keys)
+		case "openid-configuration":
+			fmt.Fprint(w, `{"issuer": "https://west.test"}`)
+		default:
+			w.WriteHeader(http.StatusForbidden)
+		}
+	}))
+	t.Cleanup(api.Close)
+
+	dir := t.TempDir()
+	for name, text := range map[string][]byte{
+		"ca": pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}),
+		"config": fmt.Appendf(nil, `apiVersion: v1
+kind: Config
+clusters: [{name: c, cluster: {server: %q, certificate-authority: %s/ca}}]
+users: [{name: u, user: {token: made-up}}]
+contexts: [{name: x, context: {cluster: c, user: u}}]
+current-context: x
+`, api.URL, dir),
+	} {
+		if err := os.WriteFile(filepath.Join(dir, name), text, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return filepath.Join(dir, "config")
+}
+
+// restoredWorld starts a member whose state has these clusters.
+func restoredWorld(t *testing.T, edit func(*home.Settings), clusters ...identity.KubeCluster) *world {
+	w := newWorld(t, (&fakeHome{}).at(edit))
+	for _, k := range clusters {
+		_, err := w.state.PutKubeCluster(t.Context(), k, false)
+		w.state.Must(err)
+	}
+	return w.start(t)
+}
+
+func TestMembersAdoptTheJoinedClusterThatTheyRunIn(t *testing.T) {
+	keys := idptest.New(t).JWKS()
+	kubeconfig := westKubeconfig(t, keys)
+	const ownKeys = "https://kubernetes.default.svc/openid/v1/jwks"
+	w := restoredWorld(t, func(h *home.Settings) { h.Cluster, h.Kubeconfig = "west", kubeconfig }, joinedWest(keys),
+		identity.KubeCluster{
+			Name: "main", Issuer: "https://west.test", Audience: "of-west", Kubeconfig: kubeconfig, JWKSURL: ownKeys,
+		})
+	before, _ := w.state.KubeCluster("west")
+
+	if err := w.srv.home.Register(t.Context()); err == nil || !strings.Contains(err.Error(), "kube delete main`") {
+		t.Fatalf("beside main: %v, want the advice to delete it", err)
+	}
+	warns := func(name string) bool {
+		res, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).
+			DeleteKubeCluster(t.Context(), &adminv1.NameRequest{Name: name})
+		w.state.Must(err)
+		return strings.Contains(strings.Join(res.Warnings, " "), "same signing key")
+	}
+	servertest.Eventually(t, "deleting west warns", func() bool { return warns("west") })
+	if warns("main") {
+		t.Error("deleting main warns of its twin, although that is the cure")
+	}
+
+	w.state.Must(w.state.DeleteKubeCluster(t.Context(), "main"))
+	servertest.Eventually(t, "west is adopted", func() bool { return w.srv.home.Register(t.Context()) == nil })
+
+	got, _ := w.state.KubeCluster("west")
+	want := *before // the same generation means that its agents and SVIDs stay
+	want.Kubeconfig, want.JWKSURL, want.TokenReview = kubeconfig, ownKeys, true
+	want.APIServer, want.Credential, want.Revision = "", identity.KubeCredential{}, got.Revision
+	if !reflect.DeepEqual(*got, want) {
+		t.Errorf("west is\n%+v\nwant\n%+v", *got, want)
+	}
+}
+
+func TestMembersLeaveAJoinAlone(t *testing.T) {
+	keys := idptest.New(t).JWKS()
+	for name, tc := range map[string]struct {
+		setting string
+		pods    bool
+		stored  []byte
+		says    string
+	}{
+		"they run elsewhere":       {"west", true, idptest.New(t).JWKS(), "does not have that joined cluster's"},
+		"only the issuer is known": {"west", true, nil, "does not have that joined cluster's"},
+		"they have the old name":   {"main", true, keys, `keys of the joined cluster "west"`},
+		"they run on hosts":        {"west", false, keys, "<nil>"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			kubeconfig := westKubeconfig(t, keys)
+			w := restoredWorld(t, func(h *home.Settings) {
+				h.Cluster, h.Kubeconfig, h.Forms = tc.setting, kubeconfig, tc.pods
+			}, joinedWest(tc.stored))
+
+			if err := w.srv.home.Register(t.Context()); !strings.Contains(fmt.Sprint(err), tc.says) {
+				t.Errorf("got %v, want %q", err, tc.says)
+			}
+			west, _ := w.state.KubeCluster("west")
+			if _, hasMain := w.state.KubeCluster("main"); hasMain || !west.Joined() {
+				t.Errorf("the clusters are %+v, want the join and no main", w.state.KubeClusters())
+			}
+		})
+	}
+}
+
+func TestApplyKeepsTheMembersAccessToACluster(t *testing.T) {
+	w, keys := newApplyWorld(t), idptest.New(t).JWKS()
+	west := joinedWest(keys)
+	west.Credential.SealedToken = []byte("sealed")
+	_, err := w.state.PutKubeCluster(t.Context(), west, false)
+	w.state.Must(err)
+	const joined = "kubeconfig: joined, api_server: 'https://127.0.0.1:1'"
+	added := fmt.Sprintf("jwks: %q", keys)
+	w.apply(clusterFile("own", added), &applyOptions{})
+	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: w.state.Bundle().X509[0]})
+
+	for name, file := range map[string]string{
+		"another address":        clusterFile("west", strings.Replace(joined, ":1", ":2", 1)),
+		"another server name":    clusterFile("west", joined+", api_server_name: other"),
+		"another CA":             clusterFile("west", fmt.Sprintf("%s, ca_pem: %q", joined, ca)),
+		"from before the join":   clusterFile("west", added),
+		"from before a recovery": clusterFile("own", joined),
+	} {
+		for _, dry := range []bool{true, false} {
+			res, err := w.send(file, &applyOptions{}, dry)
+			if said := fmt.Sprint(err, res.GetFaults()); err == nil || !strings.Contains(said, "kube join") {
+				t.Errorf("%s, dry run %t: %s, want a refusal that names kube join", name, dry, said)
+			}
+		}
+	}
+
+	w.wantChanges("update", clusterFile("west", joined), &applyOptions{})
+	if k, _ := w.state.KubeCluster("west"); len(k.Credential.SealedToken) == 0 {
+		t.Error("a change of the audience has discarded the token")
+	}
+}
