@@ -48,6 +48,7 @@ func TestEgressDecisions(t *testing.T) {
 		"unreadable rules": {unreadable, reasonOutsideRules, reasonOutsideRules},
 		"the mesh":         {&Destination{Kind: KindMesh}, reasonNotOutside, reasonNotOutside},
 
+		"a Service in the mesh":             {legacyAnswer(KindMesh), reasonNotOutside, reasonNotOutside},
 		"a second Service's deny":           {disputed, intention.ReasonDenied, intention.ReasonDenied},
 		"an endpoint":                       {externalEndpoint(deny(other)), reasonOutside, ""},
 		"an endpoint with unreadable rules": {unreadableEndpoint, reasonOutside, ""},
