@@ -15,7 +15,8 @@ import (
 // the upstream, so the leader must not store an empty set of roots while such an authority is trusted.
 
 var errUpstreamRevoked = errors.New("the upstream uses a CA key that it revoked earlier, so this cluster rejects " +
-	"that key. If the upstream was restored from a backup, follow \"Compromised keys\" in docs/operate/backup.md there")
+	"that key. If the upstream was restored from a backup, follow " +
+	"docs/fix/stolen-authority.md#restore-a-backup-from-before-the-theft there")
 
 // learnRevoked records the keys that the upstream has revoked. It rejects a bundle that has only revoked roots.
 func (u *upstreamLoop) learnRevoked(above *identity.Above) error {

@@ -128,8 +128,9 @@ const newPinAdvice = "The cluster may have replaced a compromised root, or been 
 	"offline. If so, give the agent a new join token, or the CA pin that \"countersign bundle show\" prints"
 
 var errCompromised = errors.New("the certificate chain contains a CA key that was revoked as compromised, or a " +
-	"revoked intermediate CA. If the cluster was restored from a backup, follow \"Compromised keys\" in " +
-	"docs/operate/backup.md. Otherwise, check that the server really is a member")
+	"revoked intermediate CA. If the cluster was restored from a backup, follow the steps for that " +
+	"(docs/fix/stolen-authority.md#restore-a-backup-from-before-the-theft). " +
+	"Otherwise, check that the server really is a member")
 
 // verifyChain requires a chain without a compromised key.
 func (c Anchors) verifyChain(leaf *x509.Certificate, opts x509.VerifyOptions) error {

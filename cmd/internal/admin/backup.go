@@ -29,8 +29,8 @@ import (
 func backupCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "backup", Short: "Save, inspect, test and restore backups of the cluster",
-		Long: `Save, inspect, test and restore backups of the cluster. docs/operate/backup.md is the guide. FILE may be
-an object in a bucket: s3://BUCKET/NAME?endpoint=https://HOST&region=REGION.
+		Long: `Save, inspect, test and restore backups of the cluster. The guides are docs/operate/backup.md and
+docs/operate/restore.md. FILE may be an object in a bucket: s3://BUCKET/NAME?endpoint=https://HOST&region=REGION.
 
 A backup is encrypted with the key that backup.key names. It cannot be restored without that key, so keep a copy of the
 key elsewhere.`,

@@ -22,7 +22,7 @@
 {{- end -}}
 {{- end -}}
 {{- with $labelled -}}
-{{- fail (printf "mesh.enabled is not set, but the mesh is on and these namespaces have the label countersign.io/mesh: %s. Set mesh.enabled=true to keep it. With mesh.enabled=false their new pods get no proxy and accept plaintext (docs/access/mesh.md#turn-it-off)" (join ", " . | abbrev 300)) -}}
+{{- fail (printf "mesh.enabled is not set, but the mesh is on and these namespaces have the label countersign.io/mesh: %s. Set mesh.enabled=true to keep it. With mesh.enabled=false their new pods get no proxy and accept plaintext (docs/access/mesh-off.md)" (join ", " . | abbrev 300)) -}}
 {{- end -}}
 {{- end -}}
 {{- end }}

@@ -15,7 +15,7 @@ const Query = "limit=5&labelSelector=" + mesh.Label
 
 // Cure is the advice for what Describe finds.
 const Cure = "install again with mesh.enabled=true, and replace the pods that lack a proxy. Alternatively, finish " +
-	"turning the mesh off (docs/access/mesh.md#turn-it-off)"
+	"turning the mesh off (docs/access/mesh-off.md)"
 
 // Describe takes the answer to Query. It returns "" if no namespace has the label.
 func Describe(labelled *metav1.PartialObjectMetadataList) string {

@@ -244,7 +244,7 @@ func ReadBeside(bundleFile string) ([][]byte, error) {
 
 // ErrRevoked says that a member's certificate depends on a key of the list.
 var ErrRevoked = errors.New("the certificate chain contains the key of a revoked authority. If the cluster was " +
-	"restored from a backup, follow \"Compromised keys\" in docs/operate/backup.md")
+	"restored from a backup, follow docs/fix/stolen-authority.md#restore-a-backup-from-before-the-theft")
 
 // CheckChains returns ErrRevoked unless one of a peer's verified chains has no key of the list.
 func (l *List) CheckChains(chains [][]*x509.Certificate) error {

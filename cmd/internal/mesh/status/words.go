@@ -28,7 +28,7 @@ func (f faultyPods) obstacle() Obstacle {
 	case hasOtherMesh:
 		fault = "with " + f.Reason + "'s proxy"
 		do = "two meshes cannot share a pod. Turn off " + f.Reason + "'s injection before you restart the pod " +
-			"(docs/access/mesh.md#move-from-another-mesh). A Job counts until its next run, unless --since excludes it"
+			"(docs/migrate/from-another-mesh.md). A Job counts until its next run, unless --since excludes it"
 	case ignoresEgressLabel:
 		fault = "too old for the label " + egress.Label
 	}
