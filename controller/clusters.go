@@ -136,7 +136,8 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 			errConflict, k.Name, who)
 	}
 	// Only an operator may let two clusters share identities (countersign kube add --default-id). A resource may not.
-	if shape := pathOf("spiffe://x" + inCluster(s.DefaultID, k.Name)); s.DefaultID != "" {
+	if s.DefaultID != "" {
+		shape := pathOf("spiffe://x" + inCluster(s.DefaultID, k.Name))
 		i := slices.IndexFunc(others, func(o *adminv1.KubeCluster) bool {
 			other := pathOf("spiffe://x" + inCluster(o.DefaultId, o.Name))
 			return o.DefaultId != "" && (below(shape, other) || below(other, shape))

@@ -80,7 +80,7 @@ func typeOnClusters(t *testing.T, east *meshPlay, l manual.Line) {
 	if l.Transcript { // pods may still be starting, and changes take effect a moment later
 		east.eventuallyWithin(5*time.Minute, l.Where(), typeIt)
 	} else if err := typeIt(); err != nil {
-		t.Fatalf("%s: %v", l.Where(), err)
+		t.Fatalf("%s: the command failed: %v", l.Where(), err)
 	}
 }
 

@@ -30,7 +30,7 @@ func TestTokenFollowsTheSigningKey(t *testing.T) {
 		w.set(func() { w.kid, w.signer, w.records, requests = step.kids, step.signer, 0, len(w.tokens) })
 		w.pass(interval)
 		if err := w.refresh(t.Context(), &w.KubeClusters()[0]); err != nil {
-			t.Fatalf("%s: %v", step.name, err)
+			t.Fatalf("%s: the refresh failed: %v", step.name, err)
 		}
 
 		w.set(func() { requests = len(w.tokens) - requests })
