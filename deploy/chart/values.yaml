@@ -101,7 +101,7 @@ members:
   # containers that run before it, as in a pod, and with restartPolicy: Always beside it
   initContainers: []
 
-# Services by which the members are reached from outside this cluster (docs/previews/joined-clusters.md). A load balancer must not end TLS.
+# Services by which the members are reached from outside this cluster (docs/install/joined-clusters.md). A load balancer must not end TLS.
 expose:
   members:
     # the Service countersign-external, port 8443: for the agents of other clusters and machines, and for admins

@@ -40,9 +40,9 @@ func (d *drill) installKube() {
 
 // kubeCommand runs a line of the guide on a member's machine, for which the guide says to leave out --members-in.
 func (d *drill) kubeCommand(verb, flags string) {
-	line := d.manual.command("previews/joined-clusters: countersign kube "+verb+" west --members-in east",
+	line := d.manual.command("install/joined-clusters: countersign kube "+verb+" west --members-in east",
 		"--members-in east", "--kube-context test")
-	if verb == "join" && d.manual.says("previews/joined-clusters: --wait") {
+	if verb == "join" && d.manual.says("install/joined-clusters: --wait") {
 		flags += " --wait 0" // there is no kubelet to start an agent
 	}
 	d.runWithKubeconfig(d.member(), line+flags)

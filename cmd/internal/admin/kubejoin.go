@@ -110,7 +110,7 @@ func kubeJoin(a *admin, version string) *cobra.Command {
 	var caFile string
 	var wait time.Duration
 	cmd := &cobra.Command{
-		Use: "join NAME", Short: "Install agents in another Kubernetes cluster, and register it (preview)",
+		Use: "join NAME", Short: "Install agents in another Kubernetes cluster, and register it",
 		Long: `Give the pods of another Kubernetes cluster their identities. The command installs the agents there with
 kubectl, and an account with which the members watch its pods and follow its token keys. The members keep that
 account's token encrypted, and renew it. No member restarts.

@@ -22,7 +22,7 @@ func kubeLeave(a *admin) *cobra.Command {
 	var b bothSides
 	var force bool
 	cmd := &cobra.Command{
-		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join installed there (preview)",
+		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join installed there",
 		Long: `Undo kube join. The cluster's pods and agents lose their SVIDs at once, and the members forget their token.
 If the cluster cannot be reached, the command still unregisters it, and says what is left.
 

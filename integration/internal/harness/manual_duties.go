@@ -96,7 +96,7 @@ func ManualDuties() []Duty {
 		of("TestGuideToStrict", "docs/access/mesh-off.md", "NAMESPACE", ""),
 		of("TestGuideToStrict", kube, "", "kubectl get namespaces"),
 		of("TestTutorialOnKubernetes", "docs/start/kubernetes-tutorial.md", "", ""),
-		of("TestGuideOnTwoClusters", "docs/previews/joined-clusters.md", "ca.example.org:8443 east.example.org:8443",
+		of("TestGuideOnTwoClusters", "docs/install/joined-clusters.md", "ca.example.org:8443 east.example.org:8443",
 			""),
 		of("TestLostMembersCluster", "docs/fix/lost-kubernetes-cluster.md", "", ""),
 		of("TestManualOnTwoClusters", "docs/access/mesh-recipes.md", "example.org east.example.org:8443",

@@ -84,7 +84,7 @@ func typeOnClusters(t *testing.T, east *meshPlay, l manual.Line) {
 	}
 }
 
-// TestGuideOnTwoClusters types docs/previews/joined-clusters.md as it stands.
+// TestGuideOnTwoClusters types docs/install/joined-clusters.md as it stands.
 func TestGuideOnTwoClusters(t *testing.T) {
 	harness.Slow(t, "apt:python3")
 	harness.TypesManual(t)

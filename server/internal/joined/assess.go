@@ -217,7 +217,7 @@ func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *install
 			a.again)
 	case in.webhook && !served && !need.idle:
 		a.block(checkup.Error, "no pod serves the mesh webhook, so pods cannot be created in the mesh's namespaces",
-			"the controller needs an agent and an entry with an admin role (docs/previews/joined-clusters.md). Check "+
+			"the controller needs an agent and an entry with an admin role (docs/install/joined-clusters.md). Check "+
 				"its pods in that cluster: `kubectl -n "+shellword.Quote(in.namespace)+" get pods`")
 	}
 	return nil

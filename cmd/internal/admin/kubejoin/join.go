@@ -239,7 +239,7 @@ func withoutEffect(values map[string]any) (warnings []string) {
 	bundle, _ := values["bundle"].(map[string]any)
 	if selector, _ := bundle["namespaces"].(string); selector != "" {
 		warnings = append(warnings, "bundle.namespaces has no effect in a joined cluster. Give sidecars and jobs the "+
-			"CA pin instead (docs/previews/joined-clusters.md#sidecars-and-agentless-pods)")
+			"CA pin instead (docs/install/joined-clusters.md#sidecars-and-agentless-pods)")
 	}
 	return warnings
 }
