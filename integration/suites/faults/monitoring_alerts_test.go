@@ -217,13 +217,9 @@ func TestAlertsInFaults(t *testing.T) {
 		d.Db = harness.NewSQLServer(d, "postgresql")
 		d.Db.Empower()
 		w.MustAdmin(d.Db.Add("shop", "--ttl", "2m", "--max-ttl", "1h")...)
-		w.CreateEntry(append(harness.UIDSelectors(), "--id", harness.ShopID)...)
-		w.MustAdmin("secret", "policy", "set", "database/shop", "--id", harness.ShopID, "--can", "read")
-		program, err := w.Start("program", nil, os.Stderr, filepath.Join(harness.Bin, "countersign-agent"), "exec",
-			"--socket", w.Agent().Socket, "--secret", "database/shop#url=URL", "--on-change", "exit",
-			"--", "sleep", "900")
-		w.Must(err)
-		t.Cleanup(program.Kill)
+		w.MustAdmin("secret", "policy", "set", "database/shop", "--id", w.IDOf("shop"), "--can", "read")
+		w.Launch("shop", w.EnvOf("shop"), filepath.Join(harness.Bin, "countersign-agent"), "exec",
+			"--secret", "database/shop#url=URL", "--on-change", "exit", "--", "sleep", "900")
 		d.Shows(true, "active", "database", "leases")
 		w.firing()
 
