@@ -50,7 +50,6 @@ func pgConfig(t Target, password string) (*pgconn.Config, error) {
 	c.RuntimeParams = map[string]string{
 		"application_name": "countersign", "search_path": "pg_catalog", "client_encoding": "UTF8", "role": "none",
 		"statement_timeout": "8s", "lock_timeout": "2s", "default_transaction_read_only": "off",
-		"idle_in_transaction_session_timeout": "5s",
 	}
 	c.TLSConfig, err = t.tls()
 	return c, err
@@ -72,11 +71,16 @@ func openPostgres(ctx context.Context, t Target, password string) (*postgres, er
 		return nil, blameLoginTrigger(err)
 	}
 
-	// Before PostgreSQL 14, this parameter does not exist, so it cannot be among those of the connection.
+	// These cannot be parameters of the connection. A proxy rejects those that it has not been told of, and
+	// idle_session_timeout does not exist before PostgreSQL 14.
 	p := &postgres{conn: conn, target: t, password: password}
-	if err := unlessGone(p.exec(ctx, "SET idle_session_timeout = '"+idleSeconds+"s'")); err != nil {
-		p.close()
-		return nil, err
+	for _, limit := range []string{
+		"idle_in_transaction_session_timeout = '5s'", "idle_session_timeout = '" + idleSeconds + "s'",
+	} {
+		if err := unlessGone(p.exec(ctx, "SET "+limit)); err != nil {
+			p.close()
+			return nil, err
+		}
 	}
 	return p, nil
 }
