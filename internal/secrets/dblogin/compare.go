@@ -126,8 +126,14 @@ func (m *maria) hasCurrentRights(ctx context.Context, user string) (bool, error)
 	if mariaDenied(err) {
 		return true, nil
 	}
-	return !slices.ContainsFunc(grants, func(line string) bool {
-		copied := !m.isMySQL && mariaLocalGrant.MatchString(line)
-		return mariaGrant.MatchString(line) && !mariaOwnGrant.MatchString(line) && !copied
-	}), err
+	return !slices.ContainsFunc(grants, m.isExtraGrant), err
+}
+
+// isExtraGrant reports whether a line of SHOW GRANTS gives a login something that a new one would not get.
+func (m *maria) isExtraGrant(line string) bool {
+	if mariaDelegation.MatchString(line) {
+		return true
+	}
+	copied := !m.isMySQL && mariaLocalGrant.MatchString(line)
+	return mariaGrant.MatchString(line) && !mariaOwnGrant.MatchString(line) && !copied
 }
