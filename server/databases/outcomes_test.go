@@ -101,7 +101,27 @@ func TestFailureIsReportedBeyondTheExpiry(t *testing.T) {
 		w.pass(5 * time.Minute)
 		w.expect(0)
 		w.wantFinding(true, "already expired")
-		w.pass(6 * time.Minute)
+		w.pass(9 * time.Minute)
+		w.wantAlert(false)
+	})
+}
+
+func TestUnrepeatedFailureIsReportedBeforeTheExpiry(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.must(w.setMaxTTL(24 * time.Hour))
+		renew := w.clientRenews(w.login("shop", "").Id)
+		w.pass(30 * time.Minute)
+		w.failStep("extend", errors.New("an unforeseen error"))
+		if renew() == nil {
+			t.Fatal("the renewal succeeded, want an error")
+		}
+
+		w.pass(14 * time.Minute)
+		w.wantAlert(false)
+		w.pass(2 * time.Minute)
+		w.wantAlert(true)
+
+		w.login("shop", "") // the database serves others, so one failure proves nothing
 		w.wantAlert(false)
 	})
 }

@@ -146,17 +146,21 @@ func (t *Tracker) pruneFailures(database string, now time.Time) {
 			return !ok || l.Ending != "" // it was revoked
 		}
 		// The workload has no login now. The report must not fall silent just when the harm is done.
-		return lastCreated.After(f.last) || now.Sub(f.last) > quietTime
+		return lastCreated.After(f.last) || min(now.Sub(f.last), now.Sub(f.expiresAt)) > quietTime
 	})
 }
 
 // lasting sums up a database's recent failures, and reports whether they have gone on for too long. It judges them
 // together, because a single Vault client repeats its request only after many minutes.
 func (t *Tracker) lasting(database string, now time.Time) (sum failure, _ bool) {
+	lastSuccess, anyOverdue := t.lastSuccess(database), false
 	for _, f := range t.failures[database] {
-		if now.Sub(f.last) > quietTime {
+		overdue := f.isOverdue(now) && !lastSuccess.After(f.last)
+		if !overdue && now.Sub(f.last) > quietTime {
 			continue
 		}
+
+		anyOverdue = anyOverdue || overdue
 		sum.first, sum.expiresAt = earliest(sum.first, f.first), earliest(sum.expiresAt, f.expiresAt)
 		if f.last.After(sum.last) {
 			sum.last, sum.reason = f.last, f.reason
@@ -167,7 +171,23 @@ func (t *Tracker) lasting(database string, now time.Time) (sum failure, _ bool) 
 	if !sum.expiresAt.IsZero() {
 		allowed = min(grace, max(0, sum.expiresAt.Sub(sum.first)/4))
 	}
-	return sum, sum.last.Sub(sum.first) > allowed
+	return sum, anyOverdue || sum.last.Sub(sum.first) > allowed
+}
+
+// isOverdue reports whether the login has used half of the time that it had left at the first failure. Its holder may
+// try again too late, at another member, or never.
+func (f failure) isOverdue(now time.Time) bool {
+	return !f.expiresAt.IsZero() && now.Sub(f.first) > f.expiresAt.Sub(now)
+}
+
+// lastSuccess returns when any member last created or extended one of the database's logins.
+func (t *Tracker) lastSuccess(database string) (last time.Time) {
+	for _, l := range t.state.Leases(database) {
+		if l.Made {
+			last = slices.MaxFunc([]time.Time{last, l.CreatedAt, l.ExtendedAt}, time.Time.Compare)
+		}
+	}
+	return last
 }
 
 // earliest ignores a zero time.
