@@ -78,8 +78,9 @@ func checkAccessKept(old, next *identity.KubeCluster) error {
 			"join %[2]s\" with --api-server or --ca-file", identity.ErrPrecondition, name, outdated)
 	case !old.Joined() && next.Joined():
 		return fmt.Errorf("%w: the file says that Kubernetes cluster %s is joined, but the members have no token for "+
-			"it, so its pods would lose their identities. %s. Otherwise, first run \"countersign kube join %[2]s\" "+
-			"with --replace", identity.ErrPrecondition, name, outdated)
+			"it, so its pods would lose their identities. %s, and remove any cluster that is no longer there. "+
+			"Otherwise, first run \"countersign kube join %[2]s\" with --replace",
+			identity.ErrPrecondition, name, outdated)
 	}
 	return nil
 }
