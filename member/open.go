@@ -74,7 +74,7 @@ func (m *member) open(ctx context.Context) error {
 	}
 	m.pods, err = kube.New(kube.Config{
 		Log: m.log, Now: m.hooks.now, OpenToken: m.openKubeToken, Dial: m.dialKube,
-		HomeCluster: m.c.Kubernetes.Cluster, HomeKubeconfig: m.c.Kubernetes.Kubeconfig,
+		HomeCluster: m.c.Kubernetes.Cluster, HomeKubeconfig: m.c.Kubernetes.Kubeconfig, HomePod: m.c.Kubernetes.Forms(),
 	})
 	if err != nil {
 		return err

@@ -72,6 +72,8 @@ type Config struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// HomeCluster and HomeKubeconfig are the member's settings for the cluster that it runs in, if there is one.
 	HomeCluster, HomeKubeconfig string
+	// HomePod says that the member is a pod of that cluster, which therefore cannot have been joined on purpose.
+	HomePod bool
 }
 
 // Verifier verifies service account tokens of the clusters it was given. It is safe for concurrent use.
@@ -108,6 +110,8 @@ type cluster struct {
 	api      *apiServer // nil: no kubeconfig
 	fault    error      // not nil: no token of this cluster can be verified; wraps a sentinel
 	outcomes *outcomes
+	// joinsHere are the joined clusters into which the members may have moved from this one.
+	joinsHere []*cluster
 }
 
 // New checks the configuration and starts nothing.
@@ -177,6 +181,9 @@ func (v *Verifier) SetClusters(in []identity.KubeCluster) error {
 	}
 	slices.SortFunc(set.all, func(a, b *cluster) int { return strings.Compare(a.Name, b.Name) })
 	set.move = v.findMove(set.all)
+	for _, c := range set.all {
+		c.joinsHere = v.findJoinsHere(c, set.all)
+	}
 	v.clusters.Store(set)
 	v.set.Notify()
 	v.changed.Notify()

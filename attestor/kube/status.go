@@ -66,11 +66,13 @@ func (v *Verifier) Status() []Status {
 				s.Issuer = all[len(all)-1]
 			}
 		}
-		switch {
+		switch former := v.checkNotFormer(c); {
 		case c.fault != nil:
 			s.Unverified = c.fault
 		case rejects:
 			s.Unverified = twin
+		case former != nil:
+			s.Unverified = former
 		case review != nil:
 			s.Unverified = review
 		case c.keys != nil && s.Keys == 0:

@@ -1,7 +1,11 @@
 package kube
 
 import (
+	"fmt"
 	"slices"
+
+	"k8s.io/client-go/rest"
+	"k8s.io/client-go/util/cert"
 
 	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/task/probe"
@@ -45,14 +49,61 @@ func (v *Verifier) usesHomeKubeconfig(c *cluster) bool {
 // candidatesFor returns the clusters to which a token may belong.
 //
 // After a move, the former cluster's registration verifies the new cluster's tokens. It would make each of them
-// ambiguous or, if the audiences differ, give the lost cluster's IDs to any pod that asks for its audience. The
-// settings and the signature must agree, so that neither a wrong setting nor a joined cluster that publishes foreign
-// keys can take a registration out of use.
+// ambiguous.
 func (set *clusterSet) candidatesFor(t *token) *clusterSet {
 	if m := set.move; m != nil && m.home.keys.signed(t) {
 		return m.rest
 	}
 	return set
+}
+
+// findJoinsHere returns the joined clusters that c's kubeconfig may lead to: the one that the settings name, and those
+// with the CA of the members' own API server. A joined cluster can publish any keys, but it cannot change the settings,
+// or answer under a CA that is not its own.
+func (v *Verifier) findJoinsHere(c *cluster, all []*cluster) []*cluster {
+	if !v.usesHomeKubeconfig(c) {
+		return nil
+	}
+
+	var found []*cluster
+	for _, other := range all {
+		if other.Joined() && (other.Name == v.cfg.HomeCluster || v.trustsOnlyHomeCA(other)) {
+			found = append(found, other)
+		}
+	}
+	return found
+}
+
+// trustsOnlyHomeCA requires every CA to match, because anybody can add a certificate to the kubeconfig for a join.
+func (v *Verifier) trustsOnlyHomeCA(joined *cluster) bool {
+	if !v.cfg.HomePod {
+		return false
+	}
+	cfg, err := serverConfig(v.cfg.HomeKubeconfig)
+	if err != nil || rest.LoadTLSFiles(cfg) != nil {
+		return false // Such a kubeconfig verifies no token either.
+	}
+
+	own, _ := cert.ParseCertsPEM(cfg.CAData) // without certificates, none matches
+	theirs, err := cert.ParseCertsPEM(joined.CAPEM)
+	for _, ca := range theirs {
+		if !slices.ContainsFunc(own, ca.Equal) {
+			return false
+		}
+	}
+	return err == nil
+}
+
+// checkNotFormer refuses a registration that would give a lost cluster's IDs to the pods of a joined one. The settings
+// suffice, because the join's keys may be older than its tokens. A CA does not, because clusters can share one.
+func (v *Verifier) checkNotFormer(c *cluster) error {
+	for _, joined := range c.joinsHere {
+		if joined.Name == v.cfg.HomeCluster || c.sharesKey(joined) {
+			return fmt.Errorf("the members seem to run in the joined cluster %q. Check kubernetes.cluster (chart: "+
+				"cluster), and see %s", joined.Name, kubetwin.Guide)
+		}
+	}
+	return nil
 }
 
 // findTwin returns a fault that wraps a *kubetwin.Error if c seems to be registered under another name too. rejects

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"testing"
 
+	"k8s.io/client-go/util/cert"
+
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/task/probe"
@@ -21,12 +23,12 @@ func TestMembersRestoredIntoAJoinedCluster(t *testing.T) {
 	}{
 		"old name":                   {"main", testIssuer, testAudience, true, "", true},
 		"old name, another issuer":   {"main", lost, testAudience, true, "edge", false},
-		"old name, another audience": {"main", testIssuer, "other", true, "main", false},
+		"on hosts, another audience": {"main", testIssuer, "other", true, "main", false},
 		"new name":                   {"edge", testIssuer, testAudience, true, "edge", false},
 		"new name, another audience": {"edge", testIssuer, "other", true, "", false},
 		"new name, both differ":      {"edge", lost, "other", true, "", false},
 		"no move":                    {"main", testIssuer, testAudience, false, "main", false},
-		"new name by mistake":        {"edge", testIssuer, testAudience, false, "main", false},
+		"new name, a newer key":      {"edge", testIssuer, testAudience, false, "", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, f := newClock(), newFakeAPI(t)
@@ -66,6 +68,50 @@ func TestMembersRestoredIntoAJoinedCluster(t *testing.T) {
 			}
 			if got != tc.want {
 				t.Errorf("the pod belongs to %q (%v), want %q", got, err, tc.want)
+			}
+		})
+	}
+}
+
+// The members are pods with the old name, and a pod asks for the audience that only main has.
+func TestMembersRecognizeAJoinedClusterByItsCA(t *testing.T) {
+	c, f := newClock(), newFakeAPI(t)
+	signer, kubeconfig := newIssuer(t, "here", c.now), f.kubeconfig(t)
+	keys := jwksOf(t, signer)
+	f.addPod("web-0", testUID)
+	f.setReview(agree)
+	f.publishToMembers(keys)
+	otherCA, _, err := cert.GenerateSelfSignedCertKey("edge.test", nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for name, tc := range map[string]struct {
+		ca, keys []byte // of the join
+		want     error
+	}{
+		"restored into it":        {f.caPEM(), keys, identity.ErrPrecondition},
+		"it only shares the CA":   {f.caPEM(), jwksOf(t, newIssuer(t, "far", c.now)), nil},
+		"it publishes our keys":   {otherCA, keys, nil},
+		"it also lists our CA":    {append(f.caPEM(), otherCA...), keys, nil},
+		"it has no CA of its own": {nil, keys, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			edge := f.joined("", tc.keys)
+			edge.Audience, edge.CAPEM = "of-edge", tc.ca
+			r := newRig(t, c.now, func(cfg *Config) {
+				cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", kubeconfig, true
+			})
+			r.set(t, edge, identity.KubeCluster{
+				Name: "main", Issuer: testIssuer, Audience: testAudience, JWKSURL: ownKeys, Kubeconfig: kubeconfig,
+				TokenReview: true,
+			})
+
+			if _, err := r.Verify(t.Context(), signer.token(t, func(map[string]any) {})); !errors.Is(err, tc.want) {
+				t.Errorf("got %v, want %v", err, tc.want)
+			}
+			if s := r.Status()[1]; (s.Unverified == nil) != (tc.want == nil) {
+				t.Errorf("%s is unverified because of %v, want a reason: %t", s.Cluster, s.Unverified, tc.want != nil)
 			}
 		})
 	}

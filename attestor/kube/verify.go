@@ -53,6 +53,10 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 
 // proveAt runs the checks that follow once the token's cluster is found.
 func (v *Verifier) proveAt(ctx context.Context, c *cluster, t *token, live bool) (*Claims, error) {
+	if err := v.checkNotFormer(c); err != nil {
+		return nil, fmt.Errorf("verifying service account token: %w: Kubernetes cluster %q accepts no tokens: %w",
+			identity.ErrPrecondition, c.Name, err)
+	}
 	if !live && c.keys == nil {
 		return nil, fmt.Errorf(
 			"verifying service account token: %w: the token has expired or is not valid yet, so Kubernetes "+

@@ -164,7 +164,7 @@ func TestClusterIsNotRegisteredTwice(t *testing.T) {
 	for issuer, want := range map[string]bool{"two": false, "three": true} {
 		w := newWorld()
 		req := api.KubeClusterToWire(&w.registered)
-		req.Name, req.Issuer = "renamed", issuer
+		req.Name, req.Issuer, req.Audience = "renamed", issuer, "another"
 		if _, err := (Guard{w, w}).AddKubeCluster(t.Context(), req); (err == nil) != want {
 			t.Errorf("issuer %s: got the error %v, want success: %t", issuer, err, want)
 		}

@@ -15,11 +15,12 @@ import (
 )
 
 // otherName returns the name of another registration for the same API server and the same tokens, or "". If own has no
-// issuer, it is not registered yet, and the API server alone decides.
+// issuer, it is not registered yet, and the API server alone decides. If it has no audience, any audience matches.
 func otherName(all []identity.KubeCluster, own *identity.KubeCluster) string {
 	for _, k := range all {
 		sameServer := k.Kubeconfig == own.Kubeconfig && k.Kubeconfig != "" && !k.Joined()
-		sameTokens := own.Issuer == "" || (k.Audience == own.Audience && slices.Contains(k.Issuers(), own.Issuer))
+		sameAudience := own.Audience == "" || k.Audience == own.Audience
+		sameTokens := own.Issuer == "" || (sameAudience && slices.Contains(k.Issuers(), own.Issuer))
 		if k.Name != own.Name && sameServer && sameTokens {
 			return k.Name
 		}
@@ -57,7 +58,8 @@ func (c Checker) setBack(old string) (how, command string) {
 }
 
 // Guard keeps the members from registering their cluster under a second name after the setting has changed. Every token
-// would fit both registrations, so all pods and agents would be rejected at once.
+// would fit both registrations, so all pods and agents would be rejected at once. With another audience, any pod
+// could choose between the IDs of both names, one of which may be that of a lost cluster.
 type Guard struct {
 	Operator home.Operator
 	State    State
@@ -65,7 +67,9 @@ type Guard struct {
 
 // AddKubeCluster implements home.Operator.
 func (g Guard) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) (*adminv1.KubeCluster, error) {
-	if other := otherName(g.State.KubeClusters(), api.KubeClusterFromWire(req)); other != "" && !req.Replace {
+	own := api.KubeClusterFromWire(req)
+	own.Audience = ""
+	if other := otherName(g.State.KubeClusters(), own); other != "" && !req.Replace {
 		return nil, fmt.Errorf("%w: cannot register the members' Kubernetes cluster as %q, because it is already "+
 			"registered as %q. Change %s back", identity.ErrPrecondition, req.Name, other, clusterSetting)
 	}
