@@ -505,3 +505,18 @@ func TestSaveOpensTheFileKey(t *testing.T) {
 		t.Errorf("read %d bytes, %v", len(got), err)
 	}
 }
+
+// deniedKey is a key in a cloud whose new client is denied access.
+type deniedKey struct{ seal.KEK }
+
+func (deniedKey) Wrap(context.Context, []byte, []byte) ([]byte, error) { return nil, seal.ErrDenied }
+
+func TestSaveFailsIfEncryptionIsDenied(t *testing.T) {
+	var b bytes.Buffer
+	write := func(w io.Writer) error { _, err := w.Write(payload(100)); return err }
+
+	err := Save(t.Context(), &b, deniedKey{kek(t)}, header(), keyring(t), 100, write)
+	if !errors.Is(err, seal.ErrDenied) || b.Len() > 0 {
+		t.Errorf("wrote %d bytes with the error %v, want a denial and no backup", b.Len(), err)
+	}
+}

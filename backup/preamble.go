@@ -61,7 +61,7 @@ func newWriter(ctx context.Context, w io.Writer, kek seal.KEK, h Header) (*write
 	rand.Read(key)
 	wrapped, err := seal.WrapChecked(ctx, kek, key, wrapAD(&h, raw))
 	// a member that writes backups need not have permission to decrypt them
-	if err != nil && !errors.Is(err, seal.ErrDenied) {
+	if err != nil && (wrapped == nil || !errors.Is(err, seal.ErrDenied)) {
 		return nil, fmt.Errorf("encrypting the backup's key with %s: %w", kek.URI(), err)
 	}
 	if len(raw) > maxHeader || len(wrapped) > maxWrapped {
