@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -66,7 +67,7 @@ func (v *Verifier) Status() []Status {
 				s.Issuer = all[len(all)-1]
 			}
 		}
-		switch former := v.checkNotFormer(c); {
+		switch former := v.checkNotFormer(c, cmp.Or(s.Issuer, c.Issuer)); {
 		case c.fault != nil:
 			s.Unverified = c.fault
 		case rejects:

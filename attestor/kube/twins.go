@@ -96,9 +96,11 @@ func (v *Verifier) trustsOnlyHomeCA(joined *cluster) bool {
 
 // checkNotFormer refuses a registration that would give a lost cluster's IDs to the pods of a joined one. The settings
 // suffice, because the join's keys may be older than its tokens. A CA does not, because clusters can share one.
-func (v *Verifier) checkNotFormer(c *cluster) error {
+// Clones even share a key, but a token is not the join's if only c is registered with its issuer.
+func (v *Verifier) checkNotFormer(c *cluster, issuer string) error {
 	for _, joined := range c.joinsHere {
-		if joined.Name == v.cfg.HomeCluster || c.sharesKey(joined) {
+		ownIssuer := slices.Contains(c.Issuers(), issuer) && !slices.Contains(joined.Issuers(), issuer)
+		if joined.Name == v.cfg.HomeCluster || (!ownIssuer && c.sharesKey(joined)) {
 			return fmt.Errorf("the members seem to run in the joined cluster %q. Check kubernetes.cluster (chart: "+
 				"cluster), and see %s", joined.Name, kubetwin.Guide)
 		}

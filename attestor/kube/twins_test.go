@@ -88,17 +88,19 @@ func TestMembersRecognizeAJoinedClusterByItsCA(t *testing.T) {
 
 	for name, tc := range map[string]struct {
 		ca, keys []byte // of the join
+		issuer   string
 		want     error
 	}{
-		"restored into it":        {f.caPEM(), keys, identity.ErrPrecondition},
-		"it only shares the CA":   {f.caPEM(), jwksOf(t, newIssuer(t, "far", c.now)), nil},
-		"it publishes our keys":   {otherCA, keys, nil},
-		"it also lists our CA":    {append(f.caPEM(), otherCA...), keys, nil},
-		"it has no CA of its own": {nil, keys, nil},
+		"restored into it":        {f.caPEM(), keys, testIssuer, identity.ErrPrecondition},
+		"a clone, another issuer": {f.caPEM(), keys, "https://edge.test", nil},
+		"it only shares the CA":   {f.caPEM(), jwksOf(t, newIssuer(t, "far", c.now)), testIssuer, nil},
+		"it publishes our keys":   {otherCA, keys, testIssuer, nil},
+		"it also lists our CA":    {append(f.caPEM(), otherCA...), keys, testIssuer, nil},
+		"it has no CA of its own": {nil, keys, testIssuer, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			edge := f.joined("", tc.keys)
-			edge.Audience, edge.CAPEM = "of-edge", tc.ca
+			edge.Issuer, edge.Audience, edge.CAPEM = tc.issuer, "of-edge", tc.ca
 			r := newRig(t, c.now, func(cfg *Config) {
 				cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", kubeconfig, true
 			})
