@@ -61,7 +61,7 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 			identity.ErrExhausted, MaxDatabases)
 	case old != nil && !req.Replace && len(req.Update) == 0:
 		return nil, fmt.Errorf("%w: database %s. To change its password or some settings, use \"countersign database "+
-			"update\". With --replace, the settings that you leave out return to their defaults",
+			"update %[2]s\". With --replace, the settings that you leave out return to their defaults",
 			identity.ErrExists, name)
 	case old != nil:
 		c.version = old.version

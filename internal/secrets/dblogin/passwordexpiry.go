@@ -45,5 +45,6 @@ func (m *maria) adviseOnPasswordExpiry(ctx context.Context) (*Advice, error) {
 	if len(expiry) == 0 {
 		return nil, err
 	}
-	return passwordExpires(expiry[0], `replace the password before then with "countersign database rotate"`), nil
+	const advice = `replace the password before then with "countersign database rotate NAME"`
+	return passwordExpires(expiry[0], advice), nil
 }
