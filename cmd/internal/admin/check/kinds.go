@@ -91,9 +91,9 @@ var Kinds = []Kind{
 	{"acme", "countersign acme account list",
 		"ACME accounts that cannot get certificates, and certificates that were not renewed"},
 	{"kube-clusters", "countersign kube list",
-		"Kubernetes clusters whose tokens cannot be verified or whose static keys are out of date; problems " +
-			"with a joined cluster's agents, CA pin, token or mesh; pods that would lose their identity while they " +
-			"terminate"},
+		"Kubernetes clusters whose tokens cannot be verified, whose static keys are out of date, or that seem to be " +
+			"registered twice; problems with a joined cluster's agents, CA pin, token or mesh; pods that would " +
+			"lose their identity while they terminate"},
 	{"kube-home", "countersign status", "operations that fail in the Kubernetes cluster where the members run"},
 	{"vault-logins", "countersign kube list -o wide",
 		"settings for the logins of Vault clients that cannot work, or that accept tokens for an API server"},
