@@ -97,7 +97,9 @@ func (d *drill) narrowScope() {
 		d.checkDenied(web, read(m, "rounds/1"))
 		web.run(read(m, password))
 	}
-	ca.follow("admin/scopes: scope delete", "edge", "shop")
+
+	// The manuals up to 0.8.0 delete a scope named edge.
+	ca.run(strings.Replace(d.manual.command("admin/scopes: scope delete"), "edge", "shop", 1))
 	d.checkDenied(web, read(ca, password))
 	for _, entry := range append(d.entries(ca, admin), d.entries(ca, lostID)...) {
 		ca.run("countersign entry delete " + entry)
