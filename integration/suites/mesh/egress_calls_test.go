@@ -53,6 +53,33 @@ func callThroughLoadBalancer(p *meshPlay) {
 	portal.statusShows("that the denials go on", namesTheCall)
 }
 
+// holdThroughLoadBalancer has a pod that connects once, as it starts, and through a load balancer.
+func holdThroughLoadBalancer(p *meshPlay) {
+	bus := p.namespace("bus", "permissive")
+	bus.allowAll()
+	nats := natsApp()
+	nats.service += ", type: LoadBalancer, externalTrafficPolicy: Local"
+	bus.deploy(nats)
+	p.m.OK("kubectl patch -n bus service nats --subresource=status -p " +
+		"'status: {loadBalancer: {ingress: [{ip: " + node.Beyond + "}]}}'")
+	bus.ready("nats", 1)
+	bus.deploy(clientApp("pool", "Deployment", "visit", node.Beyond+":4222"))
+	connected(bus.ready("pool", 1).follow("visit"))
+
+	bus.statusShowsWithin(2*recordsDelay, "that the pool may dial a load balancer", func(n meshNamespace) bool {
+		step := n.Steps.MutualTLS
+		if step.Verdict == "ready" {
+			p.T.Fatalf("the first step is ready, although strict mode would deny these calls: %+v", n.Plain)
+		}
+		return strings.Contains(fmt.Sprint(n.Doubts, step.Obstacles), "load balancer")
+	})
+
+	bus.deploy(clientApp("pool", "Deployment", "visit", "nats.bus:4222"))
+	bus.statusShowsWithin(2*recordsDelay, "that the Service's name is the cure", func(n meshNamespace) bool {
+		return n.Steps.MutualTLS.Verdict == "ready"
+	})
+}
+
 // callHeadlessService has two workloads with one ID, which call a pod in a namespace without the mesh.
 func callHeadlessService(p *meshPlay) {
 	const address, annotation = "queue-0.queue.brokers:8080", `countersign.io/outside: "queue.brokers:8080"`

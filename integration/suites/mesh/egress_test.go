@@ -28,6 +28,7 @@ func TestEgressLabel(t *testing.T) {
 	p.installMesh()
 	p.sideBySide(map[string]func(*meshPlay){
 		"load_balancer": callThroughLoadBalancer, "headless": callHeadlessService, "joining": callJoiningService,
+		"pool": holdThroughLoadBalancer,
 	})
 	egressWithoutAgent(p.namespace("depot", "strict"))
 	egressWithRelease(p.namespace("aged", ""), released)

@@ -11,6 +11,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/hostnames"
 )
 
 // place is a namespace of a cluster.
@@ -28,6 +29,7 @@ type index struct {
 	holders    map[string][]holder // by ID
 	names      map[string]string   // by ID, filled on demand
 	proxied    map[string]span     // by ID: the records that show it with a proxy
+	byAddress  map[string]span     // by ID: its calls to the outside that went to no known pod or Service
 	plain      map[place][]route   // by the caller's namespace: the plaintext calls that were accepted
 	callers    *callers.Index
 	needs      []callers.Need
@@ -68,10 +70,14 @@ func (x *index) ranInWindow(w *adminv1.MeshWorkload) bool {
 
 // noteProxies relies on records having IDs only of ends with a proxy.
 func (x *index) noteProxies(traffic []identity.Traffic, now time.Time) {
-	x.proxied, x.now = map[string]span{}, now
+	x.proxied, x.byAddress, x.now = map[string]span{}, map[string]span{}, now
 	for _, t := range traffic {
 		for _, id := range []string{t.From, t.To} {
 			x.proxied[id] = x.proxied[id].with(&t)
+		}
+		unnamed := hostnames.IsHostOrAddress(&t.Flow) || t.Peer == identity.Folded
+		if t.Kind == identity.TrafficOutside && !t.Denied && unnamed {
+			x.byAddress[t.To] = x.byAddress[t.To].with(&t)
 		}
 	}
 }

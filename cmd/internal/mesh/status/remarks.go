@@ -38,6 +38,13 @@ func doubtOfRecentPlaintext(callers []string) string {
 		"this command again in two minutes"
 }
 
+func doubtOfRoute(calls []string) string {
+	return "cannot tell whether these plaintext callers dial a load balancer or a node port, because they have made " +
+		"no such call with mutual TLS yet: " + strings.Join(calls, ", ") + ". Make sure that each uses the " +
+		"Service's DNS name, restart it, and wait for its next call. If it will not call again, exclude its calls " +
+		"with a shorter --since"
+}
+
 func doubtOfCallback(service, purpose string) string {
 	return fmt.Sprintf("the API server calls Service %s for %s, but the Service has no pods. Its pods will need the "+
 		"annotation %s", service, purpose, mesh.AnnotationPermissive)

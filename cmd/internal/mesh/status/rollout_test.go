@@ -56,6 +56,37 @@ func TestPlaintextAfterTheRollouts(t *testing.T) {
 	})
 }
 
+func TestAPoolThatConnectsDuringTheRollout(t *testing.T) {
+	const ready, unknown = "ready ready ready", "unknown ready unknown"
+	start := func(w *world) {
+		w.Traffic = nil
+		w.rule(id("shop", "web"), id("shop", "api"), identity.Allow)
+		w.rolledOut(5*time.Minute, w.web, w.api)
+		w.saw(6*time.Minute, flow{Peer: "shop/web", To: id("shop", "api")})
+	}
+	dials := func(peer string, ago time.Duration) func(*world) {
+		return func(w *world) { w.calledOut(ago, peer, flow{Port: 443}) }
+	}
+	balancer := dials("192.0.2.1", 6*time.Minute)
+	mutual := func(port uint16) func(*world) {
+		return func(w *world) {
+			balancer(w)
+			w.saw(time.Minute, flow{From: id("shop", "web"), To: id("shop", "api"), Port: port})
+		}
+	}
+
+	checkSteps(t, start, map[string]stepCase{
+		"by address":                 {balancer, unknown, "shop/web (to shop/api, port 80)"},
+		"by host name":               {dials("api.example.com.", 6*time.Minute-5*time.Second), unknown, "node port"},
+		"a Service without the mesh": {dials("db.legacy", 6*time.Minute), ready, ""},
+		"only an earlier address":    {dials("192.0.2.1", 8*time.Minute), ready, ""},
+		"only a later address":       {dials("192.0.2.1", 4*time.Minute), ready, ""},
+		"mutual TLS since":           {mutual(80), ready, ""},
+		"mutual TLS on another port": {mutual(81), unknown, ""},
+		"a permissive port":          {func(w *world) { balancer(w); w.api.Permissive = []uint32{80} }, ready, ""},
+	})
+}
+
 func TestAHeadlessServiceOfAnotherNamespace(t *testing.T) {
 	start := func(w *world) {
 		w.addJob()

@@ -1,6 +1,7 @@
 package status
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
@@ -13,6 +14,8 @@ import (
 const (
 	recordDelay    = 2 * time.Minute // within which allowed calls are on record
 	openReportTime = time.Hour       // within which open connections are reported again
+	// recordSkew is how far apart the two ends' records of one connection may be.
+	recordSkew = 30 * time.Second
 	// maxAddresses is how many addresses of one port a suggested annotation lists, before it has a star instead.
 	maxAddresses    = 8
 	hasProxyNow     = "has the proxy now"
@@ -81,16 +84,37 @@ func rolledOutBefore(w *adminv1.MeshWorkload, t time.Time) bool {
 	return w.RolledOutAt != nil && t.After(api.TimeFromWire(w.RolledOutAt))
 }
 
-// plainDoubts names the callers with a proxy whose last plaintext connection is so recent that the next one would not
-// be on record yet. Without this, a call through a load balancer would look cured after each restart of either end.
+// plainDoubts names the callers with a proxy whose plaintext calls may not have ended with the rollout. The last one
+// may be so recent that the next would not be on record yet. Without that doubt, a call through a load balancer would
+// look cured after each restart of either end.
 func (x *index) plainDoubts(n *Namespace) []string {
-	var names []string
+	var recent, unproven []string
 	for _, c := range n.Plain {
-		if c.Settled == hasProxyNow && x.now.Sub(c.opened) < recordDelay && x.settledByPort(n, c) == "" {
-			names = append(names, c.From)
+		switch {
+		case c.Settled != hasProxyNow, x.settledByPort(n, c) != "":
+		case x.now.Sub(c.opened) < recordDelay:
+			recent = append(recent, c.From)
+		case x.mayGoAround(n, c):
+			unproven = append(unproven, fmt.Sprintf("%s (to %s, port %s)", c.From, c.To, portText(c.Port)))
 		}
 	}
-	return about(names, doubtOfRecentPlaintext)
+	return slices.Concat(about(recent, doubtOfRecentPlaintext), about(unproven, doubtOfRoute))
+}
+
+// mayGoAround reports whether the caller's own proxy may have sent the plaintext connection to a load balancer, and no
+// call with mutual TLS shows otherwise.
+//
+// A pool opens its connections when its pod starts, or when the destination's pods are replaced. That is always during
+// a rollout, so their times cannot tell a call through a load balancer from a leftover.
+func (x *index) mayGoAround(n *Namespace, c *Call) bool {
+	ids := x.callers.Workload(n.Cluster, c.From).GetIds()
+	dialledOut := func(id string) bool {
+		s, ok := x.byAddress[id]
+		return ok && c.opened.After(s.first.Add(-recordSkew)) && c.opened.Before(s.last.Add(recordSkew))
+	}
+	isMutual := func(o *Call) bool { return slices.Contains(ids, o.FromID) && o.ToID == c.ToID && o.Port == c.Port }
+
+	return slices.ContainsFunc(ids, dialledOut) && !slices.ContainsFunc(n.Calls, isMutual)
 }
 
 // all is false for an empty list, of which nothing is known.
