@@ -103,5 +103,6 @@ const (
 	noServiceKnown
 	rolloutUnfinished
 	hostUnconfirmed
-	callerUnknown // the call goes on, although all known workloads list the destination
+	somePodsListed // the listed Service selects only some pods of the destination
+	callerUnknown  // the call goes on, although all known workloads list the destination
 )

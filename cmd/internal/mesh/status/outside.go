@@ -55,6 +55,8 @@ func (x *index) settledOutside(n *Namespace, c *Call) string {
 	switch {
 	case len(x.standingRules(c)) > 0 && !passed && !all(callers, skips):
 		return ""
+	case x.listsOnlySomePods(c, callers) && !c.hasPassedSince():
+		return ""
 	case all(callers, func(h holder) bool { return x.listsDestination(h, c) }):
 		return cmp.Or(c.Settled, "an annotation allows it now")
 	case x.allListWhatPassed(c, callers):
@@ -149,8 +151,21 @@ func (x *index) lists(h holder, c *Call, callers []holder) bool {
 
 // listsDestination reports whether the workload skips the call's port, or lists its address or Service.
 func (x *index) listsDestination(h holder, c *Call) bool {
+	return h.listsAmong(c, x.servicesOf(h.cluster, c.To))
+}
+
+// listsOnlySomePods reports whether a caller lists the destination only by Services that select some of its pods, such
+// as the primary. The record names the workload, so only further calls show whether the caller needs the other pods.
+func (x *index) listsOnlySomePods(c *Call, callers []holder) bool {
+	return slices.ContainsFunc(callers, func(h holder) bool {
+		whole, partial := x.splitServicesOf(h.cluster, c.To)
+		return h.listsAmong(c, partial) && !h.listsAmong(c, whole)
+	})
+}
+
+// listsAmong is listsDestination for a destination that belongs to these Services.
+func (h holder) listsAmong(c *Call, services []mesh.Service) bool {
 	addr, _ := netip.ParseAddr(c.To)
-	services := x.servicesOf(h.cluster, c.To)
 	matches := func(o mesh.Outside) bool { return o.Matches(netip.AddrPortFrom(addr, c.Port), services) }
 	return slices.Contains(h.SkipOutbound, uint32(c.Port)) || slices.ContainsFunc(h.listedOthers(), matches)
 }
@@ -187,12 +202,16 @@ func (x *index) hasJoined(cluster, peer string) bool {
 
 // servicesOf returns the Service that a peer names, or those that are known to select its workload. A Service
 // that selects only some of the pods, such as one broker or a primary, comes last, because the advice takes the first.
-func (x *index) servicesOf(cluster, peer string) (out []mesh.Service) {
+func (x *index) servicesOf(cluster, peer string) []mesh.Service {
+	whole, partial := x.splitServicesOf(cluster, peer)
+	return append(whole, partial...)
+}
+
+func (x *index) splitServicesOf(cluster, peer string) (whole, partial []mesh.Service) {
 	if s, err := mesh.ParseService(peer); err == nil {
-		return []mesh.Service{s}
+		return []mesh.Service{s}, nil
 	}
 
-	var partial []mesh.Service
 	namespace, workload, _ := strings.Cut(peer, "/")
 	for _, v := range x.namespaces[place{cluster, namespace}].GetServices() {
 		s, err := mesh.ParseService(v.Name + "." + namespace)
@@ -201,10 +220,10 @@ func (x *index) servicesOf(cluster, peer string) (out []mesh.Service) {
 		case v.Pods < x.workload(cluster, peer).GetPods():
 			partial = append(partial, s)
 		default:
-			out = append(out, s)
+			whole = append(whole, s)
 		}
 	}
-	return append(out, partial...)
+	return whole, partial
 }
 
 // standingRules returns the intentions that have denied the call, and may do so again. An admin with a scope may not
@@ -249,7 +268,7 @@ func (x *index) outsideFindings(n *Namespace, calls []*Call) (out []finding) {
 		case len(callers) == 0:
 			lacking = []holder{{}}
 		case len(lacking) == 0:
-			out = append(out, blockedCall{c, whyStillDenied(c, callers, isHost)})
+			out = append(out, blockedCall{c, x.whyStillDenied(c, callers, isHost)})
 		}
 
 		for _, h := range lacking {
@@ -289,12 +308,14 @@ func starCovers(others []mesh.Outside, hosts []string) bool {
 }
 
 // whyStillDenied explains a call that is not settled, although all its callers list the destination.
-func whyStillDenied(c *Call, callers []holder, isHost bool) blockCause {
+func (x *index) whyStillDenied(c *Call, callers []holder, isHost bool) blockCause {
 	switch {
 	case slices.ContainsFunc(callers, holder.GetEgressDiffers):
 		return rolloutUnfinished
 	case isHost && (c.passed.last.IsZero() || !outlastsRollouts(c, callers)):
 		return hostUnconfirmed
+	case x.listsOnlySomePods(c, callers):
+		return somePodsListed
 	}
 	return callerUnknown
 }

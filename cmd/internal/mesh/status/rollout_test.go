@@ -114,6 +114,32 @@ func TestAHeadlessServiceOfAnotherNamespace(t *testing.T) {
 	})
 }
 
+func TestAServiceThatSelectsOnlySomePods(t *testing.T) {
+	const ready, blocked = "ready ready ready", "ready blocked blocked"
+	start := func(w *world) {
+		w.outside("store/db")
+		w.All = append(w.All, &adminv1.MeshNamespace{
+			Cluster: "prod", Name: "store",
+			Workloads: []*adminv1.MeshWorkload{{Name: "db", Pods: 3, Unmeshed: onePod("")}},
+			Services: []*adminv1.MeshService{
+				{Name: "all", Workloads: []string{"db"}, Pods: 3},
+				{Name: "primary", Workloads: []string{"db"}, Pods: 1},
+				{Name: "replicas", Workloads: []string{"db"}, Pods: 2},
+			},
+		})
+		w.web.Outside = []string{"primary.store:80"}
+		w.rolledOut(10*time.Minute, w.web)
+	}
+	called := func(f flow) func(*world) { return func(w *world) { w.calledOut(time.Minute, "store/db", f) } }
+
+	checkSteps(t, start, map[string]stepCase{
+		"no call since":       {func(*world) {}, blocked, "selects only some"},
+		"a call has passed":   {called(flow{}), ready, ""},
+		"it calls other pods": {called(flow{ShadowDenied: true}), blocked, "selects only some"},
+		"it lists all pods":   {func(w *world) { w.web.Outside = append(w.web.Outside, "all.store") }, ready, ""},
+	})
+}
+
 func TestItemsThatNoRecordNames(t *testing.T) {
 	const ready, blocked = "ready ready ready", "ready blocked blocked"
 	for name, c := range map[string]struct{ peer, item string }{

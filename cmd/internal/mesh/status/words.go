@@ -174,6 +174,9 @@ func (f blockedCall) obstacle() Obstacle {
 		o.Do = "if you have just added the name, wait for further calls. Otherwise check that the pod can resolve " +
 			"and reach the full name, and that the address is not that of a pod, Service or node, or a loopback, " +
 			"link-local or cloud metadata address. If the name cannot work, list its CIDR range instead"
+	case somePodsListed:
+		o.Do = "the listed Service selects only some of the destination's pods. If you have just added it, wait for " +
+			"further calls. Otherwise also list the Service of the pods that are called"
 	case callerUnknown:
 		o.Do = "the known workloads with this ID had listed the destination before the last call. Unless an " +
 			"annotation was missing for a while, another pod or Job has the same service account. Annotate it too. "
