@@ -2,6 +2,7 @@ package vaultapi
 
 import (
 	"encoding/json"
+	"net/http/httptest"
 	"testing"
 )
 
@@ -13,6 +14,24 @@ func TestFieldsOfASavedFile(t *testing.T) {
 		if got, err := json.Marshal(dataOf([]byte(value))); err != nil || string(got) != want {
 			t.Errorf("%q gives %s (%v), want %s", value, got, err, want)
 		}
+	}
+}
+
+func TestRepeatedSlashes(t *testing.T) {
+	w := newWorld(t)
+	token := w.login("/kubernetes/", w.pod)
+	for _, path := range []string{"secret/data//shop/db", "/secret/data/shop/db", "secret//data/shop///db"} {
+		w.expect(200, "s3cret", "GET "+path, token)
+	}
+	w.expect(200, `["a","b"]`, "LIST secret/metadata//shop/deep//", token)
+	w.expect(200, `"version":"2"`, "GET sys/internal/ui/mounts//secret/shop/db", token)
+	w.expect(403, "permission denied", "GET secret/data//bank/db", token)
+	w.expect(404, "[]", "GET secret/data//database/orders", token)
+
+	answer := httptest.NewRecorder()
+	w.ServeHTTP(answer, httptest.NewRequest("GET", "https://vault.test//v1/sys/health", nil))
+	if answer.Code != 200 {
+		t.Errorf("an address that ends in a slash gets status %d, want 200", answer.Code)
 	}
 }
 

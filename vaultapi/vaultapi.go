@@ -17,6 +17,7 @@ import (
 	"maps"
 	"net/http"
 	"net/netip"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -226,9 +227,12 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, hr *http.Request) {
 	}
 }
 
+// repeatedSlashes count as one. Vault 1.x redirects such a path, so its clients may have always sent one unnoticed.
+var repeatedSlashes = regexp.MustCompile(`//+`)
+
 func (h *Handler) route(r *request) (any, error) {
 	var ok bool
-	if r.path, ok = strings.CutPrefix(r.URL.Path, "/v1/"); !ok {
+	if r.path, ok = strings.CutPrefix(repeatedSlashes.ReplaceAllLiteralString(r.URL.Path, "/"), "/v1/"); !ok {
 		return nil, identity.ErrNotFound
 	}
 	// A client that asks for wrapping may pass the answer through hands that must not see a secret.
