@@ -1,8 +1,10 @@
 package vaultapi
 
 import (
+	"encoding/json"
 	"fmt"
 	"net/http"
+	"net/url"
 	"regexp"
 	"slices"
 	"strings"
@@ -27,7 +29,7 @@ func (h *Handler) login(r *request) (*envelope, error) {
 		return nil, err
 	}
 	var body object
-	if err := r.decode(&body, MaxBody); err != nil {
+	if err := r.parseBody(MaxBody, func(text []byte) error { return parseLogin(text, &body) }); err != nil {
 		return nil, err
 	}
 
@@ -51,6 +53,22 @@ func (h *Handler) login(r *request) (*envelope, error) {
 		return nil, err
 	}
 	return h.granted(token, c), nil
+}
+
+// parseLogin also accepts a URL-encoded form, as Vault does. Almost any text is a valid form, so the form must have a
+// token. Otherwise, a malformed credential could pass for a certificate login.
+func parseLogin(body []byte, into *object) error {
+	err := json.Unmarshal(body, into)
+	if err == nil {
+		return nil
+	}
+
+	form, formErr := url.ParseQuery(string(body))
+	if formErr != nil || form.Get("jwt") == "" {
+		return err
+	}
+	*into = object{"jwt": form.Get("jwt")}
+	return nil
 }
 
 // fromLogin chooses one verifier by the credential, and never tries a second one.

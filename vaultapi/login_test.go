@@ -21,6 +21,20 @@ func TestCredentialChoosesTheVerifier(t *testing.T) {
 	w.expect(200, "example.org/proxy", `PUT auth/cert/login {"name":"web","mount":null}`, proxy)
 }
 
+func TestLoginWithAForm(t *testing.T) {
+	w := newWorld(t)
+	proxy := w.svid("spiffe://example.org/proxy", time.Hour, w.issuer)
+	for _, path := range []string{"POST auth/kubernetes/login ", "POST auth/cert/login "} {
+		w.expect(200, web, path+"role=web&jwt="+w.pod+"%0A", proxy)
+		w.expect(200, web, path+`{"role":"a&jwt=b&c","jwt":"`+w.pod+`"}`, proxy)
+		w.expect(403, "permission denied", path+"role=web&jwt=garbage", proxy)
+		w.expect(400, "missing jwt", path+"role=web&jwt=+", proxy)
+		for _, body := range []string{"role=web&jwt=", "name=web", w.pod} {
+			w.expect(400, "failed to parse", path+body, proxy)
+		}
+	}
+}
+
 func TestLoginNeverFallsBackToTheCertificate(t *testing.T) {
 	w := newWorld(t)
 	proxy := w.svid("spiffe://example.org/proxy", time.Hour, w.issuer)

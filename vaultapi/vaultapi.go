@@ -314,14 +314,22 @@ func (r *request) only(verb string) error {
 	return nil
 }
 
-// decode reads the request's body, which may be empty.
+// decode reads the request's body, which is JSON or empty.
 func (r *request) decode(into any, limit int) error {
+	return r.parseBody(limit, func(body []byte) error { return json.Unmarshal(body, into) })
+}
+
+// parseBody passes the request's body to parse, unless it is empty.
+func (r *request) parseBody(limit int, parse func(body []byte) error) error {
 	body, err := io.ReadAll(io.LimitReader(r.Body, int64(limit)+1))
 	defer clear(body)
 	if _, tooLong := errors.AsType[*http.MaxBytesError](err); tooLong || len(body) > limit {
 		return refusal{http.StatusRequestEntityTooLarge, fmt.Sprintf("the request body has more than %d bytes", limit)}
 	}
-	if err != nil || len(body) > 0 && json.Unmarshal(body, into) != nil { // the parser's error may quote a token
+	if err == nil && len(body) > 0 {
+		err = parse(body)
+	}
+	if err != nil { // the parser's error may quote a token
 		return refusal{http.StatusBadRequest, "failed to parse JSON input"}
 	}
 	return nil
