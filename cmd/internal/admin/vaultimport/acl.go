@@ -53,6 +53,25 @@ func (p pattern) wildcardIn(directory string) bool {
 	return (p.glob && depth >= len(p.segments)-1) || p.segments[depth] == "+"
 }
 
+// namesIn returns the secrets and subdirectories that a pattern spells out in a directory that it reaches.
+//
+// The pattern app* spells out both app and app/. Clients such as Spring Cloud Vault ask for those even if they do not
+// exist, and may fail if the answer is "permission denied" instead of "not found".
+func (p pattern) namesIn(directory string) []string {
+	rest := p.segments[min(strings.Count(directory, "/"), len(p.segments)):]
+	switch {
+	case len(rest) == 0 || rest[0] == "" || rest[0] == "+":
+		return nil
+	case len(rest) > 1:
+		return []string{rest[0] + "/"}
+	case !p.glob:
+		return rest
+	case strings.TrimRight(rest[0], "-_.") != rest[0]: // team-* is not meant for a secret called team-
+		return nil
+	}
+	return []string{rest[0], rest[0] + "/"}
+}
+
 func (p pattern) exact() bool { return !p.glob && !slices.Contains(p.segments, "+") }
 
 // priority orders the patterns that match one path, as "Priority matching" in Vault's documentation of policies does.

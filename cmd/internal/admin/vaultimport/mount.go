@@ -40,14 +40,11 @@ func (m *mount) usable(name string) bool {
 func (m *mount) children(base, directory string, deciding acl) []string {
 	children := slices.Collect(maps.Keys(m.names[directory]))
 	for _, v := range deciding {
-		if !v.allowed || v.wildcardIn(base+directory) {
+		if !v.allowed {
 			continue
 		}
-		rest := v.segments[strings.Count(base+directory, "/"):]
-		if len(rest) > 1 {
-			children = append(children, directory+rest[0]+"/")
-		} else if rest[0] != "" {
-			children = append(children, directory+rest[0])
+		for _, name := range v.namesIn(base + directory) {
+			children = append(children, directory+name)
 		}
 	}
 

@@ -111,6 +111,17 @@ func TestRules(t *testing.T) {
 	setup{byDefault: rules("data/shop/K{{identity.entity.name}}=deny")}.check(t, dbOnly, "template is unknown")
 }
 
+// Spring Cloud Vault asks for NAME and NAME/PROFILE. With fail-fast, it starts after status 404, but not after 403.
+func TestAWildcardCoversTheAbsentNameBeforeIt(t *testing.T) {
+	const app, below = "v/app /ns/shop/sa/web [read]", "v/app/ /ns/shop/sa/web [read]"
+	const later = "Later secrets are not covered"
+	setup{policy: rules("data/app*=read")}.check(t, app+", "+below, later)
+	setup{policy: rules("data/app*=read data/app=deny")}.check(t, below, later)
+	setup{policy: rules("data/app*=read data/app/prod=create")}.check(t, app, later)
+	setup{policy: rules("data/team-*=read")}.check(t, "", later)
+	setup{policy: rules("data/transit*=read"), prefix: "/"}.check(t, "transit /ns/shop/sa/web [read]", later)
+}
+
 func TestRoles(t *testing.T) {
 	setup{bound: "shop/*"}.check(t, "v/shop/ /ns/shop/sa/* [read]", "")
 	setup{bound: "*/*"}.check(t, "v/shop/ /ns/* [read]", "")
