@@ -25,6 +25,7 @@ func TestDatabaseSetUp(t *testing.T) {
 			w.Db.Root(`CREATE ROLE app; ALTER DATABASE shop OWNER TO app;
 				ALTER ROLE broker CREATEROLE CREATEDB; GRANT app TO broker WITH ADMIN OPTION`)
 			tellsATriggerFromARefusal(w)
+			seesAGrantInAnotherDatabase(w)
 			comparesLoginsWithNewOnes(w)
 			endsALoginThatClosesItsDatabase(w)
 			reportsALoginWithoutALease(w)
@@ -70,6 +71,28 @@ func tellsATriggerFromARefusal(w *harness.DBWorld) {
 		}
 		w.Db.Ask(root, "DROP TABLE ledger; DROP SCHEMA closed CASCADE")
 	}
+}
+
+// The schema "public" has the same OID in every database, but the group can create objects in only one of them.
+func seesAGrantInAnotherDatabase(w *harness.DBWorld) {
+	s, err := dblogin.Open(w.Ctx, dblogin.Target{
+		Engine: dblogin.PostgreSQL, Address: "127.0.0.1:" + w.Db.Port(), Database: "shop", User: "broker", Group: "app",
+		NoTLS: true,
+	}, harness.BrokerPassword)
+	w.Must(err)
+	defer s.Close()
+	id := dblogin.NewID()
+	w.Must(s.Claim(w.Ctx, id))
+	w.Must(s.Create(w.Ctx, dblogin.Login{Password: dblogin.NewPassword(), Life: time.Hour, Connections: 1}))
+
+	other := w.Db.Session("root", "", "postgres")
+	w.Db.Ask(other, "GRANT CREATE ON SCHEMA public TO "+dblogin.Username(id))
+	if current, err := s.IsCurrent(w.Ctx, id); err != nil || current {
+		w.T.Errorf("after a grant in another database, the login is current: %v (%v), want false", current, err)
+	}
+
+	w.Db.Ask(other, "REVOKE CREATE ON SCHEMA public FROM "+dblogin.Username(id))
+	w.Must(s.Drop(w.Ctx, id))
 }
 
 func comparesLoginsWithNewOnes(w *harness.DBWorld) {

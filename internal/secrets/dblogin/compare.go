@@ -56,7 +56,8 @@ func (p *postgres) hasCurrentRights(ctx context.Context, user string) (bool, err
 			FROM pg_auth_members m WHERE member = r.oid)
 		AND NOT EXISTS (SELECT FROM pg_shdepend granted
 			WHERE refclassid = 'pg_authid'::regclass AND refobjid = r.oid AND deptype = 'a'
-			AND NOT (classid = 'pg_namespace'::regclass AND has_schema_privilege(g.oid, objid, 'CREATE') IS TRUE)
+			AND NOT (classid = 'pg_namespace'::regclass AND has_schema_privilege(g.oid, objid, 'CREATE') IS TRUE
+				AND dbid = (SELECT oid FROM pg_database WHERE datname = current_database()))
 			AND NOT EXISTS (SELECT FROM pg_shdepend o WHERE o.deptype = 'o' AND o.refobjid IN (r.oid, g.oid)
 				AND (o.dbid, o.classid, o.objid) = (granted.dbid, granted.classid, granted.objid)))`,
 		user, p.target.Group, gets("CREATEDB"), gets("BYPASSRLS"), strconv.FormatBool(p.asGroup))
