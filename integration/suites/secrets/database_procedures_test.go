@@ -198,6 +198,13 @@ func TestDatabaseOfAnOldAccount(t *testing.T) {
 		addShop(w, "--user", "countersign", "--group", "shop_app")
 		w.Finds(problem)
 
+		db.Root("ALTER ROLE shop NOINHERIT")
+		_, err := p.root(guideBlock(w, "REASSIGN OWNED BY shop TO"))
+		if err == nil || !strings.Contains(err.Error(), "ALTER ROLE shop INHERIT") {
+			w.T.Fatalf("moving the tables of an account with NOINHERIT: %v, want a refusal with the cure", err)
+		}
+		db.Root("ALTER ROLE shop INHERIT")
+
 		move := func() {
 			p.runBlock("REASSIGN OWNED BY shop TO")
 			p.runBlock("REASSIGN OWNED BY shop_app")
@@ -215,6 +222,26 @@ func TestDatabaseOfAnOldAccount(t *testing.T) {
 		db.Ask(old, "CREATE TABLE later ()")
 		move()
 		db.Ask(p.session("shop"), "TABLE later")
+	})
+}
+
+// TestDatabaseOfTheFirstSuperuser has tables that REASSIGN OWNED cannot move.
+func TestDatabaseOfTheFirstSuperuser(t *testing.T) {
+	harness.Slow(t)
+	onBothVersions(t, func(b *harness.Broker, w *harness.DBWorld) {
+		db := w.Db
+		p := &procedures{w, b, db.Session("root", "", "shop")}
+		db.Ask(p.root, `ALTER DATABASE shop OWNER TO root; REVOKE ALL ON DATABASE shop FROM PUBLIC;
+			CREATE TABLE orders (id serial)`)
+
+		appSetUp, _, _ := strings.Cut(guideBlock(w, "CREATE ROLE shop_owner"), "\n\n")
+		db.Root(appSetUp + "ALTER ROLE countersign PASSWORD $$" + harness.BrokerPassword + "$$")
+		p.runBlock("ON ALL TABLES IN SCHEMA")
+		addShop(w, "--user", "countersign", "--group", "shop_app")
+
+		db.Ask(p.root, "CREATE TABLE later (id serial)")
+		db.Ask(p.session("shop"), "INSERT INTO orders DEFAULT VALUES; INSERT INTO later DEFAULT VALUES")
+		w.MustAdmin("check")
 	})
 }
 
