@@ -85,6 +85,9 @@ func (v *Verifier) VerifyCertificateRequest(ctx context.Context, r *identity.Pod
 	if err != nil {
 		return nil, err
 	}
+	if err := v.CheckNotMoved(ctx, r.Cluster); err != nil {
+		return nil, err
+	}
 	claims := &Claims{
 		Cluster: r.Cluster, Namespace: r.Namespace, ServiceAccount: r.ServiceAccount,
 		PodName: r.PodName, PodUID: r.PodUID, NodeName: r.NodeName,

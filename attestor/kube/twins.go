@@ -1,12 +1,14 @@
 package kube
 
 import (
+	"context"
 	"fmt"
 	"slices"
 
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/util/cert"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/task/probe"
 )
@@ -104,6 +106,40 @@ func (v *Verifier) checkNotFormer(c *cluster, issuer string) error {
 			return fmt.Errorf("the members seem to run in the joined cluster %q. Check kubernetes.cluster (chart: "+
 				"cluster), and see %s", joined.Name, kubetwin.Guide)
 		}
+	}
+	return nil
+}
+
+// CheckNotMoved checks that what the members find with a cluster's kubeconfig, such as a request for a certificate or a
+// secret, belongs to the cluster of that name. After a restore into a joined cluster, it does not. Verify makes the
+// same check for tokens. The error wraps identity.ErrUnavailable.
+func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
+	all := v.clusters.Load().all
+	i := slices.IndexFunc(all, func(c *cluster) bool { return c.Name == name })
+	if i < 0 {
+		return fmt.Errorf("%w: Kubernetes cluster %q is not registered", identity.ErrUnavailable, name)
+	}
+	c := all[i]
+	if len(c.joinsHere) == 0 {
+		return nil
+	}
+
+	// No token has caused a fetch, and the member may have just started.
+	if keys := c.signers(); len(keys.current()) == 0 {
+		if err := keys.renew(ctx); err != nil {
+			return err
+		}
+	}
+	if len(c.api.issuers()) == 0 {
+		_ = c.api.refreshIssuer(ctx) // without an issuer, the check is only stricter
+	}
+	issuer := ""
+	if issuers := c.api.issuers(); len(issuers) > 0 {
+		issuer = issuers[len(issuers)-1]
+	}
+
+	if err := v.checkNotFormer(c, issuer); err != nil {
+		return fmt.Errorf("%w: Kubernetes cluster %q gets no identities: %w", identity.ErrUnavailable, name, err)
 	}
 	return nil
 }

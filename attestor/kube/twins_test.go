@@ -2,6 +2,8 @@ package kube
 
 import (
 	"errors"
+	"fmt"
+	"strings"
 	"testing"
 
 	"k8s.io/client-go/util/cert"
@@ -114,6 +116,46 @@ func TestMembersRecognizeAJoinedClusterByItsCA(t *testing.T) {
 			}
 			if s := r.Status()[1]; (s.Unverified == nil) != (tc.want == nil) {
 				t.Errorf("%s is unverified because of %v, want a reason: %t", s.Cluster, s.Unverified, tc.want != nil)
+			}
+		})
+	}
+}
+
+// The members are pods with the old name, and have just started. No token is involved.
+func TestRestoredMembersSignNoRequestAsTheLostCluster(t *testing.T) {
+	c, f := newClock(), newFakeAPI(t)
+	keys, kubeconfig := jwksOf(t, newIssuer(t, "here", c.now)), f.kubeconfig(t)
+	f.publishToMembers(keys)
+
+	for name, tc := range map[string]struct {
+		mainIssuer, edgeIssuer string
+		edgeKeys               []byte
+		moved                  bool
+	}{
+		"the same issuer":         {testIssuer, testIssuer, keys, true},
+		"main had another issuer": {"https://lost.test", testIssuer, keys, true},
+		"a clone, another issuer": {testIssuer, "https://edge.test", keys, false},
+		"it only shares the CA":   {testIssuer, testIssuer, jwksOf(t, newIssuer(t, "far", c.now)), false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			edge := f.joined("", tc.edgeKeys)
+			edge.Issuer = tc.edgeIssuer
+			r := newRig(t, c.now, func(cfg *Config) {
+				cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", kubeconfig, true
+			})
+			r.set(t, edge, identity.KubeCluster{
+				Name: "main", Issuer: tc.mainIssuer, Audience: testAudience, JWKSURL: ownKeys, Kubeconfig: kubeconfig,
+				TokenReview: true,
+			})
+
+			_, err := r.VerifyCertificateRequest(t.Context(), &identity.PodCertificateRequest{
+				Cluster: "main", Namespace: "prod", PodName: "web-0", PodUID: testUID,
+			})
+			if strings.Contains(fmt.Sprint(err), kubetwin.Guide) != tc.moved {
+				t.Errorf("the request fails with %v, want the guide as the reason: %t", err, tc.moved)
+			}
+			if err := r.CheckNotMoved(t.Context(), "main"); errors.Is(err, identity.ErrUnavailable) != tc.moved {
+				t.Errorf("CheckNotMoved = %v, want ErrUnavailable: %t", err, tc.moved)
 			}
 		})
 	}
