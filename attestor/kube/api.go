@@ -68,6 +68,8 @@ type apiServer struct {
 	reviewFailed atomic.Pointer[time.Time]
 	// refusedSince is when the present run of 401s began. It is nil after any other answer.
 	refusedSince atomic.Pointer[time.Time]
+	// notHome is set once ruleOutClones has shown that this is not the members' own API server.
+	notHome atomic.Bool
 	// throttledAt is when the API server last answered with a 429.
 	throttledAt atomic.Pointer[time.Time]
 

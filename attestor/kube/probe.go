@@ -34,6 +34,9 @@ func (v *Verifier) ProbeCluster(ctx context.Context, name string, ownToken []byt
 		_ = c.api.refreshIssuer(ctx) // findTwin needs it, and the member may have just started
 	}
 	err := cmp.Or(c.keys.probe(ctx), c.verifyOwnToken(ctx, ownToken), probe.Certain.On(c.outdatedKeys(v.cfg.Now())))
+	if t, err := parseToken(ownToken); err == nil {
+		v.ruleOutClones(ctx, c, t) // before any pod asks, and for those that have no token
+	}
 	for _, status := range v.Status() {
 		switch {
 		case status.Cluster != name:

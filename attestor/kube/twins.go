@@ -98,16 +98,40 @@ func (v *Verifier) trustsOnlyHomeCA(joined *cluster) bool {
 
 // checkNotFormer refuses a registration that would give a lost cluster's IDs to the pods of a joined one. The settings
 // suffice, because the join's keys may be older than its tokens. A CA does not, because clusters can share one.
-// Clones even share a key, but a token is not the join's if only c is registered with its issuer.
+// Clones even share a key, but a token is not the join's if only c is registered with its issuer, or if ruleOutClones
+// has told the two apart.
 func (v *Verifier) checkNotFormer(c *cluster, issuer string) error {
 	for _, joined := range c.joinsHere {
 		ownIssuer := slices.Contains(c.Issuers(), issuer) && !slices.Contains(joined.Issuers(), issuer)
-		if joined.Name == v.cfg.HomeCluster || (!ownIssuer && c.sharesKey(joined)) {
+		clone := joined.api != nil && joined.api.notHome.Load()
+		if joined.Name == v.cfg.HomeCluster || (!ownIssuer && !clone && c.sharesKey(joined)) {
 			return fmt.Errorf("the members seem to run in the joined cluster %q. Check kubernetes.cluster (chart: "+
 				"cluster), and see %s", joined.Name, kubetwin.Guide)
 		}
 	}
 	return nil
+}
+
+// ruleOutClones keeps the members' own cluster in use beside a joined clone, which has its CA, key and issuer. They are
+// two clusters if only the members' API server has the token's pod. That one is asked last, so that a pod which ends
+// between the two questions proves nothing. A join that does not answer stays under suspicion.
+func (v *Verifier) ruleOutClones(ctx context.Context, c *cluster, t *token) {
+	if !t.claims.namesPod() || v.checkNotFormer(c, t.claims.Issuer) == nil {
+		return
+	}
+
+	pod := t.claims.proven(c.Name)
+	for _, joined := range c.joinsHere {
+		if joined.api == nil || joined.Name == v.cfg.HomeCluster || !c.sharesKey(joined) {
+			continue
+		}
+		if there, err := joined.api.podExists(ctx, pod.Namespace, pod.PodName, pod.PodUID); there || err != nil {
+			continue
+		}
+		if here, _ := c.api.podExists(ctx, pod.Namespace, pod.PodName, pod.PodUID); here {
+			joined.api.notHome.Store(true)
+		}
+	}
 }
 
 // CheckNotMoved checks that what the members find with a cluster's kubeconfig, such as a request for a certificate or a

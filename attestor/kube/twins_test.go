@@ -160,3 +160,59 @@ func TestRestoredMembersSignNoRequestAsTheLostCluster(t *testing.T) {
 		})
 	}
 }
+
+// The join has the CA, key and issuer of the members' cluster, and its own audience.
+func TestMembersKeepTheirClusterBesideAClone(t *testing.T) {
+	for name, tc := range map[string]struct {
+		here, there bool // which API server has the pod
+		refuses     bool // the join's does not answer
+		want        error
+	}{
+		"a clone":           {here: true},
+		"restored into it":  {here: true, there: true, want: identity.ErrPrecondition},
+		"the join lapsed":   {here: true, refuses: true, want: identity.ErrPrecondition},
+		"the pod has ended": {want: identity.ErrPrecondition},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, home, far := newClock(), newFakeAPI(t), newFakeAPI(t) // all have the same CA
+			signer, kubeconfig := newIssuer(t, "here", c.now), home.kubeconfig(t)
+			keys, token := jwksOf(t, signer), signer.token(t)
+			home.setReview(agree)
+			home.publishToMembers(keys)
+			if tc.here {
+				home.addPod("web-0", testUID)
+			}
+			if tc.there {
+				far.addPod("web-0", testUID)
+			}
+			edge := far.joined(far.token, keys)
+			edge.Audience = "of-edge"
+			if tc.refuses {
+				edge.Credential.SealedToken = []byte("outdated")
+			}
+			start := func() *rig {
+				r := newRig(t, c.now, func(cfg *Config) {
+					cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", kubeconfig, true
+					cfg.OpenToken = func(k *identity.KubeCluster) ([]byte, error) {
+						return k.Credential.SealedToken, nil
+					}
+				})
+				r.set(t, edge, identity.KubeCluster{
+					Name: "main", Issuer: testIssuer, Audience: testAudience, JWKSURL: ownKeys, Kubeconfig: kubeconfig,
+					TokenReview: true,
+				})
+				return r
+			}
+
+			if _, err := start().Verify(t.Context(), token); !errors.Is(err, tc.want) {
+				t.Errorf("Verify = %v, want %v", err, tc.want)
+			}
+
+			r := start()
+			_ = r.ProbeCluster(t.Context(), "main", token) // it warns of the shared key
+			if err := r.CheckNotMoved(t.Context(), "main"); (err == nil) != (tc.want == nil) {
+				t.Errorf("after a probe, CheckNotMoved = %v, want an error: %t", err, tc.want != nil)
+			}
+		})
+	}
+}

@@ -53,6 +53,7 @@ func (v *Verifier) prove(ctx context.Context, t *token, live bool) (*Claims, err
 
 // proveAt runs the checks that follow once the token's cluster is found.
 func (v *Verifier) proveAt(ctx context.Context, c *cluster, t *token, live bool) (*Claims, error) {
+	v.ruleOutClones(ctx, c, t)
 	if err := v.checkNotFormer(c, t.claims.Issuer); err != nil {
 		return nil, fmt.Errorf("verifying service account token: %w: Kubernetes cluster %q accepts no tokens: %w",
 			identity.ErrPrecondition, c.Name, err)
