@@ -3,6 +3,7 @@ package apply
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -38,6 +39,11 @@ func kubeClusters() *kind[identity.KubeCluster] {
 				old, next *identity.KubeCluster) (write.Write[identity.KubeCluster], error) {
 				if err := checkAccessKept(old, next); err != nil {
 					return nil, err
+				}
+				if old == nil && next != nil {
+					if err := checkNotLost(next, x.state.KubeClusters(), x.future.view.KubeClusters()); err != nil {
+						return nil, err
+					}
 				}
 				return plan(ctx, r, old, next)
 			}
@@ -81,6 +87,30 @@ func checkAccessKept(old, next *identity.KubeCluster) error {
 			"it, so its pods would lose their identities. %s, and remove any cluster that is no longer there. "+
 			"Otherwise, first run \"countersign kube join %[2]s\" with --replace",
 			identity.ErrPrecondition, name, outdated)
+	}
+	return nil
+}
+
+// checkNotLost keeps an old export from registering a lost cluster again, after the members have taken over a joined
+// one. Its kubeconfig now leads to the surviving cluster, whose pods would be rejected or get the lost cluster's IDs.
+// Another issuer is no protection, because the members would advise correcting it.
+//
+// Files may register a cluster twice on purpose, each time with its own audience. The only trace of a takeover is the
+// default ID of the join, which begins with the cluster's name.
+func checkNotLost(added *identity.KubeCluster, before, after []identity.KubeCluster) error {
+	if added.Kubeconfig == "" || added.Joined() {
+		return nil
+	}
+
+	for _, k := range after {
+		existed := slices.ContainsFunc(before, func(old identity.KubeCluster) bool { return old.Name == k.Name })
+		wasJoined := k.DefaultID == "/"+k.Name+identity.DefaultKubeID
+		if existed && wasJoined && k.Kubeconfig == added.Kubeconfig {
+			return fmt.Errorf("%w: Kubernetes cluster %s has the kubeconfig of %s, so the pods of %[3]s "+
+				"could be rejected or get the IDs of %[2]s. If %[2]s was lost, remove it from the file. To register "+
+				"one cluster twice, first run \"countersign kube add NAME\"",
+				identity.ErrPrecondition, added.Name, k.Name)
+		}
 	}
 	return nil
 }
