@@ -2,7 +2,9 @@ package server
 
 import (
 	"encoding/pem"
+	"errors"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -11,10 +13,12 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/credentials/insecure"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/home"
@@ -166,5 +170,35 @@ func TestApplyKeepsTheMembersAccessToACluster(t *testing.T) {
 	w.wantChanges("update", clusterFile("west", joined), &applyOptions{})
 	if k, _ := w.state.KubeCluster("west"); len(k.Credential.SealedToken) == 0 {
 		t.Error("a change of the audience has discarded the token")
+	}
+}
+
+func TestRestoredMembersCopyNoSecretAsTheLostCluster(t *testing.T) {
+	keys := idptest.New(t).JWKS()
+	kubeconfig := westKubeconfig(t, keys)
+	west := joinedWest(keys)
+	ca, err := os.ReadFile(filepath.Join(filepath.Dir(kubeconfig), "ca"))
+	if err != nil {
+		t.Fatalf("reading the CA: %v", err)
+	}
+	west.CAPEM = ca
+	lost := identity.KubeCluster{
+		Name: "main", Issuer: west.Issuer, Audience: west.Audience, Kubeconfig: kubeconfig, TokenReview: true,
+		JWKSURL: "https://kubernetes.default.svc/openid/v1/jwks", DefaultID: identity.DefaultKubeID,
+	}
+	w := restoredWorld(t, func(h *home.Settings) { h.Cluster, h.Kubeconfig = "main", kubeconfig }, west, lost)
+	verifier, err := kube.New(kube.Config{
+		Log: slog.New(slog.DiscardHandler), Now: time.Now, HomeCluster: "main", HomeKubeconfig: kubeconfig,
+		HomePod: true,
+	})
+	w.state.Must(err)
+	w.state.Must(verifier.SetClusters(w.state.KubeClusters()))
+	member := &Server{cfg: w.srv.cfg, secrets: w.srv.secrets}
+	member.cfg.Providers.Verifier = verifier
+
+	sel := []identity.Selector{"k8s:cluster:main", "k8s:ns:shop", "k8s:sa:api"}
+	_, _, err = member.ReadForSync(t.Context(), "SecretSync main/shop/key", sel, "shop/key", "")
+	if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), `joined cluster "west"`) {
+		t.Errorf("got %v, want ErrUnavailable because the members run in west", err)
 	}
 }

@@ -69,9 +69,16 @@ func (s *Server) IssuePodCertificate(ctx context.Context,
 	return s.issuance.IssuePodCertificate(ctx, req)
 }
 
-// ReadForSync is that of secrets.Service.
+// ReadForSync is that of secrets.Service, for the resources of the members' own Kubernetes cluster. After a restore
+// into a joined cluster, those must not read as the lost one.
 func (s *Server) ReadForSync(ctx context.Context, resource string, sel []identity.Selector,
 	name, have string) (*secretv1.Secret, time.Time, error) {
+	_, registered := s.cfg.State.KubeCluster(s.cfg.Home.Cluster) // otherwise the read is denied
+	if verifier := s.cfg.Providers.Verifier; registered && verifier != nil {
+		if err := verifier.CheckNotMoved(ctx, s.cfg.Home.Cluster); err != nil {
+			return nil, time.Time{}, err
+		}
+	}
 	return s.secrets.ReadForSync(ctx, resource, sel, name, have)
 }
 
