@@ -159,6 +159,19 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 	}
 }
 
+// If the join was deleted by mistake, a restore into that cluster looks like a rename.
+func TestAdviceOnARenameExcludesARestore(t *testing.T) {
+	w := newWorld()
+	w.chart.Cluster = "west"
+	var x checkup.Report
+	Checker{w.chart, w}.Examine(t.Context(), &x)
+
+	const want = "keep the new name and follow docs/fix/lost-kubernetes-cluster.md"
+	if len(x.Findings) != 1 || !strings.Contains(x.Findings[0].Todo, want) {
+		t.Errorf("got the findings %v, want one that says %q", x.Findings, want)
+	}
+}
+
 // Another issuer means another cluster, as after a backup was restored into a new one.
 func TestClusterIsNotRegisteredTwice(t *testing.T) {
 	for issuer, want := range map[string]bool{"two": false, "three": true} {

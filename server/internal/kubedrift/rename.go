@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
@@ -29,11 +30,15 @@ func otherName(all []identity.KubeCluster, own *identity.KubeCluster) string {
 }
 
 // reportRename advises setting the name back. A renamed cluster cannot keep its agents, whose IDs contain the name.
+//
+// A restore into another cluster can look the same. The old name would then give that cluster's pods the IDs of the
+// lost one, so the advice names that exception first.
 func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
 	name := c.Settings.Cluster
 	effect := "Agents that use the new name are rejected"
 	how, command := c.setBack(old)
-	todo := "to keep the running agents, " + how
+	todo := "if the members were restored into another cluster, keep the new name and follow " + kubetwin.Guide +
+		". Otherwise, to keep the running agents, " + how
 	if both { // Either may be the stale one, and keeping that could give the pods the IDs of a lost cluster.
 		effect = "Both names are registered, and a token that fits two registrations is rejected"
 		todo = "keep the name under which this cluster's pods got their IDs. Once all members have that name as " +
@@ -71,7 +76,8 @@ func (g Guard) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) (*a
 	own.Audience = ""
 	if other := otherName(g.State.KubeClusters(), own); other != "" && !req.Replace {
 		return nil, fmt.Errorf("%w: cannot register the members' Kubernetes cluster as %q, because it is already "+
-			"registered as %q. Change %s back", identity.ErrPrecondition, req.Name, other, clusterSetting)
+			"registered as %q. Change %s back, unless the members were restored into another cluster",
+			identity.ErrPrecondition, req.Name, other, clusterSetting)
 	}
 	return g.Operator.AddKubeCluster(ctx, req)
 }
