@@ -2,6 +2,7 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -104,12 +105,17 @@ func (v *Verifier) checkNotFormer(c *cluster, issuer string) error {
 	for _, joined := range c.joinsHere {
 		ownIssuer := slices.Contains(c.Issuers(), issuer) && !slices.Contains(joined.Issuers(), issuer)
 		clone := joined.api != nil && joined.api.notHome.Load()
-		if joined.Name == v.cfg.HomeCluster || (!ownIssuer && !clone && c.sharesKey(joined)) {
+		if joined.Name == v.cfg.HomeCluster || (!ownIssuer && !clone && c.findsKeyOf(joined)) {
 			return fmt.Errorf("the members seem to run in the joined cluster %q. Check kubernetes.cluster (chart: "+
 				"cluster), and see %s", joined.Name, kubetwin.Guide)
 		}
 	}
 	return nil
+}
+
+// findsKeyOf also compares the keys of c's API server. Static keys, or those at another URL, stay the lost cluster's.
+func (c *cluster) findsKeyOf(joined *cluster) bool {
+	return c.sharesKey(joined) || (joined.keys != nil && c.api.own.current().shares(joined.keys.current()))
 }
 
 // ruleOutClones keeps the members' own cluster in use beside a joined clone, which has its CA, key and issuer. They are
@@ -122,7 +128,7 @@ func (v *Verifier) ruleOutClones(ctx context.Context, c *cluster, t *token) {
 
 	pod := t.claims.proven(c.Name)
 	for _, joined := range c.joinsHere {
-		if joined.api == nil || joined.Name == v.cfg.HomeCluster || !c.sharesKey(joined) {
+		if joined.api == nil || joined.Name == v.cfg.HomeCluster || !c.findsKeyOf(joined) {
 			continue
 		}
 		if there, err := joined.api.podExists(ctx, pod.Namespace, pod.PodName, pod.PodUID); there || err != nil {
@@ -151,6 +157,12 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	// No token has caused a fetch, and the member may have just started.
 	if keys := c.signers(); len(keys.current()) == 0 {
 		if err := keys.renew(ctx); err != nil {
+			return err
+		}
+	}
+	if own := c.api.own; len(own.current()) == 0 {
+		// A cluster with registered keys works without the right to read these.
+		if err := own.renew(ctx); err != nil && !errors.Is(err, errForbidden) {
 			return err
 		}
 	}

@@ -3,6 +3,7 @@ package kube
 import (
 	"errors"
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 
@@ -212,6 +213,41 @@ func TestMembersKeepTheirClusterBesideAClone(t *testing.T) {
 			_ = r.ProbeCluster(t.Context(), "main", token) // it warns of the shared key
 			if err := r.CheckNotMoved(t.Context(), "main"); (err == nil) != (tc.want == nil) {
 				t.Errorf("after a probe, CheckNotMoved = %v, want an error: %t", err, tc.want != nil)
+			}
+		})
+	}
+}
+
+// The registered keys are those of the lost cluster, so they say nothing about where the kubeconfig leads.
+func TestMoveOfAClusterWithStaticKeys(t *testing.T) {
+	for name, tc := range map[string]struct {
+		restored, hidesKeys bool
+		want                error
+	}{
+		"restored into the join":  {restored: true, want: identity.ErrUnavailable},
+		"it only shares the CA":   {},
+		"the keys cannot be read": {hidesKeys: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, f := newClock(), newFakeAPI(t)
+			mainKeys, edgeKeys := jwksOf(t, newIssuer(t, "main", c.now)), jwksOf(t, newIssuer(t, "edge", c.now))
+			f.publishToMembers(mainKeys)
+			if tc.restored {
+				f.publishToMembers(edgeKeys)
+			}
+			if tc.hidesKeys {
+				f.jwks = func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) }
+			}
+
+			home := offline("main", mainKeys)
+			home.Kubeconfig = f.kubeconfig(t)
+			r := newRig(t, c.now, func(cfg *Config) {
+				cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", home.Kubeconfig, true
+			})
+			r.set(t, f.joined("", edgeKeys), home)
+
+			if err := r.CheckNotMoved(t.Context(), "main"); !errors.Is(err, tc.want) {
+				t.Errorf("CheckNotMoved = %v, want %v", err, tc.want)
 			}
 		})
 	}
