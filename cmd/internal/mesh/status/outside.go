@@ -46,6 +46,8 @@ func (x *index) settledOutside(n *Namespace, c *Call) string {
 		return cmp.Or(c.Settled, "is in the mesh now")
 	case slices.ContainsFunc(callers, holder.GetEgressDiffers), outlastsRollouts(c, callers):
 		return ""
+	case x.listsOnlySomePods(c, callers) && c.passed.last.Sub(c.Last) <= confirmTime:
+		return "" // A pod that starts may connect to an unlisted pod, and to a listed one a moment later.
 	case passed && len(callers) == 1 && x.mayStillPass(callers[0], c):
 		return allowedSince
 	}
@@ -54,8 +56,6 @@ func (x *index) settledOutside(n *Namespace, c *Call) string {
 	_, isHost := hostnames.FromPeer(c.To)
 	switch {
 	case len(x.standingRules(c)) > 0 && !passed && !all(callers, skips):
-		return ""
-	case x.listsOnlySomePods(c, callers) && !c.hasPassedSince():
 		return ""
 	case all(callers, func(h holder) bool { return x.listsDestination(h, c) }):
 		return cmp.Or(c.Settled, "an annotation allows it now")

@@ -131,8 +131,13 @@ func TestAServiceThatSelectsOnlySomePods(t *testing.T) {
 		w.rolledOut(10*time.Minute, w.web)
 	}
 	called := func(f flow) func(*world) { return func(w *world) { w.calledOut(time.Minute, "store/db", f) } }
+	twoPools := func(w *world) {
+		w.calledOut(11*time.Minute, "store/db", flow{ShadowDenied: true})
+		w.calledOut(11*time.Minute-time.Second, "store/db", flow{})
+	}
 
 	checkSteps(t, start, map[string]stepCase{
+		"two pools at start":  {twoPools, blocked, "selects only some"},
 		"no call since":       {func(*world) {}, blocked, "selects only some"},
 		"a call has passed":   {called(flow{}), ready, ""},
 		"it calls other pods": {called(flow{ShadowDenied: true}), blocked, "selects only some"},
