@@ -169,6 +169,9 @@ func (s *keySource) owner() string {
 	return fmt.Sprintf("Kubernetes cluster %q", s.cluster)
 }
 
+// errNotPublished means that a server has no keys at their address.
+var errNotPublished = errors.New("HTTP 404 (expected 200)")
+
 // errForbidden means that an API server does not let this member read its keys.
 var errForbidden = errors.New("access denied. Use a kubeconfig whose user has ClusterRole " +
 	"system:service-account-issuer-discovery, or use \"countersign kube join NAME\"")
@@ -257,7 +260,7 @@ func (s *keySource) fetchKeys(ctx context.Context, why fetchReason) error {
 	began := s.cfg.Now()
 	keys, err := s.fetch(ctx, why)
 	if err != nil {
-		if errors.Is(err, errForbidden) || errors.Is(err, errAwaitsIssuer) {
+		if errors.Is(err, errForbidden) || errors.Is(err, errNotPublished) || errors.Is(err, errAwaitsIssuer) {
 			err = fmt.Errorf("%w: fetching JWKS of %s: %w", identity.ErrUnavailable, s.owner(), err)
 		} else { // do not pass on other sentinels that err wraps
 			err = fmt.Errorf("%w: fetching JWKS of %s: %v", identity.ErrUnavailable, s.owner(), err)
@@ -355,6 +358,8 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 			"Renew them", shown, s.kubeconfig), errForbidden}
 	case refused && !s.ofProvider:
 		return nil, fmt.Errorf("%s returned HTTP %d: %w", shown, resp.StatusCode, errForbidden)
+	case resp.StatusCode == http.StatusNotFound:
+		return nil, fmt.Errorf("%s returned %w", shown, errNotPublished)
 	case resp.StatusCode != http.StatusOK:
 		return nil, fmt.Errorf("%s returned HTTP %d (expected 200)", shown, resp.StatusCode)
 	}

@@ -161,8 +161,8 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 		}
 	}
 	if own := c.api.own; len(own.current()) == 0 {
-		// A cluster with registered keys works without the right to read these.
-		if err := own.renew(ctx); err != nil && !errors.Is(err, errForbidden) {
+		// A cluster with registered keys works even if its API server withholds these, or publishes none.
+		if err := own.renew(ctx); err != nil && !errors.Is(err, errForbidden) && !errors.Is(err, errNotPublished) {
 			return err
 		}
 	}

@@ -221,12 +221,15 @@ func TestMembersKeepTheirClusterBesideAClone(t *testing.T) {
 // The registered keys are those of the lost cluster, so they say nothing about where the kubeconfig leads.
 func TestMoveOfAClusterWithStaticKeys(t *testing.T) {
 	for name, tc := range map[string]struct {
-		restored, hidesKeys bool
-		want                error
+		restored bool
+		status   int // of the request for the keys, if it fails
+		want     error
 	}{
 		"restored into the join":  {restored: true, want: identity.ErrUnavailable},
 		"it only shares the CA":   {},
-		"the keys cannot be read": {hidesKeys: true},
+		"the keys cannot be read": {status: http.StatusForbidden},
+		"no keys are published":   {status: http.StatusNotFound},
+		"the API server fails":    {status: http.StatusInternalServerError, want: identity.ErrUnavailable},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, f := newClock(), newFakeAPI(t)
@@ -235,8 +238,8 @@ func TestMoveOfAClusterWithStaticKeys(t *testing.T) {
 			if tc.restored {
 				f.publishToMembers(edgeKeys)
 			}
-			if tc.hidesKeys {
-				f.jwks = func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) }
+			if tc.status != 0 {
+				f.jwks = func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(tc.status) }
 			}
 
 			home := offline("main", mainKeys)
