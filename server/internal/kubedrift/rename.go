@@ -75,8 +75,9 @@ func (g Guard) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) (*a
 	own := api.KubeClusterFromWire(req)
 	own.Audience = ""
 	if other := otherName(g.State.KubeClusters(), own); other != "" && !req.Replace {
+		// Members cut this text at 256 bytes, so the exception comes before the advice.
 		return nil, fmt.Errorf("%w: cannot register the members' Kubernetes cluster as %q, because it is already "+
-			"registered as %q. Change %s back, unless the members were restored into another cluster",
+			"registered as %q. Unless the members were restored into another cluster, change %s back",
 			identity.ErrPrecondition, req.Name, other, clusterSetting)
 	}
 	return g.Operator.AddKubeCluster(ctx, req)
