@@ -232,6 +232,9 @@ func TestFactsAreAskedFor(t *testing.T) {
 	// When the watch is lost, cached facts stay valid for the lifetime of a token, and no longer.
 	_, changed := r.runWithEvents(t)
 	r.awaitKnown(t, changed, 0, all...)
+	for !r.Status()[0].Watching { // The list shows the facts first, and a watch that is only starting is not dropped.
+		await(t, time.After(time.Millisecond), "")
+	}
 	for _, what := range []string{
 		"list pods", "watch pods", "get pods", "list namespaces", "watch namespaces", "get namespaces",
 	} {
