@@ -69,7 +69,13 @@ func TestFetchJWT(t *testing.T) {
 	eventually(t, "watched", func() (ok bool) { c.locked(func() { ok = len(c.watched) == 2 }); return ok })
 	c.grant("web", second)
 	c.pushChanged(false)
-	eventually(t, "changed", func() bool { return len(fetch("web", "", "db", "cache")) == 1 })
+	eventually(t, "changed", func() bool {
+		s, err := a.FetchJWT(t.Context(), caller("web"), []string{"db", "cache"}, spiffeid.ID{})
+		if err != nil && !errors.Is(err, identity.ErrUnavailable) { // A call that meets the change must be repeated.
+			t.Fatalf("fetching during the change: %v", err)
+		}
+		return len(s) == 1
+	})
 
 	for _, audience := range [][]string{
 		nil, {}, {""}, {"a", ""}, {strings.Repeat("x", 513)}, make([]string, 33), {"a\x00b"},
