@@ -200,8 +200,8 @@ func TestRetiredSessionFinishesItsCalls(t *testing.T) {
 		if _, err := l.Acquire(t.Context()); !errors.Is(err, identity.ErrUnavailable) {
 			t.Errorf("a new call: %v", err)
 		}
-		if got := s.Conn.GetState(); got != connectivity.Ready {
-			t.Errorf("during a call the connection is %v", got)
+		if _, err := healthv1.NewHealthClient(s.Conn).Check(t.Context(), &healthv1.HealthCheckRequest{}); err != nil {
+			t.Errorf("a call on the acquired session failed: %v", err)
 		}
 		l.Release(s)
 		if got := s.Conn.GetState(); got != connectivity.Shutdown {
