@@ -155,13 +155,13 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	}
 
 	// No token has caused a fetch, and the member may have just started.
-	if keys := c.signers(); len(keys.current()) == 0 {
-		if err := keys.renew(ctx); err != nil {
+	if c.keys != nil && len(c.keys.current()) == 0 {
+		if err := c.keys.renew(ctx); err != nil {
 			return err
 		}
 	}
 	if own := c.api.own; len(own.current()) == 0 {
-		// A cluster with registered keys works even if its API server withholds these, or publishes none.
+		// Registered keys and token review both work even if the API server withholds these, or publishes none.
 		if err := own.renew(ctx); err != nil && !errors.Is(err, errForbidden) && !errors.Is(err, errNotPublished) {
 			return err
 		}

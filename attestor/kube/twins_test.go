@@ -218,18 +218,27 @@ func TestMembersKeepTheirClusterBesideAClone(t *testing.T) {
 	}
 }
 
-// The registered keys are those of the lost cluster, so they say nothing about where the kubeconfig leads.
-func TestMoveOfAClusterWithStaticKeys(t *testing.T) {
+// Static keys are those of the lost cluster, and a cluster that relies on token review has none. Only the API server's
+// keys say where the kubeconfig leads.
+func TestMoveOfAClusterWithoutFetchedKeys(t *testing.T) {
 	for name, tc := range map[string]struct {
-		restored bool
-		status   int // of the request for the keys, if it fails
-		want     error
+		restored, reviewOnly bool
+		status               int // of the request for the keys, if it fails
+		want                 error
 	}{
 		"restored into the join":  {restored: true, want: identity.ErrUnavailable},
 		"it only shares the CA":   {},
 		"the keys cannot be read": {status: http.StatusForbidden},
 		"no keys are published":   {status: http.StatusNotFound},
 		"the API server fails":    {status: http.StatusInternalServerError, want: identity.ErrUnavailable},
+
+		"review, restored":         {reviewOnly: true, restored: true, want: identity.ErrUnavailable},
+		"review, shared CA":        {reviewOnly: true},
+		"review, unreadable keys":  {reviewOnly: true, status: http.StatusForbidden},
+		"review, unpublished keys": {reviewOnly: true, status: http.StatusNotFound},
+		"review, failing server": {
+			reviewOnly: true, status: http.StatusInternalServerError, want: identity.ErrUnavailable,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, f := newClock(), newFakeAPI(t)
@@ -244,6 +253,9 @@ func TestMoveOfAClusterWithStaticKeys(t *testing.T) {
 
 			home := offline("main", mainKeys)
 			home.Kubeconfig = f.kubeconfig(t)
+			if tc.reviewOnly { // Without keys, the cluster needs an issuer that no other has.
+				home.JWKS, home.TokenReview, home.Issuer = nil, true, "https://main.example"
+			}
 			r := newRig(t, c.now, func(cfg *Config) {
 				cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", home.Kubeconfig, true
 			})
