@@ -162,7 +162,9 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	}
 	if own := c.api.own; len(own.current()) == 0 {
 		// Registered keys and token review both work even if the API server withholds these, or publishes none.
-		if err := own.renew(ctx); err != nil && !errors.Is(err, errForbidden) && !errors.Is(err, errNotPublished) {
+		err := own.renew(ctx)
+		withheld := errors.Is(err, errForbidden) || errors.Is(err, errNotPublished)
+		if err != nil && (!withheld || !c.issuedMembersToken()) {
 			return err
 		}
 	}
@@ -178,6 +180,23 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 		return fmt.Errorf("%w: Kubernetes cluster %q gets no identities: %w", identity.ErrUnavailable, name, err)
 	}
 	return nil
+}
+
+// issuedMembersToken reports whether the token in c's kubeconfig has one of c's issuers, and no join's signature. That
+// rules out a restore into a joined cluster when there are no keys to compare. The token comes from the members' own
+// files, so its claims need no verification.
+func (c *cluster) issuedMembersToken() bool {
+	client, err := c.api.client()
+	if err != nil {
+		return false
+	}
+	t, err := newToken(client.ownToken())
+	if err != nil || t.decode() != nil {
+		return false
+	}
+
+	signed := func(joined *cluster) bool { return joined.keys != nil && joined.keys.signed(t) }
+	return slices.Contains(c.Issuers(), t.claims.Issuer) && !slices.ContainsFunc(c.joinsHere, signed)
 }
 
 // findTwin returns a fault that wraps a *kubetwin.Error if c seems to be registered under another name too. rejects

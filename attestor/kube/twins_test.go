@@ -219,51 +219,58 @@ func TestMembersKeepTheirClusterBesideAClone(t *testing.T) {
 }
 
 // Static keys are those of the lost cluster, and a cluster that relies on token review has none. Only the API server's
-// keys say where the kubeconfig leads.
+// keys, or else the members' own token, say where the kubeconfig leads.
 func TestMoveOfAClusterWithoutFetchedKeys(t *testing.T) {
 	for name, tc := range map[string]struct {
-		restored, reviewOnly bool
-		status               int // of the request for the keys, if it fails
-		want                 error
+		restored, allowed bool
+		status            int  // of the request for the keys, if it fails
+		opaqueToken       bool // the members' own token is no JWT
 	}{
-		"restored into the join":  {restored: true, want: identity.ErrUnavailable},
-		"it only shares the CA":   {},
-		"the keys cannot be read": {status: http.StatusForbidden},
-		"no keys are published":   {status: http.StatusNotFound},
-		"the API server fails":    {status: http.StatusInternalServerError, want: identity.ErrUnavailable},
-
-		"review, restored":         {reviewOnly: true, restored: true, want: identity.ErrUnavailable},
-		"review, shared CA":        {reviewOnly: true},
-		"review, unreadable keys":  {reviewOnly: true, status: http.StatusForbidden},
-		"review, unpublished keys": {reviewOnly: true, status: http.StatusNotFound},
-		"review, failing server": {
-			reviewOnly: true, status: http.StatusInternalServerError, want: identity.ErrUnavailable,
-		},
+		"restored into the join":       {restored: true},
+		"restored, unreadable keys":    {restored: true, status: http.StatusForbidden},
+		"restored, no published keys":  {restored: true, status: http.StatusNotFound},
+		"restored, rejected token":     {restored: true, status: http.StatusUnauthorized},
+		"it only shares the CA":        {allowed: true},
+		"shared CA, unreadable keys":   {allowed: true, status: http.StatusForbidden},
+		"shared CA, no published keys": {allowed: true, status: http.StatusNotFound},
+		"the API server fails":         {status: http.StatusInternalServerError},
+		"nothing tells them apart":     {status: http.StatusForbidden, opaqueToken: true},
 	} {
-		t.Run(name, func(t *testing.T) {
-			c, f := newClock(), newFakeAPI(t)
-			mainKeys, edgeKeys := jwksOf(t, newIssuer(t, "main", c.now)), jwksOf(t, newIssuer(t, "edge", c.now))
-			f.publishToMembers(mainKeys)
-			if tc.restored {
-				f.publishToMembers(edgeKeys)
-			}
-			if tc.status != 0 {
-				f.jwks = func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(tc.status) }
-			}
+		for _, registration := range []string{"static keys", "token review"} {
+			t.Run(name+"/"+registration, func(t *testing.T) {
+				c, f := newClock(), newFakeAPI(t)
+				lost, edge := newIssuer(t, "main", c.now), newIssuer(t, "edge", c.now)
+				home := offline("main", jwksOf(t, lost))
+				if registration == "token review" { // Without keys, the cluster needs an issuer that no other has.
+					home.JWKS, home.TokenReview, home.Issuer = nil, true, "https://main.example"
+				}
 
-			home := offline("main", mainKeys)
-			home.Kubeconfig = f.kubeconfig(t)
-			if tc.reviewOnly { // Without keys, the cluster needs an issuer that no other has.
-				home.JWKS, home.TokenReview, home.Issuer = nil, true, "https://main.example"
-			}
-			r := newRig(t, c.now, func(cfg *Config) {
-				cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", home.Kubeconfig, true
+				here, issuer := lost, home.Issuer
+				if tc.restored {
+					here, issuer = edge, testIssuer
+				}
+				if !tc.opaqueToken {
+					f.token = string(here.token(t, func(claims map[string]any) { claims["iss"] = issuer }))
+				}
+				f.publishToMembers(jwksOf(t, here))
+				if tc.status != 0 {
+					f.jwks = func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(tc.status) }
+				}
+
+				home.Kubeconfig = f.kubeconfig(t)
+				r := newRig(t, c.now, func(cfg *Config) {
+					cfg.HomeCluster, cfg.HomeKubeconfig, cfg.HomePod = "main", home.Kubeconfig, true
+				})
+				r.set(t, f.joined("", jwksOf(t, edge)), home)
+
+				want := identity.ErrUnavailable
+				if tc.allowed {
+					want = nil
+				}
+				if err := r.CheckNotMoved(t.Context(), "main"); !errors.Is(err, want) {
+					t.Errorf("CheckNotMoved = %v, want %v", err, want)
+				}
 			})
-			r.set(t, f.joined("", edgeKeys), home)
-
-			if err := r.CheckNotMoved(t.Context(), "main"); !errors.Is(err, tc.want) {
-				t.Errorf("CheckNotMoved = %v, want %v", err, tc.want)
-			}
-		})
+		}
 	}
 }
