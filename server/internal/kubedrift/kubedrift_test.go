@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/rpc"
 )
 
 type world struct {
@@ -180,6 +181,31 @@ func TestClusterIsNotRegisteredTwice(t *testing.T) {
 		req.Name, req.Issuer, req.Audience = "renamed", issuer, "another"
 		if _, err := (Guard{w, w}).AddKubeCluster(t.Context(), req); (err == nil) != want {
 			t.Errorf("issuer %s: got the error %v, want success: %t", issuer, err, want)
+		}
+	}
+}
+
+// Members shorten the problems that they report. After a restore, the old name would give this cluster's pods the IDs
+// of the lost one, so the advice must never appear without its exception.
+func TestShortenedAdviceKeepsItsException(t *testing.T) {
+	for length := 1; length <= 63; length++ {
+		w := newWorld()
+		w.registered.Name = strings.Repeat("a", length)
+		req := api.KubeClusterToWire(&w.registered)
+		req.Name = strings.Repeat("b", length)
+
+		_, err := (Guard{w, w}).AddKubeCluster(t.Context(), req)
+		if err == nil {
+			t.Fatalf("names of %d bytes: the cluster was registered twice", length)
+		}
+
+		text := rpc.ShortText(err.Error())
+		before, _, advises := strings.Cut(text, "undo")
+		if length == 1 && !advises {
+			t.Errorf("got %q, want advice on the setting", text)
+		}
+		if advises && !strings.Contains(before, "restored into another cluster") {
+			t.Errorf("names of %d bytes: got %q, want the exception before the advice", length, text)
 		}
 	}
 }

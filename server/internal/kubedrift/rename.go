@@ -77,7 +77,7 @@ func (g Guard) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) (*a
 	if other := otherName(g.State.KubeClusters(), own); other != "" && !req.Replace {
 		// Members cut this text at 256 bytes, so the exception comes before the advice.
 		return nil, fmt.Errorf("%w: cannot register the members' Kubernetes cluster as %q, because it is already "+
-			"registered as %q. Unless the members were restored into another cluster, change %s back",
+			"registered as %q. Unless the members were restored into another cluster, undo the change to %s",
 			identity.ErrPrecondition, req.Name, other, clusterSetting)
 	}
 	return g.Operator.AddKubeCluster(ctx, req)
