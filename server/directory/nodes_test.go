@@ -60,7 +60,7 @@ func TestOutdatedProxiesAreNamed(t *testing.T) {
 		w := newTwoClusters(t, podOf("web-0", "10.1.0.1", on("a")), podOf("web-1", "10.1.0.2", on("b")),
 			podOf("db-0", "10.1.0.3", on("a")), podOf("db-1", "10.1.0.4", on("c")))
 		web := w.view.namespaces["shop"].pods["web-0"].ids
-		s := &Service{cfg: w.s.cfg, wake: w.s.wake, views: w.s.views}
+		s := w.s // Its goroutines have settled, so its configuration may change.
 		s.cfg.State = agentsByName{s.cfg.State}
 		s.cfg.Enforcements = func(context.Context) ([]usage.Enforcement, []string) {
 			return []usage.Enforcement{
