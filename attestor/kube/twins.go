@@ -114,8 +114,20 @@ func (v *Verifier) checkNotFormer(c *cluster, issuer string) error {
 }
 
 // findsKeyOf also compares the keys of c's API server. Static keys, or those at another URL, stay the lost cluster's.
+// An API server may withhold the key that signs, or leave it to its issuer, so the members' own token counts too.
 func (c *cluster) findsKeyOf(joined *cluster) bool {
-	return c.sharesKey(joined) || (joined.keys != nil && c.api.own.current().shares(joined.keys.current()))
+	if c.sharesKey(joined) {
+		return true
+	}
+	if joined.keys == nil {
+		return false
+	}
+	if c.api.own.current().shares(joined.keys.current()) {
+		return true
+	}
+
+	t := c.membersToken()
+	return t != nil && joined.keys.signed(t)
 }
 
 // ruleOutClones keeps the members' own cluster in use beside a joined clone, which has its CA, key and issuer. They are
@@ -182,21 +194,29 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	return nil
 }
 
-// issuedMembersToken reports whether the token in c's kubeconfig has one of c's issuers, and no join's signature. That
-// rules out a restore into a joined cluster when there are no keys to compare. The token comes from the members' own
-// files, so its claims need no verification.
+// issuedMembersToken reports whether the members' token has one of c's issuers and, if c has keys, its signature.
+// Without the API server's keys, nothing else shows that the kubeconfig still leads to c.
 func (c *cluster) issuedMembersToken() bool {
+	t := c.membersToken()
+	if t == nil || !slices.Contains(c.Issuers(), t.claims.Issuer) {
+		return false
+	}
+	return c.keys == nil || c.keys.signed(t)
+}
+
+// membersToken returns the token in c's kubeconfig, or nil if that has no JWT. It comes from the members' own files, so
+// its claims need no verification.
+func (c *cluster) membersToken() *token {
 	client, err := c.api.client()
 	if err != nil {
-		return false
-	}
-	t, err := newToken(client.ownToken())
-	if err != nil || t.decode() != nil {
-		return false
+		return nil
 	}
 
-	signed := func(joined *cluster) bool { return joined.keys != nil && joined.keys.signed(t) }
-	return slices.Contains(c.Issuers(), t.claims.Issuer) && !slices.ContainsFunc(c.joinsHere, signed)
+	t, err := newToken(client.ownToken())
+	if err != nil || t.decode() != nil {
+		return nil
+	}
+	return t
 }
 
 // findTwin returns a fault that wraps a *kubetwin.Error if c seems to be registered under another name too. rejects

@@ -225,11 +225,15 @@ func TestMoveOfAClusterWithoutFetchedKeys(t *testing.T) {
 		restored, allowed bool
 		status            int  // of the request for the keys, if it fails
 		opaqueToken       bool // the members' own token is no JWT
+		publishesOther    bool // the API server does not publish the key that signs
+		signsWithOther    bool // the backup does not have the key that signs
 	}{
 		"restored into the join":       {restored: true},
 		"restored, unreadable keys":    {restored: true, status: http.StatusForbidden},
 		"restored, no published keys":  {restored: true, status: http.StatusNotFound},
 		"restored, rejected token":     {restored: true, status: http.StatusUnauthorized},
+		"restored, keys at the issuer": {restored: true, publishesOther: true},
+		"restored, a newer key":        {restored: true, signsWithOther: true, status: http.StatusForbidden},
 		"it only shares the CA":        {allowed: true},
 		"shared CA, unreadable keys":   {allowed: true, status: http.StatusForbidden},
 		"shared CA, no published keys": {allowed: true, status: http.StatusNotFound},
@@ -249,8 +253,15 @@ func TestMoveOfAClusterWithoutFetchedKeys(t *testing.T) {
 				if tc.restored {
 					here, issuer = edge, testIssuer
 				}
+				if tc.signsWithOther {
+					here = newIssuer(t, "newer", c.now)
+				}
 				if !tc.opaqueToken {
 					f.token = string(here.token(t, func(claims map[string]any) { claims["iss"] = issuer }))
+				}
+
+				if tc.publishesOther {
+					here = newIssuer(t, "unused", c.now)
 				}
 				f.publishToMembers(jwksOf(t, here))
 				if tc.status != 0 {
