@@ -80,8 +80,8 @@ func (a *apiServer) joinedKeys(ctx context.Context, published keySet) (keySet, e
 func (s *keySource) kubeconfigKeys(ctx context.Context, c *apiClient, published keySet,
 	why fetchReason) (keySet, error) {
 	k := *s.api.registered.Load()
-	own, err := newToken(c.ownToken())
-	counts := err == nil && own.decode() == nil && slices.Contains(k.Issuers(), own.claims.Issuer)
+	own := c.ownJWT()
+	counts := own != nil && slices.Contains(k.Issuers(), own.claims.Issuer)
 	needsIssuer := counts && len(published[own.kid]) == 0
 	s.needsIssuer.Store(needsIssuer)
 	if !needsIssuer {
@@ -92,6 +92,16 @@ func (s *keySource) kubeconfigKeys(ctx context.Context, c *apiClient, published 
 	}
 	k.Issuer = own.claims.Issuer
 	return signingKeys(ctx, &k, own.raw, published)
+}
+
+// ownJWT returns the token in the kubeconfig, or nil if that has no JWT. It comes from the members' own files, so its
+// claims need no verification.
+func (c *apiClient) ownJWT() *token {
+	t, err := newToken(c.ownToken())
+	if err != nil || t.decode() != nil {
+		return nil
+	}
+	return t
 }
 
 // tokenReader returns a function that reads the token with which cfg authenticates, if there is one.

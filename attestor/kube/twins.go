@@ -204,19 +204,13 @@ func (c *cluster) issuedMembersToken() bool {
 	return c.keys == nil || c.keys.signed(t)
 }
 
-// membersToken returns the token in c's kubeconfig, or nil if that has no JWT. It comes from the members' own files, so
-// its claims need no verification.
+// membersToken returns the JWT in c's kubeconfig, or nil if there is none.
 func (c *cluster) membersToken() *token {
 	client, err := c.api.client()
 	if err != nil {
 		return nil
 	}
-
-	t, err := newToken(client.ownToken())
-	if err != nil || t.decode() != nil {
-		return nil
-	}
-	return t
+	return client.ownJWT()
 }
 
 // findTwin returns a fault that wraps a *kubetwin.Error if c seems to be registered under another name too. rejects
