@@ -54,6 +54,12 @@ func (m *move) revokeAbove(key roottest.Root, routine bool) {
 	}
 }
 
+// leaveMain moves the cluster to another upstream after its main cluster has revoked a key.
+func (m *move) leaveMain(key roottest.Root, routine bool) {
+	m.revokeAbove(key, routine)
+	m.RevokedAbove = nil
+}
+
 func TestOnlyATheftBansARoot(t *testing.T) {
 	const retiring, revoked = identity.AuthorityRetiring, identity.AuthorityRevoked
 	for name, c := range map[string]struct {
@@ -85,6 +91,10 @@ func TestOnlyATheftBansARoot(t *testing.T) {
 			m.Now = m.old.NotAfter.Add(-time.Second)
 			m.revokeAbove(m.parent, false)
 		}, false, false},
+
+		"stolen at a former main":  {func(m *move) { m.leaveMain(m.parent, false) }, true, true},
+		"hurried at a former main": {func(m *move) { m.leaveMain(m.parent, true) }, false, false},
+		"another key was hurried":  {func(m *move) { m.leaveMain(m.second, true) }, true, true},
 	} {
 		m := newMove(t)
 		c.change(m)
