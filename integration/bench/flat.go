@@ -126,8 +126,8 @@ func (z *sized) fill(ctx context.Context) (stop func(), err error) {
 	return func() { endStream(); hangUp() }, nil
 }
 
-// streamAt opens the stream at an agent that is connected to the member. An agent picks one by chance, and the way by a
-// follower is longer.
+// streamAt opens the stream at an agent that is connected to the member, because the path through a follower is longer.
+// A new agent picks a member at random, but a restarted one returns to the same member. So each try has a new agent.
 func (z *sized) streamAt(ctx context.Context, member int) (*watcher, func(), error) {
 	for try := range 50 {
 		w, stop, err := z.openStream(ctx, fmt.Sprint("/flat/stream/", try))
@@ -139,12 +139,13 @@ func (z *sized) streamAt(ctx context.Context, member int) (*watcher, func(), err
 			return w, stop, nil
 		}
 		stop()
-		z.agent.Stop()
-		if err := errors.Join(err, z.c.RestartAgent(ctx, z.agent)); err != nil {
+		if err != nil {
 			return nil, nil, err
 		}
+		z.agent.Stop()
+		z.agent = nil
 	}
-	return nil, nil, errors.New("the agent has not picked the leader in 50 starts")
+	return nil, nil, errors.New("none of 50 new agents has picked the leader")
 }
 
 func (z *sized) warmUp(ctx context.Context) error {
