@@ -282,7 +282,7 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 	m := sess.takeMail()
 	// Read the revision before the data, so that it may be too low but never too high.
 	revision := s.cfg.State.Revision()
-	if m.bundles || m.members || m.turn {
+	if m.bundles || m.members {
 		state := &nodev1.State{Holder: sess.agentID, TakesRereads: true, AgentTag: sess.agentTag}
 		state.SendsRevocations, state.GivesTurns, state.YourTurn = sess.takesRevocations, true, m.turn
 		state.TakesPods = s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= featurelevel.TerminatingPods

@@ -61,7 +61,10 @@ func (h *hub) beginTurn(s *Session) {
 		}
 	})
 	t.limit = limit
-	s.post(func(m *mail) { m.turn = true })
+
+	// The turn brings the bundle, because this member's state has a taint before the hub announces it. An agent that
+	// does not know the taint yet would replace nothing, and would get no second turn.
+	s.post(func(m *mail) { m.turn, m.bundles = true, true })
 }
 
 // endTurn ends the stream's turn, or its wait. The caller holds mu, and calls tellNext.

@@ -115,3 +115,25 @@ func TestWhoGetsATurn(t *testing.T) {
 		})
 	}
 }
+
+func TestTurnBringsATaintThatWasNotAnnouncedYet(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		p := r.connect("agent")
+		defer p.hangUp()
+
+		// The agent reports after the state has changed, but before the hub has been told of the change.
+		r.fullState = endingState{r.fullState, []identity.Ending{{ID: "old", Tainted: true}}}
+		p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
+			BundleSequence: r.Bundle().Sequence, Tells: true, TakesTurns: true,
+			Uses: []*nodev1.Ack_Use{{Authority: "old", Svids: 1}},
+		}}}
+
+		state := p.next().GetState()
+		if !state.GetYourTurn() {
+			t.Fatalf("the member sent %v, want a turn", state)
+		}
+		if ending := state.GetBundles().GetOwn().GetEnding(); len(ending) != 1 || !ending[0].GetTainted() {
+			t.Errorf("the turn names the ending authorities %v, want the tainted one", ending)
+		}
+	})
+}
