@@ -130,8 +130,8 @@ release: docs ## Reproducible packages, admin programs, images, chart and manual
 race: ## The tests with the race detector, three times over
 	$(MAKE) test RACE=1 TESTFLAGS='-count 3 -timeout 30m'
 
-FUZZTIME ?= 20s
-fuzz: ## Every fuzzer for FUZZTIME
+FUZZTIME ?= 100000x
+fuzz: ## Every fuzzer for FUZZTIME, which is a count (100000x) or a duration (5m)
 	@set -e; for p in $$($(GO) list ./...); do \
 	  for f in $$($(GO) test -list '^Fuzz' $$p | grep ^Fuzz || true); do \
 	    echo "$$p $$f"; $(GO) test -run '^$$' -fuzz "^$$f$$" -fuzztime $(FUZZTIME) $$p; done; done
