@@ -134,7 +134,7 @@ FUZZTIME ?= 100000x
 fuzz: ## Every fuzzer for FUZZTIME, which is a count (100000x) or a duration (5m)
 	@set -e; for p in $$($(GO) list ./...); do \
 	  for f in $$($(GO) test -list '^Fuzz' $$p | grep ^Fuzz || true); do \
-	    echo "$$p $$f"; $(GO) test -run '^$$' -fuzz "^$$f$$" -fuzztime $(FUZZTIME) $$p; done; done
+	    echo "$$p $$f"; $(GO) test -run '^$$' -fuzz "^$$f$$" -fuzzminimizetime 10x -fuzztime $(FUZZTIME) $$p; done; done
 
 MUTATE ?=
 mutate: ## Remove each security condition in turn, and list those that no test notices (MUTATE=internal/authn for one package)
