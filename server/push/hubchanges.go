@@ -18,6 +18,9 @@ func (h *hub) Apply(changes []identity.Change) {
 		if c.Reset || c.Bundle || c.Members {
 			for s := range h.sessions {
 				s.refresh(c.Reset || c.Bundle, c.Reset || c.Members)
+				if c.Reset || c.Bundle {
+					s.announceTurn()
+				}
 			}
 		}
 		for s := range h.federating[c.Federation] {

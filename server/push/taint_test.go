@@ -1,6 +1,7 @@
 package push
 
 import (
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -74,6 +75,28 @@ func TestChangeOfNamesPassesATaint(t *testing.T) {
 			t.Error("it waits for the end of the taint")
 		}
 		c.h.EndAll(errReplaced, true)
+	})
+}
+
+func TestSecondTaintRepeatsOnlyTheRunningTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 100, 15)
+		defer c.h.EndAll(errReplaced, true)
+		c.taint(16)
+		running := c.turns()
+		if len(running) == 0 || len(running) == len(c.sessions) {
+			t.Fatalf("%d agents have a turn, want some to have one and some to wait", len(running))
+		}
+
+		c.h.Apply([]identity.Change{{Members: true}})
+		if again := c.turns(); len(again) != 0 {
+			t.Errorf("a change of the members gave %d turns, want none", len(again))
+		}
+
+		c.h.Apply([]identity.Change{{Bundle: true}})
+		if again := c.turns(); !slices.Equal(again, running) {
+			t.Errorf("a new bundle gave %d turns, want the %d that are running", len(again), len(running))
+		}
 	})
 }
 
