@@ -18,10 +18,10 @@ func (h *hub) Apply(changes []identity.Change) {
 		if c.Reset || c.Bundle || c.Members {
 			for s := range h.sessions {
 				s.refresh(c.Reset || c.Bundle, c.Reset || c.Members)
-				if c.Reset || c.Bundle {
-					s.announceTurn()
-				}
 			}
+		}
+		if c.Reset || c.Bundle {
+			h.resetTurns()
 		}
 		for s := range h.federating[c.Federation] {
 			s.refresh(true, false)

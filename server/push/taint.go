@@ -61,17 +61,19 @@ func (h *hub) beginTurn(s *Session) {
 		}
 	})
 	t.limit = limit
-	s.announceTurn()
+
+	// The turn brings the bundle, because this member's state has a taint before the hub announces it. An agent that
+	// does not know the taint yet would replace nothing, and would get no second turn.
+	s.post(func(m *mail) { m.turn, m.bundles = true, true })
 }
 
-// announceTurn tells the agent that it has its turn, if it does. The caller holds hub.mu.
-//
-// An agent replaces only what it knows to be tainted, and what it reports during a turn gets it no second one. So the
-// turn brings the bundle, whose taint the hub may not have announced yet, and is repeated whenever the bundle changes.
-func (s *Session) announceTurn() {
-	if s.place.taint.limit != nil {
-		s.post(func(m *mail) { m.turn, m.bundles = true, true })
+// resetTurns ends all turns and waits, because a new bundle may taint more SVIDs than they were counted for. Each agent
+// acknowledges the bundle, which puts it back in line with the new count. The caller holds mu.
+func (h *hub) resetTurns() {
+	for s := range h.sessions {
+		h.endTurn(s)
 	}
+	h.tellNext()
 }
 
 // endTurn ends the stream's turn, or its wait. The caller holds mu, and calls tellNext.

@@ -1,7 +1,6 @@
 package push
 
 import (
-	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -78,24 +77,40 @@ func TestChangeOfNamesPassesATaint(t *testing.T) {
 	})
 }
 
-func TestSecondTaintRepeatsOnlyTheRunningTurns(t *testing.T) {
+func TestSecondTaintGivesNewTurnsByItsOwnCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t, 100, 15)
+		const agents, svids = maxTold + 88, 16
+		c := newCrowd(t, agents, svids-1)
 		defer c.h.EndAll(errReplaced, true)
-		c.taint(16)
-		running := c.turns()
-		if len(running) == 0 || len(running) == len(c.sessions) {
-			t.Fatalf("%d agents have a turn, want some to have one and some to wait", len(running))
+		c.taint(1)
+		if given := len(c.turns()); given != maxTold {
+			t.Fatalf("the first taint gave %d turns, want %d", given, maxTold)
 		}
 
 		c.h.Apply([]identity.Change{{Members: true}})
-		if again := c.turns(); len(again) != 0 {
-			t.Errorf("a change of the members gave %d turns, want none", len(again))
+		c.taint(1)
+		if given := len(c.turns()); given != 0 {
+			t.Errorf("a change of the members gave %d turns, want none", given)
 		}
 
 		c.h.Apply([]identity.Change{{Bundle: true}})
-		if again := c.turns(); !slices.Equal(again, running) {
-			t.Errorf("a new bundle gave %d turns, want the %d that are running", len(again), len(running))
+		if given := len(c.turns()); given != 0 {
+			t.Errorf("%d agents got a turn before they reported what the second taint covers, want none", given)
+		}
+
+		c.taint(svids)
+		served := 0
+		for given := c.turns(); len(given) > 0; given = c.turns() {
+			if len(given)*svids > maxTold {
+				t.Fatalf("%d SVIDs are replaced at once, want at most %d", len(given)*svids, maxTold)
+			}
+			for _, s := range given {
+				c.h.setTainted(s, 0)
+			}
+			served += len(given)
+		}
+		if served != agents {
+			t.Errorf("the second taint gave %d turns, want %d", served, agents)
 		}
 	})
 }
