@@ -20,9 +20,6 @@ func (h *hub) Apply(changes []identity.Change) {
 				s.refresh(c.Reset || c.Bundle, c.Reset || c.Members)
 			}
 		}
-		if c.Reset || c.Bundle {
-			h.resetTurns()
-		}
 		for s := range h.federating[c.Federation] {
 			s.refresh(true, false)
 		}

@@ -1,6 +1,7 @@
 package push
 
 import (
+	"slices"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -67,11 +68,29 @@ func (h *hub) beginTurn(s *Session) {
 	s.post(func(m *mail) { m.turn, m.bundles = true, true })
 }
 
-// resetTurns ends all turns and waits, because a new bundle may taint more SVIDs than they were counted for. Each agent
-// acknowledges the bundle, which puts it back in line with the new count. The caller holds mu.
-func (h *hub) resetTurns() {
+// followTaints ends all turns and waits if the bundle has a new taint, because they were counted for fewer SVIDs. Each
+// agent acknowledges the bundle, which puts it back in line with its new count. So call this before the bundle is sent.
+//
+// Agents whose turn ends here finish their renewals uncounted, so other changes of the bundle must leave turns alone.
+func (h *hub) followTaints(b *identity.Bundle) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	known, isNew := h.tainted, false
+	h.tainted = nil
+	for _, e := range b.Ending {
+		if _, jwt := b.JWT[e.ID]; e.Tainted && !jwt {
+			h.tainted = append(h.tainted, e.ID)
+			isNew = isNew || !slices.Contains(known, e.ID)
+		}
+	}
+	if !isNew {
+		return
+	}
+
 	for s := range h.sessions {
 		h.endTurn(s)
+		s.post(func(m *mail) { m.turn = false })
 	}
 	h.tellNext()
 }

@@ -1,6 +1,8 @@
 package push
 
 import (
+	"maps"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -82,18 +84,9 @@ func TestSecondTaintGivesNewTurnsByItsOwnCount(t *testing.T) {
 		const agents, svids = maxTold + 88, 16
 		c := newCrowd(t, agents, svids-1)
 		defer c.h.EndAll(errReplaced, true)
-		c.taint(1)
-		if given := len(c.turns()); given != maxTold {
-			t.Fatalf("the first taint gave %d turns, want %d", given, maxTold)
-		}
+		c.taint(1) // these turns are posted, but not sent
 
-		c.h.Apply([]identity.Change{{Members: true}})
-		c.taint(1)
-		if given := len(c.turns()); given != 0 {
-			t.Errorf("a change of the members gave %d turns, want none", given)
-		}
-
-		c.h.Apply([]identity.Change{{Bundle: true}})
+		c.h.followTaints(&identity.Bundle{Ending: []identity.Ending{{ID: "second", Tainted: true}}})
 		if given := len(c.turns()); given != 0 {
 			t.Errorf("%d agents got a turn before they reported what the second taint covers, want none", given)
 		}
@@ -125,6 +118,48 @@ func (s endingState) Bundle() *identity.Bundle {
 	b := *s.fullState.Bundle()
 	b.Ending = s.ending
 	return &b
+}
+
+func TestOnlyANewTaintRestartsATurn(t *testing.T) {
+	for name, tt := range map[string]struct {
+		jwt, tainted, want bool
+	}{
+		"a second taint":             {tainted: true, want: true},
+		"a taint of a JWT authority": {tainted: true, jwt: true},
+		"an ordinary rotation":       {},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRig(t, func(t *testing.T, r *rig) {
+				first, second := identity.Ending{ID: "first", Tainted: true}, identity.Ending{ID: "second"}
+				second.Tainted = tt.tainted
+				if tt.jwt {
+					second.ID = slices.Collect(maps.Keys(r.Bundle().JWT))[0]
+				}
+
+				p := r.connect("agent")
+				defer p.hangUp()
+				getsTurn := func(ending ...identity.Ending) bool {
+					r.fullState = endingState{r.fullState, ending}
+					r.Apply([]identity.Change{{Bundle: true}})
+					if m := p.next(); m.GetState().GetBundles() == nil {
+						t.Fatalf("the member sent %v, want the bundle", m)
+					}
+
+					p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
+						Tells: true, TakesTurns: true, Uses: []*nodev1.Ack_Use{{Authority: first.ID, Svids: 1}},
+					}}}
+					return p.next().GetState().GetYourTurn()
+				}
+
+				if !getsTurn(first) {
+					t.Fatal("the first taint gave no turn")
+				}
+				if got := getsTurn(first, second); got != tt.want {
+					t.Errorf("the agent got another turn: %v, want %v", got, tt.want)
+				}
+			})
+		})
+	}
 }
 
 func TestWhoGetsATurn(t *testing.T) {
