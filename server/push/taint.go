@@ -68,8 +68,9 @@ func (h *hub) beginTurn(s *Session) {
 	s.post(func(m *mail) { m.turn, m.bundles = true, true })
 }
 
-// followTaints ends all turns and waits if the bundle has a new taint, because they were counted for fewer SVIDs. Each
-// agent acknowledges the bundle, which puts it back in line with its new count. So call this before the bundle is sent.
+// followTaints ends all turns and waits if the bundle has a further taint, because they were counted for fewer SVIDs.
+// Each agent acknowledges the bundle, which puts it back in line with its new count. So call this before the bundle is
+// sent.
 //
 // Agents whose turn ends here finish their renewals uncounted, so other changes of the bundle must leave turns alone.
 func (h *hub) followTaints(b *identity.Bundle) {
@@ -84,7 +85,11 @@ func (h *hub) followTaints(b *identity.Bundle) {
 			isNew = isNew || !slices.Contains(known, e.ID)
 		}
 	}
-	if !isNew {
+
+	// This member's state has a taint before the hub announces it, so turns may be running already. If it is the first
+	// and only taint, they were counted for it.
+	isFirst := len(known) == 0 && len(h.tainted) == 1
+	if !isNew || isFirst {
 		return
 	}
 

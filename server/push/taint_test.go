@@ -84,9 +84,11 @@ func TestSecondTaintGivesNewTurnsByItsOwnCount(t *testing.T) {
 		const agents, svids = maxTold + 88, 16
 		c := newCrowd(t, agents, svids-1)
 		defer c.h.EndAll(errReplaced, true)
+		tainted := []identity.Ending{{ID: "first", Tainted: true}, {ID: "second", Tainted: true}}
+		c.h.followTaints(&identity.Bundle{Ending: tainted[:1]})
 		c.taint(1) // these turns are posted, but not sent
 
-		c.h.followTaints(&identity.Bundle{Ending: []identity.Ending{{ID: "second", Tainted: true}}})
+		c.h.followTaints(&identity.Bundle{Ending: tainted})
 		if given := len(c.turns()); given != 0 {
 			t.Errorf("%d agents got a turn before they reported what the second taint covers, want none", given)
 		}
@@ -108,6 +110,32 @@ func TestSecondTaintGivesNewTurnsByItsOwnCount(t *testing.T) {
 	})
 }
 
+func TestTurnsThatBeganBeforeATaintWasAnnounced(t *testing.T) {
+	a, b := identity.Ending{ID: "a", Tainted: true}, identity.Ending{ID: "b", Tainted: true}
+	for name, tt := range map[string]struct {
+		before, after []identity.Ending
+		want          int
+	}{
+		"stay for the first taint":          {after: []identity.Ending{a}, want: 1},
+		"end for two taints at once":        {after: []identity.Ending{a, b}},
+		"end if a taint replaces the first": {before: []identity.Ending{a}, after: []identity.Ending{b}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := newCrowd(t, 1, 1)
+				defer c.h.EndAll(errReplaced, true)
+				c.h.followTaints(&identity.Bundle{Ending: tt.before})
+				c.taint(1)
+
+				c.h.followTaints(&identity.Bundle{Ending: tt.after})
+				if got := len(c.turns()); got != tt.want {
+					t.Errorf("%d turns are left, want %d", got, tt.want)
+				}
+			})
+		})
+	}
+}
+
 // endingState is a State whose bundle has authorities that end.
 type endingState struct {
 	fullState
@@ -122,11 +150,13 @@ func (s endingState) Bundle() *identity.Bundle {
 
 func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 	for name, tt := range map[string]struct {
-		jwt, tainted, want bool
+		jwt, tainted, reset, want bool
 	}{
-		"a second taint":             {tainted: true, want: true},
-		"a taint of a JWT authority": {tainted: true, jwt: true},
-		"an ordinary rotation":       {},
+		"a second taint":               {tainted: true, want: true},
+		"a second taint in a snapshot": {tainted: true, reset: true, want: true},
+		"a snapshot with no new taint": {reset: true},
+		"a taint of a JWT authority":   {tainted: true, jwt: true},
+		"an ordinary rotation":         {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRig(t, func(t *testing.T, r *rig) {
@@ -140,7 +170,7 @@ func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 				defer p.hangUp()
 				getsTurn := func(ending ...identity.Ending) bool {
 					r.fullState = endingState{r.fullState, ending}
-					r.Apply([]identity.Change{{Bundle: true}})
+					r.Apply([]identity.Change{{Bundle: !tt.reset, Reset: tt.reset}})
 					if m := p.next(); m.GetState().GetBundles() == nil {
 						t.Fatalf("the member sent %v, want the bundle", m)
 					}
