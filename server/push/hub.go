@@ -47,7 +47,7 @@ type hub struct {
 	federating map[string]map[*Session]struct{}
 	sidecars   map[string]int // how many sessions are of pods without an agent, by kube cluster
 	line       line
-	tainted    []string // the X.509 authorities that were tainted at the last change of the bundle
+	tainted    []string // every tainted X.509 authority that followTaints has seen
 	flood      flood
 	provided   providedCount
 	pods       int   // how many sessions are of pods without an agent

@@ -181,9 +181,6 @@ func (s *Service) Apply(changes []identity.Change) {
 	if slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Reset || c.Revocation != "" }) {
 		s.followRevocations()
 	}
-	if slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Reset || c.Bundle }) {
-		s.hub.followTaints(s.cfg.State.Bundle())
-	}
 	s.followIntentions(changes)
 	s.applyToRules(changes)
 	s.hub.Apply(changes)

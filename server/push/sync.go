@@ -207,18 +207,20 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 		}
 		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}
 	}
+	bundle := s.cfg.State.Bundle()
 	if a.GetTakesTurns() {
-		u.tainted = u.countTainted(s.cfg.State.Bundle())
+		u.tainted = u.countTainted(bundle)
 	}
 	// Store the uses first: a census that sees the acknowledgement must see them too.
 	if before := sess.setUses(u); before.tainted > 0 || u.tainted > 0 {
+		s.hub.followTaints(bundle)
 		s.hub.setTainted(sess, u.tainted)
 	}
 	sess.setNodeFaults(a.GetNodeFaults())
 	s.hub.noteMissingHeader(sess, a)
 	seq := a.GetBundleSequence()
 	sess.claimedSequence.Store(seq)
-	if seq > s.cfg.State.Bundle().Sequence {
+	if seq > bundle.Sequence {
 		// The bundle comes from a member that is ahead, and the agent will acknowledge this member's next one. Or the
 		// cluster has lost that bundle, and its number says nothing about its content.
 		seq = 0

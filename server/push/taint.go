@@ -68,28 +68,22 @@ func (h *hub) beginTurn(s *Session) {
 	s.post(func(m *mail) { m.turn, m.bundles = true, true })
 }
 
-// followTaints ends all turns and waits if the bundle has a further taint, because they were counted for fewer SVIDs.
-// Each agent acknowledges the bundle, which puts it back in line with its new count. So call this before the bundle is
-// sent.
+// followTaints takes the bundle by which an agent's SVIDs were just counted. If it has a new taint, all turns and waits
+// end, because they were counted without that taint. Their agents have yet to acknowledge this bundle, which puts them
+// back in line with their new counts.
 //
 // Agents whose turn ends here finish their renewals uncounted, so other changes of the bundle must leave turns alone.
 func (h *hub) followTaints(b *identity.Bundle) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	known, isNew := h.tainted, false
-	h.tainted = nil
+	known := len(h.tainted)
 	for _, e := range b.Ending {
-		if _, jwt := b.JWT[e.ID]; e.Tainted && !jwt {
+		if _, jwt := b.JWT[e.ID]; e.Tainted && !jwt && !slices.Contains(h.tainted, e.ID) {
 			h.tainted = append(h.tainted, e.ID)
-			isNew = isNew || !slices.Contains(known, e.ID)
 		}
 	}
-
-	// This member's state has a taint before the hub announces it, so turns may be running already. If it is the first
-	// and only taint, they were counted for it.
-	isFirst := len(known) == 0 && len(h.tainted) == 1
-	if !isNew || isFirst {
+	if len(h.tainted) == known {
 		return
 	}
 

@@ -110,30 +110,21 @@ func TestSecondTaintGivesNewTurnsByItsOwnCount(t *testing.T) {
 	})
 }
 
-func TestTurnsThatBeganBeforeATaintWasAnnounced(t *testing.T) {
-	a, b := identity.Ending{ID: "a", Tainted: true}, identity.Ending{ID: "b", Tainted: true}
-	for name, tt := range map[string]struct {
-		before, after []identity.Ending
-		want          int
-	}{
-		"stay for the first taint":          {after: []identity.Ending{a}, want: 1},
-		"end for two taints at once":        {after: []identity.Ending{a, b}},
-		"end if a taint replaces the first": {before: []identity.Ending{a}, after: []identity.Ending{b}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				c := newCrowd(t, 1, 1)
-				defer c.h.EndAll(errReplaced, true)
-				c.h.followTaints(&identity.Bundle{Ending: tt.before})
-				c.taint(1)
+// Acknowledgements are handled concurrently, so one that was counted by an older bundle may come last.
+func TestOlderBundleEndsNoTurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t, 1, 1)
+		defer c.h.EndAll(errReplaced, true)
+		tainted := []identity.Ending{{ID: "first", Tainted: true}, {ID: "second", Tainted: true}}
+		c.h.followTaints(&identity.Bundle{Ending: tainted})
+		c.taint(1)
 
-				c.h.followTaints(&identity.Bundle{Ending: tt.after})
-				if got := len(c.turns()); got != tt.want {
-					t.Errorf("%d turns are left, want %d", got, tt.want)
-				}
-			})
-		})
-	}
+		c.h.followTaints(&identity.Bundle{Ending: tainted[:1]})
+		c.h.followTaints(&identity.Bundle{Ending: tainted})
+		if left := len(c.turns()); left != 1 {
+			t.Errorf("%d turns are left, want 1", left)
+		}
+	})
 }
 
 // endingState is a State whose bundle has authorities that end.
@@ -150,13 +141,11 @@ func (s endingState) Bundle() *identity.Bundle {
 
 func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 	for name, tt := range map[string]struct {
-		jwt, tainted, reset, want bool
+		jwt, tainted, want bool
 	}{
-		"a second taint":               {tainted: true, want: true},
-		"a second taint in a snapshot": {tainted: true, reset: true, want: true},
-		"a snapshot with no new taint": {reset: true},
-		"a taint of a JWT authority":   {tainted: true, jwt: true},
-		"an ordinary rotation":         {},
+		"a second taint":             {tainted: true, want: true},
+		"a taint of a JWT authority": {tainted: true, jwt: true},
+		"an ordinary rotation":       {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRig(t, func(t *testing.T, r *rig) {
@@ -168,23 +157,25 @@ func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 
 				p := r.connect("agent")
 				defer p.hangUp()
-				getsTurn := func(ending ...identity.Ending) bool {
-					r.fullState = endingState{r.fullState, ending}
-					r.Apply([]identity.Change{{Bundle: !tt.reset, Reset: tt.reset}})
-					if m := p.next(); m.GetState().GetBundles() == nil {
-						t.Fatalf("the member sent %v, want the bundle", m)
-					}
-
+				getsTurn := func() bool {
 					p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
 						Tells: true, TakesTurns: true, Uses: []*nodev1.Ack_Use{{Authority: first.ID, Svids: 1}},
 					}}}
 					return p.next().GetState().GetYourTurn()
 				}
 
-				if !getsTurn(first) {
+				// The state has the first taint, but the hub has not announced it yet.
+				r.fullState = endingState{r.fullState, []identity.Ending{first}}
+				if !getsTurn() {
 					t.Fatal("the first taint gave no turn")
 				}
-				if got := getsTurn(first, second); got != tt.want {
+
+				r.fullState = endingState{r.fullState, []identity.Ending{first, second}}
+				r.Apply([]identity.Change{{Bundle: true}})
+				if m := p.next(); m.GetState().GetBundles() == nil {
+					t.Fatalf("the member sent %v, want the bundle", m)
+				}
+				if got := getsTurn(); got != tt.want {
 					t.Errorf("the agent got another turn: %v, want %v", got, tt.want)
 				}
 			})
