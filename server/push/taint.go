@@ -69,7 +69,7 @@ func (h *hub) beginTurn(s *Session) {
 }
 
 // followTaints takes the bundle by which an agent's SVIDs were just counted. If it has a new taint, all turns and waits
-// end, because they were counted without that taint. Their agents have yet to acknowledge this bundle, which puts them
+// end, because they were counted without that taint. Their agents are sent the bundle, and acknowledging it puts them
 // back in line with their new counts.
 //
 // Agents whose turn ends here finish their renewals uncounted, so other changes of the bundle must leave turns alone.
@@ -88,8 +88,10 @@ func (h *hub) followTaints(b *identity.Bundle) {
 	}
 
 	for s := range h.sessions {
-		h.endTurn(s)
-		s.post(func(m *mail) { m.turn = false })
+		if s.place.taint.weight > 0 {
+			h.endTurn(s)
+			s.post(func(m *mail) { m.turn, m.bundles = false, true })
+		}
 	}
 	h.tellNext()
 }

@@ -89,8 +89,10 @@ func TestSecondTaintGivesNewTurnsByItsOwnCount(t *testing.T) {
 		c.taint(1) // these turns are posted, but not sent
 
 		c.h.followTaints(&identity.Bundle{Ending: tainted})
-		if given := len(c.turns()); given != 0 {
-			t.Errorf("%d agents got a turn before they reported what the second taint covers, want none", given)
+		for i, s := range c.sessions {
+			if m := s.takeMail(); m.turn || !m.bundles {
+				t.Fatalf("agent %d gets a turn: %v, and the bundle: %v; want only the bundle", i, m.turn, m.bundles)
+			}
 		}
 
 		c.taint(svids)
@@ -157,11 +159,14 @@ func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 
 				p := r.connect("agent")
 				defer p.hangUp()
-				getsTurn := func() bool {
+				getsTurn := func() (turn bool) {
 					p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
 						Tells: true, TakesTurns: true, Uses: []*nodev1.Ack_Use{{Authority: first.ID, Svids: 1}},
 					}}}
-					return p.next().GetState().GetYourTurn()
+					for m := p.next(); m != nil; m = p.next() {
+						turn = turn || m.GetState().GetYourTurn()
+					}
+					return turn
 				}
 
 				// The state has the first taint, but the hub has not announced it yet.
