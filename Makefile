@@ -143,7 +143,7 @@ mutate: ## Remove each security condition in turn, and list those that no test n
 lint: ## Formatting, golangci-lint (with vet and staticcheck), actionlint, tidy module files
 	@GO=$(GO) .ci/lint
 
-RELEASED ?= a2de080e
+RELEASED ?= bffa0c52
 compat: ## Compare the Go API, protobuf, flags, settings, chart values and metrics with the last release
 	@git cat-file -e '$(RELEASED)^{commit}' || { echo "make compat needs the history: git fetch --unshallow" >&2; exit 1; }
 	@set -eo pipefail; buf=$$(.ci/tool buf); PATH=$${buf%/*}:$$PATH; d=$$(mktemp -d); trap 'rm -rf "$$d"' EXIT; \
@@ -198,7 +198,7 @@ soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h
 	$(GO) run ./integration/soak $(SOAK)
 
 DRILL ?=
-drill: ## The manual's procedures in random order, under real applications (root; DRILL="-for 30m -seed 7 -commit a2de080e")
+drill: ## The manual's procedures in random order, under real applications (root; DRILL="-for 30m -seed 7 -commit bffa0c52")
 	SLOW=1 $(GO) test -tags $(BUILDTAGS),integration ./integration/drill -count 1 -v -timeout 0 -args $(DRILL)
 
 bench: ## Measure what docs/reference/benchmarks.md shows, and say what is short of its bar (BENCH="-only jwt -update")

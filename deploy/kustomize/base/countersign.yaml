@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: countersign}
@@ -36,8 +36,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: countersign-agent}
@@ -64,8 +64,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   maxUnavailable: 1
   selector:
@@ -82,8 +82,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 automountServiceAccountToken: false
 ---
 # Source: countersign/templates/members-rbac.yaml
@@ -96,8 +96,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 automountServiceAccountToken: false
 ---
 # Source: countersign/templates/agent.yaml
@@ -109,8 +109,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 rules: []
 ---
 # Source: countersign/templates/members-rbac.yaml
@@ -122,8 +122,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 rules:
   # Whose token is it?
   - apiGroups: [authentication.k8s.io]
@@ -158,8 +158,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -176,8 +176,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -195,8 +195,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 rules:
   # Publishing the bundle here: creating cannot be restricted to a name.
   - apiGroups: [""]
@@ -221,8 +221,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -241,8 +241,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -262,8 +262,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   clusterIP: None
   selector:
@@ -281,8 +281,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: countersign-agent}
@@ -323,7 +323,7 @@ spec:
       - operator: Exists
       containers:
         - name: countersign-agent
-          image: countersign.io/countersign-agent:0.9.0-dev
+          image: countersign.io/countersign-agent:0.10.0-dev
           imagePullPolicy: IfNotPresent
           args: [run, -c, /etc/countersign/agent.yaml]
           env:
@@ -394,8 +394,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   replicas: 3
   serviceName: countersign-members
@@ -446,7 +446,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: countersign
-          image: countersign.io/countersign:0.9.0-dev
+          image: countersign.io/countersign:0.10.0-dev
           imagePullPolicy: IfNotPresent
           args: [server, run, -c, /etc/countersign/server.yaml]
           ports:
@@ -516,8 +516,8 @@ metadata:
     security.openshift.io/csi-ephemeral-volume-profile: restricted
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   volumeLifecycleModes: [Ephemeral]
   attachRequired: false
@@ -540,8 +540,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   failurePolicy: Ignore
   paramKind: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding}
@@ -571,8 +571,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   failurePolicy: Ignore
   paramKind: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding}
@@ -603,8 +603,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   failurePolicy: Ignore
   matchConstraints:
@@ -635,8 +635,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   policyName: countersign-members
   validationActions: [Deny]
@@ -651,8 +651,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   policyName: countersign-agent
   validationActions: [Deny]
@@ -667,8 +667,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.9.0-dev"
-    helm.sh/chart: countersign-0.9.0-dev
+    app.kubernetes.io/version: "0.10.0-dev"
+    helm.sh/chart: countersign-0.10.0-dev
 spec:
   policyName: countersign-trust-domain
   validationActions: [Deny]
