@@ -68,8 +68,10 @@ func releaseBefore(commit string) string {
 		return harness.FifthCommit
 	case harness.SeventhCommit:
 		return harness.SixthCommit
-	case harness.LastCommit:
+	case harness.EighthCommit:
 		return harness.SeventhCommit
+	case harness.LastCommit:
+		return harness.EighthCommit
 	}
 	return harness.LastCommit
 }

@@ -42,9 +42,12 @@ const SixthCommit = "c4a58e27"
 // SeventhCommit is release 0.7.0. Its level is 8.
 const SeventhCommit = "43fe5269"
 
-// LastCommit is the newest release, 0.8.0, and LastLevel is its level. The working tree may have the same level.
+// EighthCommit is release 0.8.0. Its level is 9.
+const EighthCommit = "a2de080e"
+
+// LastCommit is the newest release, 0.9.0, and LastLevel is its level. The working tree may have the same level.
 const (
-	LastCommit = "a2de080e"
+	LastCommit = "bffa0c52"
 	LastLevel  = 9
 )
 

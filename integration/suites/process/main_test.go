@@ -11,6 +11,6 @@ import (
 
 func TestMain(m *testing.M) {
 	builds := harness.Releases(harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit, harness.SixthCommit,
-		harness.SeventhCommit, harness.LastCommit)
+		harness.SeventhCommit, harness.EighthCommit, harness.LastCommit)
 	harness.MainWith(m, builds, "prometheus", "kubernetes", "kubeapi", "apt:softhsm2")
 }

@@ -18,7 +18,7 @@ func TestReadmittedAgent(t *testing.T) {
 	t.Parallel()
 	commits := map[string]string{
 		"this version": "", "the last release": harness.LastCommit,
-		"0.7.0": harness.SeventhCommit, "0.6.0": harness.SixthCommit,
+		"0.8.0": harness.EighthCommit, "0.7.0": harness.SeventhCommit, "0.6.0": harness.SixthCommit,
 		"0.5.0": harness.FifthCommit, "0.4.0": harness.FourthCommit, "0.3.0": harness.ThirdCommit,
 	}
 	for name, commit := range commits {

@@ -10,11 +10,12 @@ import (
 
 var allReleases = []string{
 	harness.OldCommit, harness.SecondCommit, harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit,
-	harness.SixthCommit, harness.SeventhCommit, harness.LastCommit,
+	harness.SixthCommit, harness.SeventhCommit, harness.EighthCommit, harness.LastCommit,
 }
 
 // fromRecentReleases runs a test with the programs and the level of the last release, and as a slow test with those of
-// the release before. While the working tree has the last release's level, only the slow run raises or holds a level.
+// the newest release that has a lower level. While the working tree has the last release's level, only the slow run
+// raises or holds a level.
 func fromRecentReleases(t *testing.T, test func(t *testing.T, old string, oldLevel int)) {
 	run := func(name, commit string, level int) {
 		t.Run(name, func(t *testing.T) {
