@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/parse/certfile"
@@ -62,11 +63,14 @@ func examineMachineRoots(x *checkup.Report, member, loaded, onDisk string) {
 	if onDisk == loaded {
 		return
 	}
-	addFinding(x, checkup.Warning, place.Member(member),
-		"the roots in x509pop.ca_file have changed since this member started. It still attests machines by the "+
-			"earlier roots, so this check cannot tell whether they could attest after the member's next restart",
-		"make sure that the file has every root that your machines still use. Then restart the members one at a "+
-			"time, and check again")
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.Member(member),
+		Problem: "the roots in x509pop.ca_file have changed since this member started. It still attests machines by " +
+			"the earlier roots, so this check cannot tell whether they could attest after the member's next restart",
+		Remedy: "make sure that the file has every root that your machines still use. Then restart the members one " +
+			"at a time, and check again",
+	})
 }
 
 // evidenceKinds returns the values of the label by which attestations are counted.

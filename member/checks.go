@@ -13,10 +13,10 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/memberfiles"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/tpm"
@@ -85,14 +85,6 @@ func ofCluster(name string, run checkFunc) checkup.Check {
 	return checkup.Check{Name: name, Run: run, AtEveryMember: false}
 }
 
-// addFinding is Add of server/internal/finding, which this package cannot import.
-func addFinding(x *checkup.Report, severity string, where place.Place, what, todo string) {
-	x.Add(severity, where.String(), what, todo)
-	if x.Omitted == 0 {
-		x.Findings[len(x.Findings)-1].Subject = where.Subject()
-	}
-}
-
 func ofFiles(examine func(*memberfiles.Report)) checkFunc {
 	return func(_ context.Context, x *checkup.Report) {
 		found := memberfiles.Report{Now: x.Now, Check: x.Check}
@@ -137,14 +129,15 @@ func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
 		if f.Subject != "" {
 			name += " (" + rpc.ShortText(f.Subject) + ")"
 		}
-		addFinding(x, checkup.Warning, place.Member(member),
-			fmt.Sprintf("the background task %s has been failing for %v, most recently with this error: %s",
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Member(member),
+			Problem: fmt.Sprintf("the background task %s has been failing for %v, most recently with this error: %s",
 				name, f.For.Round(time.Second), rpc.ShortText(redact.String(f.Error))),
-			"fix the cause of the error, which the log of "+member+" shows in full. "+
-				"The member retries the task, so you do not need to restart it")
-		if x.Omitted == 0 {
-			x.Findings[len(x.Findings)-1].Cause = &adminv1.Finding_Cause{Kind: cause.Effect, Key: causeOf(f)}
-		}
+			Remedy: "fix the cause of the error, which the log of " + member + " shows in full. The member retries " +
+				"the task, so you do not need to restart it",
+			Cause: cause.EffectOf(causeOf(f)),
+		})
 	}
 }
 
@@ -189,13 +182,15 @@ func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Se
 		switch kind, rest, _ := strings.Cut(manager, "/"); kind {
 		case "workloadidentity", "intention", "federatedtrustdomain", "kubecluster":
 			if strings.HasPrefix(rest, k.Cluster+"/") {
-				addFinding(x, checkup.Warning, place.KubeCluster(k.Cluster),
-					"the members no longer watch this cluster's custom "+
-						"resources. Records created from them, such as "+manager+", stay in effect even if you "+
-						"change or delete the resource",
-					"first apply all custom resources that you need, because records without a resource will be "+
-						"deleted. Then install again with resources=true. To stop using custom resources, delete "+
-						"them before you turn that value off")
+				x.Put(finding.Finding{
+					Severity: checkup.Warning,
+					Subject:  place.KubeCluster(k.Cluster),
+					Problem: "the members no longer watch this cluster's custom resources. Records created from " +
+						"them, such as " + manager + ", stay in effect even if you change or delete the resource",
+					Remedy: "first apply all custom resources that you need, because records without a resource " +
+						"will be deleted. Then install again with resources=true. To stop using custom resources, " +
+						"delete them before you turn that value off",
+				})
 				return
 			}
 		}
@@ -214,20 +209,32 @@ func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kuberne
 	where := place.KubeCluster(k.Cluster)
 	labelled, err := namespaces(ctx, meshoff.Query)
 	if err != nil {
-		addFinding(x, checkup.Notice, where, "cannot check which namespaces have the mesh label: "+checkup.Reason(err),
-			"fix the error, and run the check again")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem:  "cannot check which namespaces have the mesh label: " + checkup.Reason(err),
+			Remedy:   "fix the error, and run the check again",
+		})
 	} else if what := meshoff.Describe(&labelled); what != "" {
-		addFinding(x, checkup.Warning, where, what, meshoff.Cure)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem:  what,
+			Remedy:   meshoff.Cure,
+		})
 	}
 }
 
 // examineFirstMember finds a member that would take an empty data_dir for a new installation, although it has peers.
 func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
 	if members > 1 && c.JoinTokenFile == "" && len(c.Cluster.Peers) == 0 && c.Kubernetes.StatefulSet == "" {
-		addFinding(x, checkup.Notice, place.Member(c.Name),
-			"this member would start a second, separate CA if its data_dir were "+
-				"lost or not mounted",
-			"list the other members' addresses in cluster.peers in this member's server.yaml, and restart the member")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Member(c.Name),
+			Problem:  "this member would start a second, separate CA if its data_dir were lost or not mounted",
+			Remedy: "list the other members' addresses in cluster.peers in this member's server.yaml, and restart " +
+				"the member",
+		})
 	}
 }
 
@@ -238,17 +245,24 @@ func examineTPMAgents(x *checkup.Report, keysFile string, agents func(string, in
 	}
 	v, err := tpm.NewVerifier(keysFile, "")
 	if err != nil {
-		x.Add(checkup.Warning, "tpm.keys_file", "no machine can join with TPM attestation: "+err.Error(),
-			"correct the file")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.General("tpm.keys_file"),
+			Problem:  "no machine can join with TPM attestation: " + err.Error(),
+			Remedy:   "correct the file",
+		})
 		return
 	}
 	for a := range pages.All(agents) {
 		for _, s := range a.Selectors {
 			if !a.Banned && s.Name() == identity.SelectorTPMKey && v.Unlisted(s.Value()) {
-				addFinding(x, checkup.Warning, place.Agent(a.ID),
-					"the agent's TPM key is not in tpm.keys_file, but the agent still receives SVIDs",
-					"ban the agent, or add its key back to tpm.keys_file on every member")
-				x.Command("countersign agent ban " + a.ID + " --dry-run")
+				x.Put(finding.Finding{
+					Severity: checkup.Warning,
+					Subject:  place.Agent(a.ID),
+					Problem:  "the agent's TPM key is not in tpm.keys_file, but the agent still receives SVIDs",
+					Remedy:   "ban the agent, or add its key back to tpm.keys_file on every member",
+					Command:  "countersign agent ban " + a.ID + " --dry-run",
+				})
 			}
 		}
 	}

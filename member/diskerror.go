@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
@@ -32,8 +33,12 @@ func noteDiskError(file string, cause error) error {
 
 func examineDiskError(x *checkup.Report, member, file string) {
 	if info, err := os.Stat(file); err == nil {
-		addFinding(x, checkup.Warning, place.Member(member), "a disk I/O error stopped this member at "+
-			info.ModTime().UTC().Format(time.RFC3339)+", so it may have lost data without noticing",
-			"check the disk, and replace the member (docs/operate/cluster.md#a-members-disk-has-failed)")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Member(member),
+			Problem: "a disk I/O error stopped this member at " + info.ModTime().UTC().Format(time.RFC3339) +
+				", so it may have lost data without noticing",
+			Remedy: "check the disk, and replace the member (docs/operate/cluster.md#a-members-disk-has-failed)",
+		})
 	}
 }

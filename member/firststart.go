@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/server/checkup"
@@ -43,26 +44,36 @@ func (m *member) logFirstStart(ctx context.Context) {
 func (f firstStart) examine(ctx context.Context, x *checkup.Report) {
 	c, where := f.config, place.Member(f.config.Name)
 	if t, written, ok := f.leftoverToken(ctx); ok && f.isForeign(t, written) {
-		addFinding(x, checkup.Warning, where,
-			"the token in join_token_file seems to be for another cluster, at "+
-				identity.Printable(strings.Join(t.Addresses, ", "))+". The member ignores it, because data_dir "+
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem: "the token in join_token_file seems to be for another cluster, at " +
+				identity.Printable(strings.Join(t.Addresses, ", ")) + ". The member ignores it, because data_dir " +
 				"already belongs to this cluster",
-			"run \"countersign cluster members\" on this member. If it is in the right cluster, delete the token's "+
-				"file. Otherwise stop the member, move its data_dir away, and start it with a new token")
+			Remedy: "run \"countersign cluster members\" on this member. If it is in the right cluster, delete the " +
+				"token's file. Otherwise stop the member, move its data_dir away, and start it with a new token",
+		})
 	}
 	// The value "newest" may stay set for a later disaster, so only a backup's name shows that a restore was wanted.
 	if name := c.Backup.Restore; f.bootstrapped && name != "" && name != config.RestoreNewest {
-		addFinding(x, checkup.Warning, where,
-			"backup.restore names the backup "+name+", but it was not restored, because this member had already "+
-				"created a new cluster",
-			"remove the setting to keep this cluster. To replace it with the backup, follow "+
-				"docs/operate/backup-kubernetes.md#restore-on-kubernetes")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem: "backup.restore names the backup " + name + ", but it was not restored, because this member " +
+				"had already created a new cluster",
+			Remedy: "remove the setting to keep this cluster. To replace it with the backup, follow " +
+				"docs/operate/backup-kubernetes.md#restore-on-kubernetes",
+		})
 	}
 	if signs := f.jwtAlgorithm(); signs != "" && signs != c.CA.JWTAlgorithm {
-		addFinding(x, checkup.Notice, where,
-			"ca.jwt_algorithm is "+c.CA.JWTAlgorithm+", but the cluster signs with "+signs+" until its next rotation",
-			"to change the algorithm now, set it on every member and rotate the JWT authority "+
-				"(docs/previews/cloud-logins.md)")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem: "ca.jwt_algorithm is " + c.CA.JWTAlgorithm + ", but the cluster signs with " + signs +
+				" until its next rotation",
+			Remedy: "to change the algorithm now, set it on every member and rotate the JWT authority " +
+				"(docs/previews/cloud-logins.md)",
+		})
 	}
 }
 

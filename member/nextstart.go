@@ -14,9 +14,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/telemetry/redact"
@@ -45,17 +45,22 @@ func (m *member) examineNextStart(ctx context.Context, x *checkup.Report) {
 		return
 	}
 
-	reason := redact.String(strings.Join(strings.Fields(fault.Error()), " "))
-	addFinding(x, checkup.Warning, place.Member(m.c.Name),
-		"the member is running, but a restart would fail with the settings on its disk: "+rpc.ShortText(reason),
-		"correct the settings, and do not restart the member until this warning has gone. If the settings are for "+
-			"an upgrade or a rollout in progress, the warning may end with that. For details, run this on the "+
-			"member's machine: `countersign config check "+shellword.Quote(path)+"`")
-	if loose, ok := errors.AsType[*durable.ModeError](fault); ok && x.Omitted == 0 {
-		x.Findings[len(x.Findings)-1].Cause = &adminv1.Finding_Cause{
-			Kind: cause.Effect, Key: cause.LooseFile(loose.Path),
-		}
+	var link cause.Link
+	if loose, ok := errors.AsType[*durable.ModeError](fault); ok {
+		link = cause.EffectOf(cause.LooseFile(loose.Path))
 	}
+
+	reason := redact.String(strings.Join(strings.Fields(fault.Error()), " "))
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.Member(m.c.Name),
+		Problem: "the member is running, but a restart would fail with the settings on its disk: " +
+			rpc.ShortText(reason),
+		Remedy: "correct the settings, and do not restart the member until this warning has gone. If the settings " +
+			"are for an upgrade or a rollout in progress, the warning may end with that. For details, run this on " +
+			"the member's machine: `countersign config check " + shellword.Quote(path) + "`",
+		Cause: link,
+	})
 }
 
 func (m *member) firstFaultOfStart(ctx context.Context) error {

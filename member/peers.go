@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/mtls"
@@ -67,12 +68,15 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		if err := verify(p.chain, nil); err != nil {
-			addFinding(x, checkup.Error, place.General("peer "+p.address),
-				fmt.Sprintf("the server at this address (%s) belongs to another cluster or was removed from this "+
-					"one: %v",
-					p.id, err),
-				"run \"countersign bundle show\" on both servers to see which has the root that your agents trust. "+
-					"Stop the other server, move its data_dir away and join it again (see docs/operate/cluster.md)")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.General("peer " + p.address),
+				Problem: fmt.Sprintf("the server at this address (%s) belongs to another cluster or was removed from "+
+					"this one: %v", p.id, err),
+				Remedy: "run \"countersign bundle show\" on both servers to see which has the root that your " +
+					"agents trust. Stop the other server, move its data_dir away and join it again (see " +
+					"docs/operate/cluster.md)",
+			})
 		}
 	}
 }
@@ -80,8 +84,12 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 func (m *member) examineDuplicates(x *checkup.Report) {
 	found := m.node.Duplicates()
 	for _, id := range slices.Sorted(maps.Keys(found)) {
-		addFinding(x, checkup.Error, place.Member(id), found[id],
-			"disable the service on the machine that you do not want to keep. To keep the instance that was stopped, "+
-				"follow the steps in its log. This finding clears after ten minutes")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Member(id),
+			Problem:  found[id],
+			Remedy: "disable the service on the machine that you do not want to keep. To keep the instance that " +
+				"was stopped, follow the steps in its log. This finding clears after ten minutes",
+		})
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/checkup"
@@ -54,12 +55,20 @@ func examineVaultLogins(x *checkup.Report, s vaultlogin.Settings, clusters func(
 	examineCluster := func(setting, name string) {
 		switch k, ok := clusters(name); {
 		case !ok:
-			addFinding(x, checkup.Warning, place.General(setting),
-				fmt.Sprintf("Kubernetes cluster %q is not registered", name), rename)
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General(setting),
+				Problem:  fmt.Sprintf("Kubernetes cluster %q is not registered", name),
+				Remedy:   rename,
+			})
 		case k.Kubeconfig == "":
-			addFinding(x, checkup.Warning, place.General(setting),
-				fmt.Sprintf("these logins need a TokenReview, but Kubernetes cluster %q is registered without a "+
-					"kubeconfig, so they get status 503", name), "give the cluster a kubeconfig, or join it")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General(setting),
+				Problem: fmt.Sprintf("these logins need a TokenReview, but Kubernetes cluster %q is registered "+
+					"without a kubeconfig, so they get status 503", name),
+				Remedy: "give the cluster a kubeconfig, or join it",
+			})
 		}
 	}
 
@@ -73,12 +82,15 @@ func examineVaultLogins(x *checkup.Report, s vaultlogin.Settings, clusters func(
 		}
 	}
 	if len(exposed) > 0 {
-		addFinding(x, checkup.Notice, place.General(vaultlogin.AudiencesSetting),
-			fmt.Sprintf("Vault clients may log in with tokens for the API server (%s). The members therefore receive "+
-				"credentials for Kubernetes, and any other service that receives such a token can read its secrets",
-				strings.Join(exposed, ", ")),
-			"give the clients tokens for an audience of their own, and then remove the API server's audience from "+
-				"the setting (see docs/secrets/vault-api.md)")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.General(vaultlogin.AudiencesSetting),
+			Problem: fmt.Sprintf("Vault clients may log in with tokens for the API server (%s). "+
+				"The members therefore receive credentials for Kubernetes, and any other service that receives such a "+
+				"token can read its secrets", strings.Join(exposed, ", ")),
+			Remedy: "give the clients tokens for an audience of their own, and then remove the API server's " +
+				"audience from the setting (see docs/secrets/vault-api.md)",
+		})
 	}
 
 	for _, name := range s.AccountTokens {
@@ -87,12 +99,19 @@ func examineVaultLogins(x *checkup.Report, s vaultlogin.Settings, clusters func(
 	for _, name := range s.Providers {
 		switch p, ok := providers(name); {
 		case !ok:
-			addFinding(x, checkup.Warning, place.General(vaultlogin.ProvidersSetting),
-				fmt.Sprintf("identity provider %q is not registered", name), rename)
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General(vaultlogin.ProvidersSetting),
+				Problem:  fmt.Sprintf("identity provider %q is not registered", name),
+				Remedy:   rename,
+			})
 		case p.Login != nil:
-			addFinding(x, checkup.Warning, place.General(vaultlogin.ProvidersSetting),
-				fmt.Sprintf("identity provider %q is for people, who cannot log in as Vault clients", name),
-				"remove it from the setting")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General(vaultlogin.ProvidersSetting),
+				Problem:  fmt.Sprintf("identity provider %q is for people, who cannot log in as Vault clients", name),
+				Remedy:   "remove it from the setting",
+			})
 		}
 	}
 }

@@ -5,9 +5,9 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // examineBackupKeys finds members whose backups open only with a file in their data_dir. These are only notices,
@@ -27,15 +27,21 @@ func examineBackupKeys(x *checkup.Report) {
 	for _, id := range inData {
 		switch {
 		case len(elsewhere) > 0: // as after init join
-			finding.Add(x, checkup.Notice, place.Member(id),
-				"this member encrypts its backups with a different key than "+
-					slices.Min(elsewhere)+". The key is a file in data_dir, so it would be lost together with the data",
-				"set the same backup.key on every member (docs/operate/backup.md)")
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Member(id),
+				Problem: "this member encrypts its backups with a different key than " + slices.Min(elsewhere) +
+					". The key is a file in data_dir, so it would be lost together with the data",
+				Remedy: "set the same backup.key on every member (docs/operate/backup.md)",
+			})
 		case x.Infos[id].BackupEvery > 0:
-			finding.Add(x, checkup.Notice, place.Member(id),
-				"this member's scheduled backups can only be decrypted with a key file in its data_dir. If that file "+
-					"is lost, the backups are useless",
-				"set backup.key, or keep a copy of that file in a safe place (docs/operate/backup.md)")
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Member(id),
+				Problem: "this member's scheduled backups can only be decrypted with a key file in its data_dir. " +
+					"If that file is lost, the backups are useless",
+				Remedy: "set backup.key, or keep a copy of that file in a safe place (docs/operate/backup.md)",
+			})
 		}
 	}
 }
@@ -52,10 +58,13 @@ func examineUnsavedAuthorities(x *checkup.Report, all []identity.Authority) {
 		if saved == 0 || a.State != identity.AuthorityActive || a.Revision <= saved {
 			continue
 		}
-		finding.Add(x, checkup.Notice, place.Authority(a.Kind, a.ID),
-			"this active authority has changed since the newest backup. After a restore, its SVIDs may no longer be "+
-				"trusted",
-			"save a new backup")
-		x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision)) // no earlier one has that name
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Authority(a.Kind, a.ID),
+			Problem: "this active authority has changed since the newest backup. After a restore, its SVIDs may no " +
+				"longer be trusted",
+			Remedy:  "save a new backup",
+			Command: fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision), // no earlier one has that name
+		})
 	}
 }

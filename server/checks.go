@@ -14,7 +14,7 @@ import (
 func (s *Server) declaredChecks() checks.List {
 	cluster, member, records := checks.OfCluster, checks.OfMember, checks.OfRecords
 	all := checks.List{
-		checks.New("members", cluster(s.examineMembers)),
+		checks.New("members", cluster(s.membership.ExamineMembers)),
 		checks.New("issuing", member(s.examineIssuing)),
 		checks.New("clock", member(s.clock.ExamineClocks)),
 		checks.New("versions", cluster(s.membership.ExamineVersions)),

@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/revocation/distrust"
@@ -19,7 +20,6 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/dependencies"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // Ready says why this member cannot issue now; nil if it can. Every issuing call asks it first.
@@ -219,33 +219,48 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 	refusal, auditErr := s.Ready(), s.cfg.Audit.Ready()
 	onlyAudit := auditErr != nil && errors.Is(refusal, identity.RefusedUnrecorded) // the last finding has that cause
 	if refusal != nil && !onlyAudit {
-		finding.Add(x, checkup.Error, place.Member(s.cfg.MemberID),
-			"the member is not issuing SVIDs: "+checkup.Reason(refusal),
-			"fix the cause of this error. Until then, agents must use another member")
-		kind, key := s.causeOfRefusal(refusal)
-		finding.SetCause(x, kind, key)
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Member(s.cfg.MemberID),
+			Problem:  "the member is not issuing SVIDs: " + checkup.Reason(refusal),
+			Remedy:   "fix the cause of this error. Until then, agents must use another member",
+			Cause:    s.causeOfRefusal(refusal),
+		})
 	}
 	upstream := s.authority.UpstreamTroubles()
 	degraded := slices.Concat(upstream, s.keeper.troubles(), s.authority.SigningTrouble(), s.push.RefusedKeys())
 	for i, d := range degraded { // the authorities check covers expiring authorities
-		finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID), d,
-			"fix this soon, or the member may stop issuing SVIDs. The member's log has the details")
+		var link cause.Link
 		if i < len(upstream) {
-			finding.SetCause(x, cause.Effect, dependencies.CauseKey(probe.UpstreamID()))
+			link = cause.EffectOf(dependencies.CauseKey(probe.UpstreamID()))
 		}
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Member(s.cfg.MemberID),
+			Problem:  d,
+			Remedy:   "fix this soon, or the member may stop issuing SVIDs. The member's log has the details",
+			Cause:    link,
+		})
 	}
 	if s.cfg.Degraded != nil {
 		for _, d := range s.cfg.Degraded() {
-			finding.Add(x, checkup.Warning, place.Member(s.cfg.MemberID), d,
-				"fix this on the member, whose log has the details")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Member(s.cfg.MemberID),
+				Problem:  d,
+				Remedy:   "fix this on the member, whose log has the details",
+			})
 		}
 	}
 	if auditErr != nil {
-		finding.Add(x, checkup.Error, place.Member(s.cfg.MemberID),
-			"the member is not issuing SVIDs, and rejects every other call that needs the audit log: "+
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Member(s.cfg.MemberID),
+			Problem: "the member is not issuing SVIDs, and rejects every other call that needs the audit log: " +
 				checkup.Reason(auditErr),
-			"fix the cause of this error (docs/admin/audit.md). Until then, agents must use another member")
-		finding.SetCause(x, cause.Origin, cause.NotIssuing(s.cfg.MemberID))
+			Remedy: "fix the cause of this error (docs/admin/audit.md). Until then, agents must use another member",
+			Cause:  cause.OriginOf(cause.NotIssuing(s.cfg.MemberID)),
+		})
 	}
 }
 

@@ -4,9 +4,9 @@ import (
 	"maps"
 	"slices"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // examineSealKeyPlaces warns of members that keep their seal key in data_dir while another member does not, as after a
@@ -25,10 +25,13 @@ func examineSealKeyPlaces(x *checkup.Report) {
 	}
 
 	for _, id := range inData {
-		finding.Add(x, checkup.Warning, place.Member(id),
-			"the member keeps its seal key in its data directory, but "+elsewhere[0]+" does not. Anyone who copies "+
-				"this directory can decrypt the cluster's keys and secrets",
-			"set seal.key as on "+elsewhere[0]+", list the current key in seal.old_keys, and restart the member "+
-				"(docs/operate/sealing.md)")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Member(id),
+			Problem: "the member keeps its seal key in its data directory, but " + elsewhere[0] + " does not. " +
+				"Anyone who copies this directory can decrypt the cluster's keys and secrets",
+			Remedy: "set seal.key as on " + elsewhere[0] + ", list the current key in seal.old_keys, and restart " +
+				"the member (docs/operate/sealing.md)",
+		})
 	}
 }

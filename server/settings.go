@@ -8,10 +8,10 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -70,10 +70,13 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 			unknown := s.name == machineRootsSetting && value(id) == ""
 			portClosed := strings.HasPrefix(s.name, "vault_api.") && x.Infos[id].Settings["vault_api"] == ""
 			if value(id) != value(ids[model]) && !unknown && !portClosed {
-				finding.Add(x, s.severity, place.Member(id),
-					fmt.Sprintf("the setting %s is %s on this member, but %s on %s. %s",
+				x.Put(finding.Finding{
+					Severity: s.severity,
+					Subject:  place.Member(id),
+					Problem: fmt.Sprintf("the setting %s is %s on this member, but %s on %s. %s",
 						s.name, shown(id), shown(ids[model]), ids[model], s.consequence),
-					"give every member the same "+s.name+", and restart those that change, one at a time")
+					Remedy: "give every member the same " + s.name + ", and restart those that change, one at a time",
+				})
 			}
 		}
 	}

@@ -21,8 +21,8 @@ func TestHouseChecksStateWhatTheyExamine(t *testing.T) {
 	}
 }
 
-// A place that is computed names something, and Report.Add would not make that the finding's subject.
-func TestHouseFindingsStateTheirSubject(t *testing.T) {
+// The released methods Report.Add and Report.Command build a finding in steps, and leave it without a subject.
+func TestHouseFindingsAreBuiltWhole(t *testing.T) {
 	for _, s := range sources(t) {
 		if s.test || !slices.Contains(imports(s), "server/checkup") {
 			continue
@@ -32,15 +32,42 @@ func TestHouseFindingsStateTheirSubject(t *testing.T) {
 			if !ok {
 				return true
 			}
+
 			name := types.ExprString(call.Fun)
-			if strings.HasSuffix(name, ".Add") && len(call.Args) == 4 {
-				_, isLiteral := call.Args[1].(*ast.BasicLit)
-				if where := types.ExprString(call.Args[1]); !isLiteral && where != "where.String()" {
-					t.Errorf("%s: got a finding at %s without a subject, want finding.Add (docs/dev/EXTENDING.md)",
-						s.fset.Position(call.Pos()), where)
+			adds := strings.HasSuffix(name, ".Add") && len(call.Args) == 4
+			patches := strings.HasSuffix(name, ".Command") && len(call.Args) == 1
+			if adds || patches {
+				t.Errorf("%s: got a call of %s, want Report.Put (docs/dev/EXTENDING.md)",
+					s.fset.Position(call.Pos()), name)
+			}
+			return true
+		})
+	}
+}
+
+func TestHouseFindingsStateEveryPart(t *testing.T) {
+	for _, s := range sources(t) {
+		if s.test || !slices.Contains(imports(s), "internal/checks/finding") {
+			continue
+		}
+		ast.Inspect(s.file, func(n ast.Node) bool {
+			value, ok := n.(*ast.CompositeLit)
+			if !ok || value.Type == nil || types.ExprString(value.Type) != "finding.Finding" {
+				return true
+			}
+
+			var stated []string
+			for _, element := range value.Elts {
+				if field, ok := element.(*ast.KeyValueExpr); ok {
+					stated = append(stated, types.ExprString(field.Key))
 				}
 			}
-			return name != "finding.About" // which sets the subject
+			for _, part := range []string{"Severity", "Subject", "Problem", "Remedy"} {
+				if !slices.Contains(stated, part) {
+					t.Errorf("%s: got a finding without the field %s, want one", s.fset.Position(value.Pos()), part)
+				}
+			}
+			return true
 		})
 	}
 }

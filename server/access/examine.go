@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // ExaminePowers reports entries whose power waits for a member. It also reports admin and downstream entries with
@@ -23,12 +23,15 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 		if e.Expired(x.Now) || len(ids) == 0 || x.HealthErr != nil {
 			continue
 		}
-		finding.Add(x, checkup.Notice, place.Entry(e.ID), fmt.Sprintf(
-			"the entry's admin or downstream privileges are not active yet, because some members have not received "+
-				"the entry (%s). They become active by %s at the latest",
-			strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
-			"start those members. If "+ids[0]+" is gone permanently, run: `countersign cluster remove "+
-				shellword.Quote(ids[0])+"`")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Entry(e.ID),
+			Problem: fmt.Sprintf("the entry's admin or downstream privileges are not active yet, because some "+
+				"members have not received the entry (%s). They become active by %s at the latest",
+				strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
+			Remedy: "start those members. If " + ids[0] + " is gone permanently, run: `countersign cluster remove " +
+				shellword.Quote(ids[0]) + "`",
+		})
 	}
 	configured := map[string]bool{}
 	for id := range s.cfg.AdminRoles {
@@ -39,11 +42,14 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 		for _, e := range page {
 			if !e.Powerful() && !configured[e.SPIFFEID] { // nearly all, so this must be cheap
 				if e.NamesProvider() && !e.Expired(x.Now) && s.checkGuardedEntry(e) != nil {
-					finding.Add(x, checkup.Error, place.Entry(e.ID),
-						"the entry cannot issue IDs that a guarded secret policy "+
-							"protects, because "+s.openToOthers(e),
-						"delete the entry, or narrow it: `countersign entry update "+
-							shellword.Quote(e.ID)+" --add-selector SELECTOR`")
+					x.Put(finding.Finding{
+						Severity: checkup.Error,
+						Subject:  place.Entry(e.ID),
+						Problem: "the entry cannot issue IDs that a guarded secret policy protects, because " +
+							s.openToOthers(e),
+						Remedy: "delete the entry, or narrow it: `countersign entry update " + shellword.Quote(e.ID) +
+							" --add-selector SELECTOR`",
+					})
 				}
 				continue
 			}
@@ -52,16 +58,23 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 				continue
 			}
 			if e.NamesProvider() {
-				finding.Add(x, checkup.Error, place.Entry(e.ID), "this admin entry issues no SVIDs, because "+why,
-					"delete the entry, or narrow it: `countersign entry update "+shellword.Quote(e.ID)+" "+
-						"--add-selector SELECTOR`")
+				x.Put(finding.Finding{
+					Severity: checkup.Error,
+					Subject:  place.Entry(e.ID),
+					Problem:  "this admin entry issues no SVIDs, because " + why,
+					Remedy: "delete the entry, or narrow it: `countersign entry update " + shellword.Quote(e.ID) +
+						" --add-selector SELECTOR`",
+				})
 				continue
 			}
-			finding.Add(x, checkup.Error, place.Entry(e.ID),
-				fmt.Sprintf("the entry issues %s, which has admin or downstream "+
-					"privileges. It works only for Kubernetes clusters and agents that were registered before the "+
-					"upgrade, because %s",
-					e.SPIFFEID, why), s.tighteningAdvice(e))
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Entry(e.ID),
+				Problem: fmt.Sprintf("the entry issues %s, which has admin or downstream privileges. "+
+					"It works only for Kubernetes clusters and agents that were registered before the upgrade, "+
+					"because %s", e.SPIFFEID, why),
+				Remedy: s.tighteningAdvice(e),
+			})
 		}
 		if after = next; after == "" {
 			return

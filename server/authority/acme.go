@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // ACME hosts have no agent. Nothing tells which certificate one presents, and nothing brings its visitors a new root.
@@ -72,10 +72,20 @@ func (s *Service) examineInstalledRoots(x *checkup.Report) {
 		ends, due := a.NotAfter.UTC().Format(time.RFC3339), scheduledActivation(&a)
 		switch {
 		case a.State == identity.AuthorityActive && s.schedules(a.Kind):
-			finding.Add(x, checkup.Notice, where, fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
-				due.UTC().Format(time.RFC3339), who, ends), todo)
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  where,
+				Problem: fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
+					due.UTC().Format(time.RFC3339), who, ends),
+				Remedy: todo,
+			})
 		case !a.RetiredAt.IsZero() && !x.Now.Before(due):
-			finding.Add(x, checkup.Notice, where, "this root was replaced. "+who+ends, todo)
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  where,
+				Problem:  "this root was replaced. " + who + ends,
+				Remedy:   todo,
+			})
 		}
 	}
 }

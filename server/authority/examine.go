@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/revocation/distrust"
@@ -18,7 +19,6 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/rootban"
 )
@@ -43,34 +43,50 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 	where := place.Authority(identity.AuthorityX509, active.ID)
 	switch constrained := s.constrained(active); {
 	case s.lacksConstraint(active):
-		finding.Add(x, checkup.Error, where,
-			"ca.name_constraint is on, but the upstream CA signed this authority without the "+
-				"constraint. The authority can therefore sign SVIDs for other trust domains that share the root",
-			"fix the upstream CA first. "+upstreamMustConstrain+". Then, to get a new authority, run: "+
-				"`countersign bundle rotate --kind x509`")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  where,
+			Problem: "ca.name_constraint is on, but the upstream CA signed this authority without the constraint. " +
+				"The authority can therefore sign SVIDs for other trust domains that share the root",
+			Remedy: "fix the upstream CA first. " + upstreamMustConstrain + ". Then, to get a new authority, run: " +
+				"`countersign bundle rotate --kind x509`",
+		})
 	case s.cfg.Keys.NameConstraint:
-		finding.Add(x, checkup.Notice, where, "ca.name_constraint is on, so libraries that do not support URI name "+
-			"constraints reject every SVID. These include rustls and Python's cryptography",
-			"unless another trust domain has the same root, remove the setting on every member and restart them "+
-				"(docs/operate/upstream-ca.md)")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem: "ca.name_constraint is on, so libraries that do not support URI name constraints reject every " +
+				"SVID. These include rustls and Python's cryptography",
+			Remedy: "unless another trust domain has the same root, remove the setting on every member and restart " +
+				"them (docs/operate/upstream-ca.md)",
+		})
 	case constrained && s.cfg.Rotating.Manual:
-		finding.Add(x, checkup.Warning, where,
-			"this authority has a name constraint, so rustls, Python's cryptography and some other libraries reject "+
-				"every SVID",
-			"rotate the authority")
-		x.Command("countersign bundle rotate")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem: "this authority has a name constraint, so rustls, Python's cryptography and some other " +
+				"libraries reject every SVID",
+			Remedy:  "rotate the authority",
+			Command: "countersign bundle rotate",
+		})
 	case constrained:
-		finding.Add(x, checkup.Notice, where,
-			"this authority has a name constraint, so rustls, Python's cryptography and some other libraries reject "+
-				"every SVID",
-			"make sure that every member, including those of an upstream cluster, runs this version with "+
-				"ca.name_constraint off. The authority is then replaced automatically")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem: "this authority has a name constraint, so rustls, Python's cryptography and some other " +
+				"libraries reject every SVID",
+			Remedy: "make sure that every member, including those of an upstream cluster, runs this version with " +
+				"ca.name_constraint off. The authority is then replaced automatically",
+		})
 	case len(active.Roots) > 0:
-		finding.Add(x, checkup.Notice, where,
-			"this authority was signed by your upstream CA without a name constraint. "+
-				"Another trust domain that shares the root could sign SVIDs for this trust domain",
-			"if another trust domain shares the root, give each its own root. If they do not federate, you can "+
-				"instead set ca.name_constraint on every member of both (docs/operate/upstream-ca.md)")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem: "this authority was signed by your upstream CA without a name constraint. Another trust domain " +
+				"that shares the root could sign SVIDs for this trust domain",
+			Remedy: "if another trust domain shares the root, give each its own root. If they do not federate, you " +
+				"can instead set ca.name_constraint on every member of both (docs/operate/upstream-ca.md)",
+		})
 	}
 }
 
@@ -99,12 +115,19 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 			if ended {
 				severity = checkup.Error
 			}
-			x.Add(severity, "trust bundle", "the root "+what+". No SVID under this root is valid after that time",
-				"switch the upstream CA to a newer root (docs/operate/upstream-changes.md)")
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.General("trust bundle"),
+				Problem:  "the root " + what + ". No SVID under this root is valid after that time",
+				Remedy:   "switch the upstream CA to a newer root (docs/operate/upstream-changes.md)",
+			})
 		case ended:
-			x.Add(checkup.Warning, "trust bundle",
-				"the root "+what+". Some programs reject a bundle that contains an expired root",
-				"remove the expired root from the upstream's roots (ca.upstream.disk.roots_file)")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General("trust bundle"),
+				Problem:  "the root " + what + ". Some programs reject a bundle that contains an expired root",
+				Remedy:   "remove the expired root from the upstream's roots (ca.upstream.disk.roots_file)",
+			})
 		}
 	}
 	s.examineGivenUpRoots(x)
@@ -127,10 +150,14 @@ func (s *Service) examineGivenUpRoots(x *checkup.Report) {
 		if c, err := x509.ParseCertificate(a.Roots[0]); err == nil {
 			name = fmt.Sprintf("this authority's root %q", c.Subject.String())
 		}
-		finding.Add(x, checkup.Notice, place.Authority(identity.AuthorityX509, a.ID),
-			name+" was withdrawn by the upstream, but stays trusted until no valid SVID depends on it, "+
-				"at the latest until "+a.NotAfter.UTC().Format(time.RFC3339),
-			"no action is needed. To stop trusting the root sooner, run: `countersign bundle revoke "+a.ID+"`")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Authority(identity.AuthorityX509, a.ID),
+			Problem: name + " was withdrawn by the upstream, but stays trusted until no valid SVID depends on it, " +
+				"at the latest until " + a.NotAfter.UTC().Format(time.RFC3339),
+			Remedy: "no action is needed. To stop trusting the root sooner, run: " +
+				"`countersign bundle revoke " + a.ID + "`",
+		})
 	}
 }
 
@@ -151,12 +178,17 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				if left < lastHours {
 					severity = checkup.Error
 				}
-				finding.Add(x, severity, where, endOfAbove(c, x.Now)+", and this authority depends on it",
-					s.renewalAdvice(&a, x.Now))
+				x.Put(finding.Finding{
+					Severity: severity,
+					Subject:  where,
+					Problem:  endOfAbove(c, x.Now) + ", and this authority depends on it",
+					Remedy:   s.renewalAdvice(&a, x.Now),
+				})
 			}
 			left, life := a.NotAfter.Sub(x.Now), a.NotAfter.Sub(a.NotBefore)
-			todo := "rotate the authority"
+			todo, command := "rotate the authority", "countersign bundle rotate --kind "+string(a.Kind)
 			if a.Upstream != "" {
+				command = ""
 				todo = "the upstream CA (" + a.Upstream + ") should have renewed the authority by now. To see " +
 					"whether the upstream is reachable, run this on the leader: `countersign status`"
 			}
@@ -164,21 +196,33 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			if a.Upstream != "" {
 				warn = lifeUpstream
 			}
-			found := len(x.Findings)
 			switch part := float64(left) / float64(max(life, 1)); {
 			case left <= 0:
-				finding.Add(x, checkup.Error, where,
-					"this authority expired at "+a.NotAfter.UTC().Format(time.RFC3339)+", so it cannot issue SVIDs",
-					todo)
+				x.Put(finding.Finding{
+					Severity: checkup.Error,
+					Subject:  where,
+					Problem: "this authority expired at " + a.NotAfter.UTC().Format(time.RFC3339) +
+						", so it cannot issue SVIDs",
+					Remedy:  todo,
+					Command: command,
+				})
 			case part < lifeError || left < lastHours && life > 4*lastHours:
-				finding.Add(x, checkup.Error, where,
-					"this authority expires in "+prose.Duration(left)+", and none of its SVIDs is valid after that",
-					todo)
+				x.Put(finding.Finding{
+					Severity: checkup.Error,
+					Subject:  where,
+					Problem: "this authority expires in " + prose.Duration(left) + ", and none of its SVIDs is " +
+						"valid after that",
+					Remedy:  todo,
+					Command: command,
+				})
 			case part < warn:
-				finding.Add(x, checkup.Warning, where, "this authority expires in "+prose.Duration(left), todo)
-			}
-			if len(x.Findings) > found && a.Upstream == "" {
-				x.Command("countersign bundle rotate --kind " + string(a.Kind))
+				x.Put(finding.Finding{
+					Severity: checkup.Warning,
+					Subject:  where,
+					Problem:  "this authority expires in " + prose.Duration(left),
+					Remedy:   todo,
+					Command:  command,
+				})
 			}
 		}
 		r, ok := s.rotation(a.Kind)
@@ -186,23 +230,34 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			s.examineLeftOverTaint(x, where, &a)
 		}
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {
-			finding.Add(x, checkup.Error, where, "this authority has no stored key and no key URI, so it cannot sign",
-				"report this as a bug. To replace the authority, run: `countersign bundle rotate --kind "+
-					string(a.Kind)+"`")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  where,
+				Problem:  "this authority has no stored key and no key URI, so it cannot sign",
+				Remedy: "report this as a bug. To replace the authority, run: `countersign bundle rotate --kind " +
+					string(a.Kind) + "`",
+			})
 		}
 		if len(a.SealedKey) > 0 && s.cfg.Keys.SealTerm != nil {
 			if _, ok := s.cfg.Keys.SealTerm(a.SealedKey); !ok {
-				finding.Add(x, checkup.Error, where,
-					"this authority's private key is not encrypted in a format that this version knows, so the key "+
-						"may have been exposed",
-					"treat the authority as compromised, and replace it "+
-						"(docs/fix/stolen-authority.md)")
+				x.Put(finding.Finding{
+					Severity: checkup.Error,
+					Subject:  where,
+					Problem: "this authority's private key is not encrypted in a format that this version knows, so " +
+						"the key may have been exposed",
+					Remedy: "treat the authority as compromised, and replace it (docs/fix/stolen-authority.md)",
+				})
 			}
 		}
 	}
 	for _, k := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		if !active[k] {
-			x.Add(checkup.Error, "cluster", "there is no active "+string(k)+" authority", "see the leader's log")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Cluster(),
+				Problem:  "there is no active " + string(k) + " authority",
+				Remedy:   "see the leader's log",
+			})
 		}
 	}
 }
@@ -212,18 +267,25 @@ func (s *Service) examineLeftOverTaint(x *checkup.Report, where place.Place, a *
 	which := "--kind " + string(a.Kind) + " -- " + a.ID
 	sameUpstream := s.cfg.Upstream != nil && a.Upstream == s.cfg.Upstream.String()
 	if sameUpstream && s.hasLostRoot(a) { // see endOfRetired
-		finding.Add(x, checkup.Notice, where,
-			"this authority's SVIDs are being replaced, because the upstream cluster no longer trusts its root",
-			"wait. The leader revokes the authority automatically once its SVIDs are replaced or have expired. To see "+
-				"who still uses it, run: `countersign bundle revoke --dry-run "+which+"`")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem: "this authority's SVIDs are being replaced, because the upstream cluster no longer trusts its " +
+				"root",
+			Remedy: "wait. The leader revokes the authority automatically once its SVIDs are replaced or have " +
+				"expired. To see who still uses it, run: `countersign bundle revoke --dry-run " + which + "`",
+		})
 		return
 	}
 	if sameUpstream && a.Hurried && s.belowRoutineKey(a) { // see endOfRetired
 		return
 	}
-	finding.Add(x, checkup.Warning, where,
-		"this authority is tainted but still trusted, and no rotation will revoke it",
-		"once the authority's SVIDs are replaced, run: `countersign bundle revoke "+which+"`")
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  where,
+		Problem:  "this authority is tainted but still trusted, and no rotation will revoke it",
+		Remedy:   "once the authority's SVIDs are replaced, run: `countersign bundle revoke " + which + "`",
+	})
 }
 
 // belowRoutineKey reports whether the upstream cluster has tainted or revoked a key above an authority without a theft.
@@ -259,9 +321,13 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		}
 		where, age := place.General(string(kind)+" rotation"), x.Now.Sub(clock.Later(r.PhaseAt, r.NotBefore))
 		if problem := s.rotations.problemOf(kind); problem != "" {
-			finding.Add(x, checkup.Warning, where, "the rotation is stuck: "+problem,
-				"fix the cause of this error. The rotation then continues automatically")
-			finding.SetCause(x, cause.Origin, where.String())
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  where,
+				Problem:  "the rotation is stuck: " + problem,
+				Remedy:   "fix the cause of this error. The rotation then continues automatically",
+				Cause:    cause.OriginOf(where.String()),
+			})
 			continue
 		}
 		usual := rotationTime
@@ -290,12 +356,15 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		if more := len(who) - 3 + int(w.Gate.More); more > 0 {
 			names += fmt.Sprintf(" and %d more", more)
 		}
-		finding.Add(x, checkup.Warning, where,
-			fmt.Sprintf("the rotation has been in phase %s for %s, and is waiting for %s",
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem: fmt.Sprintf("the rotation has been in phase %s for %s, and is waiting for %s",
 				w.Phase, prose.Duration(age), names),
-			"start or reconnect them. To continue without one that is permanently gone, run: `countersign bundle "+
-				"change --kind "+string(kind)+" --ignore "+ignore+"`")
-		finding.SetCause(x, cause.Effect, where.String()) // the leader may know that it is stuck
+			Remedy: "start or reconnect them. To continue without one that is permanently gone, run: " +
+				"`countersign bundle change --kind " + string(kind) + " --ignore " + ignore + "`",
+			Cause: cause.EffectOf(where.String()), // the leader may know that it is stuck
+		})
 	}
 }
 
@@ -319,8 +388,13 @@ func (s *Service) ExamineRevocations(_ context.Context, x *checkup.Report) {
 				info.BackupRevision == 0 && info.BackupAt.After(a.RevokedAt) // an older version reports only the time
 		}
 		if !saved {
-			finding.Add(x, severity, place.Authority(a.Kind, a.ID), what, "save a new backup")
-			x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision)) // no earlier one has that name
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Authority(a.Kind, a.ID),
+				Problem:  what,
+				Remedy:   "save a new backup",
+				Command:  fmt.Sprintf("countersign backup save ca-%d.backup", a.Revision), // a name that is unused
+			})
 		}
 	}
 }
@@ -333,9 +407,12 @@ func (s *Service) examineKeyPlace(x *checkup.Report, where place.Place, a *ident
 	if s.busy(a.Kind) {
 		return
 	}
-	finding.Add(x, checkup.Warning, where,
-		"ca.key is set, but this authority's key is still stored in the members' data. Scheduled rotation is off "+
-			"while ca.key is set, so the key will not be replaced automatically",
-		"once ca.key is set on every member, rotate the authority to start using that key")
-	x.Command("countersign bundle rotate --kind x509")
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  where,
+		Problem: "ca.key is set, but this authority's key is still stored in the members' data. Scheduled rotation " +
+			"is off while ca.key is set, so the key will not be replaced automatically",
+		Remedy:  "once ca.key is set on every member, rotate the authority to start using that key",
+		Command: "countersign bundle rotate --kind x509",
+	})
 }

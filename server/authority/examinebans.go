@@ -5,10 +5,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -40,13 +40,22 @@ func (s *Service) examineBans(x *checkup.Report) {
 		return
 	}
 	if pin := s.bannedIn(active); pin != "" { // an earlier release has activated it
-		finding.Add(x, checkup.Error, place.Authority(active.Kind, active.ID),
-			"this authority's chain contains the key of a banned root (CA pin "+pin+"). The authority cannot be "+
-				"renewed with that chain, and proxies may reject its SVIDs",
-			"move to a chain without that key. If nothing was stolen, allow the root instead ("+allowRootGuide+")")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Authority(active.Kind, active.ID),
+			Problem: "this authority's chain contains the key of a banned root (CA pin " + pin +
+				"). The authority cannot be renewed with that chain, and proxies may reject its SVIDs",
+			Remedy: "move to a chain without that key. If nothing was stolen, allow the root instead (" +
+				allowRootGuide + ")",
+		})
 	} else {
 		for _, h := range s.stillTrusted(active) {
-			finding.Add(x, checkup.Warning, place.Authority(active.Kind, h.Name), h.Why, h.Todo)
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Authority(active.Kind, h.Name),
+				Problem:  h.Why,
+				Remedy:   h.Todo,
+			})
 		}
 	}
 
@@ -65,11 +74,14 @@ func (s *Service) examineBans(x *checkup.Report) {
 			default:
 				continue
 			}
-			finding.Add(x, severity, place.Federation(f.TrustDomain),
-				"the bundle of "+f.TrustDomain+" has a root that this cluster banned after a theft (CA pin "+
-					pinOf(root)+"), so our proxies "+effect+" that trust domain's SVIDs under this root",
-				"ask that trust domain's admins to move to another root. If nothing was stolen, allow the root "+
-					"instead ("+allowRootGuide+")")
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Federation(f.TrustDomain),
+				Problem: "the bundle of " + f.TrustDomain + " has a root that this cluster banned after a theft (CA " +
+					"pin " + pinOf(root) + "), so our proxies " + effect + " that trust domain's SVIDs under this root",
+				Remedy: "ask that trust domain's admins to move to another root. If nothing was stolen, allow the " +
+					"root instead (" + allowRootGuide + ")",
+			})
 		}
 	}
 }

@@ -11,11 +11,11 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/rootban"
@@ -170,7 +170,12 @@ func (s *Service) examinePins(x *checkup.Report) {
 		return
 	}
 	for _, h := range s.cfg.Gates.cfg.Holders.ChainLimits(active, x.Now) {
-		finding.Add(x, checkup.Notice, placeOfHolder(h.Holder), "a new root is prepared, and "+h.Why, h.Todo)
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  placeOfHolder(h.Holder),
+			Problem:  "a new root is prepared, and " + h.Why,
+			Remedy:   h.Todo,
+		})
 	}
 }
 
@@ -206,8 +211,12 @@ func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
 			if h.KeepsRoot {
 				progress = "is still accepted by that cluster"
 			}
-			finding.Add(x, severity, placeOfHolder(h.Holder),
-				fmt.Sprintf("%s authority %s was tainted, and %s: %s", old.Kind, old.ID, progress, h.Why), h.Todo)
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  placeOfHolder(h.Holder),
+				Problem:  fmt.Sprintf("%s authority %s was tainted, and %s: %s", old.Kind, old.ID, progress, h.Why),
+				Remedy:   h.Todo,
+			})
 		}
 	}
 }

@@ -2,10 +2,10 @@ package authority
 
 import (
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // An upstream cluster loses the root above this cluster's authority if it is restored to before a rotation, or if it
@@ -42,7 +42,11 @@ func (s *Service) examineLostRoot(x *checkup.Report) {
 	if s.rotating(active.Kind) {
 		todo = "the leader is replacing the authority. To see what it is waiting for, run: `countersign bundle status`"
 	}
-	finding.Add(x, checkup.Error, place.Authority(identity.AuthorityX509, active.ID),
-		"the upstream cluster does not trust this authority's root, so its workloads reject this cluster's SVIDs. "+
-			"The upstream cluster may have been restored from a backup", todo)
+	x.Put(finding.Finding{
+		Severity: checkup.Error,
+		Subject:  place.Authority(identity.AuthorityX509, active.ID),
+		Problem: "the upstream cluster does not trust this authority's root, so its workloads reject this cluster's " +
+			"SVIDs. The upstream cluster may have been restored from a backup",
+		Remedy: todo,
+	})
 }

@@ -11,10 +11,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/authority/internal/chaintrial"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // This file keeps a prepared authority from signing while its chain would break something that works today.
@@ -101,8 +101,12 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 	try := func(old, next *identity.Authority) []chaintrial.Breakage {
 		broken, err := s.trial.Try(ctx, old, next)
 		if err != nil {
-			finding.Add(x, checkup.Notice, place.Authority(next.Kind, next.ID),
-				"under this authority's chain, "+err.Error(), "fix any other findings, and run this check again")
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Authority(next.Kind, next.ID),
+				Problem:  "under this authority's chain, " + err.Error(),
+				Remedy:   "fix any other findings, and run this check again",
+			})
 		}
 		return broken
 	}
@@ -115,11 +119,14 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 		}
 		coming = try(active, fresh)
 		for _, b := range coming {
-			finding.Add(x, checkup.Warning, place.Authority(fresh.Kind, fresh.ID),
-				fmt.Sprintf("under this prepared authority's chain, %s. This delays the activation until %s at the "+
-					"latest", b, scheduledActivation(active).UTC().Format(time.RFC3339)),
-				fmt.Sprintf("%s. If you change the upstream CA, discard this authority afterwards with %q. To accept "+
-					"the failure instead, use %q", b.Remedy, discard, force))
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Authority(fresh.Kind, fresh.ID),
+				Problem: fmt.Sprintf("under this prepared authority's chain, %s. This delays the activation until %s "+
+					"at the latest", b, scheduledActivation(active).UTC().Format(time.RFC3339)),
+				Remedy: fmt.Sprintf("%s. If you change the upstream CA, discard this authority afterwards with %q. "+
+					"To accept the failure instead, use %q", b.Remedy, discard, force),
+			})
 		}
 	}
 
@@ -131,8 +138,12 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 		if b.Partly {
 			severity = checkup.Notice
 		}
-		finding.Add(x, severity, place.Authority(active.Kind, active.ID), "under this authority's chain, "+b.String(),
-			b.Remedy+". After a change of the upstream CA, run: `countersign bundle rotate`")
+		x.Put(finding.Finding{
+			Severity: severity,
+			Subject:  place.Authority(active.Kind, active.ID),
+			Problem:  "under this authority's chain, " + b.String(),
+			Remedy:   b.Remedy + ". After a change of the upstream CA, run: `countersign bundle rotate`",
+		})
 	}
 }
 

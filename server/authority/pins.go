@@ -6,10 +6,10 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/rootban"
 )
@@ -80,7 +80,12 @@ func (s *Service) examinePinChanges(x *checkup.Report) {
 			if urgent && slices.ContainsFunc(s.cfg.Gates.cfg.Holders.Agents(), attestsAgain) {
 				severity = checkup.Warning
 			}
-			finding.Add(x, severity, placeOfHolder(h.Holder), h.Why, h.Todo)
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  placeOfHolder(h.Holder),
+				Problem:  h.Why,
+				Remedy:   h.Todo,
+			})
 		}
 	}
 	prepared, isPrepared := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityPrepared)

@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // upstreamView says what the upstream's last bundle means for this cluster's authorities.
@@ -85,12 +85,15 @@ func (v upstreamView) taintAbove(a *identity.Authority) (found taintAbove) {
 func (s *Service) examineTaintsAbove(x *checkup.Report) {
 	for _, a := range s.cfg.State.Authorities() {
 		if above := s.upstreamView().taintAbove(&a); above.revoked {
-			finding.Add(x, checkup.Error, place.Authority(identity.AuthorityX509, a.ID),
-				"this cluster still trusts this authority, although the upstream cluster has revoked authority "+
-					above.id+" in its certificate chain",
-				"make sure that the leader can reach the upstream cluster. The leader then replaces the authority "+
-					"within a minute")
-			x.Command("countersign bundle status")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Authority(identity.AuthorityX509, a.ID),
+				Problem: "this cluster still trusts this authority, although the upstream cluster has revoked " +
+					"authority " + above.id + " in its certificate chain",
+				Remedy: "make sure that the leader can reach the upstream cluster. The leader then replaces the " +
+					"authority within a minute",
+				Command: "countersign bundle status",
+			})
 		}
 	}
 }

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -69,13 +69,16 @@ func examineCopies(x *checkup.Report, first, second Result) {
 			continue
 		}
 		machines := slices.Sorted(slices.Values(second.copies[id]))
-		finding.Add(x, checkup.Warning, place.Agent(id),
-			fmt.Sprintf("%d processes use this agent's identity, for example because a machine was cloned with the "+
-				"agent's key. They run on %s",
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Agent(id),
+			Problem: fmt.Sprintf("%d processes use this agent's identity, for example because a machine was cloned "+
+				"with the agent's key. They run on %s",
 				len(machines), strings.Join(machines[:min(len(machines), maxNamedCopies)], ", ")),
-			"remove key_file from the machine image. On each machine, stop the agent, delete its key_file and "+
-				"state_dir, and give it its own join token or credential. Then run: `countersign agent evict "+
-				shellword.Quote(id)+"`")
-		x.Command("countersign agent show " + id)
+			Remedy: "remove key_file from the machine image. On each machine, stop the agent, delete its key_file " +
+				"and state_dir, and give it its own join token or credential. Then run: `countersign agent evict " +
+				shellword.Quote(id) + "`",
+			Command: "countersign agent show " + id,
+		})
 	}
 }

@@ -9,13 +9,13 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
@@ -59,13 +59,22 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 				"not trust new authorities",
 			behind[id], want)
 		if !strings.HasPrefix(id, s.cfg.TrustDomain.IDString()+"/"+identity.ReservedPath+"/") {
-			finding.Add(x, s.downstreamSeverity(behind[id], x.Now), place.Downstream(id), what,
-				"in the downstream cluster, run: `countersign check`")
-			x.Command("countersign bundle status")
+			x.Put(finding.Finding{
+				Severity: s.downstreamSeverity(behind[id], x.Now),
+				Subject:  place.Downstream(id),
+				Problem:  what,
+				Remedy:   "in the downstream cluster, run: `countersign check`",
+				Command:  "countersign bundle status",
+			})
 			continue
 		}
-		finding.Add(x, checkup.Warning, place.Agent(id), what, "see the agent's log, and restart it if it is stuck")
-		x.Command("countersign agent show " + id)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Agent(id),
+			Problem:  what,
+			Remedy:   "see the agent's log, and restart it if it is stuck",
+			Command:  "countersign agent show " + id,
+		})
 	}
 
 	agents := s.cfg.Access.ActiveAgents()
@@ -95,21 +104,27 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 		case a.Provider != "": // most of them were terminated, which needs nobody's attention
 			instances++
 		default:
-			finding.Add(x, checkup.Warning, place.Agent(a.ID),
-				"the agent has not been connected to any member since "+last.UTC().Format(time.RFC3339)+" or "+
-					"earlier",
-				"start the agent. If it is running, read its log, and check the network from its node to the members "+
-					"(DNS, routes and firewalls)"+s.adviceAfterLoss(x)+". Only if its node is permanently gone, run: "+
-					"`countersign agent evict "+shellword.Quote(a.ID)+"`")
-			x.Command("countersign agent show " + a.ID)
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Agent(a.ID),
+				Problem: "the agent has not been connected to any member since " + last.UTC().Format(time.RFC3339) +
+					" or earlier",
+				Remedy: "start the agent. If it is running, read its log, and check the network from its node to " +
+					"the members (DNS, routes and firewalls)" + s.adviceAfterLoss(x) + ". Only if its node is " +
+					"permanently gone, run: `countersign agent evict " + shellword.Quote(a.ID) + "`",
+				Command: "countersign agent show " + a.ID,
+			})
 		}
 	}
 	if instances > 0 {
-		x.Add(checkup.Notice, "cloud instances",
-			fmt.Sprintf("%s not connected to any member", prose.Count(instances, "agent is", "agents are")),
-			"if the instances are still running, start their agents, and check the network from them to the "+
-				"members. Stopped or terminated instances need no action")
-		x.Command("countersign agent list")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.General("cloud instances"),
+			Problem:  fmt.Sprintf("%s not connected to any member", prose.Count(instances, "agent is", "agents are")),
+			Remedy: "if the instances are still running, start their agents, and check the network from them to " +
+				"the members. Stopped or terminated instances need no action",
+			Command: "countersign agent list",
+		})
 	}
 }
 

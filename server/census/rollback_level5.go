@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checkup"
@@ -102,8 +104,12 @@ const rollbackAdvice = "repeat the changes that were lost, especially bans, dele
 
 func (s *Service) examineRollback(x *checkup.Report) {
 	if last := s.rollback.last.Load(); last != nil && s.cfg.Clock.Uptime()-last.uptime < rollbackShown {
-		x.Add(checkup.Warning, "cluster", "the cluster was rolled back to an earlier state: "+last.what,
-			rollbackAdvice+". If nobody restored a backup or snapshot, ban that agent. This finding disappears "+
-				"after an hour")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Cluster(),
+			Problem:  "the cluster was rolled back to an earlier state: " + last.what,
+			Remedy: rollbackAdvice + ". If nobody restored a backup or snapshot, ban that agent. " +
+				"This finding disappears after an hour",
+		})
 	}
 }

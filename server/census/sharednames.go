@@ -5,11 +5,11 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/nodenames"
 )
 
@@ -48,18 +48,24 @@ func examineSharedNames(x *checkup.Report, c Result, agents []identity.Agent) {
 		if c.Parties[a.ID].Connected {
 			state = "is still connected"
 		}
-		finding.Add(x, checkup.Notice, place.Agent(a.ID),
-			fmt.Sprintf("the later agent %s is also named %q, and this agent %s", later.ID, name, state),
-			"if they are two machines, no action is needed. If the later agent has replaced this one, run: "+
-				"`countersign agent evict "+shellword.Quote(a.ID)+"`")
-		x.Command("countersign agent show " + a.ID)
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Agent(a.ID),
+			Problem:  fmt.Sprintf("the later agent %s is also named %q, and this agent %s", later.ID, name, state),
+			Remedy: "if they are two machines, no action is needed. If the later agent has replaced this one, run: " +
+				"`countersign agent evict " + shellword.Quote(a.ID) + "`",
+			Command: "countersign agent show " + a.ID,
+		})
 	}
 
 	if more := found - maxSharedNames; more > 0 {
-		x.Add(checkup.Notice, "agents",
-			prose.Count(more, "more agent has", "more agents have")+" the name of a later agent",
-			"if their machines were rebuilt, evict the earlier agents")
-		x.Command("countersign agent list")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.General("agents"),
+			Problem:  prose.Count(more, "more agent has", "more agents have") + " the name of a later agent",
+			Remedy:   "if their machines were rebuilt, evict the earlier agents",
+			Command:  "countersign agent list",
+		})
 	}
 }
 

@@ -5,11 +5,11 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -41,11 +41,14 @@ func isAhead(p usage.Party, sequence uint64, mark revocation.Mark) bool {
 }
 
 func reportStranded(x *checkup.Report, id string) {
-	finding.Add(x, checkup.Warning, place.Agent(id),
-		"the cluster was rolled back to an earlier state, and this agent still has a bundle or revocation that the "+
-			"cluster lost. The agent may reject new bundles, intentions and SVIDs",
-		"check the members' clocks. If this lasts for ten minutes, "+resetAdvice)
-	x.Command("countersign agent show " + id)
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.Agent(id),
+		Problem: "the cluster was rolled back to an earlier state, and this agent still has a bundle or revocation " +
+			"that the cluster lost. The agent may reject new bundles, intentions and SVIDs",
+		Remedy:  "check the members' clocks. If this lasts for ten minutes, " + resetAdvice,
+		Command: "countersign agent show " + id,
+	})
 }
 
 // adviceAfterLoss is for an absent agent, which may trust only authorities that the cluster has lost.

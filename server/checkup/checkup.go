@@ -13,7 +13,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/expiry"
-	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -39,19 +40,22 @@ type Report struct {
 	Omitted  int // findings beyond MaxFindings
 }
 
-// Add adds a finding.
-func (x *Report) Add(severity, where, what, todo string) {
+// Put adds a finding, or counts it if the report is full.
+func (x *Report) Put(f finding.Finding) {
 	if len(x.Findings) >= MaxFindings {
 		x.Omitted++
 		return
 	}
-	x.Findings = append(x.Findings, &adminv1.Finding{
-		Severity: severity, Check: x.Check, Where: where, What: errtext.OnePrefix(what), Todo: todo,
-	})
+	x.Findings = append(x.Findings, f.ToWire(x.Check))
+}
+
+// Add adds a finding whose subject is the whole installation. It is for the checks of other programs.
+func (x *Report) Add(severity, where, what, todo string) {
+	x.Put(finding.Finding{Severity: severity, Subject: place.General(where), Problem: what, Remedy: todo})
 }
 
 // Command sets the command to type for the finding just added. It must be safe to paste: a step that cannot be undone
-// belongs in the finding's text, or is given with --dry-run.
+// belongs in the finding's text, or is given with --dry-run. It is for the checks of other programs.
 func (x *Report) Command(command string) {
 	if x.Omitted == 0 {
 		x.Findings[len(x.Findings)-1].Command = command

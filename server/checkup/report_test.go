@@ -1,11 +1,60 @@
 package checkup
 
-import "testing"
+import (
+	"strconv"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/checks/subject"
+)
 
 func TestFindingHasOnePrefix(t *testing.T) {
 	var x Report
 	x.Add(Error, "member m1", "it does not issue: unavailable: no issuer: unavailable: no key", "")
 	if got, want := x.Findings[0].What, "it does not issue: unavailable: no issuer: no key"; got != want {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+// No part of an omitted finding may end up on the last listed one.
+func TestEachFindingStaysWhole(t *testing.T) {
+	x := Report{Check: "entries"}
+	for i := range MaxFindings + 1 {
+		id := strconv.Itoa(i)
+		x.Put(finding.Finding{
+			Severity: Warning, Subject: place.Entry(id), Problem: "problem " + id, Remedy: "remedy " + id,
+			Command: "command " + id, Cause: cause.EffectOf(id),
+		})
+	}
+	if len(x.Findings) != MaxFindings || x.Omitted != 1 {
+		t.Fatalf("listed %d and omitted %d, want %d and 1", len(x.Findings), x.Omitted, MaxFindings)
+	}
+
+	for i, got := range x.Findings {
+		id := strconv.Itoa(i)
+		want := &adminv1.Finding{
+			Severity: Warning, Check: "entries", Where: "entry " + id, Subject: subject.New(subject.Entry, id),
+			What: "problem " + id, Todo: "remedy " + id, Command: "command " + id,
+			Cause: &adminv1.Finding_Cause{Kind: cause.Effect, Key: id},
+		}
+		if !proto.Equal(got, want) {
+			t.Errorf("got %v, want %v", got, want)
+		}
+	}
+}
+
+func TestSubjectDoesNotDependOnTheText(t *testing.T) {
+	var x Report
+	x.Put(finding.Finding{Severity: Warning, Subject: place.KubeCluster("west").Called("member a")})
+	x.Add(Warning, "member a", "", "")
+	for i, want := range []string{"kube_cluster/west", "cluster/"} {
+		if f := x.Findings[i]; f.Subject.Kind+"/"+f.Subject.Key != want || f.Where != "member a" || f.Cause != nil {
+			t.Errorf("got %v, want the subject %s, an unchanged text and no cause", f, want)
+		}
 	}
 }

@@ -9,9 +9,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -60,8 +60,12 @@ func (s *Service) Clock(context.Context, *adminv1.ClockRequest) (*adminv1.ClockR
 // ExamineClocks compares the members' clocks with this one's, allowing for the time that their answers took.
 func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
 	if doubt := s.Doubts(); s.jumped() != 0 && len(doubt) > 0 {
-		finding.Add(x, checkup.Error, place.Member(s.cfg.MemberID), doubt[0],
-			"compare the member's clock with the real time, and follow the advice above")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Member(s.cfg.MemberID),
+			Problem:  doubt[0],
+			Remedy:   "compare the member's clock with the real time, and follow the advice above",
+		})
 	}
 	for id, info := range x.Infos {
 		if info.Now.IsZero() || id == s.cfg.MemberID {
@@ -73,9 +77,13 @@ func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
 			if d >= clockError {
 				severity = checkup.Error
 			}
-			finding.Add(x, severity, place.Member(id), fmt.Sprintf("this member's clock is %v %s that of %s",
-				d.Round(100*time.Millisecond), aheadOf(off), s.cfg.MemberID),
-				"run NTP on both machines. Otherwise, agents may reject SVIDs as expired or not yet valid")
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Member(id),
+				Problem: fmt.Sprintf("this member's clock is %v %s that of %s",
+					d.Round(100*time.Millisecond), aheadOf(off), s.cfg.MemberID),
+				Remedy: "run NTP on both machines. Otherwise, agents may reject SVIDs as expired or not yet valid",
+			})
 		}
 	}
 }

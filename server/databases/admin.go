@@ -14,12 +14,13 @@ import (
 	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 )
 
 const leasePage = 1000
@@ -164,28 +165,39 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.examineSetups(ctx, x)
 }
 
-func subjectOf(d secret.Database) any { return finding.Secret(secret.DatabasePrefix + d.Name) }
+func subjectOf(d secret.Database) any { return checks.Secret(secret.DatabasePrefix + d.Name) }
 
 func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
-	for d := range finding.Each(ctx, x, s.cfg.State.Databases(), subjectOf) {
+	for d := range checks.Each(ctx, x, s.cfg.State.Databases(), subjectOf) {
 		where, stuck, why := place.Database(d.Name), 0, ""
 		now := s.describe(d.Name)
 		switch now.State {
 		case "restored":
-			finding.Add(x, checkup.Error, where,
-				"no logins are created or dropped in this database, because this cluster was "+
-					"restored from a backup",
-				"once the original cluster has stopped permanently, run: `countersign database resume "+
-					shellword.Quote(d.Name)+"`")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  where,
+				Problem: "no logins are created or dropped in this database, because this cluster was restored from " +
+					"a backup",
+				Remedy: "once the original cluster has stopped permanently, run: `countersign database resume " +
+					shellword.Quote(d.Name) + "`",
+			})
 			continue
 		case "incomplete":
-			finding.Add(x, checkup.Error, where, now.Trouble,
-				"set all of the database's settings again with \"countersign database add "+d.Name+" "+
-					"--replace\", or delete the database")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  where,
+				Problem:  now.Trouble,
+				Remedy: "set all of the database's settings again with \"countersign database add " + d.Name +
+					" --replace\", or delete the database",
+			})
 		case "rotating":
-			finding.Add(x, checkup.Warning, where, "a rotation of the management account's password has not finished",
-				"rotate the password again to finish")
-			x.Command("countersign database rotate " + d.Name)
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  where,
+				Problem:  "a rotation of the management account's password has not finished",
+				Remedy:   "rotate the password again to finish",
+				Command:  "countersign database rotate " + d.Name,
+			})
 		}
 		for _, l := range s.cfg.State.Leases(d.Name) {
 			if t := s.trouble(l); t != "" {
@@ -195,12 +207,16 @@ func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
 		s.examineWaiting(x, now)
 		s.examineLostExtensions(x, d.Name)
 		if stuck > 0 {
-			finding.Add(x, checkup.Error, where,
-				fmt.Sprintf("%s cannot be dropped, and may still work: %s", prose.Count(stuck, "login", "logins"), why),
-				"fix the cause, and the leader will drop the logins at its next attempt. The list of leases shows "+
-					"which logins are affected")
-			x.Command("countersign database leases " + d.Name)
-			finding.SetCause(x, cause.Origin, where.String()) // its tasks have the same subject
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  where,
+				Problem: fmt.Sprintf("%s cannot be dropped, and may still work: %s",
+					prose.Count(stuck, "login", "logins"), why),
+				Remedy: "fix the cause, and the leader will drop the logins at its next attempt. " +
+					"The list of leases shows which logins are affected",
+				Command: "countersign database leases " + d.Name,
+				Cause:   cause.OriginOf(where.String()), // its tasks have the same subject
+			})
 		}
 	}
 }
@@ -233,12 +249,21 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 		if d.Engine != dbcreds.PostgreSQL {
 			what += ". " + definersBreak
 		}
-		finding.Add(x, checkup.Warning, place.Database(d.Name), what, advice)
-		x.Command(list)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Database(d.Name),
+			Problem:  what,
+			Remedy:   advice,
+			Command:  list,
+		})
 	}
 	if len(broken) > 0 {
-		finding.Add(x, checkup.Error, place.Database(d.Name),
-			describe(broken, "lost access and all privileges, so dependent database objects no longer work"), advice)
-		x.Command(list)
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Database(d.Name),
+			Problem:  describe(broken, "lost access and all privileges, so dependent database objects no longer work"),
+			Remedy:   advice,
+			Command:  list,
+		})
 	}
 }

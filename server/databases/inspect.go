@@ -11,13 +11,14 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 )
 
 const (
@@ -41,10 +42,19 @@ type setupFinding struct {
 func (f setupFinding) addTo(x *checkup.Report, name string) {
 	switch room := checkup.MaxFindings - len(x.Findings); {
 	case f.severity != checkup.Notice || room > 1:
-		finding.Add(x, f.severity, place.Database(name), f.Problem, f.Remedy)
+		x.Put(finding.Finding{
+			Severity: f.severity,
+			Subject:  place.Database(name),
+			Problem:  f.Problem,
+			Remedy:   f.Remedy,
+		})
 	case room == 1:
-		finding.Add(x, f.severity, place.Database(name), "further advice on this and other databases is not shown",
-			"follow the listed advice, and check again")
+		x.Put(finding.Finding{
+			Severity: f.severity,
+			Subject:  place.Database(name),
+			Problem:  "further advice on this and other databases is not shown",
+			Remedy:   "follow the listed advice, and check again",
+		})
 	}
 }
 
@@ -77,7 +87,7 @@ func (s *Service) ask(ctx context.Context, name string, c *settings, question fu
 func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 	ctx, cancel := context.WithTimeout(ctx, inspectTime)
 	defer cancel()
-	all := slices.Collect(finding.Each(ctx, x, s.cfg.State.Databases(), subjectOf)) // those that the caller may see
+	all := slices.Collect(checks.Each(ctx, x, s.cfg.State.Databases(), subjectOf)) // those that the caller may see
 	found := make([][]setupFinding, len(all))
 	var inspections sync.WaitGroup
 	for i, d := range all {
@@ -100,7 +110,7 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 		for i, d := range all {
 			for _, f := range found[i] {
 				if f.severity == severity {
-					finding.About(ctx, x, subjectOf(d), func() { f.addTo(x, d.Name) })
+					checks.About(ctx, x, subjectOf(d), func() { f.addTo(x, d.Name) })
 				}
 			}
 		}

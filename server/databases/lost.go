@@ -7,13 +7,13 @@ import (
 	"time"
 
 	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // leastLost is the smallest difference that counts as a lost extension. A login always outlasts its lease a little.
@@ -92,11 +92,15 @@ func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
 	}
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
 		if end := e.Loss.At.Add(c.TTL); e.Loss.Agent != "" && s.cfg.Now().Before(end) {
-			finding.Add(x, checkup.Notice, place.Database(name),
-				"the cluster has lost recent changes, which may include lease renewals. MariaDB and MySQL keep no "+
-					"record of renewals, so a login in this database may expire earlier than its workload expects",
-				"restart the programs that renew their logins through the Vault-compatible API. This notice "+
-					"disappears at "+end.UTC().Format(time.RFC3339))
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Database(name),
+				Problem: "the cluster has lost recent changes, which may include lease renewals. MariaDB and MySQL " +
+					"keep no record of renewals, so a login in this database may expire earlier than its workload " +
+					"expects",
+				Remedy: "restart the programs that renew their logins through the Vault-compatible API. " +
+					"This notice disappears at " + end.UTC().Format(time.RFC3339),
+			})
 			return
 		}
 	}

@@ -19,11 +19,11 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -286,11 +286,17 @@ func (s *Service) examineImports(ctx context.Context, x *checkup.Report) {
 		return cmp.Or(strings.Compare(a.cluster, b.cluster), strings.Compare(a.String(), b.String()))
 	}) {
 		where := fmt.Sprintf("import %s in kube cluster %s", name.Service, name.cluster)
-		finding.Add(x, checkup.Warning, place.KubeCluster(name.cluster).Called(where),
-			broken[name].Cause, broken[name].Cure)
+		var link cause.Link
 		if h := all[name]; h.unwatched != "" && broken[name] == h.fault { // failed calls are a problem of their own
-			finding.SetCause(x, cause.Effect, place.KubeCluster(h.unwatched).String())
+			link = cause.EffectOf(place.KubeCluster(h.unwatched).String())
 		}
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.KubeCluster(name.cluster).Called(where),
+			Problem:  broken[name].Cause,
+			Remedy:   broken[name].Cure,
+			Cause:    link,
+		})
 	}
 }
 

@@ -20,13 +20,13 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -280,11 +280,14 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			if others := len(faults) - 1; others > 0 {
 				effect += " (" + prose.Count(others, "more error", "more errors") + " not shown)"
 			}
-			finding.Add(x, checkup.Warning, place.KubeCluster(name),
-				fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(faults[0])),
-				"fix the reported error. If the Kubernetes cluster does not use the mesh, this finding clears ten "+
-					"minutes after the last lookup")
-			finding.SetCause(x, cause.Effect, place.KubeCluster(name).String())
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.KubeCluster(name),
+				Problem:  fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(faults[0])),
+				Remedy: "fix the reported error. If the Kubernetes cluster does not use the mesh, this finding " +
+					"clears ten minutes after the last lookup",
+				Cause: cause.EffectOf(place.KubeCluster(name).String()),
+			})
 		}
 		views[name].examineGateway(x)
 	}

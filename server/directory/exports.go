@@ -13,12 +13,12 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // This file makes the catalog of a cluster's exports, from the answers that its gateway gets.
@@ -94,9 +94,13 @@ func (v *view) examineGateway(x *checkup.Report) {
 	defer v.mu.RUnlock()
 	if s := v.gatewayService(); s != nil && s.fault != "" {
 		where := fmt.Sprintf("gateway %s in kube cluster %s", s.Service, v.cluster)
-		finding.Add(x, checkup.Warning, place.KubeCluster(v.cluster).Called(where), s.fault,
-			"correct the annotation. Until then, other clusters cannot discover this gateway's address for their "+
-				"imports")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.KubeCluster(v.cluster).Called(where),
+			Problem:  s.fault,
+			Remedy: "correct the annotation. Until then, other clusters cannot discover this gateway's address for " +
+				"their imports",
+		})
 	}
 }
 

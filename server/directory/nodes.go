@@ -8,11 +8,11 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -43,14 +43,26 @@ func (s *Service) examineKernels(x *checkup.Report, views map[string]*lease) {
 			where := place.KubeCluster(cluster).Called(nodesText(nodes[cluster][lacks]) + " of kube cluster " + cluster)
 			switch fatal := lacks&kernel.Required != 0; {
 			case inUse && fatal:
-				finding.Add(x, checkup.Error, where,
-					lacks.String(), cure+". Until then, keep the mesh's pods on other nodes")
+				x.Put(finding.Finding{
+					Severity: checkup.Error,
+					Subject:  where,
+					Problem:  lacks.String(),
+					Remedy:   cure + ". Until then, keep the mesh's pods on other nodes",
+				})
 			case inUse:
-				finding.Add(x, checkup.Warning, where, lacks.String(), cure)
+				x.Put(finding.Finding{
+					Severity: checkup.Warning,
+					Subject:  where,
+					Problem:  lacks.String(),
+					Remedy:   cure,
+				})
 			case fatal:
-				finding.Add(x, checkup.Notice, where,
-					lacks.String(), "before you use the mesh in this Kubernetes cluster, "+
-						cure)
+				x.Put(finding.Finding{
+					Severity: checkup.Notice,
+					Subject:  where,
+					Problem:  lacks.String(),
+					Remedy:   "before you use the mesh in this Kubernetes cluster, " + cure,
+				})
 			}
 		}
 	}

@@ -9,12 +9,12 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/joined"
 )
 
@@ -37,9 +37,12 @@ func (s *Service) examineStrict(ctx context.Context, x *checkup.Report, watched 
 	defer cancel()
 	for _, v := range started {
 		if _, gaps := v.await(ctx); len(gaps) > 0 {
-			finding.Add(x, checkup.Notice, place.KubeCluster(v.cluster),
-				"cannot check for pods without a proxy: "+gaps[0],
-				"run the check again")
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.KubeCluster(v.cluster),
+				Problem:  "cannot check for pods without a proxy: " + gaps[0],
+				Remedy:   "run the check again",
+			})
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(views)) {
@@ -71,14 +74,17 @@ func (v *view) examineStrict(x *checkup.Report) {
 			continue
 		}
 		where := "namespace " + name + " of kube cluster " + v.cluster
-		finding.Add(x, checkup.Warning, place.KubeCluster(v.cluster).Called(where),
-			fmt.Sprintf("the namespace is in strict mode, but %s no proxy (such as %s). A pod without a proxy accepts "+
-				"plaintext from anybody, and intentions do not protect it",
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.KubeCluster(v.cluster).Called(where),
+			Problem: fmt.Sprintf("the namespace is in strict mode, but %s no proxy (such as %s). A pod without a "+
+				"proxy accepts plaintext from anybody, and intentions do not protect it",
 				prose.Count(len(pods), "running pod has", "running pods have"),
 				strings.Join(firstOf(pods, maxNamed), ", ")),
-			"replace the pods, because the proxy is added only when a pod is created. Strict mode then applies at "+
-				"once, so first allow their callers and destinations. To keep a pod outside the mesh, give it the "+
-				"annotation "+mesh.AnnotationInject+`: "false"`)
-		x.Command("countersign mesh status " + shellword.Quote(name) + " --cluster " + shellword.Quote(v.cluster))
+			Remedy: "replace the pods, because the proxy is added only when a pod is created. Strict mode then " +
+				"applies at once, so first allow their callers and destinations. To keep a pod outside the mesh, " +
+				"give it the annotation " + mesh.AnnotationInject + `: "false"`,
+			Command: "countersign mesh status " + shellword.Quote(name) + " --cluster " + shellword.Quote(v.cluster),
+		})
 	}
 }

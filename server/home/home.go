@@ -20,12 +20,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -405,8 +405,12 @@ func (s *Service) Troubles() []string {
 func (s *Service) Examine(_ context.Context, x *checkup.Report) {
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		for _, what := range x.Infos[id].Home {
-			finding.Add(x, checkup.Warning, place.Member(id),
-				what, "see the member's log for details, and fix the cause")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Member(id),
+				Problem:  what,
+				Remedy:   "see the member's log for details, and fix the cause",
+			})
 		}
 	}
 }

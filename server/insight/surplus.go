@@ -9,9 +9,10 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -46,14 +47,16 @@ func (s *Service) ExamineSurplus(ctx context.Context, x *checkup.Report) {
 		if named == maxSurplus {
 			break
 		}
-		finding.About(ctx, x, e, func() {
+		checks.About(ctx, x, e, func() {
 			named++
-			finding.Add(x, checkup.Warning, place.Entry(e.ID),
-				fmt.Sprintf("a running workload matches too many entries (the "+
-					"limit is %d identities), so it gets no SVID from this entry or from newer ones",
-					rpc.MaxIdentities),
-				"delete some of the entries that match the workload, or narrow their selectors")
-			x.Command("countersign entry show " + e.ID)
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Entry(e.ID),
+				Problem: fmt.Sprintf("a running workload matches too many entries (the limit is %d identities), so "+
+					"it gets no SVID from this entry or from newer ones", rpc.MaxIdentities),
+				Remedy:  "delete some of the entries that match the workload, or narrow their selectors",
+				Command: "countersign entry show " + e.ID,
+			})
 		})
 	}
 }

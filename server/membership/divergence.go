@@ -6,9 +6,9 @@ import (
 	"maps"
 	"slices"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // ExamineDivergence reports members whose states differ without a majority, and each saved copy of a diverged state. A
@@ -18,20 +18,27 @@ func (s *Service) ExamineDivergence(_ context.Context, x *checkup.Report) {
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		info := x.Infos[id]
 		if info.Disputed != "" {
-			finding.Add(x, checkup.Error, place.Member(id), info.Disputed,
-				"start and upgrade all members, so that a majority can agree on the correct state. If that does not "+
-					"help, see "+runbook)
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Member(id),
+				Problem:  info.Disputed,
+				Remedy: "start and upgrade all members, so that a majority can agree on the correct state. " +
+					"If that does not help, see " + runbook,
+			})
 		}
 		for _, c := range info.SavedCopies {
 			severity := checkup.Warning
 			if c.Urgent {
 				severity = checkup.Error
 			}
-			finding.Add(x, severity, place.Member(id),
-				fmt.Sprintf("this member's state had diverged from the cluster's. A copy of the diverged state is in "+
-					"%s (%s)", c.Path, c.Summary),
-				"read report.json in that directory, repeat the changes that were lost, and then delete the "+
-					"directory. See "+runbook)
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Member(id),
+				Problem: fmt.Sprintf("this member's state had diverged from the cluster's. A copy of the diverged "+
+					"state is in %s (%s)", c.Path, c.Summary),
+				Remedy: "read report.json in that directory, repeat the changes that were lost, and then delete " +
+					"the directory. See " + runbook,
+			})
 		}
 	}
 }

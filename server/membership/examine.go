@@ -10,11 +10,11 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -28,18 +28,25 @@ const (
 // ExamineMembers checks each member's health, the leader, and how many failures the cluster survives.
 func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 	if x.HealthErr != nil {
-		x.Add(checkup.Error, "cluster", "cannot get the status of the members: "+x.HealthErr.Error(),
-			"for details, run: `countersign cluster status`")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Cluster(),
+			Problem:  "cannot get the status of the members: " + x.HealthErr.Error(),
+			Remedy:   "for details, run: `countersign cluster status`",
+		})
 		return
 	}
 	agreed, leader, voters, up := agreedIndex(x.Healths), false, 0, 0
 	cutOff := !reachesMajority(x.Healths)
+	var ofDown cause.Link
 	for _, h := range x.Healths {
 		leader = leader || h.Leader
 		if h.Voter {
 			voters++
 			if h.CanCommit() {
 				up++
+			} else {
+				ofDown = cause.EffectOf(cause.MemberDown(h.ID))
 			}
 		}
 		lag := agreed - min(agreed, h.Applied)
@@ -56,39 +63,81 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 				todo += ". Only if the member is permanently lost, remove it: `countersign cluster remove " +
 					shellword.Quote(h.ID) + "`"
 			}
-			finding.Add(x, severity, place.Member(h.ID), why, todo)
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Member(h.ID),
+				Problem:  why,
+				Remedy:   todo,
+				Cause:    causeOfUnhealthy(h, x.Infos),
+			})
 		}
 	}
 	switch {
 	case !leader && cutOff:
-		x.Add(checkup.Error, "cluster",
-			"this member cannot reach a leader or a majority of the members. It accepts no changes, and stops "+
-				"issuing SVIDs after max_staleness",
-			"run this check on the other members, which may still have a quorum, and start those that are down. Only "+
-				"if a majority is permanently lost, see \"countersign cluster recover --help\"")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Cluster(),
+			Problem: "this member cannot reach a leader or a majority of the members. It accepts no changes, and " +
+				"stops issuing SVIDs after max_staleness",
+			Remedy: "run this check on the other members, which may still have a quorum, and start those that are " +
+				"down. Only if a majority is permanently lost, see \"countersign cluster recover --help\"",
+			Cause: cause.OriginOf(cause.NoLeader),
+		})
 	case !leader:
-		x.Add(checkup.Error, "cluster",
-			"the cluster has no leader. It accepts no changes, and stops issuing SVIDs after max_staleness",
-			"a majority of the members is reachable, so they should elect a leader. If they do not, check their logs "+
-				"and that they can connect to each other. Only if most have lost their data, see \"countersign "+
-				"cluster recover --help\"")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.Cluster(),
+			Problem:  "the cluster has no leader. It accepts no changes, and stops issuing SVIDs after max_staleness",
+			Remedy: "a majority of the members is reachable, so they should elect a leader. If they do not, check " +
+				"their logs and that they can connect to each other. Only if most have lost their data, see " +
+				"\"countersign cluster recover --help\"",
+			Cause: cause.OriginOf(cause.NoLeader),
+		})
 	case voters == 1:
-		x.Add(checkup.Notice, "cluster", "the cluster has only one voting member, so no SVIDs can be issued while "+
-			"that member is down",
-			"add two more members. "+s.joinBy())
-		if !s.cfg.Home.Forms() {
-			x.Command("countersign token create --server")
+		command := "countersign token create --server"
+		if s.cfg.Home.Forms() {
+			command = ""
 		}
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Cluster(),
+			Problem:  "the cluster has only one voting member, so no SVIDs can be issued while that member is down",
+			Remedy:   "add two more members. " + s.joinBy(),
+			Command:  command,
+		})
 	case voters%2 == 0:
-		x.Add(checkup.Notice, "cluster", fmt.Sprintf("the cluster has an even number of voters, and %d members "+
-			"tolerate no more failures than %d would",
-			voters, voters-1),
-			"add or remove one member")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Cluster(),
+			Problem: fmt.Sprintf("the cluster has an even number of voters, and %d members tolerate no more failures "+
+				"than %d would", voters, voters-1),
+			Remedy: "add or remove one member",
+		})
 	case up-peers.Quorum(voters) == 0:
-		x.Add(checkup.Warning, "cluster",
-			"if one more member fails, the cluster will lose its quorum and accept no changes",
-			"start or repair the unhealthy members")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Cluster(),
+			Problem:  "if one more member fails, the cluster will lose its quorum and accept no changes",
+			Remedy:   "start or repair the unhealthy members",
+			Cause:    ofDown,
+		})
 	}
+}
+
+// causeOfUnhealthy returns the cause of the finding about a member's health.
+func causeOfUnhealthy(h peers.MemberHealth, infos map[string]peers.MemberInfo) cause.Link {
+	info, known := infos[h.ID]
+	switch {
+	case h.Reachable && !h.Voter: // it is still joining, which is only a notice
+	case h.Voter && !h.CanCommit():
+		return cause.OriginOf(cause.MemberDown(h.ID))
+	case !known, !h.CanCommit(), info.Disputed != "": // a separate problem
+	case !info.Issuing && h.LastContact <= time.Duration(info.MaxStaleness)*time.Second:
+		return cause.EffectOf(cause.NotIssuing(h.ID))
+	case h.Impaired == "" && h.LastContact > maxSilence:
+		return cause.EffectOf(cause.NoLeader)
+	}
+	return cause.Link{}
 }
 
 func reachesMajority(all []peers.MemberHealth) bool {
@@ -124,8 +173,12 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 			all = append(all, v+" on "+strings.Join(ids, ", "))
 		}
 		slices.Sort(all)
-		x.Add(checkup.Warning, "cluster", "members run different versions: "+strings.Join(all, "; "),
-			"upgrade all members to the newest version, one at a time (see docs/operate/upgrade.md)")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Cluster(),
+			Problem:  "members run different versions: " + strings.Join(all, "; "),
+			Remedy:   "upgrade all members to the newest version, one at a time (see docs/operate/upgrade.md)",
+		})
 	}
 	s.examineLevel(x)
 }
@@ -134,10 +187,14 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if info.DiskTotal > 0 && float64(info.DiskFree) < diskWarn*float64(info.DiskTotal) {
-			finding.Add(x, checkup.Warning, place.Member(id),
-				fmt.Sprintf("the member's disk has only %d%% free (%d MiB)",
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Member(id),
+				Problem: fmt.Sprintf("the member's disk has only %d%% free (%d MiB)",
 					info.DiskFree*100/info.DiskTotal, info.DiskFree>>20),
-				"free some disk space. A member with a full disk cannot write its audit log, and stops issuing SVIDs")
+				Remedy: "free some disk space. A member with a full disk cannot write its audit log, and stops " +
+					"issuing SVIDs",
+			})
 		}
 	}
 }
@@ -156,9 +213,13 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	}
 	for id, what := range trouble {
 		if what != "" {
-			finding.Add(x, checkup.Warning, place.Member(id), what,
-				"fix this before the member restarts, and do not change its data directory (see "+
-					"docs/operate/sealing.md)")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Member(id),
+				Problem:  what,
+				Remedy: "fix this before the member restarts, and do not change its data directory (see " +
+					"docs/operate/sealing.md)",
+			})
 		}
 	}
 	if !c.enabled() {
@@ -174,33 +235,47 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 			}
 		}
 		if old > 0 {
-			x.Add(checkup.Warning, "cluster", fmt.Sprintf("%s still encrypted with an old data key",
-				prose.Count(old, "key is", "keys are")),
-				"re-encrypt everything with the active data key")
-			x.Command("countersign seal rewrap")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Cluster(),
+				Problem: fmt.Sprintf("%s still encrypted with an old data key",
+					prose.Count(old, "key is", "keys are")),
+				Remedy:  "re-encrypt everything with the active data key",
+				Command: "countersign seal rewrap",
+			})
 		}
 	}
 	for _, t := range s.cfg.State.SealTerms() {
 		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > pendingTooLong {
-			finding.Add(x, checkup.Warning, place.General("data key "+strconv.FormatUint(uint64(t.Number), 10)),
-				fmt.Sprintf("the new data key is still not active after %s, because some members do not have it "+
-					"(received by: %s)", prose.Duration(age), strings.Join(t.Holders, ", ")),
-				"start the members that lack the key, or remove them if they are permanently lost. If such a member "+
-					"is running, its log says why it has not fetched the key. To list them, run: `countersign seal "+
-					"status`")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General("data key " + strconv.FormatUint(uint64(t.Number), 10)),
+				Problem: fmt.Sprintf("the new data key is still not active after %s, because some members do not "+
+					"have it (received by: %s)", prose.Duration(age), strings.Join(t.Holders, ", ")),
+				Remedy: "start the members that lack the key, or remove them if they are permanently lost. " +
+					"If such a member is running, its log says why it has not fetched the key. To list them, run: " +
+					"`countersign seal status`",
+			})
 		}
 	}
 	if n := len(s.cfg.State.SealTerms()); n > keepTerms+1 {
-		x.Add(checkup.Warning, "cluster",
-			fmt.Sprintf("%d data keys have accumulated. Old keys cannot be dropped while a member is unreachable", n),
-			"start every member, or remove those that are permanently lost. \"countersign seal drop\" then drops the "+
-				"old keys, or explains why it cannot")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Cluster(),
+			Problem: fmt.Sprintf("%d data keys have accumulated. Old keys cannot be dropped while a member is "+
+				"unreachable", n),
+			Remedy: "start every member, or remove those that are permanently lost. \"countersign seal drop\" then " +
+				"drops the old keys, or explains why it cannot",
+		})
 	}
 	for _, m := range s.sealReportsOf(x.Healths, x.HealthErr) {
 		if m.Problem == "" && ok && !slices.Contains(m.Terms, active.Number) {
-			finding.Add(x, checkup.Error, place.Member(m.Id),
-				fmt.Sprintf("the member does not have the active data key (number %d)",
-					active.Number), "check the member's log to see why it has not fetched the key")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Member(m.Id),
+				Problem:  fmt.Sprintf("the member does not have the active data key (number %d)", active.Number),
+				Remedy:   "check the member's log to see why it has not fetched the key",
+			})
 		}
 	}
 }
@@ -209,12 +284,15 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if strings.HasPrefix(info.KEK, "file:") {
-			finding.Add(x, checkup.Notice, place.Member(id),
-				"the member's key-encryption key is a local file. If the data is on the same "+
-					"disk, anyone who obtains the disk can decrypt it",
-				"put the file on another disk and point seal.key at it, or set seal.key to a key in an HSM, a KMS or "+
-					"Vault and list the current key in seal.old_keys (see docs/operate/sealing.md)")
-			finding.SetCause(x, cause.Origin, cause.KeyFile)
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Member(id),
+				Problem: "the member's key-encryption key is a local file. If the data is on the same disk, anyone " +
+					"who obtains the disk can decrypt it",
+				Remedy: "put the file on another disk and point seal.key at it, or set seal.key to a key in an " +
+					"HSM, a KMS or Vault and list the current key in seal.old_keys (see docs/operate/sealing.md)",
+				Cause: cause.OriginOf(cause.KeyFile),
+			})
 		}
 	}
 }
@@ -230,21 +308,31 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 		every := time.Duration(info.BackupEvery) * time.Second
 		switch age := x.Now.Sub(info.BackupAt); {
 		case info.BackupAt.IsZero() && x.Now.Sub(info.StartedAt) > oldBackups*every:
-			finding.Add(x, checkup.Error, place.Member(id),
-				"the member has made no backup, although one is scheduled every "+every.String(),
-				"check the member's log, and run \"countersign status\" on that member")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Member(id),
+				Problem:  "the member has made no backup, although one is scheduled every " + every.String(),
+				Remedy:   "check the member's log, and run \"countersign status\" on that member",
+			})
 		case !info.BackupAt.IsZero() && age > oldBackups*every+time.Minute:
-			finding.Add(x, checkup.Error, place.Member(id),
-				fmt.Sprintf("the member's newest backup is %s old, although one is scheduled every %v",
-					prose.Duration(age), every), "check the member's log, and run \"countersign status\" on that "+
-					"member")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Member(id),
+				Problem: fmt.Sprintf("the member's newest backup is %s old, although one is scheduled every %v",
+					prose.Duration(age), every),
+				Remedy: "check the member's log, and run \"countersign status\" on that member",
+			})
 		}
 	}
 	if !some && len(x.Infos) > 0 {
-		x.Add(checkup.Notice, "cluster", "no member has scheduled backups",
-			"set backup.dir on one or more members. If you save backups from your own scheduled job instead, hide "+
-				"this notice with --ignore backups")
-		x.Command("countersign backup save ca.backup")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Cluster(),
+			Problem:  "no member has scheduled backups",
+			Remedy: "set backup.dir on one or more members. If you save backups from your own scheduled job " +
+				"instead, hide this notice with --ignore backups",
+			Command: "countersign backup save ca.backup",
+		})
 	}
 }
 
@@ -256,10 +344,13 @@ func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.Admins != own.Admins && info.Level >= own.Level {
-			finding.Add(x, checkup.Warning, place.Member(id),
-				"admin.ids differs between this member and "+s.cfg.MemberID,
-				"set the same admin.ids on every member. A member that does not list an admin's SPIFFE ID may issue "+
-					"that ID to others")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Member(id),
+				Problem:  "admin.ids differs between this member and " + s.cfg.MemberID,
+				Remedy: "set the same admin.ids on every member. A member that does not list an admin's SPIFFE ID " +
+					"may issue that ID to others",
+			})
 		}
 	}
 }
@@ -273,12 +364,15 @@ func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
 	}
 	for id, info := range x.Infos {
 		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness {
-			finding.Add(x, checkup.Warning, place.Member(id),
-				fmt.Sprintf("max_staleness is %v on this member, but %v on %s",
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Member(id),
+				Problem: fmt.Sprintf("max_staleness is %v on this member, but %v on %s",
 					time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second,
 					s.cfg.MemberID),
-				"set the same max_staleness on every member. Members rely on it to know when a disconnected member "+
-					"has stopped issuing")
+				Remedy: "set the same max_staleness on every member. Members rely on it to know when a " +
+					"disconnected member has stopped issuing",
+			})
 		}
 	}
 }

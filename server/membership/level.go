@@ -9,6 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
@@ -137,19 +139,32 @@ func (s *Service) examineLevel(x *checkup.Report) {
 		have, s.cfg.Level)
 	v := s.surveyLevels(x.Healths)
 	if len(v.holders) == 0 && len(v.older) == 0 && len(v.silent) == 0 && hasJustStartedMember(x) {
-		x.Add(checkup.Notice, "cluster", what,
-			"wait a moment. All members are upgraded, so the leader will raise the level")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Cluster(),
+			Problem:  what,
+			Remedy:   "wait a moment. All members are upgraded, so the leader will raise the level",
+		})
 		return
 	}
 	if len(v.holders) == 0 || len(v.older) > 0 {
-		x.Add(checkup.Warning, "cluster", what, "upgrade the members that run an older version")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Cluster(),
+			Problem:  what,
+			Remedy:   "upgrade the members that run an older version",
+		})
 		return
 	}
 	severity := checkup.Notice
 	if x.Now.Sub(v.heldSince) >= holdReminder {
 		severity = checkup.Warning
 	}
-	x.Add(severity, "cluster", fmt.Sprintf("%s. The level has been held by cluster.hold_level on %s since %s",
-		what, strings.Join(v.holders, ", "), v.heldSince.UTC().Format(time.DateOnly)),
-		"once you are sure that you will not roll back, run: `countersign cluster finish-upgrade`")
+	x.Put(finding.Finding{
+		Severity: severity,
+		Subject:  place.Cluster(),
+		Problem: fmt.Sprintf("%s. The level has been held by cluster.hold_level on %s since %s",
+			what, strings.Join(v.holders, ", "), v.heldSince.UTC().Format(time.DateOnly)),
+		Remedy: "once you are sure that you will not roll back, run: `countersign cluster finish-upgrade`",
+	})
 }

@@ -5,10 +5,12 @@ import (
 	"sync"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -38,14 +40,16 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 		others.AddTo(&x)
 		out.Examined, out.Findings = append(out.Examined, c.Name), append(out.Findings, x.Findings...)
 		if x.Omitted > 0 {
-			out.Findings = append(out.Findings, &adminv1.Finding{
-				Severity: checkup.Warning, Check: c.Name, Where: "cluster",
-				What: prose.Count(x.Omitted, "similar finding is", "similar findings are") + " not shown",
-				Todo: "fix the listed findings, then check again to see the others",
-			})
+			more := finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Cluster(),
+				Problem:  prose.Count(x.Omitted, "similar finding is", "similar findings are") + " not shown",
+				Remedy:   "fix the listed findings, then check again to see the others",
+			}
+			out.Findings = append(out.Findings, more.ToWire(c.Name))
 		}
 	}
-	finding.DefaultSubjects(out.Findings)
+	checks.DefaultSubjects(out.Findings)
 	s.nameAgents(out.Findings)
 	s.completeJoins(out)
 	return out, nil

@@ -43,9 +43,9 @@ func (s *Service) addJoined(ctx context.Context, statuses []*adminv1.KubeCluster
 		}
 		for _, f := range findings[st.Name] {
 			if f.Blocks {
-				st.Problems = append(st.Problems, f.What)
+				st.Problems = append(st.Problems, f.Problem)
 			} else {
-				st.Warnings = append(st.Warnings, f.What)
+				st.Warnings = append(st.Warnings, f.Problem)
 			}
 		}
 	}

@@ -9,12 +9,12 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/dependencies"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -131,22 +131,28 @@ func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 			severity = checkup.Error
 		}
 		for _, what := range slices.Sorted(maps.Keys(st.problems)) {
-			finding.Add(x, severity, where,
-				fmt.Sprintf("the cluster's pods get no new SVIDs from %s: %s",
-					strings.Join(st.problems[what], ", "), what), todo)
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  where,
+				Problem: fmt.Sprintf("the cluster's pods get no new SVIDs from %s: %s",
+					strings.Join(st.problems[what], ", "), what),
+				Remedy: todo,
+			})
 		}
 		for _, what := range describeByMember(st.warningsWithoutProbe(ctx)) {
-			finding.Add(x, checkup.Warning, where, what, todo)
-			finding.SetCause(x, cause.Effect, where.String())
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  where,
+				Problem:  what,
+				Remedy:   todo,
+				Cause:    cause.EffectOf(where.String()),
+			})
 		}
 	}
 	findings := s.assessJoined(ctx)
 	for _, name := range slices.Sorted(maps.Keys(findings)) {
 		for _, f := range findings[name] {
-			finding.Add(x, f.Severity, place.KubeCluster(name), f.What, f.Todo)
-			if f.Link != "" {
-				finding.SetCause(x, f.Link, place.KubeCluster(name).String())
-			}
+			x.Put(f.Finding)
 		}
 	}
 	s.examineTerminating(x)
@@ -156,20 +162,27 @@ func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 func (s *Service) examineTerminating(x *checkup.Report) {
 	for _, info := range x.Infos {
 		if info.Sidecars {
-			x.Add(checkup.Notice, "pods with a sidecar",
-				"these pods use no node agent, so a terminating pod gets no SVID after its last token has expired",
-				"if such a pod takes minutes to stop, give it the CSI volume instead, or a token whose "+
-					"expirationSeconds is five times its grace period")
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.General("pods with a sidecar"),
+				Problem: "these pods use no node agent, so a terminating pod gets no SVID after its last token has " +
+					"expired",
+				Remedy: "if such a pod takes minutes to stop, give it the CSI volume instead, or a token whose " +
+					"expirationSeconds is five times its grace period",
+			})
 			break
 		}
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		if k.Kubeconfig == "" {
-			finding.Add(x, checkup.Notice, place.KubeCluster(k.Name),
-				"the members do not watch this cluster's pods, so a terminating pod gets no SVID after its last "+
-					"token has expired",
-				"if pods take minutes to stop, join the cluster: `countersign kube join "+shellword.Quote(k.Name)+
-					" --replace`")
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.KubeCluster(k.Name),
+				Problem: "the members do not watch this cluster's pods, so a terminating pod gets no SVID after its " +
+					"last token has expired",
+				Remedy: "if pods take minutes to stop, join the cluster: `countersign kube join " +
+					shellword.Quote(k.Name) + " --replace`",
+			})
 		}
 	}
 }

@@ -8,12 +8,12 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/state/bundlesize"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -38,12 +38,19 @@ func (s *Service) examinePartnerRoots(x *checkup.Report, name string, roots [][]
 		"newer root, ask the trust domain's operators for one"
 	switch what, ended := checkup.Ending(last, x.Now); {
 	case ended:
-		finding.Add(x, checkup.Error, where, "the trust domain's last root "+what+", so none of its SVIDs is trusted",
-			refresh)
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  where,
+			Problem:  "the trust domain's last root " + what + ", so none of its SVIDs is trusted",
+			Remedy:   refresh,
+		})
 	case what != "":
-		finding.Add(x, checkup.Warning, where,
-			"the trust domain's last root "+what+". After that, none of its SVIDs is "+
-				"trusted", refresh)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem:  "the trust domain's last root " + what + ". After that, none of its SVIDs is trusted",
+			Remedy:   refresh,
+		})
 	}
 }
 
@@ -64,19 +71,25 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 	known, err := s.refreshStates(ctx)
 	if err != nil {
 		// This happens at each change of the leader. The check "members" reports a leader that is missing or silent.
-		x.Add(checkup.Notice, "cluster",
-			"cannot get the status of the federated bundle endpoints: "+rpc.ShortText(err.Error()),
-			"check again. If this notice stays, make sure that the cluster has a leader that this member can reach")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Cluster(),
+			Problem:  "cannot get the status of the federated bundle endpoints: " + rpc.ShortText(err.Error()),
+			Remedy: "check again. If this notice stays, make sure that the cluster has a leader that this member " +
+				"can reach",
+		})
 	}
 	for _, f := range all {
 		where := place.Federation(f.TrustDomain)
 		held := s.cfg.State.Federated(f.TrustDomain)
 		if held == nil {
-			finding.Add(x, checkup.Error, where,
-				"this cluster has no bundle for the trust domain, so none of its SVIDs is "+
-					"trusted",
-				"fetch the bundle now to see why")
-			x.Command("countersign federation refresh " + f.TrustDomain)
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  where,
+				Problem:  "this cluster has no bundle for the trust domain, so none of its SVIDs is trusted",
+				Remedy:   "fetch the bundle now to see why",
+				Command:  "countersign federation refresh " + f.TrustDomain,
+			})
 		}
 		st := known[f.TrustDomain]
 		if st == nil {
@@ -87,14 +100,22 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 			if st.Failures < ToleratedFailures {
 				severity = checkup.Notice // the next attempt may succeed
 			}
-			finding.Add(x, severity, where, unreadable(st),
-				"make sure that the endpoint URL is correct and reachable from every member, and contact the trust "+
-					"domain's operators")
-			x.Command("countersign federation show " + f.TrustDomain)
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  where,
+				Problem:  unreadable(st),
+				Remedy: "make sure that the endpoint URL is correct and reachable from every member, and contact " +
+					"the trust domain's operators",
+				Command: "countersign federation show " + f.TrustDomain,
+			})
 		}
 		if st.Warning != "" {
-			finding.Add(x, checkup.Warning, where, "the trust domain's published bundle has a problem: "+st.Warning,
-				"contact the trust domain's operators")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  where,
+				Problem:  "the trust domain's published bundle has a problem: " + st.Warning,
+				Remedy:   "contact the trust domain's operators",
+			})
 		}
 	}
 }

@@ -4,10 +4,10 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/state/bundlesize"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // examineSizes warns before a partner's bundle outgrows its limit, or the room that the other bundles leave for it.
@@ -33,10 +33,14 @@ func examineSizes(x *checkup.Report, all []identity.Federation, limit bundlesize
 			todo = "all federated bundles share one limit, so delete the federations that you no longer need, or " +
 				todo
 		}
-		finding.Add(x, checkup.Warning, place.Federation(f.TrustDomain),
-			fmt.Sprintf("the trust domain's bundle is near its limit. It has %v, and may have %v. If it grows "+
-				"beyond that, this cluster stops following its rotations", size, room), todo)
-		x.Command("countersign federation show " + f.TrustDomain)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Federation(f.TrustDomain),
+			Problem: fmt.Sprintf("the trust domain's bundle is near its limit. It has %v, and may have %v. "+
+				"If it grows beyond that, this cluster stops following its rotations", size, room),
+			Remedy:  todo,
+			Command: "countersign federation show " + f.TrustDomain,
+		})
 	}
 }
 
@@ -47,11 +51,14 @@ func examineOwnBundle(x *checkup.Report, b *identity.Bundle) {
 	if !size.Exceeds(bundlesize.Original()) {
 		return
 	}
-	x.Add(checkup.Warning, "cluster",
-		fmt.Sprintf("this cluster's bundle may be too large for federated trust domains that run Countersign, which "+
-			"then keep an earlier bundle. It has %v. They accept %v, or from feature level 8 on %v",
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.Cluster(),
+		Problem: fmt.Sprintf("this cluster's bundle may be too large for federated trust domains that run "+
+			"Countersign, which then keep an earlier bundle. It has %v. They accept %v, or from feature level 8 on %v",
 			size, bundlesize.Original(), bundlesize.Largest()),
-		"unless all of them accept this size, revoke retired authorities or detach downstream clusters before the "+
-			"next rotation")
-	x.Command("countersign bundle status")
+		Remedy: "unless all of them accept this size, revoke retired authorities or detach downstream clusters " +
+			"before the next rotation",
+		Command: "countersign bundle status",
+	})
 }

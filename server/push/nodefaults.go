@@ -8,10 +8,10 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	where "countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 const maxNodeFaults = 8
@@ -53,9 +53,13 @@ func (h *hub) ExamineNodes(x *checkup.Report) {
 		if more := len(affected[fault]) - 1; more > 0 {
 			who += ", like " + prose.Count(more, "other agent", "other agents") + ","
 		}
-		finding.Add(x, checkup.Warning, where.Agent(first.agentID), who+" reports that it "+fault,
-			"fix this on the node, or correct the agent's configuration and restart it. The agent keeps trying, and "+
-				"this warning clears when it succeeds")
-		x.Command("countersign agent show " + first.agentID)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where.Agent(first.agentID),
+			Problem:  who + " reports that it " + fault,
+			Remedy: "fix this on the node, or correct the agent's configuration and restart it. The agent keeps " +
+				"trying, and this warning clears when it succeeds",
+			Command: "countersign agent show " + first.agentID,
+		})
 	}
 }

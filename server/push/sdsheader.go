@@ -7,10 +7,10 @@ import (
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/internal/checks/finding"
 	checkplace "countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // missingHeaderMinutes is how long a rejection is reported. An Envoy retries within 30 seconds, and an agent reports
@@ -53,7 +53,12 @@ func (s *Service) ExamineSDS(_ context.Context, x *checkup.Report) {
 			where = checkplace.General("sidecar of " + id)
 			cure = "start countersign-agent sidecar with --sds-without-header"
 		}
-		finding.Add(x, checkup.Warning, where, what, "add the header to Envoy's initial_metadata. Istio does not "+
-			"send it, so for Istio "+cure+". That gives up a protection (docs/consumers/envoy.md#the-header)")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem:  what,
+			Remedy: "add the header to Envoy's initial_metadata. Istio does not send it, so for Istio " + cure +
+				". That gives up a protection (docs/consumers/envoy.md#the-header)",
+		})
 	}
 }

@@ -23,6 +23,8 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -277,11 +279,13 @@ func parseFilter(from, to string) (f filter, err error) {
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	s.cfg.Planner.ExamineRules(ctx, x)
 	if count, share := s.cfg.State.IntentionUsage(); share >= 0.9 {
-		x.Add(checkup.Warning, "cluster",
-			fmt.Sprintf("%d intentions use %.0f%% of the limit. At 100%%, only deny intentions from operators can be "+
-				"added",
-				count, 100*share),
-			"delete unused intentions, or replace several with one that matches a prefix. To list them, run: "+
-				"`countersign intention list`")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Cluster(),
+			Problem: fmt.Sprintf("%d intentions use %.0f%% of the limit. At 100%%, only deny intentions from "+
+				"operators can be added", count, 100*share),
+			Remedy: "delete unused intentions, or replace several with one that matches a prefix. " +
+				"To list them, run: `countersign intention list`",
+		})
 	}
 }

@@ -11,6 +11,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
@@ -150,17 +152,24 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		{"policies", int64(len(s.cfg.State.SecretPolicies())), secret.MaxPolicies},
 	} {
 		if float64(l.used) >= nearlyFull*float64(l.most) {
-			x.Add(checkup.Warning, "secrets",
-				fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
-				"remove unused secrets with \"countersign secret destroy NAME\", and unused policies with "+
-					"\"countersign secret policy delete PREFIX\"")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General("secrets"),
+				Problem:  fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
+				Remedy: "remove unused secrets with \"countersign secret destroy NAME\", and unused policies with " +
+					"\"countersign secret policy delete PREFIX\"",
+			})
 		}
 	}
 	now := s.cfg.Clock.Latest()
 	found, err := secretexpiry.Scan(ctx, s.cfg.State, s.cfg.TrustDomain, now, s.cfg.MaxTTL)
 	if err != nil {
-		x.Add(checkup.Error, "secrets", "this member cannot read the secrets: "+err.Error(),
-			"check the member's log and disk")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.General("secrets"),
+			Problem:  "this member cannot read the secrets: " + err.Error(),
+			Remedy:   "check the member's log and disk",
+		})
 	}
 	// The notices come last, so that a full report omits them and not the warnings.
 	examineLongLived(ctx, x, found.LongLived, now)

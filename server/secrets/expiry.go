@@ -5,12 +5,13 @@ import (
 	"fmt"
 	"time"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 )
 
 // How many secrets of each kind the check lists. The notices, their summaries, the eight notices about policies and the
@@ -40,9 +41,12 @@ func examineShortLived(ctx context.Context, x *checkup.Report, all []secretexpir
 
 func examineExpired(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret) {
 	more := listSome(ctx, x, all, maxExpired, func(s secretexpiry.Secret) {
-		finding.Add(x, checkup.Notice, place.Secret(s.Name),
-			"the newest version of this secret has expired, so no workload gets it",
-			"put a new version, or destroy the secret")
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.Secret(s.Name),
+			Problem:  "the newest version of this secret has expired, so no workload gets it",
+			Remedy:   "put a new version, or destroy the secret",
+		})
 	})
 	addSummary(ctx, x, checkup.Notice, more, "more secret has expired", "more secrets have expired")
 }
@@ -51,7 +55,7 @@ func examineExpired(ctx context.Context, x *checkup.Report, all []secretexpiry.S
 func listSome(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret, limit int,
 	add func(secretexpiry.Secret)) (more int) {
 	visible := 0
-	for s := range finding.Each(ctx, x, all, func(s secretexpiry.Secret) any { return finding.Secret(s.Name) }) {
+	for s := range checks.Each(ctx, x, all, func(s secretexpiry.Secret) any { return checks.Secret(s.Name) }) {
 		visible++
 		if visible <= limit {
 			add(s)
@@ -61,16 +65,23 @@ func listSome(ctx context.Context, x *checkup.Report, all []secretexpiry.Secret,
 }
 
 func addExpiring(x *checkup.Report, severity string, s secretexpiry.Secret, now time.Time, todo string) {
-	finding.Add(x, severity, place.Secret(s.Name),
-		fmt.Sprintf("the newest version of this secret expires in %s (at %s). Workloads then lose the secret",
-			prose.Duration(s.ExpiresAt.Sub(now)), s.ExpiresAt.UTC().Format(time.RFC3339)), todo)
-	x.Command("countersign secret uses -- " + shellword.Quote(s.Name))
+	x.Put(finding.Finding{
+		Severity: severity,
+		Subject:  place.Secret(s.Name),
+		Problem: fmt.Sprintf("the newest version of this secret expires in %s (at %s). Workloads then lose the secret",
+			prose.Duration(s.ExpiresAt.Sub(now)), s.ExpiresAt.UTC().Format(time.RFC3339)),
+		Remedy:  todo,
+		Command: "countersign secret uses -- " + shellword.Quote(s.Name),
+	})
 }
 
 func addSummary(ctx context.Context, x *checkup.Report, severity string, more int, one, many string) {
 	if more > 0 {
-		finding.Add(x, severity, place.General("secrets"), prose.Count(more, one, many),
-			"fix the listed findings, then check again to see the others")
-		finding.ShowToScope(ctx, x)
+		checks.ShowToScope(ctx, x, finding.Finding{
+			Severity: severity,
+			Subject:  place.General("secrets"),
+			Problem:  prose.Count(more, one, many),
+			Remedy:   "fix the listed findings, then check again to see the others",
+		})
 	}
 }

@@ -9,12 +9,13 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 )
 
 // maxExamples is how many secrets the notice about max_secret_ttl names.
@@ -52,9 +53,11 @@ func (s *Service) examineMaxTTL(ctx context.Context, x *checkup.Report, versions
 		examples += " and " + prose.Count(len(names)-maxExamples, "more secret", "more secrets")
 	}
 
-	finding.Add(x, checkup.Notice, place.General("secrets"),
-		fmt.Sprintf("%s max_secret_ttl (%s), in %s", counted, typed.Format(s.cfg.MaxTTL), examples),
-		`find the versions with "countersign secret versions NAME". If the newest is among them, first store a new `+
-			`version with --ttl. Then destroy the older versions that no workload needs`)
-	finding.ShowToScope(ctx, x)
+	checks.ShowToScope(ctx, x, finding.Finding{
+		Severity: checkup.Notice,
+		Subject:  place.General("secrets"),
+		Problem:  fmt.Sprintf("%s max_secret_ttl (%s), in %s", counted, typed.Format(s.cfg.MaxTTL), examples),
+		Remedy: `find the versions with "countersign secret versions NAME". If the newest is among them, ` +
+			`first store a new version with --ttl. Then destroy the older versions that no workload needs`,
+	})
 }

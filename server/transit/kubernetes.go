@@ -16,6 +16,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/secrets/secretcopy"
@@ -24,8 +25,8 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/copies"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -197,11 +198,15 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
 		names, next, err := s.cfg.State.SecretNames(secret.TransitPrefix, after, listPage)
 		if err != nil {
-			x.Add(checkup.Warning, "transit keys", "cannot list the transit keys: "+checkup.Reason(err),
-				"check again")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.General("transit keys"),
+				Problem:  "cannot list the transit keys: " + checkup.Reason(err),
+				Remedy:   "check again",
+			})
 			return
 		}
-		for name := range finding.Each(ctx, x, names, func(name string) any { return finding.Secret(name) }) {
+		for name := range checks.Each(ctx, x, names, func(name string) any { return checks.Secret(name) }) {
 			record, err := s.cfg.State.Secret(name)
 			if err != nil || record.Revision <= saved {
 				continue
@@ -218,17 +223,24 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 		after = next
 	}
 	if saved > 0 && len(others) > 0 {
-		x.Add(checkup.Notice, "transit keys", fmt.Sprintf("%s changed since the newest backup, such as %s. After a "+
-			"restore, data encrypted with the new versions would be lost",
-			prose.Count(len(others), "key", "keys"), others[0]), "save a backup")
-		x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", newest))
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.General("transit keys"),
+			Problem: fmt.Sprintf("%s changed since the newest backup, such as %s. After a restore, data encrypted "+
+				"with the new versions would be lost", prose.Count(len(others), "key", "keys"), others[0]),
+			Remedy:  "save a backup",
+			Command: fmt.Sprintf("countersign backup save ca-%d.backup", newest),
+		})
 	}
 }
 
 func reportUnsaved(x *checkup.Report, name string, version uint32, revision uint64) {
-	finding.Add(x, checkup.Warning, place.TransitKey(name),
-		fmt.Sprintf("version %d of this key encrypts the Secrets of a "+
-			"Kubernetes cluster, but no member reports a backup since the key last changed", version),
-		"save a backup, and keep it outside that cluster")
-	x.Command(fmt.Sprintf("countersign backup save ca-%d.backup", revision)) // no earlier backup has that name
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.TransitKey(name),
+		Problem: fmt.Sprintf("version %d of this key encrypts the Secrets of a Kubernetes cluster, but no member "+
+			"reports a backup since the key last changed", version),
+		Remedy:  "save a backup, and keep it outside that cluster",
+		Command: fmt.Sprintf("countersign backup save ca-%d.backup", revision), // no earlier backup has that name
+	})
 }

@@ -13,6 +13,15 @@ const (
 	Effect = "effect" // the finding will disappear when the problem is fixed
 )
 
+// Link is the cause of one finding. The zero value links the finding to no other.
+type Link struct{ Kind, Key string }
+
+// OriginOf is the link of the finding that describes the problem with this key.
+func OriginOf(key string) Link { return Link{Origin, key} }
+
+// EffectOf is the link of a finding that follows from the problem with this key.
+func EffectOf(key string) Link { return Link{Effect, key} }
+
 // NoLeader is the key for the lack of a leader, or of a connection to it.
 const NoLeader = "no leader"
 

@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/checks/expiry"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 )
@@ -20,8 +21,12 @@ func (f Files) ExamineCertificates(x *Report) {
 		}
 		blocks, _ := certfile.Blocks(raw)
 		if _, err := certfile.Parse(raw); err != nil {
-			f.add(x, severityWarning, file.Path, file.Setting+": "+err.Error(),
-				"correct the file, and restart the member")
+			x.Put(finding.Finding{
+				Severity: severityWarning,
+				Subject:  f.at(file.Path),
+				Problem:  file.Setting + ": " + err.Error(),
+				Remedy:   "correct the file, and restart the member",
+			})
 		}
 		if !strings.HasPrefix(file.Setting, "ca.upstream.disk.") {
 			f.examineExpiry(x, file, blocks)
@@ -43,20 +48,29 @@ func (f Files) ExamineCertificates(x *Report) {
 			}
 			switch what, ended := expiry.Describe(cert, x.Now); {
 			case ended:
-				f.add(x, severityWarning, file.Path, fmt.Sprintf("the certificate %s (%s, line %d)",
-					what, file.Setting, b.Line),
-					"remove the expired certificate from the file, because some programs reject a bundle that "+
-						"contains one")
+				x.Put(finding.Finding{
+					Severity: severityWarning,
+					Subject:  f.at(file.Path),
+					Problem:  fmt.Sprintf("the certificate %s (%s, line %d)", what, file.Setting, b.Line),
+					Remedy: "remove the expired certificate from the file, because some programs reject a bundle " +
+						"that contains one",
+				})
 			case what != "" && lasts:
-				f.add(x, severityNotice, file.Path,
-					fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop working then",
-						what, file.Setting, b.Line),
-					"remove the certificate from the file once it has expired")
+				x.Put(finding.Finding{
+					Severity: severityNotice,
+					Subject:  f.at(file.Path),
+					Problem: fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop "+
+						"working then", what, file.Setting, b.Line),
+					Remedy: "remove the certificate from the file once it has expired",
+				})
 			case what != "":
-				f.add(x, severityWarning, file.Path,
-					fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop working then",
-						what, file.Setting, b.Line),
-					"add the replacement certificate to the file, and remove the old one once it has expired")
+				x.Put(finding.Finding{
+					Severity: severityWarning,
+					Subject:  f.at(file.Path),
+					Problem: fmt.Sprintf("the certificate %s (%s, line %d). All certificates issued under it stop "+
+						"working then", what, file.Setting, b.Line),
+					Remedy: "add the replacement certificate to the file, and remove the old one once it has expired",
+				})
 			}
 		}
 	}
@@ -82,8 +96,18 @@ func (f Files) examineExpiry(x *Report, file config.CertificateFile, blocks []ce
 	}
 	switch what, ended := expiry.Describe(last, x.Now); {
 	case ended:
-		f.add(x, severityError, file.Path, "the certificate "+what+" ("+file.Setting+")", todo)
+		x.Put(finding.Finding{
+			Severity: severityError,
+			Subject:  f.at(file.Path),
+			Problem:  "the certificate " + what + " (" + file.Setting + ")",
+			Remedy:   todo,
+		})
 	case what != "":
-		f.add(x, severityWarning, file.Path, "the certificate "+what+" ("+file.Setting+")", todo)
+		x.Put(finding.Finding{
+			Severity: severityWarning,
+			Subject:  f.at(file.Path),
+			Problem:  "the certificate " + what + " (" + file.Setting + ")",
+			Remedy:   todo,
+		})
 	}
 }

@@ -8,7 +8,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 )
 
 // Files are those that a member's configuration names.
@@ -27,15 +28,11 @@ type Report struct {
 
 const severityError, severityWarning, severityNotice = "error", "warning", "notice"
 
-// add makes the member the subject of a finding, because other members have files at the same path.
-func (f Files) add(x *Report, severity, where, what, todo string) *adminv1.Finding {
-	found := &adminv1.Finding{
-		Severity: severity, Check: x.Check, Where: where, What: what, Todo: todo,
-		Subject: subject.New(subject.Member, f.Config.Name),
-	}
-	x.Findings = append(x.Findings, found)
-	return found
-}
+// Put adds a finding.
+func (x *Report) Put(f finding.Finding) { x.Findings = append(x.Findings, f.ToWire(x.Check)) }
+
+// at returns the place of a file. Its subject is the member, because other members have files at the same path.
+func (f Files) at(path string) place.Place { return place.Member(f.Config.Name).Called(path) }
 
 type pathKey struct{}
 

@@ -10,9 +10,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/text/shellword"
 )
@@ -24,11 +24,6 @@ func (f Files) ExaminePermissions(x *Report) { fileCheck{f, x}.examinePermission
 func (f Files) ExamineKeyDisks(x *Report) {
 	for _, path := range f.keyFiles() {
 		fileCheck{f, x}.noteSharedDisk(path, f.Config.DataDir)
-	}
-	for _, found := range x.Findings {
-		if "file:"+found.Where == f.Config.Seal.Key { // the check kek reports that file too
-			found.Cause = &adminv1.Finding_Cause{Kind: cause.Effect, Key: cause.KeyFile}
-		}
 	}
 }
 
@@ -113,21 +108,23 @@ func (f fileCheck) stat(path string) (os.FileInfo, bool) {
 	case f.InMember && errors.Is(err, fs.ErrPermission):
 		return nil, false // the same goes for a file that is hidden from its service, such as a used join token
 	}
-	f.reportOnce(severityWarning, path, "cannot read the permissions of this path: "+err.Error(),
-		"run this check with sudo, or as the member's user", "")
+	f.reportOnce(finding.Finding{
+		Severity: severityWarning,
+		Subject:  f.at(path),
+		Problem:  "cannot read the permissions of this path: " + err.Error(),
+		Remedy:   "run this check with sudo, or as the member's user",
+	})
 	return nil, false
 }
 
-// reportOnce adds and returns one finding for a path, even if several settings name that path. command may be empty.
-func (f fileCheck) reportOnce(severity, path, what, todo, command string) *adminv1.Finding {
+// reportOnce adds one finding for a path, even if several settings name that path.
+func (f fileCheck) reportOnce(found finding.Finding) {
 	for _, have := range f.report.Findings {
-		if have.Where == path {
-			return have
+		if have.Where == found.Subject.String() {
+			return
 		}
 	}
-	found := f.add(f.report, severity, path, what, todo)
-	found.Command = command
-	return found
+	f.report.Put(found)
 }
 
 // requirePrivate reports a file or folder that anyone but its owner can open.
@@ -138,9 +135,14 @@ func (f fileCheck) requirePrivate(path, why string) {
 	}
 	if mode := info.Mode().Perm(); mode&0o077 != 0 && !ofMountedSecret(path) {
 		chmod := "chmod go= " + shellword.Quote(path)
-		what := fmt.Sprintf("users other than the owner have access (mode %#o). %s", mode, why)
-		found := f.reportOnce(severityError, path, what, chmod, chmod)
-		found.Cause = &adminv1.Finding_Cause{Kind: cause.Origin, Key: cause.LooseFile(path)}
+		f.reportOnce(finding.Finding{
+			Severity: severityError,
+			Subject:  f.at(path),
+			Problem:  fmt.Sprintf("users other than the owner have access (mode %#o). %s", mode, why),
+			Remedy:   chmod,
+			Command:  chmod,
+			Cause:    cause.OriginOf(cause.LooseFile(path)),
+		})
 	}
 }
 
@@ -159,9 +161,13 @@ func (f fileCheck) writableByOthers(path, why string) {
 	}
 	if mode := info.Mode(); mode.Perm()&0o022 != 0 && mode&fs.ModeSticky == 0 {
 		chmod := "chmod go-w " + shellword.Quote(path)
-		f.reportOnce(severityError, path, fmt.Sprintf("users other than the owner have write access (mode %#o). %s",
-			mode.Perm(), why),
-			chmod, chmod)
+		f.reportOnce(finding.Finding{
+			Severity: severityError,
+			Subject:  f.at(path),
+			Problem:  fmt.Sprintf("users other than the owner have write access (mode %#o). %s", mode.Perm(), why),
+			Remedy:   chmod,
+			Command:  chmod,
+		})
 	}
 }
 
@@ -172,8 +178,17 @@ func (f fileCheck) noteSharedDisk(key, data string) {
 	if unix.Stat(key, &k) != nil || unix.Stat(data, &d) != nil || k.Dev != d.Dev {
 		return
 	}
-	f.reportOnce(severityNotice, key,
-		"the key-encryption key is on the same file system as the data that it protects ("+data+"), so anyone "+
-			"who gets the disk can decrypt the data",
-		"move the key to another disk, or use an HSM, a KMS or Vault (docs/operate/sealing.md)", "")
+
+	var link cause.Link
+	if "file:"+key == f.Config.Seal.Key { // the check kek reports that file too
+		link = cause.EffectOf(cause.KeyFile)
+	}
+	f.reportOnce(finding.Finding{
+		Severity: severityNotice,
+		Subject:  f.at(key),
+		Problem: "the key-encryption key is on the same file system as the data that it protects (" + data + "), " +
+			"so anyone who gets the disk can decrypt the data",
+		Remedy: "move the key to another disk, or use an HSM, a KMS or Vault (docs/operate/sealing.md)",
+		Cause:  link,
+	})
 }

@@ -10,6 +10,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/expiry"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 )
@@ -39,8 +41,12 @@ func (f Files) ExamineServed(x *Report, listener, certFile string, leaf *x509.Ce
 		todo = "the member cannot load a newer certificate from " + certFile + ". Make sure that the member can " +
 			"read that file and the matching key. The member's log has the error"
 	}
-	f.add(x, severity, "member "+f.Config.Name,
-		"the certificate "+what+", and the member still serves it on the port of the setting "+listener, todo)
+	x.Put(finding.Finding{
+		Severity: severity,
+		Subject:  place.Member(f.Config.Name),
+		Problem:  "the certificate " + what + ", and the member still serves it on the port of the setting " + listener,
+		Remedy:   todo,
+	})
 }
 
 func beginsWith(certFile string, leaf *x509.Certificate) bool {
@@ -68,10 +74,13 @@ func (f Files) examineServedChain(x *Report, file config.CertificateFile, blocks
 			continue
 		}
 		if what, _ := expiry.Describe(cert, x.Now); what != "" {
-			f.add(x, severityWarning, file.Path,
-				fmt.Sprintf("the CA certificate %s (%s, line %d), and the member serves it as part of its chain",
-					what, file.Setting, b.Line),
-				"put a current chain from your CA into the file. The member reloads it without a restart")
+			x.Put(finding.Finding{
+				Severity: severityWarning,
+				Subject:  f.at(file.Path),
+				Problem: fmt.Sprintf("the CA certificate %s (%s, line %d), and the member serves it as part of its "+
+					"chain", what, file.Setting, b.Line),
+				Remedy: "put a current chain from your CA into the file. The member reloads it without a restart",
+			})
 		}
 	}
 }

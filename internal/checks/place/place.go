@@ -20,6 +20,9 @@ func (p Place) Subject() *adminv1.Finding_Subject { return subject.New(p.kind, p
 // Called returns a place with the same subject and another text, such as one namespace of a Kubernetes cluster.
 func (p Place) Called(text string) Place { return Place{text, p.kind, p.key} }
 
+// Cluster is the installation as a whole.
+func Cluster() Place { return General("cluster") }
+
 // General is for something that is no single record, member or agent, such as a rotation.
 func General(text string) Place { return Place{text, subject.Cluster, ""} }
 

@@ -14,10 +14,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
@@ -166,15 +167,18 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	record := func(a identity.ACMEAccount) any { return &a }
-	for a := range finding.Each(ctx, x, all, record) {
+	for a := range checks.Each(ctx, x, all, record) {
 		if err := s.cfg.Access.CheckACMEAccount(&a); err != nil {
-			finding.Add(x, checkup.Error, place.ACMEAccount(a.Name),
-				"the account cannot get certificates: "+err.Error(),
-				"fix the cause, or move the clients to an account with a different ID")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.ACMEAccount(a.Name),
+				Problem:  "the account cannot get certificates: " + err.Error(),
+				Remedy:   "fix the cause, or move the clients to an account with a different ID",
+			})
 		}
 	}
 	v := s.survey(ctx, "")
-	for a := range finding.Each(ctx, x, all, record) {
+	for a := range checks.Each(ctx, x, all, record) {
 		name := a.Name
 		late := slices.DeleteFunc(v.latest(name), func(h usage.Holding) bool { return !v.overdue(h) })
 		if len(late) == 0 {
@@ -192,10 +196,13 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			severity = checkup.Notice
 			what += ". A member that does not answer, or has lost its list of certificates, may have renewed them"
 		}
-		finding.Add(x, severity, place.ACMEAccount(name),
-			what, "check the log of the ACME client on that host. If the host is "+
-				"gone, remove the client with \"countersign acme client delete NAME\", or wait until this finding "+
-				"clears a day after the expiry")
-		x.Command("countersign acme account show " + name)
+		x.Put(finding.Finding{
+			Severity: severity,
+			Subject:  place.ACMEAccount(name),
+			Problem:  what,
+			Remedy: "check the log of the ACME client on that host. If the host is gone, remove the client with " +
+				"\"countersign acme client delete NAME\", or wait until this finding clears a day after the expiry",
+			Command: "countersign acme account show " + name,
+		})
 	}
 }

@@ -15,11 +15,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/state/anchor"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -128,15 +128,22 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	own := place.Member(s.cfg.MemberID)
 	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
-		finding.Add(x, checkup.Warning, own, "cannot read the recorded heads (latest positions) of the audit logs: "+
-			checkup.Reason(err),
-			"check the member's disk")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  own,
+			Problem:  "cannot read the recorded heads (latest positions) of the audit logs: " + checkup.Reason(err),
+			Remedy:   "check the member's disk",
+		})
 		return
 	}
 	for _, l := range logs {
 		if l.Alarms() {
-			finding.Add(x, checkup.Error, place.Member(l.Member), l.DescribeLoss(),
-				todo+". Then clear this alarm: `"+l.AcknowledgeCommand()+" --reason TEXT`")
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Member(l.Member),
+				Problem:  l.DescribeLoss(),
+				Remedy:   todo + ". Then clear this alarm: `" + l.AcknowledgeCommand() + " --reason TEXT`",
+			})
 		}
 	}
 	last := anchor.Current(logs, s.cfg.MemberID, anchor.KeyName(s.cfg.Key)).Last()
@@ -147,13 +154,19 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	if held, err := s.cfg.Files.Holds(ctx, last); err != nil {
-		finding.Add(x, checkup.Warning, own,
-			"cannot check the member's audit log for lost records: "+checkup.Reason(err),
-			"on that member, run: `countersign audit verify`")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  own,
+			Problem:  "cannot check the member's audit log for lost records: " + checkup.Reason(err),
+			Remedy:   "on that member, run: `countersign audit verify`",
+		})
 	} else if !held {
-		finding.Add(x, checkup.Error, own,
-			fmt.Sprintf("record %d is missing from the member's audit log, although the "+
-				"cluster knows that it was written. The log was truncated, replaced or restored from an earlier copy",
-				last.Seq), todo)
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  own,
+			Problem: fmt.Sprintf("record %d is missing from the member's audit log, although the cluster knows that "+
+				"it was written. The log was truncated, replaced or restored from an earlier copy", last.Seq),
+			Remedy: todo,
+		})
 	}
 }

@@ -10,8 +10,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // Func adds its findings to a report.
@@ -40,7 +40,7 @@ func OfCluster(run Func) Part { return Part{run, cluster} }
 func OfMember(run Func) Part { return Part{run, member} }
 
 // OfRecords is like OfCluster, for records that a scope can hold. It is the only kind of part that runs for a scoped
-// admin, who gets the findings that were added inside finding.About or finding.Each.
+// admin, who gets the findings that were added inside About or Each.
 func OfRecords(run Func) Part { return Part{run, records} }
 
 // Check is a named list of parts.
@@ -72,7 +72,7 @@ func (c Check) run(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	for _, p := range c.only(records) {
-		finding.ForScope(ctx, x, p.run)
+		ForScope(ctx, x, p.run)
 	}
 	for _, f := range x.Findings {
 		hideAgents(f)
@@ -89,6 +89,16 @@ func hideAgents(f *adminv1.Finding) {
 	}
 	if agentID.MatchString(f.Command) {
 		f.Command = ""
+	}
+}
+
+// DefaultSubjects makes the whole installation the subject of the findings that state none. The check of another
+// program may have appended those to its report directly.
+func DefaultSubjects(all []*adminv1.Finding) {
+	for _, f := range all {
+		if f.Subject == nil {
+			f.Subject = place.Cluster().Subject()
+		}
 	}
 }
 

@@ -6,17 +6,19 @@ import (
 	"testing"
 
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 func TestWhoRunsWhichPart(t *testing.T) {
 	finds := func(where string) Func {
 		return func(ctx context.Context, x *checkup.Report) {
-			finding.Add(x, checkup.Warning, place.Entry(where).Called(where), "", "")
-			if where != "unjudged" {
-				finding.ShowToScope(ctx, x)
+			f := finding.Finding{Severity: checkup.Warning, Subject: place.Entry(where).Called(where)}
+			if where == "unjudged" {
+				x.Put(f)
+			} else {
+				ShowToScope(ctx, x, f)
 			}
 		}
 	}
@@ -51,9 +53,10 @@ func TestTeamIsNotToldAnAgentsID(t *testing.T) {
 	const agent = "spiffe://example.org/countersign/agent/kube/main/node-1.example.org"
 	const text = "spiffe://example.org/agent/web needs " + agent + ". "
 	c := New("entries", OfRecords(func(ctx context.Context, x *checkup.Report) {
-		x.Add(checkup.Notice, "entry e", text, text)
-		x.Command("countersign agent show " + agent)
-		finding.ShowToScope(ctx, x)
+		ShowToScope(ctx, x, finding.Finding{
+			Severity: checkup.Notice, Subject: place.Entry("e"), Problem: text, Remedy: text,
+			Command: "countersign agent show " + agent,
+		})
 	}))
 	var admin, team checkup.Report
 	c.run(t.Context(), &admin)

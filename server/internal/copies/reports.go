@@ -14,10 +14,11 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -134,7 +135,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	for _, keys := range []bool{true, false} {
 		for _, name := range names {
 			if secret.Reserved(name) == keys {
-				finding.About(ctx, x, finding.Secret(name), func() { addFinding(ctx, x, byName[name]) })
+				checks.About(ctx, x, checks.Secret(name), func() { addFinding(ctx, x, byName[name]) })
 			}
 		}
 	}
@@ -153,18 +154,28 @@ func addFinding(ctx context.Context, x *checkup.Report, all []*memberv1.CopyRepo
 	}
 	switch key, isKey := strings.CutPrefix(r.Name, secret.TransitPrefix); {
 	case isKey:
-		finding.Add(x, checkup.Error, place.TransitKey(key), r.Detail+" (reported by "+holders+")",
-			"do not restart the API servers. Rewrite all Secrets "+
-				"(docs/secrets/kubernetes.md#after-a-restore-of-countersign), and then restart the KMS providers to "+
-				"clear this finding")
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  place.TransitKey(key),
+			Problem:  r.Detail + " (reported by " + holders + ")",
+			Remedy: "do not restart the API servers. Rewrite all Secrets " +
+				"(docs/secrets/kubernetes.md#after-a-restore-of-countersign), and then restart the KMS providers to " +
+				"clear this finding",
+		})
 	case r.Lost:
-		finding.Add(x, checkup.Warning, place.Secret(r.Name),
-			"the members have lost a version of this secret, for example in a restore. A copy is still held by "+
-				holders,
-			"put the correct value again before the copy is gone, or destroy the secret to withdraw the copy")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Secret(r.Name),
+			Problem: "the members have lost a version of this secret, for example in a restore. A copy is still " +
+				"held by " + holders,
+			Remedy: "put the correct value again before the copy is gone, or destroy the secret to withdraw the copy",
+		})
 	default:
-		finding.Add(x, checkup.Warning, place.Secret(r.Name),
-			"the last good value is still in use by "+holders+": "+r.Detail,
-			"fix the cause, usually by putting a new version of the secret")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Secret(r.Name),
+			Problem:  "the last good value is still in use by " + holders + ": " + r.Detail,
+			Remedy:   "fix the cause, usually by putting a new version of the secret",
+		})
 	}
 }

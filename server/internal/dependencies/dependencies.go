@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task/probe"
@@ -23,7 +24,6 @@ import (
 	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // maxDetail bounds an error's text, in bytes. It leaves room for the advice at the end.
@@ -147,12 +147,11 @@ func (l List) addFailure(x *checkup.Report, severity string) {
 	if severity == checkup.Notice {
 		w.todo = fmt.Sprintf("check again. This becomes a warning once it has lasted %v", probe.Grace)
 	}
-	finding.Add(x, severity, where, what, w.todo)
+	link := cause.OriginOf(CauseKey(id))
 	if key := l[0].effectOf; key != "" && !slices.ContainsFunc(l, func(d Row) bool { return d.effectOf != key }) {
-		finding.SetCause(x, cause.Effect, key)
-	} else {
-		finding.SetCause(x, cause.Origin, CauseKey(id))
+		link = cause.EffectOf(key)
 	}
+	x.Put(finding.Finding{Severity: severity, Subject: where, Problem: what, Remedy: w.todo, Cause: link})
 }
 
 // compareSigners finds members that trust the same roots, but would have the next authority signed under different
@@ -162,8 +161,13 @@ func (l List) compareSigners(x *checkup.Report) {
 		return idOf(d).Kind == probe.Upstream && d.State == probe.StateOK && d.Detail != ""
 	})
 	if len(groupBy(signers, Row.GetDetail)) > 1 {
-		finding.Add(x, checkup.Warning, signers.place(), "the members' signing certificates in ca.upstream have "+
-			"different roots, so a change of leader could change the CA pin: "+signers.details(), alignUpstreams)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  signers.place(),
+			Problem: "the members' signing certificates in ca.upstream have different roots, so a change of leader " +
+				"could change the CA pin: " + signers.details(),
+			Remedy: alignUpstreams,
+		})
 	}
 }
 

@@ -7,8 +7,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 )
 
 // maxFindings is how many findings of each severity one check lists. Together they stay below checkup.MaxFindings,
@@ -40,9 +42,14 @@ func (f *findings) flush(ctx context.Context, record any, todo, command string) 
 		}
 	}
 	if f.counts[severity]++; f.counts[severity] <= maxFindings {
-		finding.About(ctx, f.report, record, func() {
-			finding.Add(f.report, severity, finding.PlaceOf(record), strings.Join(f.Texts(), "; "), todo)
-			f.report.Command(command)
+		checks.About(ctx, f.report, record, func() {
+			f.report.Put(finding.Finding{
+				Severity: severity,
+				Subject:  checks.PlaceOf(record),
+				Problem:  strings.Join(f.Texts(), "; "),
+				Remedy:   todo,
+				Command:  command,
+			})
 		})
 	}
 	f.Report = Report{}
@@ -51,9 +58,12 @@ func (f *findings) flush(ctx context.Context, record any, todo, command string) 
 func (f *findings) summarize(ctx context.Context, plural string) {
 	for _, severity := range []string{checkup.Warning, checkup.Notice} {
 		if more := f.counts[severity] - maxFindings; more > 0 {
-			f.report.Add(severity, "cluster", fmt.Sprintf("more %s have similar findings (%d not shown)", plural, more),
-				"fix the listed findings, then check again to see the others")
-			finding.ShowToScope(ctx, f.report)
+			checks.ShowToScope(ctx, f.report, finding.Finding{
+				Severity: severity,
+				Subject:  place.Cluster(),
+				Problem:  fmt.Sprintf("more %s have similar findings (%d not shown)", plural, more),
+				Remedy:   "fix the listed findings, then check again to see the others",
+			})
 		}
 	}
 }

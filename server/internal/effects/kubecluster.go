@@ -9,11 +9,13 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 )
 
 // This file judges a Kubernetes cluster beside the other records. Either record of a pair may be written last, so each
@@ -101,13 +103,15 @@ func (f *findings) reportCrossing(ctx context.Context, entries []*identity.Entry
 		listed = append(listed, fmt.Sprintf("and %d more", more))
 	}
 
-	f.report.Add(checkup.Notice, "entries without k8s:cluster",
-		fmt.Sprintf("pods in different Kubernetes clusters (%s) can get the same ID from %s: %s",
+	checks.ShowToScope(ctx, f.report, finding.Finding{
+		Severity: checkup.Notice,
+		Subject:  place.General("entries without k8s:cluster"),
+		Problem: fmt.Sprintf("pods in different Kubernetes clusters (%s) can get the same ID from %s: %s",
 			Some(f.kubeClusterNames()), prose.Count(len(entries), "entry", "entries"), strings.Join(listed, ", ")),
-		"if that is not intended, limit each entry to one cluster, which takes its ID from the pods of the others. "+
-			"Change a managed entry in its file or resource, and apply a file with --prune. For any other entry, run: "+
-			"`countersign entry update ID --add-selector k8s:cluster:NAME`")
-	finding.ShowToScope(ctx, f.report)
+		Remedy: "if that is not intended, limit each entry to one cluster, which takes its ID from the pods of the " +
+			"others. Change a managed entry in its file or resource, and apply a file with --prune. " +
+			"For any other entry, run: `countersign entry update ID --add-selector k8s:cluster:NAME`",
+	})
 }
 
 // crossesClusters reports whether pods of different registered clusters can get the same ID from an entry.

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/store"
 )
 
@@ -41,7 +41,7 @@ func TestEntryCrossesClusters(t *testing.T) {
 func (w *world) wantNotice(ctx context.Context, text string) {
 	w.t.Helper()
 	var x checkup.Report
-	finding.ForScope(ctx, &x, w.ExamineEntries)
+	checks.ForScope(ctx, &x, w.ExamineEntries)
 	if text == "" && len(x.Findings) == 0 {
 		return
 	}

@@ -11,11 +11,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/dependencies"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -68,7 +69,7 @@ func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 		}
 		x := checkup.Report{Now: s.cfg.Now(), Check: c.Name}
 		c.Run(ctx, &x)
-		finding.DefaultSubjects(x.Findings)
+		checks.DefaultSubjects(x.Findings)
 		err := stream.Send(&memberv1.CheckFindings{Check: c.Name, Findings: x.Findings, Omitted: uint32(x.Omitted)})
 		if err != nil {
 			return err
@@ -122,15 +123,28 @@ func (f Findings) addSilent(x *checkup.Report) {
 		switch {
 		case !silent, !h.Reachable:
 		case x.Infos[h.ID].Level < f.level:
-			finding.Add(x, checkup.Notice, place.Member(h.ID), "the member runs an older version"+gap, todo)
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Member(h.ID),
+				Problem:  "the member runs an older version" + gap,
+				Remedy:   todo,
+			})
 		case !h.Voter:
-			finding.Add(x, checkup.Notice, place.Member(h.ID),
-				"the member is still joining and did not answer"+gap, todo)
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Member(h.ID),
+				Problem:  "the member is still joining and did not answer" + gap,
+				Remedy:   todo,
+			})
 		default:
-			finding.Add(x, checkup.Warning, place.Member(h.ID),
-				"the member did not answer at "+h.Address+gap+". The error was: "+
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Member(h.ID),
+				Problem: "the member did not answer at " + h.Address + gap + ". The error was: " +
 					rpc.ShortText(status.Convert(err).Message()),
-				"check that the other members can resolve that address and open new connections to it. Then, "+todo)
+				Remedy: "check that the other members can resolve that address and open new connections to it. " +
+					"Then, " + todo,
+			})
 		}
 	}
 }

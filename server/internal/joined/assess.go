@@ -13,6 +13,8 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
@@ -31,11 +33,8 @@ const (
 
 // Finding is something that is wrong with a joined cluster.
 type Finding struct {
-	Severity   string // of package checkup
-	What, Todo string
-	Blocks     bool // new pods get no identity, or cannot start
-	// Link is a kind of package cause, if the finding is about the members' access to the API server.
-	Link string
+	finding.Finding
+	Blocks bool // new pods get no identity, or cannot start
 }
 
 // Agents is what the members know of one cluster's agents.
@@ -96,16 +95,13 @@ type assessment struct {
 
 func (a *assessment) usesSidecars() bool { return slices.Contains(a.facts.Sidecars(), a.k.Name) }
 
-func (a *assessment) add(severity, what, todo string) {
-	a.findings = append(a.findings, Finding{Severity: severity, What: what, Todo: todo})
-}
+func (a *assessment) subject() place.Place { return place.KubeCluster(a.k.Name) }
 
-func (a *assessment) block(severity, what, todo string) {
-	a.findings = append(a.findings, Finding{Severity: severity, What: what, Todo: todo, Blocks: true})
-}
+func (a *assessment) add(f finding.Finding) { a.findings = append(a.findings, Finding{Finding: f}) }
 
-// link sets the Link of the finding that was just added.
-func (a *assessment) link(kind string) { a.findings[len(a.findings)-1].Link = kind }
+func (a *assessment) block(f finding.Finding) {
+	a.findings = append(a.findings, Finding{Finding: f, Blocks: true})
+}
 
 // onlyRegister follows a cure that is to give the members a new token.
 const onlyRegister = ". For agents that Helm or a GitOps tool installs, add --register-only"
@@ -117,16 +113,25 @@ const blind = ". The mesh fails for new pods and addresses, and the members cann
 func (a *assessment) run(ctx context.Context, s *Service) {
 	c := &a.k.Credential
 	end := c.ExpiresAt.Format(time.RFC3339)
+	access := a.subject().String() // the cause of findings about the members' access to the API server
 	switch {
 	case len(c.SealedToken) == 0:
-		a.block(checkup.Error, "the members have no token for the cluster's API server, so its pods get no identities",
-			"run: `countersign kube join "+shellword.Quote(a.k.Name)+"`"+onlyRegister)
-		a.link(cause.Origin)
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem:  "the members have no token for the cluster's API server, so its pods get no identities",
+			Remedy:   "run: `countersign kube join " + shellword.Quote(a.k.Name) + "`" + onlyRegister,
+			Cause:    cause.OriginOf(access),
+		})
 		return
 	case !a.now.Before(c.ExpiresAt):
-		a.block(checkup.Error, "the members' token for the cluster's API server expired at "+end+blind,
-			a.again+onlyRegister)
-		a.link(cause.Origin)
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem:  "the members' token for the cluster's API server expired at " + end + blind,
+			Remedy:   a.again + onlyRegister,
+			Cause:    cause.OriginOf(access),
+		})
 		return
 	}
 	in, need, err := a.askCluster(ctx, s)
@@ -136,21 +141,37 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 	}
 	switch {
 	case errors.Is(err, errcode.ErrJoinLapsed):
-		a.block(checkup.Error, "the cluster's API server rejects the members' token"+blind, a.again+onlyRegister)
-		a.link(cause.Origin)
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem:  "the cluster's API server rejects the members' token" + blind,
+			Remedy:   a.again + onlyRegister,
+			Cause:    cause.OriginOf(access),
+		})
 		return
 	case err != nil:
-		a.add(checkup.Warning, "cannot check the cluster's CA pin and mesh: "+checkup.Reason(err),
-			"fix the cause. No action is needed if the cluster is switched off and comes back before "+end)
-		a.link(cause.Effect)
+		a.add(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  a.subject(),
+			Problem:  "cannot check the cluster's CA pin and mesh: " + checkup.Reason(err),
+			Remedy:   "fix the cause. No action is needed if the cluster is switched off and comes back before " + end,
+			Cause:    cause.EffectOf(access),
+		})
 	}
 	if a.now.Sub(c.IssuedAt) >= overdueAfter(c) {
-		a.add(checkup.Warning, "the leader cannot renew the members' token for the cluster's API server. The token "+
-			"expires at "+end,
-			"see the leader's log for the reason. If the service account or its permissions were removed, "+a.again)
+		var link cause.Link
 		if err != nil {
-			a.link(cause.Effect)
+			link = cause.EffectOf(access)
 		}
+		a.add(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  a.subject(),
+			Problem: "the leader cannot renew the members' token for the cluster's API server. " +
+				"The token expires at " + end,
+			Remedy: "see the leader's log for the reason. " +
+				"If the service account or its permissions were removed, " + a.again,
+			Cause: link,
+		})
 	}
 	if in.agents || !in.described {
 		a.judgeAgents(&in, need)
@@ -169,10 +190,14 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 		return in, need, err
 	}
 	if !in.described {
-		a.add(checkup.Notice, "the members cannot read the cluster's ConfigMap countersign-joined. It is missing, "+
-			"as after a join with 0.4.0, or they lack the permission to get it. They cannot check the cluster's CA "+
-			"pin or mesh, and may not notice deleted service accounts",
-			"upgrade the chart in that cluster, or "+a.again)
+		a.add(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem: "the members cannot read the cluster's ConfigMap countersign-joined. It is missing, as after a " +
+				"join with 0.4.0, or they lack the permission to get it. They cannot check the cluster's CA pin or " +
+				"mesh, and may not notice deleted service accounts",
+			Remedy: "upgrade the chart in that cluster, or " + a.again,
+		})
 		return in, need, nil
 	}
 	if !in.changed.After(a.k.Credential.IssuedAt) { // otherwise the members may have asked for another lifetime
@@ -190,11 +215,15 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 func (a *assessment) judgeLife(wanted time.Duration) {
 	const skew = 5 * time.Minute // the expiry is by the API server's clock
 	if life := lifeOf(&a.k.Credential); life < wanted-skew {
-		a.add(checkup.Notice, fmt.Sprintf("the API server shortened the lifetime of the members' token from %s to "+
-			"%s. After an outage longer than that, the cluster must be joined again", inWords(wanted), inWords(life)),
-			"raise the API server's --service-account-max-token-expiration. If you cannot, as on EKS, accept the "+
-				"limit: `countersign kube join "+shellword.Quote(a.k.Name)+" --token-ttl "+inWords(life)+"`. "+
-				"With Helm or a GitOps tool, set joinedTokenSeconds instead")
+		a.add(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem: fmt.Sprintf("the API server shortened the lifetime of the members' token from %s to %s. "+
+				"After an outage longer than that, the cluster must be joined again", inWords(wanted), inWords(life)),
+			Remedy: "raise the API server's --service-account-max-token-expiration. If you cannot, as on EKS, " +
+				"accept the limit: `countersign kube join " + shellword.Quote(a.k.Name) + " --token-ttl " +
+				inWords(life) + "`. With Helm or a GitOps tool, set joinedTokenSeconds instead",
+		})
 	}
 }
 
@@ -213,12 +242,21 @@ func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *install
 	case err != nil:
 		return err
 	case !allowed:
-		a.block(checkup.Error, "the members are not allowed to list the cluster's endpoints, so its mesh does not work",
-			a.again)
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem:  "the members are not allowed to list the cluster's endpoints, so its mesh does not work",
+			Remedy:   a.again,
+		})
 	case in.webhook && !served && !need.idle:
-		a.block(checkup.Error, "no pod serves the mesh webhook, so pods cannot be created in the mesh's namespaces",
-			"the controller needs an agent and an entry with an admin role (docs/install/joined-clusters.md). Check "+
-				"its pods in that cluster: `kubectl -n "+shellword.Quote(in.namespace)+" get pods`")
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem:  "no pod serves the mesh webhook, so pods cannot be created in the mesh's namespaces",
+			Remedy: "the controller needs an agent and an entry with an admin role " +
+				"(docs/install/joined-clusters.md). Check its pods in that cluster: `kubectl -n " +
+				shellword.Quote(in.namespace) + " get pods`",
+		})
 	}
 	return nil
 }
@@ -227,7 +265,12 @@ func (a *assessment) judgeMeshLabels(ctx context.Context, api kube.Joined) error
 	var labelled metav1.PartialObjectMetadataList
 	_, err := api.Get(ctx, "/api/v1/namespaces?"+meshoff.Query, &labelled)
 	if what := meshoff.Describe(&labelled); what != "" {
-		a.add(checkup.Warning, what, meshoff.Cure)
+		a.add(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  a.subject(),
+			Problem:  what,
+			Remedy:   meshoff.Cure,
+		})
 	}
 	return err
 }
@@ -244,29 +287,63 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 	case agents.Connected > 0 && agents.Connected >= need.nodes:
 	case agents.Partial && agents.Connected > 0: // another check reports the member
 	case agents.Partial:
-		a.add(checkup.Notice, "none of the cluster's agents is connected to the members that answered", todo)
+		a.add(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem:  "none of the cluster's agents is connected to the members that answered",
+			Remedy:   todo,
+		})
 	case agents.Connected > 0:
-		a.add(checkup.Notice,
-			fmt.Sprintf("an agent is connected on only %d of the cluster's %d nodes", agents.Connected, need.nodes),
-			"no action is needed while nodes start or agents are replaced. Otherwise, "+todo)
+		a.add(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem: fmt.Sprintf("an agent is connected on only %d of the cluster's %d nodes",
+				agents.Connected, need.nodes),
+			Remedy: "no action is needed while nodes start or agents are replaced. Otherwise, " + todo,
+		})
 	case agents.LastSeen.IsZero() && !in.described && a.usesSidecars(): // it may be installed without agents
-		a.add(checkup.Notice, "none of the cluster's agents has connected",
-			"no action is needed if the pods use sidecars. "+
-				"Otherwise, "+todo)
+		a.add(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem:  "none of the cluster's agents has connected",
+			Remedy:   "no action is needed if the pods use sidecars. Otherwise, " + todo,
+		})
 	case agents.LastSeen.IsZero() && need.unplaced && a.usesSidecars():
-		a.add(checkup.Notice, "no agent is scheduled on any of the cluster's nodes, so its pods need sidecars",
-			"no action is needed if that is intended, as on Fargate. Otherwise, check the chart values "+
-				"agent.nodeSelector and agent.affinity")
+		a.add(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem:  "no agent is scheduled on any of the cluster's nodes, so its pods need sidecars",
+			Remedy: "no action is needed if that is intended, as on Fargate. Otherwise, check the chart values " +
+				"agent.nodeSelector and agent.affinity",
+		})
 	case agents.LastSeen.IsZero():
-		a.block(checkup.Error, "none of the cluster's agents has connected", todo)
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem:  "none of the cluster's agents has connected",
+			Remedy:   todo,
+		})
 	case need.idle:
-		a.block(checkup.Notice, "the cluster runs no pods, and has no node for an agent",
-			"no action is needed if the cluster is scaled to zero")
+		a.block(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem:  "the cluster runs no pods, and has no node for an agent",
+			Remedy:   "no action is needed if the cluster is scaled to zero",
+		})
 	case a.now.Sub(agents.LastSeen) < reconnectTime:
-		a.block(checkup.Notice, "none of the cluster's agents is connected at the moment", "if this continues, "+todo)
+		a.block(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem:  "none of the cluster's agents is connected at the moment",
+			Remedy:   "if this continues, " + todo,
+		})
 	default:
-		a.block(checkup.Error,
-			"none of the cluster's agents has been connected since at least "+
-				agents.LastSeen.UTC().Format(time.RFC3339), todo)
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem: "none of the cluster's agents has been connected since at least " +
+				agents.LastSeen.UTC().Format(time.RFC3339),
+			Remedy: todo,
+		})
 	}
 }

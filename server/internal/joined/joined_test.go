@@ -157,7 +157,7 @@ func (w *world) finding() string {
 	if len(all) == 0 {
 		return ""
 	}
-	return all[0].Severity + ": " + all[0].What + ": " + all[0].Todo
+	return all[0].Severity + ": " + all[0].Problem + ": " + all[0].Remedy
 }
 
 func TestRenewalRotationAndLapse(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/holders"
@@ -113,19 +114,43 @@ func (a *assessment) reportPin(r roots, read pinReading) {
 
 	switch r.judge(read) {
 	case pinOld:
-		a.add(checkup.Notice, "the agents' CA pin is for an earlier root, and a CA pin survives only three root "+
-			"rotations", cure(r.active))
+		a.add(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  a.subject(),
+			Problem:  "the agents' CA pin is for an earlier root, and a CA pin survives only three root rotations",
+			Remedy:   cure(r.active),
+		})
 	case pinMayEnd:
-		a.add(checkup.Warning, "the agents' CA pin is unknown, because the ConfigMap countersign-joined is missing or "+
-			"the members lack the permission to get it. The root has been rotated at least three times, and after a "+
-			"pin's fourth rotation, "+lockedOut, cure(r.active)+". With Helm or a GitOps tool, also upgrade the chart")
+		a.add(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  a.subject(),
+			Problem: "the agents' CA pin is unknown, because the ConfigMap countersign-joined is missing or the " +
+				"members lack the permission to get it. The root has been rotated at least three times, and after a " +
+				"pin's fourth rotation, " + lockedOut,
+			Remedy: cure(r.active) + ". With Helm or a GitOps tool, also upgrade the chart",
+		})
 	case pinEnding:
-		a.add(checkup.Warning, "the agents' CA pin will stop working at the next root rotation, which does not wait "+
-			"for this cluster. After that, "+lockedOut, cure(r.active))
+		a.add(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  a.subject(),
+			Problem: "the agents' CA pin will stop working at the next root rotation, which does not wait for this " +
+				"cluster. After that, " + lockedOut,
+			Remedy: cure(r.active),
+		})
 	case pinLosesRoot:
-		a.add(checkup.Warning, "the agents' CA pin will stop working when the prepared root is activated, which does "+
-			"not wait for this cluster. After that, "+lockedOut, "as soon as the new root signs, "+cure(r.prepared))
+		a.add(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  a.subject(),
+			Problem: "the agents' CA pin will stop working when the prepared root is activated, which does not wait " +
+				"for this cluster. After that, " + lockedOut,
+			Remedy: "as soon as the new root signs, " + cure(r.prepared),
+		})
 	case pinEnded:
-		a.block(checkup.Error, "the agents' CA pin does not match the members' root, so "+lockedOut, cure(r.active))
+		a.block(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  a.subject(),
+			Problem:  "the agents' CA pin does not match the members' root, so " + lockedOut,
+			Remedy:   cure(r.active),
+		})
 	}
 }

@@ -112,7 +112,7 @@ func TestAnUnreadablePinCountsOnceItCouldEnd(t *testing.T) {
 		w.authorities = []identity.Authority{root[2+faults]}
 		all := w.Assess(t.Context(), w.facts)["edge"]
 		last := all[len(all)-1]
-		if last.Severity != severity || !strings.Contains(last.What, "permission") || w.PinFaults() != faults {
+		if last.Severity != severity || !strings.Contains(last.Problem, "permission") || w.PinFaults() != faults {
 			t.Errorf("got %+v and %d faults, want a %s about a permission and %d", all, w.PinFaults(), severity, faults)
 		}
 	}
@@ -157,7 +157,7 @@ func TestWhenAPinIsRead(t *testing.T) {
 
 	w.set(func() { w.objects["countersign-joined"] = "<html>" })
 	all := w.Assess(t.Context(), w.facts)["edge"]
-	if len(all) != 2 || all[0].Link != cause.Effect || all[1].Link != "" || w.PinFaults() != 1 {
+	if len(all) != 2 || all[0].Cause.Kind != cause.Effect || all[1].Cause.Kind != "" || w.PinFaults() != 1 {
 		t.Errorf("in an outage, got %+v and %d faults; want the outage, and the pin apart from it", all, w.PinFaults())
 	}
 

@@ -12,11 +12,11 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // State is the replicated state; package store documents the methods.
@@ -103,32 +103,41 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 	}
 	if len(differences) > 0 {
 		how, command := remedy(k, &next)
-		finding.Add(x, checkup.Warning, where,
-			"the cluster's registration differs from the members' settings, which apply "+
-				"only when the cluster is first registered. "+strings.Join(differences, ". "),
-			"change the settings to match, or update the registration"+how+". "+strings.Join(effects, ". "))
-		x.Command(command)
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  where,
+			Problem: "the cluster's registration differs from the members' settings, which apply only when the " +
+				"cluster is first registered. " + strings.Join(differences, ". "),
+			Remedy: "change the settings to match, or update the registration" + how + ". " +
+				strings.Join(effects, ". "),
+			Command: command,
+		})
 	}
 	if len(used) > 0 && len(missing) == 0 {
 		accounts := strings.Join(slices.Concat(s.AgentAccounts, used), ",")
 		how, command := c.setValue("members.agentAccounts", "{"+accounts+"}")
-		finding.Add(x, checkup.Notice, where,
-			fmt.Sprintf("the registration allows agents that run as %s, but %s does not. "+
-				"Some agents still depend on that", quoted(used), accountsSetting),
-			"if you have moved the agents to another account, wait until their nodes have been rebooted or replaced. "+
-				"This check then prints the command that removes the old accounts. If you still run agents that "+
-				"way, add the accounts to the value"+how)
-		x.Command(command)
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem: fmt.Sprintf("the registration allows agents that run as %s, but %s does not. Some agents still "+
+				"depend on that", quoted(used), accountsSetting),
+			Remedy: "if you have moved the agents to another account, wait until their nodes have been rebooted or " +
+				"replaced. This check then prints the command that removes the old accounts. If you still run agents " +
+				"that way, add the accounts to the value" + how,
+			Command: command,
+		})
 	}
 	// An empty value is no decision, so it does not justify the advice to change the pods' identities.
 	if s.Forms && s.DefaultID == "" && !s.LikeSPIRE && k.DefaultID != identity.DefaultKubeID {
 		how, command := c.setValue("members.defaultID", cmp.Or(k.DefaultID, home.NoDefaultID))
-		finding.Add(x, checkup.Notice, where,
-			fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new "+
-				"installation would use %q",
-				cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
-			"to keep the pods' IDs, set the value to the current ID"+how)
-		x.Command(command)
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  where,
+			Problem: fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new installation "+
+				"would use %q", cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
+			Remedy:  "to keep the pods' IDs, set the value to the current ID" + how,
+			Command: command,
+		})
 	}
 }
 
@@ -136,12 +145,15 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 func (c Checker) reportRejectedID(x *checkup.Report, k *identity.KubeCluster) {
 	current := cmp.Or(k.DefaultID, home.NoDefaultID)
 	how, command := c.setValue("members.defaultID", current)
-	finding.Add(x, checkup.Warning, place.KubeCluster(k.Name),
-		fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q. The KubeCluster resource that manages "+
-			"the registration does not accept that value", current, defaultIDSetting, c.Settings.DefaultID),
-		"to change the pods' IDs, choose a path that starts with a fixed name and contains {k8s:ns} and {k8s:sa}, "+
-			"such as /prod/{k8s:ns}/{k8s:sa}. To keep their IDs, set the value to the current ID"+how)
-	x.Command(command)
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.KubeCluster(k.Name),
+		Problem: fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q. The KubeCluster resource that "+
+			"manages the registration does not accept that value", current, defaultIDSetting, c.Settings.DefaultID),
+		Remedy: "to change the pods' IDs, choose a path that starts with a fixed name and contains {k8s:ns} and " +
+			"{k8s:sa}, such as /prod/{k8s:ns}/{k8s:sa}. To keep their IDs, set the value to the current ID" + how,
+		Command: command,
+	})
 }
 
 // namesCluster reports whether a default ID has a segment with the cluster's name, as that of a join does.
@@ -154,12 +166,15 @@ func namesCluster(id, name string) bool {
 // value of the lost one, whose IDs the intentions and secret policies still name.
 func (c Checker) reportForeignID(x *checkup.Report, k *identity.KubeCluster) {
 	how, command := c.setValue("members.defaultID", k.DefaultID)
-	finding.Add(x, checkup.Warning, place.KubeCluster(k.Name),
-		fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q, which may belong to another cluster",
-			k.DefaultID, defaultIDSetting, c.Settings.DefaultID),
-		`if you mean to change the pods' IDs, use "countersign kube update NAME". To keep their IDs, set the value `+
-			"to the current ID"+how)
-	x.Command(command)
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.KubeCluster(k.Name),
+		Problem: fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q, which may belong to another "+
+			"cluster", k.DefaultID, defaultIDSetting, c.Settings.DefaultID),
+		Remedy: `if you mean to change the pods' IDs, use "countersign kube update NAME". To keep their ` +
+			"IDs, set the value to the current ID" + how,
+		Command: command,
+	})
 }
 
 // extraAccounts returns the registered accounts that the settings lack, by whether an agent depends on them. Settings

@@ -8,11 +8,11 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // otherName returns the name of another registration for the same API server and the same tokens, or "". If own has no
@@ -45,11 +45,14 @@ func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
 			`their value, delete the other one with "countersign kube delete NAME"`
 		command = ""
 	}
-	finding.Add(x, checkup.Warning, place.KubeCluster(old),
-		fmt.Sprintf("the members' Kubernetes cluster is registered as %q, but %s is %q. %s",
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.KubeCluster(old),
+		Problem: fmt.Sprintf("the members' Kubernetes cluster is registered as %q, but %s is %q. %s",
 			old, clusterSetting, name, effect),
-		todo)
-	x.Command(command)
+		Remedy:  todo,
+		Command: command,
+	})
 }
 
 // setBack says how to restore the cluster's name.

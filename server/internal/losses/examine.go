@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/checkup"
 )
@@ -43,10 +45,20 @@ func (s *Service) Examine(x *checkup.Report) {
 		}
 		what := "the cluster was rolled back to an earlier state: " + describe(e)
 		if e.Cause.Discards() || age >= warnFor {
-			x.Add(checkup.Notice, "cluster", what, advice+". This notice clears after a week")
+			x.Put(finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Cluster(),
+				Problem:  what,
+				Remedy:   advice + ". This notice clears after a week",
+			})
 		} else {
-			x.Add(checkup.Warning, "cluster", what,
-				advice+". If nobody restored anything, ban that agent. This warning becomes a notice after an hour")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Cluster(),
+				Problem:  what,
+				Remedy: advice + ". If nobody restored anything, ban that agent. This warning becomes a notice " +
+					"after an hour",
+			})
 		}
 	}
 }

@@ -12,10 +12,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // GetMigration asks SPIRE from this member, so that the answer is current and needs no leader.
@@ -198,8 +198,13 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	add := func(severity, what, todo string) {
-		finding.Add(x, severity, place.General("SPIRE at "+m.Address), what, todo)
-		x.Command("countersign migrate spire status")
+		x.Put(finding.Finding{
+			Severity: severity,
+			Subject:  place.General("SPIRE at " + m.Address),
+			Problem:  what,
+			Remedy:   todo,
+			Command:  "countersign migrate spire status",
+		})
 	}
 	for _, note := range s.taintNotes(m) {
 		severity := checkup.Warning

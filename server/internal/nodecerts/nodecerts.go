@@ -17,10 +17,10 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // Together, these stay well below the two seconds in which a member must send its findings to another.
@@ -128,14 +128,23 @@ func (c *Checker) noteUnexamined(x *checkup.Report, names []string, because, tod
 	if len(names) == 0 {
 		return
 	}
-	finding.Add(x, checkup.Notice, place.Member(c.MemberID),
-		fmt.Sprintf("cannot tell whether %s, such as %q, could attest again, because %s",
-			prose.Count(len(names), "agent", "agents"), names[0], because), todo)
+	x.Put(finding.Finding{
+		Severity: checkup.Notice,
+		Subject:  place.Member(c.MemberID),
+		Problem: fmt.Sprintf("cannot tell whether %s, such as %q, could attest again, because %s",
+			prose.Count(len(names), "agent", "agents"), names[0], because),
+		Remedy: todo,
+	})
 }
 
 func warn(x *checkup.Report, a *identity.Agent, what, todo string) {
-	finding.Add(x, checkup.Warning, place.Agent(a.ID), fmt.Sprintf("the agent %q %s", nameOf(a), what), todo)
-	x.Command("countersign agent show " + a.ID)
+	x.Put(finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.Agent(a.ID),
+		Problem:  fmt.Sprintf("the agent %q %s", nameOf(a), what),
+		Remedy:   todo,
+		Command:  "countersign agent show " + a.ID,
+	})
 }
 
 func nameOf(a *identity.Agent) string { return harmless(cmp.Or(a.Name, a.CommonName(), a.ID)) }

@@ -8,12 +8,12 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -72,12 +72,15 @@ func (c *Cleaner) Clean(ctx context.Context) error {
 // examineExposed reports the private keys that were stored.
 func (s *Service) examineExposed(x *checkup.Report) {
 	report := func(where place.Place, readers, group string) {
-		finding.Add(x, checkup.Error, where,
-			"a private key was stored with the certificates or public keys, and must be "+
-				"replaced. The key is no longer served, but "+readers+" could read it, and exports, backups and data "+
+		x.Put(finding.Finding{
+			Severity: checkup.Error,
+			Subject:  where,
+			Problem: "a private key was stored with the certificates or public keys, and must be replaced. " +
+				"The key is no longer served, but " + readers + " could read it, and exports, backups and data " +
 				"directories may contain it",
-			"replace the key where it is used, and revoke its certificate. Then repeat \"countersign "+group+" "+
-				"add\" with --replace --key-replaced")
+			Remedy: "replace the key where it is used, and revoke its certificate. Then repeat \"countersign " +
+				group + " add\" with --replace --key-replaced",
+		})
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		if pubkeys.OfKube(&k).Exposed() {

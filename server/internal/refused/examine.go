@@ -8,10 +8,10 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // maxListed is how many callers of each severity are named. Beyond checkup.MaxFindings, notices would cause a warning.
@@ -24,10 +24,19 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 	add := func(severity string, s *series, what, todo string) {
 		counts[severity]++
 		if counts[severity] <= maxListed {
-			finding.Add(x, severity, place.Agent(s.agent.ID), what+". The error is: "+s.reason, todo)
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Agent(s.agent.ID),
+				Problem:  what + ". The error is: " + s.reason,
+				Remedy:   todo,
+			})
 		} else if counts[severity] == maxListed+1 {
-			x.Add(severity, "cluster", "more callers keep being rejected than the "+severity+"s list",
-				"fix the listed findings, then check again to see the others")
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Cluster(),
+				Problem:  "more callers keep being rejected than the " + severity + "s list",
+				Remedy:   "fix the listed findings, then check again to see the others",
+			})
 		}
 	}
 	for _, s := range t.current(t.expected) {

@@ -13,11 +13,12 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
+	"countersign.io/countersign/server/internal/checks"
 )
 
 const (
@@ -220,19 +221,27 @@ func (t *Tracker) Examine(ctx context.Context, x *checkup.Report) {
 	now := t.now()
 	t.prune(now)
 
-	subject := func(database string) any { return finding.Secret(secret.DatabasePrefix + database) }
-	for database := range finding.Each(ctx, x, slices.Sorted(maps.Keys(t.failures)), subject) {
+	subject := func(database string) any { return checks.Secret(secret.DatabasePrefix + database) }
+	for database := range checks.Each(ctx, x, slices.Sorted(maps.Keys(t.failures)), subject) {
 		if sum, failing := t.lasting(database, now); failing {
-			finding.Add(x, checkup.Warning, place.Database(database), sum.describe(now),
-				"fix the cause now, because a program loses the database when its login expires. Agents retry by "+
-					"themselves. The list of leases shows when each login expires")
-			x.Command("countersign database leases " + database)
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  place.Database(database),
+				Problem:  sum.describe(now),
+				Remedy: "fix the cause now, because a program loses the database when its login expires. " +
+					"Agents retry by themselves. The list of leases shows when each login expires",
+				Command: "countersign database leases " + database,
+			})
 		}
 	}
-	for database := range finding.Each(ctx, x, slices.Sorted(maps.Keys(t.uncompared)), subject) {
-		finding.Add(x, checkup.Warning, place.Database(database),
-			"a login was extended, although "+t.uncompared[database].reason,
-			"fix the cause, so that changes to the group reach running programs. The next extension compares again")
+	for database := range checks.Each(ctx, x, slices.Sorted(maps.Keys(t.uncompared)), subject) {
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Database(database),
+			Problem:  "a login was extended, although " + t.uncompared[database].reason,
+			Remedy: "fix the cause, so that changes to the group reach running programs. The next extension " +
+				"compares again",
+		})
 	}
 }
 

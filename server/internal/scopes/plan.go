@@ -13,11 +13,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/finding"
 	"countersign.io/countersign/server/internal/write"
 )
 
@@ -156,9 +156,13 @@ func (s *Service) ExamineRoles(_ context.Context, x *checkup.Report) {
 	}
 	report := func(name string, since uint64, where place.Place, command string) {
 		if found, _ := s.cfg.State.Scope(name); name != "" && !scope.Stands(found, since) {
-			finding.Add(x, checkup.Warning, where, "this record grants no role, because its scope "+name+" was deleted",
-				"delete the record, and create it again if the scope was recreated. To delete it, run: `"+command+
-					"`")
+			x.Put(finding.Finding{
+				Severity: checkup.Warning,
+				Subject:  where,
+				Problem:  "this record grants no role, because its scope " + name + " was deleted",
+				Remedy: "delete the record, and create it again if the scope was recreated. To delete it, run: `" +
+					command + "`",
+			})
 		}
 	}
 	for _, b := range s.cfg.State.RoleBindings() {

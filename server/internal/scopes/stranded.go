@@ -10,14 +10,16 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // This file reports stranded records, which package scope defines.
@@ -130,7 +132,12 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 	}
 	notes, err := s.cfg.State.Stranded()
 	if err != nil {
-		x.Add(checkup.Warning, "cluster", "cannot list all orphaned records: "+err.Error(), "see the member's log")
+		x.Put(finding.Finding{
+			Severity: checkup.Warning,
+			Subject:  place.Cluster(),
+			Problem:  "cannot list all orphaned records: " + err.Error(),
+			Remedy:   "see the member's log",
+		})
 	}
 	if len(notes) == 0 && len(s.cfg.State.Scopes()) == 0 {
 		return
@@ -160,18 +167,22 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 		}
 		counts[severity]++
 		if counts[severity] <= maxStrandedFindings {
-			finding.Add(x, severity, finding.PlaceOf(record),
-				effects.Describe(record)+" is still in effect, but no scope manages it: "+why,
-				"delete the record, or change the record or a scope so that one scope covers it")
-			finding.ShowToScope(ctx, x)
+			checks.ShowToScope(ctx, x, finding.Finding{
+				Severity: severity,
+				Subject:  checks.PlaceOf(record),
+				Problem:  effects.Describe(record) + " is still in effect, but no scope manages it: " + why,
+				Remedy:   "delete the record, or change the record or a scope so that one scope covers it",
+			})
 		}
 	}
 	for _, severity := range []string{checkup.Warning, checkup.Notice} {
 		if more := counts[severity] - maxStrandedFindings; more > 0 {
-			x.Add(severity, "cluster", fmt.Sprintf("%s orphaned",
-				prose.Count(more, "more record is", "more records are")),
-				"fix the listed findings, then check again to see the others")
-			finding.ShowToScope(ctx, x)
+			checks.ShowToScope(ctx, x, finding.Finding{
+				Severity: severity,
+				Subject:  place.Cluster(),
+				Problem:  fmt.Sprintf("%s orphaned", prose.Count(more, "more record is", "more records are")),
+				Remedy:   "fix the listed findings, then check again to see the others",
+			})
 		}
 	}
 }

@@ -9,9 +9,9 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/finding"
 )
 
 // onlyStreams, in place of a log index, has a member name its open streams and ask no site.
@@ -94,9 +94,14 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		if listed(reconnecting) || voterIsSilent {
 			severity = checkup.Notice
 		}
-		x.Add(severity, "upstream cluster", "this cluster does not receive the upstream's revocations"+unless,
-			"look for the reason in the log of this cluster's leader. Until the problem is fixed, repeat the "+
-				"upstream's revocations here. If the upstream is still being upgraded from 0.4.0, finish that upgrade")
+		x.Put(finding.Finding{
+			Severity: severity,
+			Subject:  place.General("upstream cluster"),
+			Problem:  "this cluster does not receive the upstream's revocations" + unless,
+			Remedy: "look for the reason in the log of this cluster's leader. Until the problem is fixed, repeat " +
+				"the upstream's revocations here. If the upstream is still being upgraded from 0.4.0, finish that " +
+				"upgrade",
+		})
 	}
 	hasRevocations := false // without any, a site has nothing to miss
 	for r := range s.cfg.State.Revocations().All() {
@@ -112,10 +117,13 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			if hasRevocations && !mayReconnect {
 				severity = checkup.Warning
 			}
-			finding.Add(x, severity, place.Downstream(id), "the downstream cluster does not receive this cluster's "+
-				"revocations"+unless,
-				"reconnect the downstream cluster, or finish its upgrade from 0.4.0. If it no longer exists, delete "+
-					"its entries")
+			x.Put(finding.Finding{
+				Severity: severity,
+				Subject:  place.Downstream(id),
+				Problem:  "the downstream cluster does not receive this cluster's revocations" + unless,
+				Remedy: "reconnect the downstream cluster, or finish its upgrade from 0.4.0. If it no longer " +
+					"exists, delete its entries",
+			})
 		}
 	}
 }

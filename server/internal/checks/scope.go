@@ -1,7 +1,4 @@
-// Package finding adds the findings of countersign check with their subjects, and decides which of them a scoped admin
-// sees. A record decides that, and never the finding's text. A hidden finding is not added at all, so the problems of
-// other teams cannot use up the report's limit.
-package finding
+package checks
 
 import (
 	"context"
@@ -12,28 +9,14 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 )
 
-// Add adds a finding whose subject is that of its place.
-func Add(x *checkup.Report, severity string, where place.Place, what, todo string) {
-	x.Add(severity, where.String(), what, todo)
-	if x.Omitted == 0 {
-		x.Findings[len(x.Findings)-1].Subject = where.Subject()
-	}
-}
-
-// DefaultSubjects makes the whole installation the subject of the findings that state none.
-func DefaultSubjects(all []*adminv1.Finding) {
-	for _, f := range all {
-		if f.Subject == nil {
-			f.Subject = subject.New(subject.Cluster, "")
-		}
-	}
-}
+// A record decides which findings a scoped admin sees, and never the finding's text. A hidden finding is not added at
+// all, so the problems of other teams cannot use up the report's limit.
 
 type visibleKey struct{}
 
@@ -45,27 +28,25 @@ func ForScope(ctx context.Context, x *checkup.Report, run func(context.Context, 
 	x.Findings = slices.DeleteFunc(x.Findings, func(f *adminv1.Finding) bool { return !slices.Contains(visible, f) })
 }
 
-func markVisible(ctx context.Context, f *adminv1.Finding) {
+// markVisible lets a scoped admin see the findings that add makes.
+func markVisible(ctx context.Context, x *checkup.Report, add func()) {
+	before := len(x.Findings)
+	add()
 	if visible, ok := ctx.Value(visibleKey{}).(*[]*adminv1.Finding); ok {
-		*visible = append(*visible, f)
+		*visible = append(*visible, x.Findings[before:]...)
 	}
 }
 
 // Secret is the stored name of a secret. That of a database or a transit key begins with its reserved prefix.
 type Secret string
 
-// About calls add if the caller may see the record, and makes the record the subject of the findings that add makes.
+// About calls add if the caller may see the record, and shows the caller the findings that add makes.
 // The record is a Secret, or a pointer to an entry, an intention, a secret policy or an ACME account.
 func About(ctx context.Context, x *checkup.Report, record any, add func()) {
 	if set, limited := scope.From(ctx); limited && !holds(set, record) {
 		return
 	}
-	before := len(x.Findings)
-	add()
-	for _, f := range x.Findings[before:] {
-		f.Subject = PlaceOf(record).Subject()
-		markVisible(ctx, f)
-	}
+	markVisible(ctx, x, add)
 }
 
 // Each is About for the body of a loop. recordOf returns the record of an item.
@@ -105,20 +86,11 @@ func PlaceOf(record any) place.Place {
 		}
 		return place.Secret(string(r))
 	}
-	return place.General("cluster")
+	return place.Cluster()
 }
 
-// ShowToScope lets a scoped admin see the finding that was just added. It is for a check that has applied the caller's
-// scopes itself, for example to count the findings that it does not list.
-func ShowToScope(ctx context.Context, x *checkup.Report) {
-	if x.Omitted == 0 {
-		markVisible(ctx, x.Findings[len(x.Findings)-1])
-	}
-}
-
-// SetCause links the finding that was just added to others, unless the report had no room for it. See package cause.
-func SetCause(x *checkup.Report, kind, key string) {
-	if x.Omitted == 0 {
-		x.Findings[len(x.Findings)-1].Cause = &adminv1.Finding_Cause{Kind: kind, Key: key}
-	}
+// ShowToScope adds a finding that a scoped admin sees too. It is for a check that has applied the caller's scopes
+// itself, for example to count the findings that it does not list.
+func ShowToScope(ctx context.Context, x *checkup.Report, f finding.Finding) {
+	markVisible(ctx, x, func() { x.Put(f) })
 }

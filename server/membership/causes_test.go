@@ -1,0 +1,40 @@
+package membership
+
+import (
+	"testing"
+	"time"
+
+	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
+)
+
+func TestCausesOfMemberFindings(t *testing.T) {
+	up, stale := peers.MemberHealth{Reachable: true}, peers.MemberHealth{Reachable: true, LastContact: time.Hour}
+	for name, c := range map[string]struct {
+		health peers.MemberHealth
+		info   peers.MemberInfo
+		want   cause.Link
+	}{
+		"down":               {want: cause.OriginOf(cause.MemberDown("b"))},
+		"not issuing":        {health: up, want: cause.EffectOf(cause.NotIssuing("b"))},
+		"stale":              {health: stale, want: cause.EffectOf(cause.NoLeader)},
+		"not voting":         {health: peers.MemberHealth{Reachable: true, Problem: "it is not a member"}},
+		"stale and disputed": {health: stale, info: peers.MemberInfo{Disputed: "x"}},
+	} {
+		c.health.ID, c.health.Voter, c.health.Info = "b", name != "not voting", []byte("{}")
+		c.info.MaxStaleness = 60
+		x := checkup.Report{Healths: []peers.MemberHealth{c.health}, Infos: map[string]peers.MemberInfo{"b": c.info}}
+		new(Service).ExamineMembers(t.Context(), &x)
+		if len(x.Findings) != 2 {
+			t.Fatalf("%s: found %v, want one finding for the member and one for the cluster", name, x.Findings)
+		}
+
+		if got := x.Findings[0].Cause; got.GetKind() != c.want.Kind || got.GetKey() != c.want.Key {
+			t.Errorf("%s: got the cause %v, want %v", name, got, c.want)
+		}
+		if got := x.Findings[1].Cause; got.GetKind() != cause.Origin || got.GetKey() != cause.NoLeader {
+			t.Errorf("%s: got the cause %v for the cluster, want the origin of %q", name, got, cause.NoLeader)
+		}
+	}
+}
