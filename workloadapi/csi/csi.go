@@ -6,11 +6,12 @@
 // does if configured, while a virtual machine (Kata) never does, so its pods use the files.
 //
 // The pod's own token proves its identity to a member. The kubelet hands the token over when it mounts the volume, and
-// again before it expires (CSIDriver: tokenRequests, requiresRepublish). No token is written to a file, a log or an
+// again before it expires (CSIDriver: tokenRequests, requiresRepublish). No token is written to a volume, a log or an
 // error.
 //
-// Each volume has a record beside its folder, so that a restarted agent reopens the sockets in the same folders. Work
-// that a crash left half done is removed at the start, or completed when the kubelet repeats its call.
+// Each volume has a record and its newest token beside its folder, so that a restarted agent reopens the sockets in the
+// same folders and can ask the members at once. Work that a crash left half done is removed at the start, or completed
+// when the kubelet repeats its call.
 //
 // This package is kept working, but is not meant for new programs.
 package csi
@@ -322,6 +323,7 @@ func (d *Driver) restore() error {
 			continue
 		}
 		v := newVolume(w)
+		d.restoreToken(v)
 		if err := d.serve(v); err != nil {
 			d.log.Error("could not restore a volume, so its pod has no identity until the kubelet republishes the "+
 				"volume",
@@ -336,7 +338,7 @@ func (d *Driver) restore() error {
 	d.mu.Lock()
 	d.incomplete = nil
 	d.mu.Unlock()
-	orphans, err := d.dir.orphans()
+	orphans, err := d.dir.withoutRecord(d.dir.volumes())
 	if err != nil {
 		return err
 	}
@@ -345,6 +347,9 @@ func (d *Driver) restore() error {
 			d.log.Error("could not remove a directory that belongs to no volume",
 				"path", d.dir.volume(name), "error", err)
 		}
+	}
+	if err := d.dir.removeOrphanedTokens(); err != nil {
+		d.log.Error("could not remove the saved tokens that belong to no volume", "path", d.dir.tokens(), "error", err)
 	}
 	if n := d.Volumes(); n > 0 {
 		d.log.Info("restored the volumes from before the restart", "volumes", n)

@@ -393,7 +393,7 @@ func TestMountFails(t *testing.T) {
 	n.wantID(w.request(1), 1)
 }
 
-// TestNothingTold: with everything logged, no token is in the log, in a record or in any other file.
+// TestNothingTold: with everything logged, no token is in the log, in a record, or in any file but its own.
 func TestNothingTold(t *testing.T) {
 	w := newWorld(t)
 	n := w.start()
@@ -412,7 +412,7 @@ func TestNothingTold(t *testing.T) {
 		t.Errorf("the log has a token, or nothing: %s", log)
 	}
 	err := filepath.WalkDir(w.dir, func(path string, e os.DirEntry, err error) error {
-		if err == nil && e.Type().IsRegular() {
+		if err == nil && e.Type().IsRegular() && path != n.d.dir.tokenFile(nameOf(r.VolumeId)) {
 			if data, err := os.ReadFile(path); err != nil || strings.Contains(string(data), mark) {
 				t.Errorf("%s has a token: %v", path, err)
 			}

@@ -445,7 +445,7 @@ func (n *node) wantID(req *csispec.NodePublishVolumeRequest, i int) {
 // wantNothing checks that no trace of volumes is left.
 func (w *world) wantNothing() {
 	w.t.Helper()
-	for _, dir := range []string{"volumes", "records"} {
+	for _, dir := range []string{"volumes", "records", "tokens"} {
 		if names, err := os.ReadDir(filepath.Join(w.dir, "v", dir)); err != nil || len(names) > 0 {
 			w.t.Errorf("left in %s: %v, %v", dir, names, err)
 		}

@@ -93,7 +93,7 @@ func TestFiles(t *testing.T) {
 	w.source.set(uidOf(1), nil)
 	eventually(t, "the files are renewed", func() bool { return n.read(r, "svid.pem") != before })
 
-	// A restart restores them without a token.
+	// A restart restores them before the kubelet calls.
 	if err := n.stop(); err != nil {
 		t.Fatal(err)
 	}

@@ -93,6 +93,7 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 		return err
 	}
 	if at == ours && v.socket != nil {
+		d.saveToken(v)
 		if v.files != nil {
 			v.files.retryNow()
 		}
@@ -138,6 +139,10 @@ func (d *Driver) mount(ctx context.Context, v *volume, at mountState) error {
 		return err
 	}
 	if err := d.step("record"); err != nil {
+		return err
+	}
+	d.saveToken(v)
+	if err := d.step("token"); err != nil {
 		return err
 	}
 	if v.socket == nil {

@@ -45,8 +45,8 @@ func TestRestart(t *testing.T) {
 	if after, err := os.Stat(n.folder(kept)); err != nil || !os.SameFile(before, after) {
 		t.Errorf("another folder, which the pod does not see: %v", err)
 	}
-	if got := w.source.shown(); len(got) > 0 {
-		t.Error("a token outlived the process that had it")
+	if got := w.source.shown(); len(got) == 0 {
+		t.Error("the restored volume has no token")
 	}
 	for _, r := range []string{gone.VolumeId, unmounted.VolumeId} {
 		if _, err := os.Stat(n.d.dir.volume(nameOf(r))); !errors.Is(err, os.ErrNotExist) {
@@ -57,8 +57,8 @@ func TestRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	n.wantID(kept, 1)
-	if got := w.source.shown(); len(got) == 0 || w.mounts.binds != 3 {
-		t.Errorf("the token is not taken, or it was mounted again: %d", w.mounts.binds)
+	if w.mounts.binds != 3 {
+		t.Errorf("%d mounts were made, want 3: the volume was mounted again", w.mounts.binds)
 	}
 	for _, r := range []string{gone.VolumeId, unmounted.VolumeId} { // the kubelet need not know
 		req := w.request(2)
@@ -127,7 +127,7 @@ type killed struct{}
 // TestKilled: whatever step a kill comes after, the next process has either the whole volume or nothing of it, and the
 // kubelet's same call again gives the pod its identity.
 func TestKilled(t *testing.T) {
-	for _, at := range []string{"record", "folder", "socket", "mount"} {
+	for _, at := range []string{"record", "token", "folder", "socket", "mount"} {
 		t.Run(at, func(t *testing.T) {
 			w := newWorld(t)
 			d, api := w.make()
@@ -180,7 +180,7 @@ func TestKilled(t *testing.T) {
 
 // TestStepFails: an error at any step is reported and leaves nothing behind.
 func TestStepFails(t *testing.T) {
-	for _, at := range []string{"record", "folder", "socket", "mount"} {
+	for _, at := range []string{"record", "token", "folder", "socket", "mount"} {
 		w := newWorld(t)
 		n := w.start(func(d *Driver) {
 			d.step = func(name string) error {

@@ -41,7 +41,7 @@ type volume struct {
 
 	mu           sync.Mutex
 	stopPrefetch func() // stops Driver.prefetchIdentity; nil: not started
-	token        []byte // the newest; nil: none since the agent started
+	token        []byte // the newest; nil: none was saved, and the kubelet has sent none since the agent started
 	closed       error  // what attest answers after close
 }
 
@@ -76,6 +76,13 @@ func (v *volume) setToken(token []byte) {
 	}
 }
 
+// copyToken returns a copy of the newest token, which the caller must wipe.
+func (v *volume) copyToken() []byte {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return bytes.Clone(v.token)
+}
+
 // close ends the sockets and the files' renewal, and wipes the token. Calls that are still under way get the error why.
 // It may be called again.
 func (v *volume) close(why error) error {
@@ -108,9 +115,10 @@ func (v *volume) close(why error) error {
 //	lock            held while an agent runs
 //	volumes/HEX/    what a pod sees: agent.sock, capture.sock for the mesh, files, and secrets/
 //	records/HEX.json  the volume's pod and attributes
+//	tokens/HEX      the pod's newest token
 //
-// HEX is a hash of the volume ID. A record is written before its folder is made and removed after it: a folder without
-// a record is an orphan.
+// HEX is a hash of the volume ID. A record is written before its token and its folder, and removed after them, so a
+// token or a folder without a record is an orphan.
 type folder struct{ path string }
 
 const (
@@ -161,7 +169,7 @@ func openDir(path string, memory func(string) (bool, error)) (*folder, error) {
 			identity.ErrInvalid, path)
 	}
 	d := &folder{path}
-	for _, p := range []string{d.volumes(), d.records()} {
+	for _, p := range []string{d.volumes(), d.records(), d.tokens()} {
 		if err := durable.PrivateDir(p); err != nil {
 			return nil, fmt.Errorf("opening csi.dir: %w: %w", identity.ErrInvalid, err)
 		}
@@ -274,9 +282,9 @@ func (d *folder) read(bad func(path string, err error)) ([]*wanted, error) {
 	return out, nil
 }
 
-// orphans are folders without a record.
-func (d *folder) orphans() ([]string, error) {
-	entries, err := os.ReadDir(d.volumes())
+// withoutRecord lists the orphans in the directory of volumes or in that of tokens.
+func (d *folder) withoutRecord(dir string) ([]string, error) {
+	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, fmt.Errorf("reading the volumes: %w", err)
 	}
@@ -306,9 +314,13 @@ func (d *folder) make(name string) error {
 	return nil
 }
 
-// remove wipes a volume's keys, deletes its folder, and then deletes its record. Missing parts are no error. It follows
-// no planted symlink out of the folder.
+// remove wipes and deletes a volume's token and its folder, and then deletes its record. Missing parts are no error. It
+// follows no planted symlink out of the folder.
 func (d *folder) remove(name string) error {
+	if err := d.removeToken(name); err != nil {
+		return err
+	}
+
 	root, err := os.OpenRoot(d.volumes())
 	if err != nil {
 		return fmt.Errorf("removing the volume: %w", err)
@@ -331,17 +343,22 @@ func (d *folder) remove(name string) error {
 // deleted right afterwards.
 func wipe(v *os.Root) {
 	_ = fs.WalkDir(v.FS(), ".", func(path string, e fs.DirEntry, err error) error {
-		if err != nil || !e.Type().IsRegular() {
-			return nil
-		}
-		f, err := v.OpenFile(path, os.O_WRONLY, 0)
-		if err != nil {
-			return nil
-		}
-		defer f.Close()
-		if info, err := f.Stat(); err == nil && info.Mode().IsRegular() && info.Size() <= maxRecord {
-			_, _ = f.Write(make([]byte, info.Size()))
+		if err == nil && e.Type().IsRegular() {
+			wipeFile(v, path)
 		}
 		return nil
 	})
+}
+
+// wipeFile overwrites a regular file that is about to be deleted.
+func wipeFile(root *os.Root, path string) {
+	f, err := root.OpenFile(path, os.O_WRONLY, 0)
+	if err != nil {
+		return
+	}
+	defer f.Close()
+
+	if info, err := f.Stat(); err == nil && info.Mode().IsRegular() && info.Size() <= maxRecord {
+		_, _ = f.Write(make([]byte, info.Size()))
+	}
 }

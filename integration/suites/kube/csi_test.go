@@ -195,16 +195,26 @@ func (p *csiPod) unpublish() error {
 // file is one of the volume's, as the pod sees it.
 func (p *csiPod) file(name string) string { return filepath.Join(p.req.TargetPath, name) }
 
-// x509 asks on the volume's socket, by way of the mount.
-func (p *csiPod) x509() (*workloadapi.X509Context, error) {
-	ctx, cancel := context.WithTimeout(p.n.Ctx, 20*time.Second)
-	defer cancel()
+// addr leads a client to the volume's socket, by way of the mount.
+func (p *csiPod) addr() (workloadapi.ClientOption, error) {
 	// A path as long as the kubelet's does not fit into a socket's address: a pod has a short one.
 	link := filepath.Join(p.n.dir, p.PodUID[:8])
 	if err := os.Symlink(p.req.TargetPath, link); err != nil && !errors.Is(err, os.ErrExist) {
 		return nil, err
 	}
-	return workloadapi.FetchX509Context(ctx, workloadapi.WithAddr("unix://"+filepath.Join(link, "agent.sock")))
+	return workloadapi.WithAddr("unix://" + filepath.Join(link, "agent.sock")), nil
+}
+
+// x509 asks on the volume's socket.
+func (p *csiPod) x509() (*workloadapi.X509Context, error) {
+	addr, err := p.addr()
+	if err != nil {
+		return nil, err
+	}
+
+	ctx, cancel := context.WithTimeout(p.n.Ctx, 20*time.Second)
+	defer cancel()
+	return workloadapi.FetchX509Context(ctx, addr)
 }
 
 func (p *csiPod) wantID() {
@@ -309,7 +319,7 @@ func TestCSI(t *testing.T) {
 			t.Errorf("the target is left: %d mounts, %v", p.mounts(), err)
 		}
 	}
-	for _, dir := range []string{"volumes", "records"} {
+	for _, dir := range []string{"volumes", "records", "tokens"} {
 		if left, err := os.ReadDir(filepath.Join(n.dir, "run", "csi", dir)); err != nil || len(left) > 0 {
 			t.Errorf("left in %s: %v, %v", dir, left, err)
 		}
@@ -462,12 +472,10 @@ func TestCSIKilled(t *testing.T) {
 		n.starting(func() error { return n.RestartAgent(n.Ctx, n.agent) })
 		for i, p := range all {
 			if (i+round)%2 == 0 {
-				// it may be running: its socket answers before the kubelet calls, though what was signed in the last
-				// moment may be lost
+				// The pod may be running, so its socket answers before the kubelet calls. If what was signed in the
+				// last moment is lost, the saved token gets another SVID.
 				if p.mounts() > 0 {
-					if _, err := p.x509(); err != nil &&
-						!strings.Contains(err.Error(), "has not sent the pod's service account token") &&
-						!strings.Contains(err.Error(), "has not delivered the pod's token") {
+					if _, err := p.x509(); err != nil {
 						t.Fatalf("round %d, pod %d: %v", round, i, err)
 					}
 				}
@@ -488,7 +496,7 @@ func TestCSIKilled(t *testing.T) {
 			t.Errorf("%d mounts, %v", p.mounts(), err)
 		}
 	}
-	for _, dir := range []string{"volumes", "records"} {
+	for _, dir := range []string{"volumes", "records", "tokens"} {
 		if left, err := os.ReadDir(filepath.Join(n.dir, "run", "csi", dir)); err != nil || len(left) > 0 {
 			t.Errorf("left in %s: %v, %v", dir, left, err)
 		}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -76,17 +75,8 @@ func TestTerminatingPod(t *testing.T) {
 		harness.Register(w, "--jwks-file", k.Jwks(), "--token-review",
 			"--kubeconfig", k.Kubeconfig("member", harness.MayReview(), harness.MayWatch()))
 	})
-	write := func(text string) string {
-		file := filepath.Join(t.TempDir(), "file")
-		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		return file
-	}
-	store := func(value string) { n.MustAdmin("secret", "put", "shop/queue", "--file", write(value)) }
-	store("first")
+	n.shareQueue()
 	const shop = "spiffe://" + harness.TrustDomain + "/ns/shop/"
-	n.MustAdmin("secret", "policy", "set", "shop/", "--id", shop+"*", "--can", "read")
 	terminate := func(p harness.KubePod, grace int64) {
 		k.Must(http.MethodDelete, "/api/v1/namespaces/shop/pods/"+p.Name,
 			&metav1.DeleteOptions{GracePeriodSeconds: &grace}, nil)
@@ -114,17 +104,11 @@ func TestTerminatingPod(t *testing.T) {
 		t.Errorf("on the node's socket: %s", out)
 	}
 
-	n.agent.Process.Kill()
+	n.agent.Process.Kill() // the next agent ignores the saved tokens, because they have expired
 	n.starting(func() error { return n.RestartAgent(n.Ctx, n.agent) })
 	draining.untilRenewed("a renewal without a token")
 	draining.wantID()
-	store("second")
-	n.Eventually("the secret's next version", func() error {
-		if got, err := os.ReadFile(draining.file("secrets/queue")); string(got) != "second" {
-			return fmt.Errorf("%q, %w", got, err)
-		}
-		return nil
-	})
+	draining.wantEverythingNew("tokenless")
 	if _, err := running.x509(); err == nil || !strings.Contains(err.Error(), "Unavailable") {
 		t.Errorf("a running pod without a token: %v", err)
 	}
@@ -145,10 +129,7 @@ func TestTerminatingPod(t *testing.T) {
 			t.Errorf("the agent of %s is told %q, want %q", c.node, got, c.says)
 		}
 	}
-	direct := exec.CommandContext(n.Ctx, filepath.Join(harness.Bin, "countersign-agent"), "fetch", "x509", "--direct",
-		"--server", n.Members[0].Address, "--token-path", write(workerToken),
-		"--bundle-file", write(n.MustAdmin("bundle", "show", "--format", "pem")))
-	if out, err := direct.CombinedOutput(); err == nil || !strings.Contains(string(out), "expired") {
+	if out, err := askDirectly(n.World, workerToken); err == nil || !strings.Contains(out, "expired") {
 		t.Errorf("the expired token without an agent: %s, %v", out, err)
 	}
 
@@ -159,6 +140,16 @@ func TestTerminatingPod(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// askDirectly shows a token to a member without an agent, as a sidecar does.
+func askDirectly(w *harness.World, token string) (string, error) {
+	w.T.Helper()
+	direct := exec.CommandContext(w.Ctx, filepath.Join(harness.Bin, "countersign-agent"), "fetch", "x509", "--direct",
+		"--server", w.Members[0].Address, "--token-path", fileWith(w.T, token),
+		"--bundle-file", fileWith(w.T, w.MustAdmin("bundle", "show", "--format", "pem")))
+	out, err := direct.CombinedOutput()
+	return string(out), err
 }
 
 // askAs returns the error with which a member answers an agent of that node.
