@@ -119,3 +119,89 @@ func TestHarmlessEditSurvivesARestart(t *testing.T) {
 		})
 	})
 }
+
+func jwtCount(t *testing.T, a *running) int {
+	t.Helper()
+	return len(must(a.FetchJWT(t.Context(), caller("web"), []string{"db"}, spiffeid.ID{})))
+}
+
+// A member calls the deletion of an entry harmless if the entry's X.509-SVID has expired.
+func TestHarmlessEditEndsTheJWTsOfAnExpiredSVID(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		c.grant("web", webFor(time.Hour), testGrant{entry: "e-brief", id: web().id + "/brief", ttl: time.Minute})
+		a := run(t, c.config())
+		jwtCount(t, a)
+
+		failWeb(errNoAPIServer, m)
+		time.Sleep(3 * time.Minute)
+		if n := jwtCount(t, a); n != 2 {
+			t.Errorf("the outage alone has left %d JWT-SVIDs, want 2", n)
+		}
+		c.locked(func() {
+			if got := c.watched[1].GetEntries(); len(got) != 2 || got[0].Expired || !got[1].Expired {
+				t.Errorf("the agent reports %v, want two entries, of which the second has expired", got)
+			}
+		})
+
+		c.grant("web", webFor(time.Hour))
+		c.pushHarmless()
+		if n := jwtCount(t, a); n != 1 {
+			t.Errorf("the deletion has left %d JWT-SVIDs, want 1", n)
+		}
+	})
+}
+
+func TestAddedIdentityLeavesTheJWTsAsAFallback(t *testing.T) {
+	added := testGrant{entry: "e-added", id: web().id + "/added"}
+	for _, first := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			m := c.memoryMember("a")
+			c.grant("web", webFor(time.Hour))
+			a := run(t, c.config())
+			held := current(t, a.Agent, caller("web")).SVIDs[0]
+			jwtCount(t, a)
+
+			grants := []testGrant{webFor(time.Hour), added}
+			grants[0].revision = held.EntryRevision
+			if first { // the response overtakes the strict notice
+				slices.Reverse(grants)
+			}
+			c.grant("web", grants...)
+			c.pushHarmless()
+			if n := len(current(t, a.Agent, caller("web")).SVIDs); n != 2 {
+				t.Fatalf("the workload has %d X.509-SVIDs, want 2", n)
+			}
+
+			failWeb(errNoAPIServer, m)
+			got, err := a.FetchJWT(t.Context(), caller("web"), []string{"db"}, spiffeid.ID{})
+			if served := err == nil && len(got) == 1; served == first {
+				t.Errorf("with the new identity first (%t), the old JWT-SVID is served: %t (%v)", first, served, err)
+			}
+		})
+	}
+}
+
+// The member knows only the X.509-SVIDs, so it reports nothing if an entry goes before its X.509-SVID has arrived.
+func TestJWTOfAnAwaitedEntryIsNotCached(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		c.grant("web", webFor(time.Hour))
+		a := run(t, c.config())
+		jwtCount(t, a)
+
+		m.set(func() { m.hangIssue = make(chan struct{}) })
+		c.grant("web", webFor(time.Hour), testGrant{entry: "e-added", id: web().id + "/added"})
+		c.pushHarmless()
+		jwtCount(t, a) // it may settle for the old token, and the request goes on
+		synctest.Wait()
+
+		c.grant("web", webFor(time.Hour))
+		if n := jwtCount(t, a); n != 1 {
+			t.Errorf("after the deletion there are %d JWT-SVIDs, want 1", n)
+		}
+	})
+}

@@ -40,6 +40,8 @@ type jwtAnswer struct {
 	err   error     // a member's refusal, instead
 	until time.Time // half-life of the first to expire; of a refusal, see RefusalTTL
 	ends  time.Time // when the first does
+	// entries holds the ID of the entry behind each of svids.
+	entries []string
 	// keyIDs names the authorities that signed the tokens.
 	keyIDs []string
 	// unique says that a token has a jti. Its verifier may accept it only once, so only one caller may get it.
@@ -105,6 +107,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 		switch now, gone := a.cache.EpochOf(w); {
 		case got.unique:
 			a.jwts.Remove(key) // an older answer is no fallback either
+		case a.cache.AwaitsEntry(w, got.entries): // nothing would end the cached answer
 		case gone == nil && now == key.epoch && (err == nil || !fault.Transient(err)):
 			a.jwts.Add(key, got)
 		}
@@ -146,7 +149,18 @@ func (a *Agent) heldJWTs(w *cache.Workload, key jwtKey) []identity.JWTSVID {
 		!a.stillAccepts(old, a.clock.Now()) {
 		return nil
 	}
-	return old.svids
+	if old.edits == a.cache.EditsOf(w) {
+		return old.svids
+	}
+
+	// The edit may have ended an identity whose X.509-SVID had expired or had not arrived.
+	var held []identity.JWTSVID
+	for i, entry := range old.entries {
+		if a.cache.HoldsEntry(w, entry) {
+			held = append(held, old.svids[i])
+		}
+	}
+	return held
 }
 
 // stillAccepts reports whether a cached response is not revoked, and its keys are still in the bundle. A key can leave
@@ -292,7 +306,7 @@ func verifyJWTs(bundle *jwtbundle.Bundle, svids []*workloadv1.JWTSVID, audience 
 		out.svids = append(out.svids, identity.JWTSVID{
 			ID: got.ID, Token: s.Token, Hint: s.Hint, IssuedAt: api.TimeFromWire(s.IssuedAt), ExpiresAt: got.Expiry,
 		})
-		out.keyIDs = append(out.keyIDs, keyIDOf(s.Token))
+		out.entries, out.keyIDs = append(out.entries, s.EntryId), append(out.keyIDs, keyIDOf(s.Token))
 		out.facts = append(out.facts, revocation.OfClaims(got.ID, got.Claims))
 		if s.IssuedAt != nil && clock.Misdated(s.IssuedAt.AsTime().Add(-identity.Backdate), got.Expiry, now) {
 			out.misdated = true

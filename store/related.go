@@ -58,6 +58,32 @@ func (s *Store) MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry 
 	return entryset.OldestFirst(found)
 }
 
+// MatchWithoutFacts returns the entries that select on a pod's labels or owner, and whose other selectors are all among
+// sel (sorted). Unless only is nil, it looks only at the entries with those IDs. complete is false if there are more
+// than limit.
+func (s *Store) MatchWithoutFacts(sel []identity.Selector, only []string,
+	limit int) (entries []*identity.Entry, complete bool) {
+	s.mu.RLock()
+	ids := only
+	if only == nil {
+		ids = s.view.entries.IDsNeedingFacts(sel, limit+1)
+	}
+	var found []entryset.Packed
+	for _, id := range ids {
+		if p, ok := s.view.entries.Get(id); ok {
+			found = append(found, p)
+		}
+	}
+	s.mu.RUnlock()
+	if len(found) > limit {
+		return nil, false
+	}
+
+	return slices.DeleteFunc(entryset.OldestFirst(found), func(e *identity.Entry) bool {
+		return !e.NamesFacts() || !identity.Subset(identity.WithoutFacts(e.Selectors), sel)
+	}), true
+}
+
 // EntriesNamingAgent returns how many entries select the agent by its ID.
 func (s *Store) EntriesNamingAgent(id string) int {
 	s.mu.RLock()

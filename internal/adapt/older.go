@@ -122,6 +122,24 @@ func (o older) IntentionsOverlapping(from, to identity.Pattern, limit int) ([]*i
 	return nil, false
 }
 
+func (o older) MatchWithoutFacts(sel []identity.Selector, only []string, limit int) ([]*identity.Entry, bool) {
+	if has, ok := o.given.(interface {
+		MatchWithoutFacts(sel []identity.Selector, only []string, limit int) (entries []*identity.Entry, complete bool)
+	}); ok {
+		return has.MatchWithoutFacts(sel, only, limit)
+	}
+	return nil, false
+}
+
+func (o older) SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) ([]*secret.Policy, bool) {
+	if has, ok := o.given.(interface {
+		SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
+	}); ok {
+		return has.SecretPoliciesOverlapping(prefix, id, limit)
+	}
+	return nil, false
+}
+
 func (o older) Foreign() []identity.Foreign {
 	if has, ok := o.given.(interface{ Foreign() []identity.Foreign }); ok {
 		return has.Foreign()

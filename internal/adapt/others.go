@@ -140,6 +140,7 @@ func (o older) ReadBarrier(ctx context.Context) error {
 // Issuer holds the added methods of *issuance.Service.
 type Issuer interface {
 	ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool)
+	Grantable(sel []identity.Selector, only []string) (entries []*identity.Entry, decided bool)
 }
 
 // IssuerOf is like StateOf.
@@ -152,6 +153,15 @@ func (o older) ExpectedIDs(sel []identity.Selector) (ids []string, until time.Ti
 		return has.ExpectedIDs(sel)
 	}
 	return nil, time.Time{}, false
+}
+
+func (o older) Grantable(sel []identity.Selector, only []string) (entries []*identity.Entry, decided bool) {
+	if has, ok := o.given.(interface {
+		Grantable(sel []identity.Selector, only []string) (entries []*identity.Entry, decided bool)
+	}); ok {
+		return has.Grantable(sel, only)
+	}
+	return nil, false
 }
 
 // Session holds the added methods of *dblogin.Session.

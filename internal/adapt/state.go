@@ -40,6 +40,7 @@ type State interface {
 	PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
 	Level() uint32
 	LongestEntryTTLs() (x509, jwt time.Duration)
+	MatchWithoutFacts(sel []identity.Selector, only []string, limit int) (entries []*identity.Entry, complete bool)
 	Members() []identity.Member
 	Provider(name string) (*identity.Provider, bool)
 	Providers() []identity.Provider
@@ -51,6 +52,7 @@ type State interface {
 	RoleBindings() []identity.RoleBinding
 	Rotations() []identity.Rotation
 	Scope(name string) (*identity.Scope, bool)
+	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
 	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
 	Tagged(table origin.Table, tag uint32) []string
 }

@@ -10,7 +10,6 @@ import (
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/secret"
 )
 
 // Store holds all methods of the store that server.State lacks. Those beyond State are for the packages under
@@ -22,7 +21,6 @@ type Store interface {
 	MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry
 	GivenIDs(prefix string, limit int) []string
 	AllAdminEntries() []*identity.Entry
-	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
 	Scopes() []identity.Scope
 	TryTxn(t *txn.Txn) (txn.Result, error)
 

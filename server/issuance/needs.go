@@ -23,6 +23,7 @@ type fullState interface {
 
 type addedState interface {
 	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
+	MatchWithoutFacts(sel []identity.Selector, only []string, limit int) (entries []*identity.Entry, complete bool)
 	Revocations() *revocation.Set
 }
 

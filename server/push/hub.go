@@ -1,15 +1,14 @@
 package push
 
 import (
-	"cmp"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/rpc"
@@ -24,6 +23,10 @@ type hub struct {
 	matching func(sel []identity.Selector) ([]*identity.Entry, bool)
 	now      func() time.Time
 	steady   func() time.Time // see Config.Steady
+	// grantable stands in for matching while a pod's labels are unknown: see issuance.Service.Grantable.
+	grantable func(sel []identity.Selector, only []string) ([]*identity.Entry, bool)
+	// policiesOf returns the secret policies that name an ID; false: there may be more.
+	policiesOf func(id string) ([]*secret.Policy, bool)
 	// entry looks up an entry by its ID, and may be nil.
 	entry func(id string) (*identity.Entry, bool)
 	// kubeClusters may be nil. generations holds what it returned last, and is guarded by mu.
@@ -39,6 +42,10 @@ type hub struct {
 	postings map[identity.Selector]*posting
 	holders  map[string]watchSet // by the ID of an entry that their SVIDs were issued by
 	expiries map[string]*expiry  // by the ID of an entry that will expire and is held
+	// provisional are the workloads that keep their SVIDs on the strength of entries which they may not hold.
+	provisional watchSet
+	// gaining are the workloads that keep their SVIDs while they wait for an added one.
+	gaining watchSet
 	// the steady time at which each disconnected agent left, kept for usage.GoneAfter
 	seen map[string]departure
 	// the last streams of processes that were pushed out by others with the same key, by agent
@@ -66,7 +73,7 @@ type watch struct {
 	handle   uint64
 	weight   int        // see weigh
 	postings []*posting // sorted by selector
-	held     []held     // sorted by ID
+	held     []held     // in the order of its SVIDs
 	// federates are the trust domains that the matching entries federate with, sorted
 	federates []string
 	notified  int // consecutive notifications after which the agent still held the wrong entries
@@ -79,6 +86,7 @@ type held struct {
 	id       string
 	revision uint64
 	digest   entrydigest.Digest // unknown unless the agent has reported it, or the hub has seen that revision
+	expired  bool               // the SVID has expired, and the agent serves only the others
 }
 
 type expiry struct {
@@ -105,6 +113,9 @@ const (
 func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now func() time.Time) *hub {
 	return &hub{
 		matching: matching, now: now, steady: now,
+		grantable:  func([]identity.Selector, []string) ([]*identity.Entry, bool) { return nil, false },
+		policiesOf: func(string) ([]*secret.Policy, bool) { return nil, false },
+
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
 		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]departure{},
@@ -211,8 +222,6 @@ func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds
 	if _, ok := h.sessions[s]; !ok {
 		return nil // it is ending
 	}
-	slices.SortFunc(holds, func(a, b held) int { return cmp.Compare(a.id, b.id) })
-	holds = slices.Compact(holds)
 	w := s.watches[handle]
 	if w != nil && w.indexedAs(sel, holds) { // a renewal, usually
 		h.stopTelling(w)
@@ -248,6 +257,13 @@ func (w *watch) selectors() []identity.Selector {
 		sel[i] = p.sel
 	}
 	return sel
+}
+
+func (w *watch) entryIDs() (ids []string) {
+	for _, x := range w.held {
+		ids = append(ids, x.id)
+	}
+	return ids
 }
 
 // indexedAs reports whether a workload has these selectors, and these entries at any revision.
@@ -322,6 +338,8 @@ func (h *hub) unsetWatch(s *Session, handle uint64) {
 func (h *hub) dropWatch(w *watch) {
 	delete(w.session.watches, w.handle)
 	h.blocked.remove(w)
+	h.provisional.remove(w)
+	h.gaining.remove(w)
 	w.session.weight -= w.weight
 	if len(w.held) > 0 {
 		w.session.holding--
@@ -357,67 +375,13 @@ func (h *hub) stopTelling(w *watch) {
 	h.cameBack(w)
 }
 
-// compare holds a workload's entries against the matching ones. It schedules another check for when an entry expires.
-func (h *hub) compare(w *watch) urgency {
-	sel := w.selectors()
-	if h.hasBlockedID != nil && h.hasBlockedID(sel) {
-		h.blocked.add(w)
-	} else {
-		h.blocked.remove(w)
-	}
-	entries, decided := h.matching(sel)
-	if !decided {
-		return h.compareHeld(w)
-	}
-	h.federate(w, entries)
-	how, still := upToDate, 0
+// scheduleExpiries has a workload compared again when one of the entries that it holds expires.
+func (h *hub) scheduleExpiries(w *watch, entries []*identity.Entry) {
 	for _, e := range entries {
-		i, ok := slices.BinarySearchFunc(w.held, e.ID, func(x held, id string) int { return cmp.Compare(x.id, id) })
-		if !ok {
-			how = max(how, routine)
-			continue
-		}
-		still++
-		switch x := &w.held[i]; {
-		case x.revision == e.Revision:
-			x.digest = entrydigest.Of(e)
-		case x.digest.Known() && x.digest != entrydigest.Of(e):
-			how = pressing
-		case !x.digest.Known(), e.IsDefault(): // a changed Kubernetes cluster may now reject the workload's token
-			how = max(how, routine)
-		default:
-			how = max(how, minor)
-		}
-		if !e.ExpiresAt.IsZero() {
+		if !e.ExpiresAt.IsZero() && h.holders[e.ID].has(w) {
 			h.scheduleExpiry(e)
 		}
 	}
-	switch {
-	case still < len(w.held):
-		return withdrawn
-	case still == 0 && len(entries) > 0:
-		return pressing
-	}
-	return how
-}
-
-// compareHeld is for a workload whose matching entries are unknown, as a pod's may be while the API server is down.
-// That alone takes nothing from it. But no label of the pod can undo a deletion, or a change of names or rights.
-func (h *hub) compareHeld(w *watch) urgency {
-	how := upToDate
-	for _, x := range w.held {
-		if h.entry == nil || strings.HasPrefix(x.id, identity.DefaultEntryID("")) { // a default entry is not stored
-			continue
-		}
-
-		switch e, ok := h.entry(x.id); {
-		case !ok:
-			return withdrawn
-		case x.digest.Known() && x.digest != entrydigest.Of(e):
-			how = pressing
-		}
-	}
-	return how
 }
 
 func (h *hub) scheduleExpiry(e *identity.Entry) {

@@ -9,7 +9,7 @@ import (
 
 // Apply passes on changes of the state, which must be visible to matching already.
 func (h *hub) Apply(changes []identity.Change) {
-	concerned, everybody := map[*watch]struct{}{}, false
+	concerned, everybody, ofPolicies := map[*watch]struct{}{}, false, false
 	h.mu.Lock()
 	if slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Reset || c.KubeCluster != "" }) {
 		h.outdatePods()
@@ -23,6 +23,7 @@ func (h *hub) Apply(changes []identity.Change) {
 		for s := range h.federating[c.Federation] {
 			s.refresh(true, false)
 		}
+		ofPolicies = ofPolicies || c.SecretPolicy != ""
 		switch {
 		case c.Reset:
 			everybody = true
@@ -44,10 +45,16 @@ func (h *hub) Apply(changes []identity.Change) {
 				for w := range h.holders[c.OldEntry.ID].all() {
 					concerned[w] = struct{}{}
 				}
+				h.collectProvisional(c.OldEntry, concerned)
 			}
 			if c.NewEntry != nil {
 				h.collectWatches(identity.WithoutFacts(c.NewEntry.Selectors), concerned)
 			}
+		}
+	}
+	if ofPolicies { // a policy may now deny an ID that was harmless to add
+		for w := range h.gaining.all() {
+			concerned[w] = struct{}{}
 		}
 	}
 	if everybody {
@@ -59,6 +66,21 @@ func (h *hub) Apply(changes []identity.Change) {
 	}
 	h.mu.Unlock()
 	h.recheck(keys(concerned))
+}
+
+// collectProvisional adds the workloads that may have kept their SVIDs because of an entry that they do not hold.
+func (h *hub) collectProvisional(e *identity.Entry, into map[*watch]struct{}) {
+	if h.provisional.len() == 0 {
+		return
+	}
+
+	matched := map[*watch]struct{}{}
+	h.collectWatches(identity.WithoutFacts(e.Selectors), matched)
+	for w := range matched {
+		if h.provisional.has(w) {
+			into[w] = struct{}{}
+		}
+	}
 }
 
 // reservation is an entry's claim to its ID. No template and no entry with less power gives the ID of an admin or a

@@ -5,6 +5,7 @@ import (
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/secret"
 )
 
 // needs is Config with the complete interfaces in place of the released ones: see package adapt.
@@ -25,6 +26,7 @@ type addedState interface {
 	Foreign() []identity.Foreign
 	LeftRoots() []identity.LeftRoot
 	Rotations() []identity.Rotation
+	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
 }
 
 type fullIssuer interface {

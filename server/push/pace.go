@@ -8,8 +8,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// An agent that is told of a change asks at once. Unless the change is minor, it ends the workload's streams if it gets
-// no answer within ten seconds. A change that concerns more workloads than a member signs in that time would so take
+// An agent that is told of a change asks at once. Unless the change is harmless, it ends the workload's streams if it
+// gets no answer within ten seconds. A change that concerns more workloads than a member signs in that time would take
 // their identities. The hub therefore tells only some hundred at a time, and the next ones as those come back with new
 // SVIDs. Its pace thus follows what the member and the agents achieve. The loss of an entry does not wait. After a
 // taint, agents wait in the same line: see taint.go.
@@ -23,16 +23,30 @@ const (
 	toldFor = 5 * time.Second
 )
 
-// urgency says how the entries that match a workload differ from those that it holds.
+// urgency says how the entries that match a workload differ from those that it holds. It decides how soon the agent is
+// told, and whether the notice is strict or harmless.
 type urgency int
 
 const (
 	upToDate  urgency = iota
-	minor             // its entries give the same names and rights as before, such as with another lifetime
-	routine           // it keeps all that it has, as far as the hub knows
+	minor             // harmless: its entries give the same names and rights as before, such as with another lifetime
+	prompt            // harmless, and waits for no flood: it gains an identity, or its Kubernetes cluster was edited
+	routine           // it keeps all its entries, but an unknown edit or an added identity may take something from it
 	pressing          // it has no identity yet, or an entry now gives other names or rights
-	withdrawn         // an entry that it holds no longer matches
+	replaced          // harmless, but members may reject an SVID, because its entry is gone or has another template
+	withdrawn         // an entry that it holds no longer matches, and no other gives the same
 )
+
+// isStrict reports whether the agent must withhold the workload's SVIDs until a member has confirmed them.
+func (u urgency) isStrict() bool { return u == routine || u == pressing || u == withdrawn }
+
+// stricter returns the urgency of two changes together: that of the more urgent, and strict if either is.
+func stricter(a, b urgency) urgency {
+	if max(a, b) == replaced && min(a, b).isStrict() {
+		return withdrawn
+	}
+	return max(a, b)
+}
 
 // line holds the streams with workloads to be told. Any agent or sidecar can claim pressing workloads without end, so
 // there is a list for each urgency, in order of arrival, and the lists take turns. hub.mu guards it.
@@ -43,7 +57,7 @@ type line struct {
 }
 
 func (l *line) len() int {
-	return l.lists[minor].Len() + l.lists[routine].Len() + l.lists[pressing].Len()
+	return l.lists[minor].Len() + l.lists[prompt].Len() + l.lists[routine].Len() + l.lists[pressing].Len()
 }
 
 // next returns the stream whose turn has come. The line must not be empty.
@@ -74,12 +88,12 @@ func (h *hub) announce(w *watch, how urgency) {
 		return
 	}
 
-	how = max(how, p.remove(w))            // a minor change must not replace a stricter one that still waits
-	if how == withdrawn || w.told != nil { // the latter is asking already
-		if how == minor {
-			w.session.notifyChanged(nil, []uint64{w.handle})
-		} else {
+	how = stricter(how, p.remove(w))     // a harmless change must not replace a stricter one that still waits
+	if how > pressing || w.told != nil { // the latter is asking already
+		if how.isStrict() {
 			w.session.notifyChanged([]uint64{w.handle}, nil)
+		} else {
+			w.session.notifyChanged(nil, []uint64{w.handle})
 		}
 		return
 	}
@@ -145,10 +159,10 @@ func (h *hub) tellNext() {
 					h.cameBack(w)
 					h.tellNext()
 				})
-				if urgency(how) == minor {
-					harmless = append(harmless, w.handle)
-				} else {
+				if urgency(how).isStrict() {
 					strict = append(strict, w.handle)
+				} else {
+					harmless = append(harmless, w.handle)
 				}
 			}
 		}

@@ -1,5 +1,6 @@
 // Package push notifies connected agents, and pods without an agent, of the changes that concern them. hub.go finds the
-// affected workloads, session.go queues the notifications, and sync.go and follow.go serve the streams.
+// affected workloads, compare.go judges what a change means for each, session.go queues the notifications, and sync.go
+// and follow.go serve the streams.
 //
 // The same streams carry rules to proxies and their traffic back. proof.go verifies which destinations an agent serves,
 // subscriptions.go indexes them, ruleset.go and channel.go send their sets, and records.go writes the audit records.
@@ -19,6 +20,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -116,6 +118,10 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{cfg: resolve(cfg), hub: newHub(cfg.Issuer.Matching, cfg.Now)}
 	s.hub.steady, s.hub.kubeClusters, s.hub.hasBlockedID = cfg.Steady, cfg.KubeClusters, s.hasBlockedID
+	s.hub.grantable = s.cfg.Issuer.Grantable
+	s.hub.policiesOf = func(id string) ([]*secret.Policy, bool) {
+		return s.cfg.State.SecretPoliciesOverlapping(secret.Root, identity.Pattern(id), maxPolicies)
+	}
 	if records := adapt.RecordsOf(cfg.State); records != nil {
 		s.hub.entry = records.Entry
 	}

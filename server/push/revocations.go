@@ -24,10 +24,14 @@ import (
 
 type revocationReader interface{ Revocations() *revocation.Set }
 
+type idReader interface {
+	ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool)
+}
+
 // revocations is the service's part in passing on revocations.
 type revocations struct {
 	state revocationReader
-	ids   addedIssuer
+	ids   idReader
 	acked retry.Broadcast
 	begun sync.Once // with the first stream: no change announces the blocks that this member has started with
 	// blocks counts those whose end is awaited.

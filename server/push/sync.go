@@ -269,7 +269,10 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 				return fmt.Errorf("%w: an entry ID of workload %d is too long (%d bytes, the limit is %d)",
 					identity.ErrInvalid, wl.Handle, len(e.GetId()), MaxEntryID)
 			}
-			holds[i] = held{id: e.GetId(), revision: e.GetRevision(), digest: entrydigest.FromWire(e.GetDigest())}
+			holds[i] = held{
+				id: e.GetId(), revision: e.GetRevision(), digest: entrydigest.FromWire(e.GetDigest()),
+				expired: e.GetExpired(),
+			}
 		}
 		if err := s.hub.setWatch(sess, wl.Handle, identity.SortSelectors(identity.WithoutFacts(sel)),
 			holds); err != nil {

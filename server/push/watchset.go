@@ -49,6 +49,15 @@ func (s *watchSet) remove(w *watch) {
 	}
 }
 
+// set adds or removes a workload.
+func (s *watchSet) set(w *watch, in bool) {
+	if in {
+		s.add(w)
+	} else {
+		s.remove(w)
+	}
+}
+
 func (s watchSet) all() iter.Seq[*watch] {
 	return func(yield func(*watch) bool) {
 		if s.one != nil && !yield(s.one) {

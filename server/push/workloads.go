@@ -38,10 +38,8 @@ func (h *hub) workloadsOf(agentID string) (out []usage.Workload) {
 		return nil
 	}
 	for _, w := range all[len(all)-1].watches {
-		one := usage.Workload{Selectors: w.selectors()}
-		for _, e := range w.held {
-			one.Entries = append(one.Entries, e.id)
-		}
+		one := usage.Workload{Selectors: w.selectors(), Entries: w.entryIDs()}
+		slices.Sort(one.Entries)
 		out = append(out, one)
 	}
 	return out

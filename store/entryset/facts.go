@@ -72,6 +72,16 @@ func (x *factIndex) count(e *identity.Entry, by int) {
 // FactsMatter reports whether an entry could match a workload with these selectors, if its labels or owner were known.
 func (x *Set) FactsMatter(sel []identity.Selector) bool { return x.facts.possible.any(sel) }
 
+// IDsNeedingFacts returns the IDs of the entries for which FactsMatter is true. It stops after limit, which must be at
+// least one.
+func (x *Set) IDsNeedingFacts(sel []identity.Selector, limit int) (ids []string) {
+	x.facts.possible.visit(sel, func(p Packed) bool {
+		ids = append(ids, p.id())
+		return len(ids) < limit
+	})
+	return ids
+}
+
 // Interests returns the facts that entries select on, by kube cluster. It omits clusters that have none.
 func (x *Set) Interests() map[string]identity.Interest {
 	out := make(map[string]identity.Interest, len(x.facts.uses))

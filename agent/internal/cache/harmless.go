@@ -8,9 +8,10 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// An edit is harmless if the entry gives the same names and rights as before, for example with another lifetime. Only a
-// member judges that. The workload renews at once, and is served what it holds until that succeeds or the SVIDs expire.
-// Nothing here touches the grace period of another change, so a harmless edit can neither cancel nor extend one.
+// An edit is harmless if the workload would still get the IDs, names and rights that it holds, for example with another
+// lifetime, from another entry, or beside an added identity. Only a member judges that. The workload renews at once,
+// and is served what it holds until that succeeds or the SVIDs expire. Nothing here touches the grace period of another
+// change, so a harmless edit can neither cancel nor extend one.
 
 // harmlessEdit is the latest such edit that a workload's SVIDs do not reflect yet.
 type harmlessEdit struct {
@@ -43,11 +44,12 @@ func (c *Cache) EntriesEdited(handles []uint64, revision uint64, now time.Time) 
 // noteUnreported outdates the workload's JWT-SVIDs if a response has overtaken the report of a change. That report will
 // never come, because the member finds the new SVIDs up to date.
 func (c *Cache) noteUnreported(w *Workload, res *Result, now time.Time) {
+	had := w.watchedSVIDs()
 	switch {
 	case !w.live(now):
-	case !sameRights(w.svids, res.SVIDs):
+	case !sameRights(had, res.SVIDs[:min(len(had), len(res.SVIDs))]): // identities that are appended take nothing
 		c.newEpoch(w)
-	case w.edit == nil && !SameEntries(w.svids, res.SVIDs):
+	case w.edit == nil && !SameEntries(had, res.SVIDs):
 		w.edits++
 	}
 }
@@ -57,6 +59,22 @@ func (c *Cache) EditsOf(w *Workload) uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return w.edits
+}
+
+// HoldsEntry reports whether the workload has an X.509-SVID by the entry. A member says that an edit is harmless with
+// only those in mind.
+func (c *Cache) HoldsEntry(w *Workload, id string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return w.holdsEntry(id)
+}
+
+// AwaitsEntry reports whether a pending edit has yet to bring the workload an X.509-SVID by one of the entries. If that
+// entry were deleted meanwhile, no member would report it.
+func (c *Cache) AwaitsEntry(w *Workload, ids []string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return w.edit != nil && slices.ContainsFunc(ids, func(id string) bool { return !w.holdsEntry(id) })
 }
 
 // needsRenewal reports whether a caller should make the agent ask for newer SVIDs. After a late token or an early

@@ -94,6 +94,7 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 				return !now.Before(s.NotAfter)
 			}))
 			w.update, w.beforeExpiry = nil, issued
+			c.watch(w)
 			c.markUnsaved(w.key)
 			c.wakeStreams(w)
 		}

@@ -3,6 +3,7 @@ package cache
 import (
 	"crypto/sha256"
 	"encoding/hex"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/attestor"
@@ -43,7 +44,8 @@ type Workload struct {
 	edits uint64        // see EditsOf
 
 	// beforeExpiry is svids as it was before some of them expired; nil: none has. The member goes on watching all their
-	// entries, because it would take a missing one for a change, and that would end the other SVIDs too.
+	// entries, and is told which have expired. It would take a missing one for an added identity, which up to 0.9.0
+	// ends the other SVIDs too.
 	beforeExpiry []identity.X509SVID
 
 	queued  bool // Run has it waiting for a worker, or a worker is collecting its evidence
@@ -78,6 +80,11 @@ const tokenMark = "#"
 // live reports whether the workload has SVIDs that may be handed out.
 func (w *Workload) live(now time.Time) bool {
 	return len(w.svids) > 0 && w.changedAt.IsZero() && now.Before(w.expires())
+}
+
+// holdsEntry reports whether the workload has an SVID by the entry.
+func (w *Workload) holdsEntry(id string) bool {
+	return slices.ContainsFunc(w.svids, func(s identity.X509SVID) bool { return s.EntryID == id })
 }
 
 // expires is when the first of its SVIDs ends.

@@ -1257,7 +1257,7 @@ type Changed struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Handles []uint64               `protobuf:"varint,1,rep,packed,name=handles,proto3" json:"handles,omitempty"` // ask again, with fresh evidence
 	Ended   []uint64               `protobuf:"varint,2,rep,packed,name=ended,proto3" json:"ended,omitempty"`     // their pod is gone: serve nothing more
-	// Those of handles whose entries give the same names and rights as before. They keep their SVIDs until new ones come.
+	// Those of handles that would still get the IDs, names and rights they hold. They keep their SVIDs until new ones come.
 	// Releases up to 0.8.0 neither send nor read it.
 	Harmless      []uint64 `protobuf:"varint,3,rep,packed,name=harmless,proto3" json:"harmless,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2186,7 +2186,7 @@ type Watch_Workload struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Handle        uint64                 `protobuf:"varint,1,opt,name=handle,proto3" json:"handle,omitempty"`      // the agent's own name for it
 	Selectors     []string               `protobuf:"bytes,2,rep,name=selectors,proto3" json:"selectors,omitempty"` // sorted
-	Entries       []*Watch_EntryRef      `protobuf:"bytes,3,rep,name=entries,proto3" json:"entries,omitempty"`     // what its SVIDs were issued by
+	Entries       []*Watch_EntryRef      `protobuf:"bytes,3,rep,name=entries,proto3" json:"entries,omitempty"`     // what its SVIDs were issued by, in their order
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2243,10 +2243,12 @@ func (x *Watch_Workload) GetEntries() []*Watch_EntryRef {
 }
 
 type Watch_EntryRef struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	Digest        []byte                 `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"` // the SVID's entry_digest; empty if the agent does not know it
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Id       string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Revision uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	Digest   []byte                 `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"` // the SVID's entry_digest; empty if the agent does not know it
+	// The SVID has expired, and the agent serves only the others. Releases up to 0.9.0 neither send nor read it.
+	Expired       bool `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2300,6 +2302,13 @@ func (x *Watch_EntryRef) GetDigest() []byte {
 		return x.Digest
 	}
 	return nil
+}
+
+func (x *Watch_EntryRef) GetExpired() bool {
+	if x != nil {
+		return x.Expired
+	}
+	return false
 }
 
 type Ack_Use struct {
@@ -2577,7 +2586,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x0fShowCertificate\"=\n" +
 	"\x0fNodeCertificate\x12\x14\n" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"\xc1\x02\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"\xdb\x02\n" +
 	"\x05Watch\x125\n" +
 	"\x03set\x18\x01 \x03(\v2#.countersign.node.v1.Watch.WorkloadR\x03set\x12\x14\n" +
 	"\x05unset\x18\x02 \x03(\x04R\x05unset\x12\x1a\n" +
@@ -2585,11 +2594,12 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\bWorkload\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x1c\n" +
 	"\tselectors\x18\x02 \x03(\tR\tselectors\x12=\n" +
-	"\aentries\x18\x03 \x03(\v2#.countersign.node.v1.Watch.EntryRefR\aentries\x1aN\n" +
+	"\aentries\x18\x03 \x03(\v2#.countersign.node.v1.Watch.EntryRefR\aentries\x1ah\n" +
 	"\bEntryRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
-	"\x06digest\x18\x03 \x01(\fR\x06digest\"\xda\x03\n" +
+	"\x06digest\x18\x03 \x01(\fR\x06digest\x12\x18\n" +
+	"\aexpired\x18\x04 \x01(\bR\aexpired\"\xda\x03\n" +
 	"\x03Ack\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x12\x1f\n" +

@@ -1,0 +1,274 @@
+package push
+
+import (
+	"slices"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/entrydigest"
+)
+
+// This file asks whether a workload would still get what it holds: the same IDs, names and rights, from whichever
+// entry. If so, the change is harmless, and the agent serves the old SVIDs until it has new ones. Otherwise the agent
+// withholds all SVIDs of the workload until a member confirms them, which no member can do during an outage.
+//
+// The verdict depends only on the agent's report and the present state. So every member reaches the same one, also
+// after a restart.
+
+// maxPolicies bounds the secret policies that are read for one added ID. With more, the ID counts as denied.
+const maxPolicies = 1000
+
+// compare holds what a workload has against what it would get now. It also updates the workload's federations, and
+// schedules another check for when an entry expires.
+func (h *hub) compare(w *watch) urgency {
+	sel := w.selectors()
+	h.blocked.set(w, h.hasBlockedID != nil && h.hasBlockedID(sel))
+
+	entries, decided := h.matching(sel)
+	if !decided {
+		h.provisional.add(w)
+		h.gaining.remove(w)
+		return h.compareHeld(w, sel)
+	}
+
+	c := comparison{sel: sel, held: w.held, entries: entries}
+	how := c.judgeHeld()
+	gains := slices.ContainsFunc(entries, c.isNew)
+	switch {
+	case len(w.held) == 0 && gains:
+		how = pressing
+	case how.isStrict(), !gains && how != replaced:
+	case !c.keepsChoices(), c.gainsDenial(h.policiesOf):
+		how = stricter(how, routine)
+	default:
+		how = stricter(how, prompt)
+	}
+
+	h.provisional.set(w, how == prompt || how == replaced)
+	h.gaining.set(w, gains && !how.isStrict())
+	h.federate(w, entries)
+	h.scheduleExpiries(w, entries)
+	return how
+}
+
+// compareHeld is for a workload whose matching entries are unknown, as a pod's may be while the API server is down.
+// The pod keeps an SVID if some labels could still grant it.
+func (h *hub) compareHeld(w *watch, sel []identity.Selector) urgency {
+	if len(w.held) == 0 {
+		return upToDate
+	}
+
+	// A pod usually gets all that it holds from the same entries, so the many others need not be read.
+	entries, decided := h.grantable(sel, w.entryIDs())
+	c := comparison{sel: sel, held: w.held, entries: entries}
+	if !decided {
+		c = h.compareStored(w, sel)
+	} else if c.judgeHeld().isStrict() {
+		if all, decided := h.grantable(sel, nil); decided {
+			c = comparison{sel: sel, held: w.held, entries: all}
+		}
+	}
+
+	how := c.judgeHeld()
+	used := slices.DeleteFunc(slices.Clone(c.entries), func(e *identity.Entry) bool { return !c.isUsed(e) })
+	h.federate(w, used)
+	h.scheduleExpiries(w, used)
+	if how == minor { // the renewal would need the labels too, and their arrival causes another comparison
+		return upToDate
+	}
+	return how
+}
+
+// compareStored is the last resort if the issuer cannot say what it might grant. It finds only that a held entry was
+// deleted or edited, and leaves out a default entry, which is not stored.
+func (h *hub) compareStored(w *watch, sel []identity.Selector) comparison {
+	c := comparison{sel: sel}
+	for _, x := range w.held {
+		if h.entry == nil || (&identity.Entry{ID: x.id}).IsDefault() {
+			continue
+		}
+
+		c.held = append(c.held, x)
+		if e, ok := h.entry(x.id); ok {
+			c.entries = append(c.entries, e)
+		}
+	}
+	return c
+}
+
+// comparison sets what one workload holds against some entries. Both are in the order of their SVIDs.
+type comparison struct {
+	sel     []identity.Selector
+	held    []held
+	entries []*identity.Entry
+
+	equivalents map[*identity.Entry][]entrydigest.Digest // filled on demand
+}
+
+// judgeHeld finds what has become of the held SVIDs, and ignores added ones. It fills in the digests that it can.
+func (c *comparison) judgeHeld() urgency {
+	how := upToDate
+	for i := range c.held {
+		x := &c.held[i]
+		one := c.judge(x)
+		if x.expired && one.isStrict() { // the agent no longer serves it, but may have JWT-SVIDs of its entry
+			one = replaced
+		}
+		how = stricter(how, one)
+	}
+	return how
+}
+
+func (c *comparison) judge(x *held) urgency {
+	own := entryByID(c.entries, x.id)
+	switch {
+	case own == nil:
+	case own.Revision == x.revision:
+		if !x.digest.Known() {
+			x.digest = entrydigest.Of(own)
+		}
+		return upToDate
+	case !x.digest.Known():
+		return routine
+	case x.digest != entrydigest.Of(own):
+	case own.IsDefault(): // its Kubernetes cluster was edited, and may now reject the pod's token
+		return prompt
+	default:
+		return minor
+	}
+
+	switch {
+	case c.sourceOf(x) != nil:
+		return replaced
+	case own != nil:
+		return pressing
+	}
+	return withdrawn
+}
+
+func entryByID(entries []*identity.Entry, id string) *identity.Entry {
+	for _, e := range entries {
+		if e.ID == id {
+			return e
+		}
+	}
+	return nil
+}
+
+// sourceOf returns an entry that gives the same as a held SVID, if possible its own. It returns nil if there is none.
+func (c *comparison) sourceOf(x *held) *identity.Entry {
+	if own := entryByID(c.entries, x.id); own != nil && c.gives(own, x) {
+		return own
+	}
+	for _, e := range c.entries {
+		if c.gives(e, x) {
+			return e
+		}
+	}
+	return nil
+}
+
+// gives reports whether an entry gives the workload the same ID, names and rights as a held SVID.
+func (c *comparison) gives(e *identity.Entry, x *held) bool {
+	switch {
+	case !x.digest.Known():
+		return false
+	case e.ID == x.id && (e.Revision == x.revision || entrydigest.Of(e) == x.digest):
+		return true
+	case e.Powerful(): // the privileges of an SVID end with its own entry
+		return false
+	}
+
+	if c.equivalents == nil {
+		c.equivalents = map[*identity.Entry][]entrydigest.Digest{}
+	}
+	if _, known := c.equivalents[e]; !known {
+		c.equivalents[e] = entrydigest.Equivalents(e, c.sel, c.keepDefaultsLike(e))
+	}
+	return slices.Contains(c.equivalents[e], x.digest)
+}
+
+// keepDefaultsLike returns the values of KeepDefault that an entry may have had instead of its own. That field is no
+// part of the entry's SVID. It adds or moves the default SVID, which the comparison sees for itself. But if the entry
+// asks for a first SVID that is missing, the comparison cannot see what the edit means.
+func (c *comparison) keepDefaultsLike(e *identity.Entry) []string {
+	lacksFirst := e.KeepDefault == identity.DefaultFirst && !slices.ContainsFunc(c.entries, (*identity.Entry).IsDefault)
+	if lacksFirst || identity.KubeClusterOf(c.sel) == "" {
+		return []string{e.KeepDefault}
+	}
+	return []string{"", identity.DefaultFirst, identity.DefaultLast}
+}
+
+// isNew reports whether an entry may give an identity that the workload has not had.
+func (c *comparison) isNew(e *identity.Entry) bool {
+	for i := range c.held {
+		if x := &c.held[i]; x.id == e.ID {
+			return x.expired && !c.gives(e, x)
+		}
+	}
+	return true
+}
+
+// isUsed reports whether an entry is held, or stands in for a held one.
+func (c *comparison) isUsed(e *identity.Entry) bool {
+	for i := range c.held {
+		if x := &c.held[i]; x.id == e.ID || c.sourceOf(x) == e {
+			return true
+		}
+	}
+	return false
+}
+
+// keepsChoices reports whether programs would go on choosing the same identities. Most take the first SVID, and others
+// the first with a certain hint.
+func (c *comparison) keepsChoices() bool {
+	if len(c.entries) == 0 || !c.gives(c.entries[0], &c.held[0]) {
+		return false
+	}
+
+	var seen []string
+	for i := range c.held {
+		x := &c.held[i]
+		source := c.sourceOf(x)
+		if source == nil || source.Hint == "" || slices.Contains(seen, source.Hint) {
+			continue
+		}
+
+		first := slices.IndexFunc(c.entries, func(e *identity.Entry) bool { return e.Hint == source.Hint })
+		if c.gives(c.entries[first], x) {
+			seen = append(seen, source.Hint)
+		} else if !x.expired {
+			return false
+		}
+	}
+	return true
+}
+
+// gainsDenial reports whether a secret policy denies an added ID, and none that the workload had before. A denial of
+// one ID counts for the whole workload, so the agent must then stop serving the secrets that it has cached.
+func (c *comparison) gainsDenial(policiesOf func(id string) ([]*secret.Policy, bool)) bool {
+	for _, e := range c.entries {
+		if !c.isNew(e) {
+			continue
+		}
+
+		id := entrydigest.RenderID(e, c.sel)
+		policies, complete := policiesOf(id)
+		if !complete || slices.ContainsFunc(policies, c.isNewDenial) {
+			return true
+		}
+	}
+	return false
+}
+
+func (c *comparison) isNewDenial(p *secret.Policy) bool {
+	if !p.Deny {
+		return false
+	}
+	for i := range c.held {
+		if source := c.sourceOf(&c.held[i]); source != nil && p.ID.Matches(entrydigest.RenderID(source, c.sel)) {
+			return false
+		}
+	}
+	return true
+}
