@@ -42,7 +42,7 @@ func TestReadsDoNotWaitForWrites(t *testing.T) {
 // For the race detector: everything at once.
 func TestEverythingAtOnce(t *testing.T) {
 	s := openAt(t, stateDir(t))
-	log := randomCommands(rand.New(rand.NewPCG(11, 1)), 1500)
+	log := randomCommands(t, rand.New(rand.NewPCG(11, 1)), 1500)
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	for range 3 {

@@ -13,7 +13,7 @@ import (
 // A byte that flips anywhere in state.db or in its marker while the member is down is named in the log, and the state
 // is rebuilt: it is then what a member has that replayed the log.
 func TestFlippedByteIsFound(t *testing.T) {
-	log := randomCommands(rand.New(rand.NewPCG(21, 1)), 300)
+	log := randomCommands(t, rand.New(rand.NewPCG(21, 1)), 300)
 	ref := openAt(t, stateDir(t))
 	ref.ApplyBatch(log)
 	want := snapshotOf(t, ref)

@@ -6,16 +6,24 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"go.etcd.io/bbolt"
+
 	"countersign.io/countersign/raft"
 )
+
+// randomLogs is how many logs TestSameLogSameBytes replays.
+const randomLogs = 6
+
+func seededLog(t *testing.T, seed uint64) []raft.Entry {
+	return randomCommands(t, rand.New(rand.NewPCG(seed, 1)), 1500)
+}
 
 // The same log gives the same bytes and the same answers, however it is batched, snapshotted, restored and restarted
 // on the way.
 func TestSameLogSameBytes(t *testing.T) {
-	for seed := range uint64(6) {
+	for seed := range uint64(randomLogs) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
-			rnd := rand.New(rand.NewPCG(seed, 1))
-			log := randomCommands(rnd, 1500)
+			log, rnd := seededLog(t, seed), rand.New(rand.NewPCG(seed, 2))
 			plain := openAt(t, stateDir(t))
 			want := plain.ApplyBatch(log)
 			checkConsistent(t, plain)
@@ -64,39 +72,39 @@ func TestSameLogSameBytes(t *testing.T) {
 	}
 }
 
-// The random log is useful only if enough of its commands succeed.
+// The logs of TestSameLogSameBytes are useful only if every command sometimes takes effect in them and sometimes does
+// not, and if every table gets records.
 func TestRandomLogReachesEverything(t *testing.T) {
-	s := openAt(t, stateDir(t))
-	seen := map[string]int{}
-	foreign := 0
-	for _, e := range randomCommands(rand.New(rand.NewPCG(3, 4)), 4000) {
-		c, err := decodeCommand(e.Data)
-		if err != nil {
-			t.Fatal(err)
+	effective, futile, filled := map[string]bool{}, map[string]bool{}, map[kind]bool{}
+	for seed := range uint64(randomLogs) {
+		s := openAt(t, stateDir(t))
+		log := seededLog(t, seed)
+		s.ApplyBatch(log[:1]) // an empty store has no digest
+		for _, e := range log[1:] {
+			typ, changed, _ := applyOne(t, s, e)
+			effective[typ], futile[typ] = effective[typ] || changed, futile[typ] || !changed
 		}
-		var r result
-		if err := decodeResult(s.ApplyBatch([]raft.Entry{e})[0], nil); err != nil {
-			r.Code = "refused"
-		}
-		seen[c.Type+" "+r.Code]++
-		foreign = max(foreign, len(s.Foreign()))
+		noErr(t, s.db.View(func(tx *bbolt.Tx) error {
+			for _, tb := range tables {
+				if key, _ := tb.info().in(state{tx}).Cursor().First(); key != nil {
+					filled[tb.info().kind] = true
+				}
+			}
+			return nil
+		}))
 	}
-	if foreign < 2 || len(s.SealTerms()) == 0 || s.Level() != 3 || len(s.view.downstream) == 0 {
-		t.Errorf("level %d, terms %v, %d with foreign keys, downstream entries %v",
-			s.Level(), s.SealTerms(), foreign, s.view.downstream)
-	}
-	for _, typ := range []string{
-		createEntry, updateEntry, deleteEntry, putKubeCluster, deleteKubeCluster, createJoinToken, useJoinToken,
-		putAgent, banAgent, evictAgent, createAuthority, putMember, removeMember, sweep, setLevel, admitAgent,
-		putSealTerm, ackSealTerm, activateSealTerm, dropSealTerm, resealAuthority, prepareAuthority, activateAuthority,
-		dropAuthority, putForeign,
-		admitMember, putAgentKey, seeAgents, forgetAgents, raiseSequence, dropSealTerms,
-	} {
-		if seen[typ+" "] == 0 {
-			t.Errorf("no %s was applied", typ)
+
+	for typ := range generators() {
+		if !effective[typ] {
+			t.Errorf("no %s has changed the state: improve its generator, or raise its weight", typ)
 		}
-		if seen[typ+" refused"] == 0 && typ != sweep && typ != putMember {
-			t.Errorf("no %s was refused", typ)
+		if !futile[typ] && typ != seeAgents { // see_agents always records its time
+			t.Errorf("every %s has changed the state: let its generator make bad data sometimes", typ)
+		}
+	}
+	for _, tb := range tables {
+		if !filled[tb.info().kind] {
+			t.Errorf("no log ends with a record in the table %s", tb.info().bucket)
 		}
 	}
 }

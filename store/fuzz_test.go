@@ -30,11 +30,11 @@ func needSeeds(f *testing.F) {
 // Whatever a command says, it is applied, refused or unknown; it is never a fault of the member, and two members agree.
 func FuzzCommand(f *testing.F) {
 	needSeeds(f)
-	for _, e := range randomCommands(rand.New(rand.NewPCG(9, 1)), 60) {
+	for _, e := range randomCommands(f, rand.New(rand.NewPCG(9, 1)), 60) {
 		f.Add(e.Data)
 	}
 	s := openAt(f, stateDir(f))
-	s.ApplyBatch(randomCommands(rand.New(rand.NewPCG(3, 1)), 300))
+	s.ApplyBatch(randomCommands(f, rand.New(rand.NewPCG(3, 1)), 300))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		if c, err := decodeCommand(raw); err == nil {
 			again, err := encodeCommand(c.Type, c.Time, c.Data)

@@ -26,7 +26,7 @@ var restoreTime = time.Date(2026, 11, 5, 8, 0, 0, 0, time.FixedZone("", 3600))
 
 func TestInspect(t *testing.T) {
 	s := openAt(t, stateDir(t))
-	s.ApplyBatch(randomCommands(rand.New(rand.NewPCG(3, 1)), 1500))
+	s.ApplyBatch(randomCommands(t, rand.New(rand.NewPCG(3, 1)), 1500))
 	raw := snapshotOf(t, s)
 	got, err := Inspect(iotest.HalfReader(bytes.NewReader(raw)))
 	if err != nil {
@@ -41,12 +41,13 @@ func TestInspect(t *testing.T) {
 		}
 	}
 	want := Summary{
-		TrustDomain: "example.org", Revision: s.Revision(), Sequence: s.Bundle().Sequence, Level: 3,
+		TrustDomain: "example.org", Revision: s.Revision(), Sequence: s.Bundle().Sequence, Level: Level,
 		Bytes:   int64(len(raw)),
 		Entries: len(entries), KubeClusters: len(s.KubeClusters()), JoinTokens: got.JoinTokens, Agents: len(agents),
 		Banned: banned, Authorities: len(s.Authorities()),
 		Members: len(s.Members()), SealTerms: len(s.SealTerms()), Foreign: len(s.Foreign()),
-		Federations: len(s.Federations()),
+		Federations: len(s.Federations()), Intentions: s.Counts().Intentions,
+		Secrets: s.SecretUsage().Secrets, SecretPolicies: len(s.SecretPolicies()),
 	}
 	if got != want || got.JoinTokens == 0 || got.SealTerms == 0 || got.Agents == 0 || got.Federations == 0 {
 		t.Errorf("got %+v\nwant %+v", got, want)
@@ -103,7 +104,7 @@ func TestInspectFindsDamage(t *testing.T) {
 
 func TestRewrite(t *testing.T) {
 	s := openAt(t, stateDir(t))
-	s.ApplyBatch(randomCommands(rand.New(rand.NewPCG(3, 1)), 1500))
+	s.ApplyBatch(randomCommands(t, rand.New(rand.NewPCG(3, 1)), 1500))
 	w := s.Writer(&directLog{s: s, index: s.Revision()})
 	fresh, used := token("fresh", identity.JoinAgent, now.Add(1e16)), token("used", identity.JoinAgent, now.Add(1e16))
 	for _, j := range []identity.JoinToken{fresh, used} {

@@ -187,10 +187,10 @@ func TestOwnedDenyUsesTheReserve(t *testing.T) {
 
 // A member that starts from a snapshot refuses the same commands as one that applied the whole log.
 func TestIntentionsAfterASnapshot(t *testing.T) {
-	l := &randomLog{rnd: rand.New(rand.NewPCG(1, 6)), clock: now}
+	l := newRandomLog(t, rand.New(rand.NewPCG(1, 6)))
 	l.add(setLevel, setLevelData{3})
 	for range 600 {
-		l.intentions()
+		l.addOneOf(createIntention, updateIntention, deleteIntention, sweep)
 	}
 	whole, restored := openAt(t, stateDir(t)), openAt(t, stateDir(t))
 	for batch := range slices.Chunk(l.out, 50) {

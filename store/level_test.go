@@ -214,7 +214,7 @@ func TestSnapshotNeedsItsLevel(t *testing.T) {
 
 // Check accepts exactly the commands that Apply understands, including those that Apply refuses.
 func TestCheck(t *testing.T) {
-	for _, e := range randomCommands(rand.New(rand.NewPCG(7, 1)), 300) {
+	for _, e := range randomCommands(t, rand.New(rand.NewPCG(7, 1)), 300) {
 		if err := Check(e.Data); err != nil {
 			t.Errorf("%q: %v", e.Data, err)
 		}

@@ -2,285 +2,141 @@ package store
 
 import (
 	"fmt"
+	"maps"
 	"math/rand/v2"
+	"slices"
+	"testing"
 	"time"
 
-	"countersign.io/countersign/identity"
+	"go.etcd.io/bbolt"
+
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/store/ruleindex"
 )
 
-// randomLog makes commands of every kind, many of which are refused.
+// randomLog makes commands of every kind, many of which are refused. It applies each one to a state of its own, from
+// which the generators take the keys and revisions that a later command needs in order to succeed.
 type randomLog struct {
-	rnd    *rand.Rand
-	out    []raft.Entry
-	index  uint64
-	clock  time.Time
-	below3 bool // a cluster that never gets beyond level 2
+	t     testing.TB
+	rnd   *rand.Rand
+	model *applier
+	out   []raft.Entry
+	index uint64
+	clock time.Time
 }
 
-// randomCommands is a log of n commands; after the first third the cluster rises to level 2, after the second to
-// level 3.
-func randomCommands(rnd *rand.Rand, n int) []raft.Entry {
-	l := &randomLog{rnd: rnd, clock: now}
-	return l.commands(n)
+func newRandomLog(t testing.TB, rnd *rand.Rand) *randomLog {
+	t.Helper()
+	tx := must[*bbolt.Tx](t)(openAt(t, stateDir(t)).db.Begin(true))
+	model := must[*applier](t)(newApplier(tx, td, ruleindex.Index{}))
+	t.Cleanup(func() { model.tx.Rollback() })
+	return &randomLog{t: t, rnd: rnd, model: model, clock: now}
 }
 
-func (l *randomLog) commands(n int) []raft.Entry {
-	rnd := l.rnd
+// randomCommands returns a log of about n commands that passes through every feature level. The newest level gets a
+// share of the log that is four times as large as that of the others.
+func randomCommands(t testing.TB, rnd *rand.Rand, n int) []raft.Entry {
+	t.Helper()
+	l := newRandomLog(t, rnd)
 	for i := range n {
-		if i == n/3 {
-			l.add(setLevel, setLevelData{2})
+		if level := uint32(min(1+i*(Level+3)/n, Level)); level > l.model.level {
+			l.add(setLevel, setLevelData{level})
 		}
-		if i == 2*n/3 && !l.below3 {
-			l.add(setLevel, setLevelData{3})
-		}
-		if i > n/2 && !l.below3 && rnd.IntN(6) == 0 {
-			l.level3()
-		} else if rnd.IntN(3) == 0 {
-			l.level2()
-		} else {
-			l.level1()
-		}
+		l.addAny()
 	}
 	return l.out
 }
 
-func (l *randomLog) add(typ string, data any) {
+// add appends a command to the log, and returns its entry.
+func (l *randomLog) add(typ string, data any) raft.Entry {
+	l.t.Helper()
+	l.model.before = l.index
 	l.index += 1 + uint64(l.rnd.IntN(3)) // raft's own entries leave gaps
 	l.clock = l.clock.Add(time.Duration(l.rnd.IntN(30)) * time.Second)
-	cmd, err := encodeCommand(typ, l.clock, data)
-	if err != nil {
-		panic(err)
+	e := raft.Entry{Index: l.index, Term: 1, Data: must[[]byte](l.t)(encodeCommand(typ, l.clock, data))}
+
+	if _, err := l.model.apply(e); err != nil {
+		l.t.Fatalf("the command %s stops the store: %v", e.Data[1:], err)
 	}
-	l.out = append(l.out, raft.Entry{Index: l.index, Term: 1, Data: cmd})
+	l.out = append(l.out, e)
+	return e
+}
+
+// addOneOf appends a command of one of the given types, chosen by the weights of their generators.
+func (l *randomLog) addOneOf(types ...string) raft.Entry {
+	typ := l.weighted(types)
+	return l.add(typ, generators()[typ].data(l))
+}
+
+// addAny appends a command of any type. It prefers those that the present level has introduced, and rarely takes one
+// that needs a higher level.
+func (l *randomLog) addAny() raft.Entry {
+	level := l.model.level
+	switch newest := commandsOfLevels(level, level); {
+	case l.oneIn(20):
+		return l.addOneOf(commandsOfLevels(1, Level)...)
+	case len(newest) > 0 && l.oneIn(3):
+		return l.addOneOf(newest...)
+	}
+	return l.addOneOf(commandsOfLevels(1, level)...)
+}
+
+// commandsOfLevels returns the sorted names of the commands that these levels have introduced.
+func commandsOfLevels(from, to uint32) []string {
+	all := generators()
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(all)), func(typ string) bool {
+		return all[typ].level < from || all[typ].level > to
+	})
+}
+
+func (l *randomLog) weighted(types []string) string {
+	all := generators()
+	var lots []string
+	for _, typ := range types {
+		lots = append(lots, slices.Repeat([]string{typ}, all[typ].weight)...)
+	}
+	return oneOf(l, lots...)
 }
 
 func (l *randomLog) id(what string) string  { return fmt.Sprintf("%s-%d", what, l.rnd.IntN(25)) }
 func (l *randomLog) few(what string) string { return fmt.Sprintf("%s-%d", what, l.rnd.IntN(6)) }
-func (l *randomLog) yes() bool              { return l.rnd.IntN(2) == 0 }
+func (l *randomLog) yes() bool              { return l.oneIn(2) }
+func (l *randomLog) oneIn(n int) bool       { return l.rnd.IntN(n) == 0 }
 
-func (l *randomLog) entry() identity.Entry {
-	e := entryFor(l.id("e"), "/"+l.id("w"), "k8s:ns:"+l.id("n"), "k8s:sa:"+l.id("s"))
-	if l.rnd.IntN(3) == 0 {
-		e.ExpiresAt = l.clock.Add(time.Duration(l.rnd.IntN(3600)) * time.Second).In(time.FixedZone("", 7200))
+func oneOf[T any](l *randomLog, choices ...T) T { return choices[l.rnd.IntN(len(choices))] }
+
+// uses decides whether a record gets fields that need this level. That is rare while the store must refuse them.
+func (l *randomLog) uses(level uint32) bool {
+	if l.model.level < level {
+		return l.oneIn(20)
 	}
-	e.Downstream = l.rnd.IntN(8) == 0
-	return e
+	return l.oneIn(3)
 }
 
-func (l *randomLog) kind() identity.AuthorityKind {
-	return []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT}[l.rnd.IntN(2)]
+// within returns a time between now and d from now.
+func (l *randomLog) within(d time.Duration) time.Time {
+	return l.clock.Add(time.Duration(1+l.rnd.Int64N(int64(d/time.Second))) * time.Second)
 }
 
-func (l *randomLog) authority() identity.Authority {
-	a := authority(l.kind(), l.few("auth"))
-	a.NotAfter = l.clock.Add(time.Duration(l.rnd.IntN(200)) * time.Minute)
-	if l.yes() {
-		a.State = identity.AuthorityPrepared
-	}
-	if l.rnd.IntN(6) == 0 && a.Kind == identity.AuthorityX509 {
-		a.SealedKey, a.KeyURI = nil, "uri"
-	} else if l.rnd.IntN(6) == 0 && a.Kind == identity.AuthorityX509 {
-		a.Chain, a.Roots, a.Upstream = [][]byte{[]byte("chain")}, [][]byte{[]byte(l.id("root")), []byte("root")}, "disk"
-	}
-	return a
+// ifRevision returns a condition for a record that has this revision: none, one that holds, or one that fails.
+func (l *randomLog) ifRevision(revision uint64) uint64 {
+	return oneOf(l, 0, 0, revision, revision, revision+1)
 }
 
-func (l *randomLog) agent() identity.Agent {
-	a := agent(l.id("a"))
-	if l.yes() {
-		a.Kind, a.KubeCluster, a.KubeNode = "kube", l.id("k"), l.id("n")
-	}
-	return a
+// stored returns one of the table's records. Sometimes, and if there is none, it returns the table's sample, which the
+// state lacks.
+func stored[T any](l *randomLog, tb *table[T]) *T {
+	return storedWith(l, tb, func(*T) bool { return true })
 }
 
-func (l *randomLog) level1() {
-	switch l.rnd.IntN(16) {
-	case 0, 1, 2:
-		l.add(createEntry, l.entry())
-	case 3, 4:
-		l.add(updateEntry, &updateEntryData{Entry: l.entry(), IfRevision: uint64(l.rnd.IntN(2)) * l.index / 2})
-	case 5:
-		l.add(deleteEntry, keyData{l.id("e")})
-	case 6:
-		l.add(putKubeCluster, putKubeClusterData{KubeCluster: cluster(l.id("k")), Replace: l.yes()})
-	case 7:
-		l.add(deleteKubeCluster, keyData{l.id("k")})
-	case 8:
-		l.add(createJoinToken, token(l.id("t"), identity.JoinAgent, l.clock.Add(time.Hour)))
-	case 9:
-		l.add(useJoinToken, useJoinTokenData{hashOf(l.id("t")), identity.JoinAgent})
-	case 10:
-		l.add(putAgent, l.agent())
-	case 11:
-		l.add([]string{banAgent, evictAgent}[l.rnd.IntN(2)], keyData{agent(l.id("a")).ID})
-	case 12:
-		l.add(createAuthority, l.authority())
-	case 13:
-		l.add(putMember, identity.Member{ID: fmt.Sprint("m-", l.rnd.IntN(3)), Address: l.id("host") + ":1"})
-	case 14:
-		l.add(removeMember, keyData{fmt.Sprint("m-", l.rnd.IntN(3))})
-	case 15:
-		l.clock = l.clock.Add(time.Duration(max(0, l.rnd.IntN(40)-30)) * time.Hour)
-		l.add(sweep, sweepData{Limit: 1 + l.rnd.IntN(5)})
+// storedWith is like stored, but mostly returns a record that fits.
+func storedWith[T any](l *randomLog, tb *table[T], fits func(*T) bool) *T {
+	all := must[[]*T](l.t)(tb.all(l.model.state))
+	if !l.oneIn(8) {
+		all = slices.DeleteFunc(all, func(r *T) bool { return !fits(r) })
 	}
-}
-
-func (l *randomLog) level2() {
-	// Terms get somewhere only if the numbers are near each other; they grow with the log.
-	term := 1 + uint32(l.index)/600 + uint32(l.rnd.IntN(2))
-	switch l.rnd.IntN(18) {
-	case 14, 15:
-		f := partnerFederation([]string{"a.org", "b.org", "c.org", "example.org"}[l.rnd.IntN(13)/4])
-		if l.yes() {
-			f.Bundle = &identity.FederatedBundle{Sequence: uint64(l.rnd.IntN(9)), X509: [][]byte{[]byte(l.id("root"))}}
-		}
-		l.add(putFederation, putFederationData{
-			Federation: f, Replace: l.yes(), IfRevision: uint64(l.rnd.IntN(3)/2) * l.index / 2,
-		})
-	case 16:
-		l.add(deleteFederation, keyData{[]string{"c.org", "c.org", "d.org", "a.org"}[l.rnd.IntN(7)/2]})
-	case 17:
-		b := identity.FederatedBundle{
-			Sequence: uint64(l.rnd.IntN(20)), X509: [][]byte{[]byte(l.id("root"))},
-			JWT: map[string][]byte{l.few("k"): []byte("key"), l.few("k"): []byte("key")},
-		}
-		d := putFederatedBundleData{TrustDomain: "a.org", Bundle: b}
-		for i := len(l.out) - 1; i >= 0 && d.Of == 0; i-- { // most often the newest relationship there is
-			var f putFederationData
-			if c, err := decodeCommand(l.out[i].Data); err == nil && c.Type == putFederation &&
-				decodeStrict(c.Data, &f) == nil && l.rnd.IntN(4) > 0 {
-				d.TrustDomain, d.Of = f.Federation.TrustDomain, l.out[i].Index
-			}
-		}
-		l.add(putFederatedBundle, d)
-	case 0:
-		l.add(setLevel, setLevelData{1 + uint32(l.rnd.IntN(1+min(1, len(l.out)/500)))})
-	case 1:
-		a := l.agent()
-		if l.rnd.IntN(4) > 0 {
-			a.KubeCluster, a.KubeNode = "", ""
-		}
-		l.add(admitAgent, admitAgentData{Hash: hashOf(l.id("t")), Agent: a})
-	case 2:
-		l.add(putSealTerm, putSealTermData{Number: term, KeyID: hashOf(fmt.Sprint(term))[:16]})
-	case 3, 4, 5:
-		l.add(ackSealTerm, ackSealTermData{
-			Number: term, KeyID: hashOf(fmt.Sprint(term))[:16-l.rnd.IntN(8)/7], Member: fmt.Sprint("m-", l.rnd.IntN(3)),
-		})
-	case 6:
-		l.add(putSealTerm, putSealTermData{Number: term, KeyID: hashOf(fmt.Sprint(term))[:16]})
-		for m := range 3 * l.rnd.IntN(2) {
-			l.add(ackSealTerm, ackSealTermData{
-				Number: term, KeyID: hashOf(fmt.Sprint(term))[:16], Member: fmt.Sprint("m-", m),
-			})
-		}
-		l.add(activateSealTerm, sealTermData{term})
-	case 7:
-		l.add(dropSealTerm, sealTermData{term - uint32(l.rnd.IntN(8)+6)/7})
-	case 8:
-		l.add(resealAuthority, resealData{
-			Kind: l.kind(), ID: l.few("auth"), SealedKey: []byte(l.id("sealed")),
-			IfRevision: uint64(l.rnd.IntN(3)/2) * l.index / 2,
-		})
-	case 9:
-		l.add(prepareAuthority, l.authority())
-	case 10:
-		switch d := (authorityData{l.kind(), l.few("auth")}); l.rnd.IntN(5) {
-		case 0:
-			l.add(taintAuthority, taintData{
-				d.Kind, d.ID, time.Second * time.Duration(l.rnd.IntN(4000)), l.rnd.IntN(4) == 0,
-			})
-		case 1:
-			l.add(revokeAuthority, d)
-		case 2:
-			l.add(putRotation, putRotationData{identity.Rotation{
-				Kind: d.Kind, New: d.ID,
-				Phase: []identity.RotationPhase{
-					identity.RotationPrepare, identity.RotationActivate, identity.RotationDone,
-				}[l.rnd.IntN(3)],
-			}, uint64(l.rnd.IntN(2)) * l.index / 2})
-		default:
-			l.add(activateAuthority, activateData{d.Kind, d.ID, l.rnd.IntN(3) == 0})
-		}
-	case 11:
-		l.add(dropAuthority, authorityData{l.kind(), l.few("auth")})
-	default:
-		f := identity.Foreign{
-			Source: []string{
-				identity.SourceUpstream, "spiffe://example.org/ca/1", "spiffe://example.org/ca/2",
-			}[l.rnd.IntN(3)],
-		}
-		for i := range l.rnd.IntN(3) {
-			id := l.few("auth")
-			f.JWT = append(f.JWT, identity.JWTKey{
-				ID: id, PublicKey: []byte([]string{"public " + id, f.Source}[l.rnd.IntN(8)/7]),
-				NotAfter: l.clock.Add(time.Duration(i) * time.Hour),
-			})
-			if f.Source == identity.SourceUpstream {
-				f.X509 = append(f.X509, []byte(l.id("root")))
-			}
-		}
-		l.add(putForeign, f)
+	if len(all) == 0 || l.oneIn(8) {
+		return must[*T](l.t)(tb.decode(nil, []byte(tb.sample)))
 	}
-}
-
-// intentions adds one command about rules, among few IDs and contents so that they collide.
-func (l *randomLog) intentions() {
-	r := ruleFor(l.id("r"), []string{"web", "*"}[l.rnd.IntN(2)], l.few("db"))
-	if l.yes() {
-		r.Action, r.Ports, r.Shadow, r.Note, r.ManagedBy = identity.Deny, []uint16{80}, l.yes(), l.few("note"), "tool"
-		r.HTTP = []identity.HTTPMatch{
-			{Method: "GET", Path: "/*", Headers: []identity.HeaderMatch{{Name: "a", Value: "b"}}},
-		}
-	}
-	if l.yes() {
-		r.ExpiresAt = l.clock.Add(time.Duration(l.rnd.IntN(20)) * time.Minute)
-	}
-	switch l.rnd.IntN(8) {
-	case 0:
-		l.add(sweep, sweepData{Limit: 2})
-	case 1:
-		l.add(deleteIntention, keyData{r.ID})
-	case 2, 3, 4:
-		l.add(updateIntention, updateIntentionData{r, uint64(l.rnd.IntN(3) / 2)})
-	default:
-		l.add(createIntention, r)
-	}
-}
-
-func (l *randomLog) level3() {
-	switch l.rnd.IntN(10) {
-	case 8:
-		l.add(evictAgent, evictAgentData{agent(l.id("a")).ID, true})
-	case 9:
-		l.add(putKubeCluster, putKubeClusterData{cluster(l.id("k")), l.yes(), true})
-	case 0:
-		l.add(admitMember, identity.Member{
-			ID: fmt.Sprint("m-", l.rnd.IntN(3)), Address: l.id("host") + ":1", Key: []byte(l.few("key")),
-		})
-	case 1:
-		l.add(putMember, identity.Member{
-			ID: fmt.Sprint("m-", l.rnd.IntN(3)), Address: l.id("host") + ":1", Key: []byte(l.few("key")),
-		})
-	case 2:
-		l.add(putAgentKey, putAgentKeyData{agent(l.id("a")).ID, []byte(l.few("key"))})
-	case 3:
-		l.clock = l.clock.Add(time.Duration(l.rnd.IntN(9)) * 24 * time.Hour)
-		l.add(seeAgents, seeAgentsData{[]string{agent(l.id("a")).ID, agent(l.id("a")).ID}})
-	case 4:
-		l.add(forgetAgents, forgetAgentsData{
-			[]string{agent(l.id("a")).ID, agent(l.id("a")).ID, agent(l.id("a")).ID},
-			l.clock.Add(-time.Duration(l.rnd.IntN(30)) * time.Hour),
-		})
-	case 5:
-		l.add(raiseSequence, raiseSequenceData{uint64(l.rnd.IntN(1000))})
-	case 6:
-		l.add(moveAuthorityKey, moveAuthorityKeyData{
-			l.kind(), l.few("auth"), l.id("uri"), uint64(l.rnd.IntN(2)) * l.index / 2,
-		})
-	case 7:
-		term := uint32(len(l.out)/40) + 1
-		l.add(dropSealTerms, sealTermsData{[]uint32{term - uint32(l.rnd.IntN(2)), max(term, 3) - 2}})
-	}
+	return oneOf(l, all...)
 }

@@ -197,44 +197,13 @@ func TestSecretPolicies(t *testing.T) {
 	must[secret.Policy](t)(w.SetSecretPolicy(ctx, p, false))
 }
 
-// secrets adds a command about secrets. Many of them are refused.
-func (l *randomLog) secrets(term byte) {
-	name, number := []string{"a", "a/b", "transit/k"}[l.rnd.IntN(3)], uint64(1+l.rnd.IntN(3))
-	policy := secret.Policy{Prefix: name, ID: "spiffe://example.org/*", Can: []secret.Capability{secret.Read}}
-	switch l.rnd.IntN(12) {
-	case 0:
-		l.add(destroySecret, secretdb.Destroy{Name: name, Version: number - 1})
-	case 1:
-		sum := sha256.Sum256(sealedUnder(term))
-		l.add(rewrapSecrets, rewrapSecretsData{[]secret.Rewrap{{Name: name, Old: sum[:], New: sealedUnder(term)[:9]}}})
-	case 2, 3:
-		policy.Guarded = l.yes()
-		l.add(setSecretPolicy, policyData{policy, l.yes()})
-	case 4:
-		l.add(deleteSecretPolicy, policyData{policy, l.yes()})
-	default:
-		p := secret.Put{Sealed: secret.Sealed{
-			Name: name, WrappedKey: sealedUnder(term),
-			Ciphertext: bytes.Repeat([]byte{byte(l.index)}, 1+secret.Overhead),
-			Version: secret.Version{
-				Number: number, ID: fmt.Sprint(number), CreatedAt: l.clock, ExpiresAt: l.clock.Add(time.Hour),
-				By: "b", Size: 1,
-			},
-		}}
-		if number > 1 {
-			p.After, p.WrappedKey = fmt.Sprint(number-1), nil
-		}
-		l.add(putSecret, p)
-	}
-}
-
 // A store that is restored in the middle of a log ends as one that applied all of it.
 func TestSecretsSurviveSnapshots(t *testing.T) {
-	l := &randomLog{rnd: rand.New(rand.NewPCG(1, 1)), clock: now}
+	l := newRandomLog(t, rand.New(rand.NewPCG(1, 1)))
 	l.add(setLevel, setLevelData{2})
 	l.add(setLevel, setLevelData{3})
 	for range 150 {
-		l.secrets(1)
+		l.addOneOf(putSecret, destroySecret, rewrapSecrets, setSecretPolicy, deleteSecretPolicy)
 	}
 	whole, other := openAt(t, stateDir(t)), openAt(t, stateDir(t))
 	for from := 0; from < 150; from += 30 {

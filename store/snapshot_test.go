@@ -21,7 +21,7 @@ import (
 func filled(t testing.TB) *Store {
 	t.Helper()
 	s := openAt(t, stateDir(t))
-	s.ApplyBatch(randomCommands(rand.New(rand.NewPCG(3, 1)), 300))
+	s.ApplyBatch(randomCommands(t, rand.New(rand.NewPCG(3, 1)), 300))
 	return s
 }
 
@@ -189,7 +189,7 @@ func TestSnapshotRecordFaults(t *testing.T) {
 
 // A snapshot is the state of its moment, and neither stops writers nor is changed by them.
 func TestSnapshotWhileWriting(t *testing.T) {
-	log := randomCommands(rand.New(rand.NewPCG(5, 1)), 2000)
+	log := randomCommands(t, rand.New(rand.NewPCG(5, 1)), 2000)
 	s, ref := openAt(t, stateDir(t)), openAt(t, stateDir(t))
 	s.ApplyBatch(log[:1000])
 	ref.ApplyBatch(log[:1000])

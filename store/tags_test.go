@@ -14,14 +14,16 @@ import (
 
 // The indexes follow random commands of level 5, and its generations survive a snapshot.
 func TestTagsFollowTheRecords(t *testing.T) {
-	l := &randomLog{rnd: rand.New(rand.NewPCG(5, 5)), clock: now}
-	l.commands(150)
+	l := newRandomLog(t, rand.New(rand.NewPCG(5, 5)))
+	for range 150 {
+		l.addAny()
+	}
 	l.add(setLevel, setLevelData{level5})
 	for range 900 {
-		if l.rnd.IntN(4) == 0 {
-			l.level3()
+		if l.yes() {
+			l.addAny()
 		} else {
-			l.level1()
+			l.addOneOf(commandsOfLevels(1, 1)...)
 		}
 	}
 	s := openAt(t, stateDir(t))

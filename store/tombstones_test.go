@@ -11,7 +11,7 @@ import (
 
 // A replica that has restored a snapshot has no cached count, and must drop the same tombstones at the same command.
 func TestTombstonesAreCountedOnce(t *testing.T) {
-	l := &randomLog{rnd: rand.New(rand.NewPCG(1, 1)), clock: now}
+	l := newRandomLog(t, rand.New(rand.NewPCG(1, 1)))
 	for level := uint32(2); level <= level6; level++ {
 		l.add(setLevel, setLevelData{level})
 	}
