@@ -132,6 +132,12 @@ func entryDetails(req any) audit.Details {
 	if r.JwtUnique {
 		d = append(d, audit.Detail{Key: "jwt_unique", Value: "true"})
 	}
+	if r.Hint != "" {
+		d = append(d, audit.Detail{Key: "hint", Value: r.Hint})
+	}
+	if r.ManagedBy != "" {
+		d = append(d, audit.Detail{Key: "managed_by", Value: ShortText(r.ManagedBy)})
+	}
 	if len(r.FederatesWith) > 0 {
 		d = append(d, audit.Detail{Key: "federates_with", Value: strings.Join(r.FederatesWith, " ")})
 	}
