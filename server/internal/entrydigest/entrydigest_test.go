@@ -2,40 +2,22 @@ package entrydigest
 
 import (
 	"fmt"
-	"reflect"
-	"slices"
 	"testing"
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/entryfields"
 )
 
 // A new field of an entry fails this test until it is either in the digest or listed as harmless.
 func TestEveryFieldIsJudged(t *testing.T) {
-	harmless := []string{
-		"ID", "Selectors", "X509TTL", "JWTTTL", "CreatedAt", "ManagedBy", "AllowChosenNames", "Revision",
-	}
-	for _, field := range reflect.VisibleFields(reflect.TypeFor[identity.Entry]()) {
-		e := identity.Entry{Admin: true}
-		before := Of(&e)
-		switch v := reflect.ValueOf(&e).Elem().FieldByIndex(field.Index); v.Kind() {
-		case reflect.String:
-			v.SetString("x")
-		case reflect.Bool:
-			v.SetBool(!v.Bool())
-		case reflect.Int64:
-			v.SetInt(1)
-		case reflect.Uint64:
-			v.SetUint(1)
-		case reflect.Slice:
-			v.Set(reflect.MakeSlice(v.Type(), 1, 1))
-		default:
-			v.Set(reflect.ValueOf(time.Unix(1, 0)))
-		}
-		if same, want := Of(&e) == before, slices.Contains(harmless, field.Name); same != want {
-			t.Errorf("a change of %s leaves the digest the same: %t, want %t", field.Name, same, want)
-		}
-	}
+	entryfields.Observed(t, entryfields.Exempt{
+		"ID CreatedAt Revision": "the digest compares two revisions of one entry",
+		"Selectors":             "a member matches the workload against the new selectors itself",
+		"X509TTL JWTTTL":        "a lifetime is neither a name nor a right",
+		"ManagedBy":             "it decides who edits the entry, not what the workloads get",
+		"AllowChosenNames":      "it only lets the entry be stored, and the names are in the digest",
+	}, func(e *identity.Entry) any { return Of(e) })
 }
 
 func TestDigestStays(t *testing.T) {

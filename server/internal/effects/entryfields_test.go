@@ -1,0 +1,29 @@
+package effects
+
+import (
+	"testing"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/entryfields"
+	"countersign.io/countersign/store"
+)
+
+// The preview of an update must say what the workloads gain or lose by it.
+func TestEveryEntryFieldHasItsEffect(t *testing.T) {
+	w := newWorld(t, store.Level)
+	entryfields.Noticed(t, entryfields.Exempt{
+		entryfields.NotSent:        entryfields.NotSentReason,
+		"ID CreatedAt Revision":    "an update cannot change them",
+		"X509TTL JWTTTL JWTUnique": "the workloads keep their names and rights",
+		"Hint":                     "it only labels an identity that the workloads keep",
+		"ManagedBy":                "it decides who edits the entry, not what the workloads get",
+	}, func(before, after *identity.Entry) bool {
+		effects := func(next *identity.Entry) string {
+			p := w.newPlan()
+			p.detailed, p.whole = true, true
+			p.updateEntry(before, next)
+			return p.Response().String()
+		}
+		return effects(after) != effects(before)
+	})
+}
