@@ -1,4 +1,4 @@
-//go:build linux && !nocontroller
+//go:build linux
 
 package admin
 
