@@ -38,13 +38,20 @@ demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing
 
 # Many tests wait more than they compute, so more packages run than there are cores, and the longest start first.
 # By default the race runtime sleeps for a second at the end of every process. GOGC trades memory for CPU time.
+ALL       ?=
 RACE      ?=
 TESTFLAGS ?= -timeout 25m -p $(shell echo $$(($$(nproc) + $(if $(RACE),1,3))))
 PACKAGES  ?= ./cmd/internal/admin ./integration ./member ./raft ./server ./...
-# The longest simulations are left to RACE=1, and to CI, which sets its own GOTEST.
+GOTEST    ?= $(if $(ALL)$(RACE),$(GO) test $(PACKAGES),$(QUICKTEST))
+
+# A plain make test leaves out what takes longest to compile or run. CI runs all of it, because it sets its own GOTEST.
+# Its tags are those of make dev, whose compiled packages it reuses, and quick, which excludes single test files. The
+# tags go into GOFLAGS, because some tests build programs.
 LONG      := EveryCredentialAtEveryDoor|Simulation|CrashAroundTheRecord|LateHeartbeatsStartNoElection|RemoveDead
-GOTEST    ?= $(GO) test $(PACKAGES) $(if $(RACE),,-skip '^Test($(LONG))$$')
-test: ## Unit and conformance tests (RACE=1 adds the race detector, PKCS#11 and the longest simulations; it needs a C compiler)
+LEFT_OUT  := controller|cmd/internal/run/controller|deploy/internal/notices|integration/(bench.*|pgo|simulation|soak)
+QUICKTEST  = GOFLAGS="$$GOFLAGS -tags=$(BUILDTAGS),nocontroller,quick" $(GO) test -skip '^Test($(LONG))$$' \
+  $$($(GO) list -find $(PACKAGES) | grep -vxE '$(shell $(GO) list -m)/($(LEFT_OUT))')
+test: ## Unit and conformance tests (ALL=1 adds the slowest; RACE=1 also adds the race detector and PKCS#11, and needs a C compiler)
 	$(if $(RACE)$(filter -race,$(TESTFLAGS)),CGO_ENABLED=1 )GOGC=$${GOGC:-300} GORACE="atexit_sleep_ms=0 $$GORACE" $(GOTEST) $(if $(RACE),-race )$(TESTFLAGS)
 
 # PGO=1 optimizes by a CPU profile, which compiles everything again. Only a release and its measurements default to it.

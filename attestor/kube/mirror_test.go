@@ -2,6 +2,7 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -19,10 +20,10 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/apimachinery/pkg/runtime/serializer/protobuf"
 	"k8s.io/apimachinery/pkg/runtime/serializer/streaming"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/client-go/kubernetes/scheme"
 )
 
 // mirrorLog has one channel of events for each resource.
@@ -47,7 +48,11 @@ func (l mirrorLog) Watching(resource string, fault error) {
 }
 
 func TestMirror(t *testing.T) {
-	encoder := scheme.Codecs.EncoderForVersion(protobuf.NewSerializer(scheme.Scheme, scheme.Scheme),
+	scheme := runtime.NewScheme() // client-go's own would compile every API group of Kubernetes for this test
+	if err := errors.Join(corev1.AddToScheme(scheme), discoveryv1.AddToScheme(scheme)); err != nil {
+		t.Fatal(err)
+	}
+	encoder := serializer.NewCodecFactory(scheme).EncoderForVersion(protobuf.NewSerializer(scheme, scheme),
 		schema.GroupVersions{corev1.SchemeGroupVersion, discoveryv1.SchemeGroupVersion})
 	pod := func(name string) corev1.Pod {
 		return corev1.Pod{ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: name, ResourceVersion: "2"}}
@@ -67,7 +72,7 @@ func TestMirror(t *testing.T) {
 		case q.Get("watch") == "true":
 			w.Header().Set("Content-Type", runtime.ContentTypeProtobuf+";stream=watch")
 			events := streaming.NewEncoder(protobuf.LengthDelimitedFramer.NewFrameWriter(w),
-				protobuf.NewRawSerializer(scheme.Scheme, scheme.Scheme))
+				protobuf.NewRawSerializer(scheme, scheme))
 			send := func(kind string, o runtime.Object) {
 				raw := runtime.RawExtension{Raw: []byte(runtime.EncodeOrDie(encoder, o))}
 				events.Encode(&metav1.WatchEvent{Type: kind, Object: raw})
