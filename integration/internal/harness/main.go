@@ -13,8 +13,11 @@ import (
 	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 )
 
-var prepare = flag.Bool("prepare", false,
-	"install the suite's tools and those in the arguments, and build what the tests need, but run no test")
+// These flags are separate, so that integration/run can install and build at the same time. No build may need a tool.
+var (
+	install = flag.Bool("install", false, "install the suite's tools and those in the arguments, but run no test")
+	prepare = flag.Bool("prepare", false, "build what the tests need, but run no test")
+)
 
 // Main is a suite's TestMain. It installs the named tools (see integration/tools/install), builds the programs and runs
 // the tests. Their working directory is integration/, so that all suites share its testdata.
@@ -49,12 +52,19 @@ func runSuite(m *testing.M, builds []Build, tools []string) (code int, err error
 	if err := errors.Join(os.Chdir(dir), os.Setenv("GORACE", "atexit_sleep_ms=0")); err != nil {
 		return 0, err
 	}
-	if *prepare {
+
+	if *install {
 		tools = append(tools, flag.Args()...)
 	}
-	if err := installTools(tools); err != nil {
-		return 0, err
+	if *install || !*prepare {
+		if err := installTools(tools); err != nil {
+			return 0, err
+		}
 	}
+	if *install && !*prepare {
+		return 0, nil
+	}
+
 	if buildDir = os.Getenv("COUNTERSIGN_TEST_BIN"); buildDir == "" {
 		if buildDir, err = os.MkdirTemp("", "cs-bin-"); err != nil {
 			return 0, err
