@@ -24,7 +24,7 @@ func TestEveryEntryFieldIsChecked(t *testing.T) {
 		entryfields.NotSent:                           entryfields.NotSentReason,
 		"ID CreatedAt Revision":                       "a member sets them, or compares them with the stored entry",
 		"Admin Downstream AllowChosenNames JWTUnique": "both values of a flag are valid",
-		"ExpiresAt":                                   "whether it is valid depends on the time, which CheckEntry lacks",
+		"ExpiresAt":                                   "CheckEntry does not know the time",
 	}, func(field reflect.StructField) bool {
 		e := entryfields.Plain()
 		switch v := reflect.ValueOf(e).Elem().FieldByIndex(field.Index); {

@@ -85,8 +85,8 @@ func TestEveryCommandAtItsLevel(t *testing.T) {
 
 		for _, typ := range commandsOfLevels(level+1, Level) {
 			_, _, err := applyOne(t, s, l.addOneOf(typ))
-			wantErr(t, err, identity.ErrPrecondition,
-				fmt.Sprintf("%s needs feature level %d, but the cluster is at level %d", typ, generators()[typ].level, level))
+			wantErr(t, err, identity.ErrPrecondition, fmt.Sprintf(
+				"%s needs feature level %d, but the cluster is at level %d", typ, generators()[typ].level, level))
 		}
 
 		waiting := commandsOfLevels(level, level)

@@ -10,9 +10,9 @@ import (
 func TestEveryEntryFieldIsSearched(t *testing.T) {
 	entryfields.Observed(t, entryfields.Exempt{
 		entryfields.NotSent:                                                 entryfields.NotSentReason,
-		"X509TTL JWTTTL ExpiresAt CreatedAt Revision":                       "the search finds names, not times or numbers",
+		"X509TTL JWTTTL ExpiresAt CreatedAt Revision":                       "times and numbers are no names",
 		"Admin AdminRole Downstream KeepDefault AllowChosenNames JWTUnique": "these options name nothing",
-		"FederatesWith AdminScope JWTClaims":                                "they name something else than the workload",
+		"FederatesWith AdminScope JWTClaims":                                "they do not name the workload",
 	}, func(e *identity.Entry) any {
 		var text entryText
 		text.add(e)

@@ -108,6 +108,6 @@ func otherValue(t *testing.T, field reflect.StructField) reflect.Value {
 			return reflect.ValueOf(value)
 		}
 	}
-	t.Fatalf("the field %s has the new type %v: add a value to otherValue in package entryfields", field.Name, field.Type)
+	t.Fatalf("%s has the new type %v: add a value to otherValue in package entryfields", field.Name, field.Type)
 	return reflect.Value{}
 }
