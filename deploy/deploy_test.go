@@ -218,7 +218,7 @@ const definitions = "apiextensions.k8s.io customresourcedefinitions " +
 func TestRights(t *testing.T) {
 	base := []string{
 		"authentication.k8s.io tokenreviews create", "core pods,namespaces get,list,watch",
-		"apps replicasets get,list,watch",
+		"apps replicasets get,list,watch", "core serviceaccounts get",
 		"/.well-known/openid-configuration,/openid/v1/jwks get",
 	}
 	ctb := []string{

@@ -70,7 +70,11 @@ func TestJoinedAccountOnlyReadsAndRenews(t *testing.T) {
 	got := render(t, deploy.Options{Values: values(t, `{trustDomain: example.org, joined: true,
 		members: {enabled: false}, mesh: {enabled: true}, agent: {servers: ["a:1"], caPin: "sha256:`+
 		strings.Repeat("0", 64)+`"}}`)})
+	var onAccounts []string
 	for _, rule := range into[rbacv1.ClusterRole](t, got["ClusterRole/countersign-joined"]).Rules {
+		if slices.Contains(rule.Resources, "serviceaccounts") {
+			onAccounts = append(onAccounts, rule.Verbs...)
+		}
 		writes := slices.ContainsFunc(rule.Verbs, func(v string) bool {
 			return v != "get" && v != "list" && v != "watch"
 		})
@@ -80,6 +84,9 @@ func TestJoinedAccountOnlyReadsAndRenews(t *testing.T) {
 		if writes || slices.Contains(rule.Resources, "secrets") || slices.Contains(rule.Resources, "configmaps") {
 			t.Errorf("the members may %v", rule)
 		}
+	}
+	if !slices.Equal(onAccounts, []string{"get"}) {
+		t.Errorf("the members may %q service accounts, want only get", onAccounts)
 	}
 	var rights []string
 	for _, rule := range into[rbacv1.Role](t, got["Role/countersign-joined"]).Rules {

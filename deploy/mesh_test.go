@@ -68,7 +68,7 @@ func TestMesh(t *testing.T) {
 		"apiregistration.k8s.io apiservices list", "apiextensions.k8s.io customresourcedefinitions list",
 		publishes, "core limitranges,resourcequotas,services list,watch",
 	}
-	if rules := rulesOf(t, got["ClusterRole/countersign-members"]); !slices.Equal(rules[6:], want) {
+	if rules := rulesOf(t, got["ClusterRole/countersign-members"]); !slices.Equal(rules[7:], want) {
 		t.Errorf("members may %q", rules)
 	}
 	for _, name := range []string{"countersign-webhook", "countersign-mesh-label"} {

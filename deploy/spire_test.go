@@ -52,7 +52,7 @@ func TestSPIRE(t *testing.T) {
 		"spire.spiffe.io clusterspiffeids,clusterstaticentries,clusterfederatedtrustdomains list,watch",
 		"events.k8s.io events create,patch", "discovery.k8s.io endpointslices list,watch", publishes,
 	}
-	if rules := rulesOf(t, got["ClusterRole/countersign-members"]); !slices.Equal(rules[6:], want) {
+	if rules := rulesOf(t, got["ClusterRole/countersign-members"]); !slices.Equal(rules[7:], want) {
 		t.Errorf("members may %q", rules)
 	}
 	if got["CSIDriver/csi.spiffe.io"].Kind != "" || got["ValidatingAdmissionPolicy/countersign-webhook"].Kind == "" {

@@ -28,6 +28,7 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 	authv1 "k8s.io/api/authentication/v1"
+	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
 
@@ -178,7 +179,8 @@ type fakeAPI struct {
 	streams  map[chan podEvent]bool
 	finished map[string]bool // UIDs of pods that have succeeded or failed
 
-	namespaces, replicaSets fakeObjects
+	namespaces, replicaSets, accounts fakeObjects
+	specs                             map[string]corev1.PodSpec // by the pod's UID; only lookups of one pod have them
 
 	configMaps map[string]*configMap // by namespace/name
 	sets       map[string]string     // StatefulSets as JSON, likewise
@@ -215,6 +217,7 @@ func newFakeAPI(t testing.TB) *fakeAPI {
 	mux.HandleFunc("GET /api/v1/namespaces/{name}", f.namespaces.serveOne(f, "namespaces"))
 	mux.HandleFunc("GET /apis/apps/v1/replicasets", f.replicaSets.serveAll(f, "replicasets"))
 	mux.HandleFunc("GET /apis/apps/v1/namespaces/{ns}/replicasets/{name}", f.replicaSets.serveOne(f, "replicasets"))
+	mux.HandleFunc("GET /api/v1/namespaces/{ns}/serviceaccounts/{name}", f.accounts.serveOne(f, "serviceaccounts"))
 	mux.HandleFunc("GET /api/v1/namespaces/{ns}/pods", f.serveOne)
 	mux.HandleFunc("GET /api/v1/namespaces/{ns}/pods/{name}", f.serveGet)
 	mux.HandleFunc("GET /.well-known/openid-configuration", func(w http.ResponseWriter, r *http.Request) {
@@ -534,6 +537,10 @@ func (f *fakeAPI) serveOne(w http.ResponseWriter, r *http.Request) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	if !strings.Contains(r.Header.Get("Accept"), "PartialObjectMetadata") {
+		f.serveWhole(w, r)
+		return
+	}
 	l := metav1.PartialObjectMetadataList{
 		TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadataList", APIVersion: "meta.k8s.io/v1"},
 	}
@@ -544,6 +551,18 @@ func (f *fakeAPI) serveOne(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	json.NewEncoder(w).Encode(l)
+}
+
+// serveWhole is serveOne for a client that wants the pod's spec too. The caller holds f.mu.
+func (f *fakeAPI) serveWhole(w http.ResponseWriter, r *http.Request) {
+	list := corev1.PodList{TypeMeta: metav1.TypeMeta{Kind: "PodList", APIVersion: "v1"}}
+	for uid, p := range f.pods {
+		if f.matches(r, p) {
+			list.Items = append(list.Items, corev1.Pod{ObjectMeta: p.ObjectMeta, Spec: f.specs[uid]})
+		}
+	}
+	w.Header().Set("Content-Type", "application/json")
+	json.NewEncoder(w).Encode(list)
 }
 
 func (f *fakeAPI) serveGet(w http.ResponseWriter, r *http.Request) {

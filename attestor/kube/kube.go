@@ -13,6 +13,7 @@
 // The kubeconfig's user needs:
 //   - for TokenReview, create on tokenreviews.authentication.k8s.io (ClusterRole system:auth-delegator);
 //   - get, list and watch on pods;
+//   - to keep serving a pod whose service account was recreated (recreated.go), get on serviceaccounts;
 //   - for namespace labels and for owners, the same on namespaces and replicasets.apps;
 //   - for the mesh (mirror.go), list and watch on namespaces, services and endpointslices.discovery.k8s.io;
 //   - for a JWKS behind the API server, ClusterRole system:service-account-issuer-discovery.
@@ -91,7 +92,7 @@ type Verifier struct {
 	// containers holds the results of Container, and misses when it last looked in vain, by pod.
 	containers *lru.Cache[containerKey, []identity.Selector]
 	misses     *lru.Cache[containerKey, time.Time]
-	// terminating holds what VerifyTerminating has looked up, by pod.
+	// terminating holds the results of lookUpTerminating, by pod.
 	terminating *lru.Cache[containerKey, Claims]
 }
 

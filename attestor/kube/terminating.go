@@ -76,7 +76,8 @@ func (v *Verifier) namedPod(ctx context.Context, cluster, pod string, expired []
 }
 
 // lookUpTerminating asks the API server for the pod's service account and node, which the watch does not have. They
-// never change, so each pod costs one request. After a failure, the node that asked has to wait.
+// never change, so each pod costs one request. After a failure, the node that asked has to wait. acceptRecreated uses
+// it for running pods too.
 func (v *Verifier) lookUpTerminating(ctx context.Context, named *Claims, node string) (Claims, error) {
 	key := containerKey{cluster: named.Cluster, podUID: named.PodUID}
 	if claims, ok := v.terminating.Get(key); ok {
@@ -88,8 +89,7 @@ func (v *Verifier) lookUpTerminating(ctx context.Context, named *Claims, node st
 		return Claims{}, err
 	}
 	if at, ok := v.misses.Get(byNode); a == nil || ok && v.cfg.Now().Sub(at).Abs() < lookupPause {
-		return Claims{}, fmt.Errorf("%w: pod %s/%s is terminating, and cannot be looked up in the Kubernetes API "+
-			"now. Try again",
+		return Claims{}, fmt.Errorf("%w: pod %s/%s cannot be looked up in the Kubernetes API now. Try again",
 			identity.ErrUnavailable, named.Namespace, named.PodName)
 	}
 	pod, err := a.wholePod(ctx, named)

@@ -19,7 +19,7 @@ import (
 //  2. issuer and audience;
 //  3. the signature, if the cluster has keys;
 //  4. that the pod is not known to be gone or finished;
-//  5. a TokenReview, if the cluster asks for one, or is joined and answers;
+//  5. a TokenReview, if the cluster asks for one, or is joined and answers (see ShownForVolume for an exception);
 //  6. that the API server knows the pod, if the watch does not.
 //
 // The error wraps identity.ErrInvalid for a malformed token, identity.ErrUnauthenticated for a refused one, and
@@ -68,13 +68,9 @@ func (v *Verifier) proveAt(ctx context.Context, c *cluster, t *token, live bool)
 	if err := c.checkGone(claims); err != nil {
 		return nil, err
 	}
-	if t.needsReview(c) && live {
-		if err := c.review(ctx, t); err != nil {
-			return nil, t.claims.explainExpiry(err, v.cfg.Now())
-		}
-	} else if c.Joined() && live {
-		if err := c.reviewJoined(ctx, t); err != nil {
-			return nil, t.claims.explainExpiry(err, v.cfg.Now())
+	if live {
+		if err := v.checkWithReview(ctx, c, t); err != nil {
+			return nil, err
 		}
 	}
 	// This is needed even after a TokenReview, which accepts the token of a finished pod.
@@ -94,6 +90,22 @@ func (v *Verifier) proveAt(ctx context.Context, c *cluster, t *token, live bool)
 		c.outcomes.accept(v.cfg.Now())
 	}
 	return claims, nil
+}
+
+// checkWithReview submits a token with valid times to a TokenReview, if its cluster uses them.
+func (v *Verifier) checkWithReview(ctx context.Context, c *cluster, t *token) error {
+	var err error
+	switch {
+	case t.needsReview(c):
+		err = c.review(ctx, t)
+	case c.Joined():
+		err = c.reviewJoined(ctx, t)
+	}
+	if err == nil {
+		return nil
+	}
+
+	return v.acceptRecreated(ctx, c, t, t.claims.explainExpiry(err, v.cfg.Now()))
 }
 
 // findByIssuer finds the cluster of a token among those that are registered with its issuer: by audience, then by key.

@@ -130,9 +130,10 @@ func (c *apiClient) metadataOf(resource string) source {
 // resources are the kinds of objects that are watched, by their names.
 func resources() map[string]schema.GroupVersionResource {
 	return map[string]schema.GroupVersionResource{
-		"pods":        {Version: "v1", Resource: "pods"},
-		"namespaces":  {Version: "v1", Resource: "namespaces"},
-		"replicasets": {Group: "apps", Version: "v1", Resource: "replicasets"},
+		"pods":            {Version: "v1", Resource: "pods"},
+		"namespaces":      {Version: "v1", Resource: "namespaces"},
+		"replicasets":     {Group: "apps", Version: "v1", Resource: "replicasets"},
+		"serviceaccounts": {Version: "v1", Resource: "serviceaccounts"},
 	}
 }
 

@@ -110,6 +110,7 @@ func (s *Service) provePod(ctx context.Context, who rpc.Call, ev *workloadv1.Evi
 	}
 	if who.Agent != nil {
 		ctx = kube.ShownByAgent(ctx, who.Agent.KubeCluster)
+		ctx = kube.ShownForVolume(ctx, who.Agent, ev.GetPod())
 	}
 	refusal := errNoPodToken
 	if len(token) > 0 {

@@ -33,6 +33,10 @@ rules:
   - apiGroups: [apps]
     resources: [replicasets]
     verbs: [get, list, watch]
+  # Whether a running pod's service account was recreated.
+  - apiGroups: [""]
+    resources: [serviceaccounts]
+    verbs: [get]
   # The issuer and the keys of tokens.
   - nonResourceURLs: [/.well-known/openid-configuration, /openid/v1/jwks]
     verbs: [get]

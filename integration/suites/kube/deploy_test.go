@@ -313,7 +313,7 @@ func TestChartRights(t *testing.T) {
 	}
 	needed := []right{
 		{"create", "authentication.k8s.io", "tokenreviews", "", ""}, {"watch", "", "pods", "", ""},
-		{"get", "", "pods", "shop", "web"},
+		{"get", "", "pods", "shop", "web"}, {"get", "", "serviceaccounts", "shop", "web"},
 		{"list", "", "namespaces", "", ""}, {"watch", "apps", "replicasets", "", ""},
 		{"create", "", "configmaps", "countersign", ""}, {"get", "", "configmaps", "countersign", "countersign-bundle"},
 		{"update", "", "configmaps", "countersign", "countersign-bundle"},

@@ -1,0 +1,125 @@
+package kube
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+
+	"countersign.io/countersign/identity"
+)
+
+// A chart whose service account is a Helm hook deletes and recreates the account at every upgrade. The pods keep
+// running, but the API server rejects their tokens, which name the old account's UID. The kubelet replaces a token only
+// near the end of its life, and the new one then gives the same identity. This file bridges that time for CSI volumes.
+//
+// Recreating an account is also the way to invalidate its stolen tokens. So the exception is only for the agent of the
+// pod's node, which receives the pod's next token anyway, and only for a volume, whose token comes from the kubelet.
+// On the shared socket, in a sidecar and at the port for Vault's clients, the caller supplies the token.
+
+const accountRight = "get on serviceaccounts"
+
+type volumeKey struct{}
+
+// volumeRequest says which agent asks, and for which pod's volume.
+type volumeRequest struct{ cluster, node, pod string }
+
+// ShownForVolume marks calls of Verify that an agent makes for a pod's CSI volume. The caller must have authenticated
+// the agent. pod is identity.Evidence.Pod, which is empty for other workloads. Verify then accepts that pod's token
+// even if its service account has been recreated, provided that the pod runs on the agent's node.
+func ShownForVolume(ctx context.Context, agent *identity.Agent, pod string) context.Context {
+	if pod == "" {
+		return ctx
+	}
+	return context.WithValue(ctx, volumeKey{}, volumeRequest{agent.KubeCluster, agent.KubeNode, pod})
+}
+
+// isShownForVolume reports whether the agent of the claims' node asks for the volume of the claims' pod.
+func isShownForVolume(ctx context.Context, c *Claims) bool {
+	pod := c.Namespace + "/" + c.PodName + "/" + c.PodUID
+	return ctx.Value(volumeKey{}) == volumeRequest{c.Cluster, c.NodeName, pod}
+}
+
+// acceptRecreated decides on an unexpired token whose TokenReview has failed with reviewErr. It returns nil if the
+// token is that of a volume whose service account has been recreated. An API server gives its reason only as text, so
+// this verifies everything that the TokenReview would have.
+func (v *Verifier) acceptRecreated(ctx context.Context, c *cluster, t *token, reviewErr error) error {
+	// 1. The API server has rejected the token of a volume on the agent's own node.
+	claims := t.claims.proven(c.Name)
+	rejection, ok := errors.AsType[*reasonError](reviewErr)
+	if !ok || rejection.why != reviewRefused || !isShownForVolume(ctx, claims) {
+		return reviewErr
+	}
+
+	// 2. The cluster has signed it. Nothing has checked that yet if the cluster relies on TokenReview alone.
+	keys := c.signers()
+	refreshMissing(ctx, []*keySource{keys}, t.kid)
+	if !keys.signed(t) {
+		return reviewErr
+	}
+
+	// 3. Another account has taken the name. This is not cached, so that deleting that account takes effect at once.
+	recreated, err := c.api.isRecreated(ctx, claims.Namespace, t.claims.Kubernetes.ServiceAccount)
+	switch {
+	case errors.Is(err, errAccountsForbidden):
+		return fmt.Errorf("%w. If the account was recreated, the members need the permission %q to keep serving "+
+			"the pod. %s", reviewErr, accountRight, c.api.howToGrant())
+	case err != nil:
+		return err
+	case !recreated:
+		return reviewErr
+	}
+
+	// 4. The watch would report the pod's end, which the TokenReview no longer can.
+	if watching, _, _ := c.api.pods.status(); !watching {
+		return fmt.Errorf("%w: this member cannot watch the pods of Kubernetes cluster %q now, so it cannot verify "+
+			"a pod whose service account was recreated",
+			errUnreachable, c.Name)
+	}
+
+	// 5. The pod has the node and the account that the token names.
+	pod, err := v.lookUpTerminating(ctx, claims, claims.NodeName)
+	if err != nil {
+		return err
+	}
+	if pod.NodeName != claims.NodeName || pod.Namespace != claims.Namespace || pod.PodName != claims.PodName ||
+		pod.ServiceAccount != claims.ServiceAccount {
+		return reviewErr
+	}
+	return nil
+}
+
+var errAccountsForbidden = errors.New("the members may not read service accounts")
+
+// isRecreated reports whether the namespace has a service account with the name of old and another UID. An account that
+// is being deleted does not count.
+func (a *apiServer) isRecreated(ctx context.Context, namespace string, old ref) (bool, error) {
+	client, err := a.client()
+	if err != nil {
+		return false, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout)
+	defer cancel()
+
+	account, err := a.getObject(ctx, client, "serviceaccounts", namespace, old.Name)
+	switch {
+	case apierrors.IsNotFound(err):
+		return false, nil
+	case apierrors.IsForbidden(err):
+		return false, errAccountsForbidden
+	case err != nil:
+		return false, a.failure(client, "asking for a service account", accountRight, err, "")
+	}
+
+	uid := string(account.UID)
+	return uid != "" && old.UID != "" && uid != old.UID && account.DeletionTimestamp == nil, nil
+}
+
+// howToGrant tells operators how to give the members a permission that the chart has and an older one lacked.
+func (a *apiServer) howToGrant() string {
+	if a.fixed != nil {
+		return "To grant it, " + joinAgain(a.cluster)
+	}
+	return "Grant it to the user of kubeconfig " + a.kubeconfig
+}
