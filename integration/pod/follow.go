@@ -12,10 +12,10 @@ import (
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 )
 
-// seen is one line of what follow prints.
+// seen is one line of what follow and fetch print.
 type seen struct {
 	Time    time.Time `json:"time"`
-	Event   string    `json:"event"` // start, svid, error
+	Event   string    `json:"event"` // start, svid, error, away
 	ID      string    `json:"id,omitempty"`
 	Serial  string    `json:"serial,omitempty"`
 	Expires time.Time `json:"expires,omitzero"`

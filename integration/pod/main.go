@@ -4,6 +4,7 @@
 //	pod -cgroup DIR ... -root DIR -mount FROM:TO ... [-proc] -- PROGRAM ARGS
 //	pod connect SOCKET stay|exec|exit     (see caller.go)
 //	pod follow [SOCKET]                   (see follow.go)
+//	pod fetch x509|jwt                    fetches such SVIDs again and again (see fetch.go)
 //	pod alone SOCKET                      follows an SVID of its own making (see alone.go)
 //	pod files FOLDER                      says what the SVID in svid.pem, key.pem and bundle.pem is, and of which mode the key is
 //	pod read FILE                         prints a file
@@ -48,6 +49,8 @@ func main() {
 		<-end
 	case "follow":
 		err = follow(arg(2))
+	case "fetch":
+		fetch(arg(2))
 	case "alone":
 		err = alone(arg(2))
 	case "files":

@@ -1,0 +1,146 @@
+//go:build integration
+
+package kube
+
+import (
+	"context"
+	"errors"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/integration/node"
+	"countersign.io/countersign/internal/task/retry"
+)
+
+// onLastRelease starts a node of its own, and installs the last release there with that release's chart and Helm. The
+// node also has the working tree's images, with the tag "it".
+func onLastRelease(t *testing.T) (*harness.Play, *harness.Terminal) {
+	t.Helper()
+	harness.NeedRoot(t)
+	images := node.Installation{Programs: harness.BuildRelease(t, harness.LastCommit)}.Images()
+	for i := range images {
+		images[i].Name = strings.TrimSuffix(images[i].Name, ":it") + ":released"
+	}
+	images = append(images, node.Installation{Programs: harness.Built(t, harness.BuildStatic)}.Images()...)
+
+	n, err := harness.StartNode()
+	if err != nil {
+		t.Fatalf("starting the node: %v", err)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Minute)
+	p := &harness.Play{Stage: &harness.Stage{N: n}, T: t, Ctx: ctx, NS: "default"}
+	t.Cleanup(func() {
+		defer cancel()
+		if t.Failed() {
+			t.Log(p.Explain(ctx, errors.New("what the product wrote")))
+		}
+		if err := n.Close(); err != nil {
+			t.Errorf("stopping the node: %v", err)
+		}
+	})
+	if err := errors.Join(n.Build(ctx, images...), n.Volumes(ctx, members)); err != nil {
+		t.Fatalf("preparing the images and the members' volumes: %v", err)
+	}
+
+	m := p.Terminal()
+	chart := filepath.Join(harness.SourceOf(t, harness.LastCommit), "deploy", "chart")
+	install := strings.NewReplacer("deploy/chart", chart, "example.org", harness.KubeDomain)
+	m.OK(install.Replace(documented(t, installGuide, "helm install countersign deploy/")) +
+		" --set image.tag=released,members.antiAffinity=preferred")
+	rolled(p, "the installation")
+	return p, m
+}
+
+// fetcher is a pod with a CSI volume that fetches one kind of SVID all the time.
+type fetcher struct {
+	*harness.RunningPod
+	checked int // the events before this one belong to an earlier step
+}
+
+func startFetcher(p *harness.Play, kind string) *fetcher {
+	p.T.Helper()
+	p.Account(kind)
+	pod := p.Start(kind, p.PodManifest(kind, kind, harness.Volume, harness.VolumeMounts, "", "/pod", "fetch", kind))
+	pod.Identity()
+	return &fetcher{RunningPod: pod}
+}
+
+// failuresAfterRestart waits until the agent has been away and has then answered many fetches. It returns the fetches
+// that failed after the socket was back.
+func (f *fetcher) failuresAfterRestart() (failed []harness.Glimpse) {
+	f.P.T.Helper()
+	const enough = 50
+	isAway := func(g harness.Glimpse) bool { return g.Event == "away" }
+	isBack := func(g harness.Glimpse) bool { return !isAway(g) }
+	from := func(events []harness.Glimpse, first func(harness.Glimpse) bool) []harness.Glimpse {
+		if i := slices.IndexFunc(events, first); i >= 0 {
+			return events[i:]
+		}
+		return nil
+	}
+
+	// The kubelet may take two minutes to send a token, which is all that Output.Wait allows.
+	ctx, cancel := context.WithTimeout(f.P.Ctx, 5*time.Minute)
+	defer cancel()
+	for {
+		events := f.Seen()
+		since := from(from(events[f.checked:], isAway), isBack)
+		failed = slices.DeleteFunc(slices.Clone(since), func(g harness.Glimpse) bool { return g.Event == "svid" })
+		if len(since)-len(failed) >= enough {
+			f.checked = len(events)
+			return failed
+		}
+		if !retry.Sleep(ctx, 500*time.Millisecond) {
+			f.P.T.Fatalf("pod %s has not got %d SVIDs from a restarted agent. Its last event is %+v",
+				f.Pod.Name, enough, events[len(events)-1])
+		}
+	}
+}
+
+func (f *fetcher) wantNoFailure(when string) {
+	f.P.T.Helper()
+	if failed := f.failuresAfterRestart(); len(failed) > 0 {
+		f.P.T.Errorf("%s, %d fetches of pod %s failed after the socket was back. The first is %+v",
+			when, len(failed), f.Pod.Name, failed[0])
+	}
+}
+
+// TestHelmUpgradeKeepsServing takes pods through an upgrade from the last release on a real kubelet, and then through a
+// rollout and a crash of the agent.
+func TestHelmUpgradeKeepsServing(t *testing.T) {
+	harness.Slow(t)
+	p, m := onLastRelease(t)
+	x509, jwt := startFetcher(p, "x509"), startFetcher(p, "jwt")
+
+	m.OK(strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1))
+	rolled(p, "the upgrade")
+	x509.wantNoFailure("in the upgrade")
+	// Agents up to 0.9.0 save no token, so this restart still waits for the kubelet. That must not look like a denial.
+	failed := jwt.failuresAfterRestart()
+	for _, g := range failed {
+		if !strings.Contains(g.Error, "Unavailable") {
+			t.Fatalf("in the upgrade, a fetch of a JWT-SVID got %+v, want an SVID or Unavailable", g)
+		}
+	}
+	t.Logf("in the upgrade, %d fetches of a JWT-SVID came before the kubelet's token", len(failed))
+
+	m.OK("kubectl rollout restart -n countersign daemonset/countersign-agent")
+	rolled(p, "the agent's rollout")
+	x509.wantNoFailure("in the agent's rollout")
+	jwt.wantNoFailure("in the agent's rollout")
+
+	agents, err := p.N.WaitReady(p.Ctx, "countersign", "app.kubernetes.io/name=countersign-agent", 1)
+	if err != nil {
+		t.Fatalf("finding the agent's pod: %v", err)
+	}
+	if err := p.N.Signal(p.Ctx, &agents[0], "countersign-agent", syscall.SIGKILL); err != nil {
+		t.Fatalf("killing the agent: %v", err)
+	}
+	x509.wantNoFailure("in the agent's crash")
+	jwt.wantNoFailure("in the agent's crash")
+}
