@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -43,6 +44,7 @@ func (m *member) checks() []checkup.Check {
 		}),
 		ofMember("first-start", m.examineFirstStart),
 		ofMember("next-start", m.examineNextStart),
+		ofMember("unloaded-settings", m.examineUnloaded),
 		ofMember("tpm", func(_ context.Context, x *checkup.Report) {
 			examineTPMAgents(x, m.c.TPM.KeysFile, m.store.Agents)
 		}),
@@ -70,6 +72,13 @@ func (m *member) checks() []checkup.Check {
 		}),
 		ofMember("kek-here", ofFiles(files.ExamineKeyDisks)),
 		ofMember("files", ofFiles(files.ExaminePermissions)),
+	}
+}
+
+// noteDistrust is for the listener, which opens before there is a server.
+func (m *member) noteDistrust(from netip.Addr) {
+	if s := m.serving.Load(); s != nil {
+		s.NoteDistrust(from)
 	}
 }
 

@@ -32,12 +32,8 @@ import (
 // The advice does not rely on the exit code of "config check". Without the packaged unit, that command only warns of a
 // missing file or a wrong key.
 func (m *member) examineNextStart(ctx context.Context, x *checkup.Report) {
-	path := m.configPath
-	if path == "" || durable.IsStdin(path) {
+	if !m.canRereadSettings() {
 		return
-	}
-	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
-		return // a pipe can be read only once
 	}
 
 	fault := m.firstFaultOfStart(ctx)
@@ -58,9 +54,18 @@ func (m *member) examineNextStart(ctx context.Context, x *checkup.Report) {
 			rpc.ShortText(reason),
 		Remedy: "correct the settings, and do not restart the member until this warning has gone. If the settings " +
 			"are for an upgrade or a rollout in progress, the warning may end with that. For details, run this on " +
-			"the member's machine: `countersign config check " + shellword.Quote(path) + "`",
+			"the member's machine: `countersign config check " + shellword.Quote(m.configPath) + "`",
 		Cause: link,
 	})
+}
+
+// canRereadSettings is false if the settings came from no file, or from a pipe, which can be read only once.
+func (m *member) canRereadSettings() bool {
+	if m.configPath == "" || durable.IsStdin(m.configPath) {
+		return false
+	}
+	info, err := os.Stat(m.configPath)
+	return err != nil || info.Mode().IsRegular()
 }
 
 func (m *member) firstFaultOfStart(ctx context.Context) error {

@@ -85,7 +85,7 @@ func (m *member) open(ctx context.Context) error {
 	}
 	m.port, err = server.NewListener(server.ListenConfig{
 		TCP: m.tcp, TLS: mtls.Server(m.tls), Downstream: m.isDownstream, Admin: m.isAdmin, Log: m.log,
-		Session: m.hasSession, Origins: m.origins, Starting: m.isStarting,
+		Session: m.hasSession, Origins: m.origins, Starting: m.isStarting, Distrusted: m.noteDistrust,
 	})
 	return err
 }

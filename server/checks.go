@@ -7,6 +7,7 @@ import (
 	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/kubedrift"
+	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
@@ -46,12 +47,16 @@ func (s *Server) declaredChecks() checks.List {
 			s.census.ExamineAgents(ctx, x)
 		})),
 		checks.New("attestation", member(s.refused.Examine), member(s.nodeCerts.Examine)),
+		checks.New("refused-agents", member(s.refused.ExamineAgents)),
+		checks.New("refused-workloads", checks.OfMembersRecords(s.refused.ExamineWorkloads)),
 		checks.New("nodes", member(func(_ context.Context, x *checkup.Report) { s.push.ExamineNodes(x) })),
 		checks.New("sds", member(s.push.ExamineSDS)),
 		checks.New("name-constraint", cluster(s.authority.ExamineConstraint)),
 		// Only an admin without a scope can grant privileges, and the advice may name agents.
 		checks.New("powers", cluster(s.access.ExaminePowers), cluster(s.scopes.ExamineRoles)),
 		checks.New("entries", records(s.planner.ExamineEntries), records(s.insight.ExamineSurplus)),
+		checks.New("agent-labels",
+			records(refused.Labels{Entries: s.cfg.State.AllEntries, Agents: s.access.ActiveAgents}.Examine)),
 		checks.New("scopes", records(s.scopes.ExamineStranded)),
 		checks.New("intentions", records(s.rules.Examine)),
 		checks.New("secrets", records(s.secrets.Examine)),

@@ -2,11 +2,57 @@ package server
 
 import (
 	"context"
+	"net/netip"
 
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/refused"
+	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/secrets"
 )
+
+func (s *Server) newRefused() *refused.Tracker {
+	c := &s.cfg
+	return refused.New(refused.Config{
+		State: c.State, HomeCluster: c.Home.Cluster, HomeAccounts: c.Home.AgentAccounts,
+		Uptime: s.clock.Uptime, Now: c.Now, Agents: c.State.AllAgents,
+		HasIdentity: s.hasIdentity, HasSecret: s.hasSecret,
+	})
+}
+
+func (s *Server) hasIdentity(sel []identity.Selector) bool {
+	ids, _ := s.issuance.Rehearse(sel) // if there are IDs, the error is about another entry
+	return len(ids) > 0
+}
+
+// hasSecret reports whether a policy lets the IDs read a secret that exists. Of a database, it asks only the policies.
+func (s *Server) hasSecret(ids []string, name string) bool {
+	if _, err := s.secrets.Authorize(secrets.Principal{IDs: ids}, name, secret.Read); err != nil {
+		return false
+	}
+	if secret.Reserved(name) {
+		return true
+	}
+
+	newest, err := s.cfg.State.SealedSecret(name, 0)
+	return err == nil && (newest.ExpiresAt.IsZero() || s.cfg.Now().Before(newest.ExpiresAt))
+}
+
+// trackedAudit shows package refused the refusals that the services record anyway.
+type trackedAudit struct {
+	rpc.Audit
+	server *Server
+}
+
+func (a trackedAudit) Note(kind string, e audit.Event) {
+	a.server.refused.Note(kind, &e)
+	a.Audit.Note(kind, e)
+}
+
+// NoteDistrust is for ListenConfig.Distrusted.
+func (s *Server) NoteDistrust(from netip.Addr) { s.refused.NoteDistrust(from) }
 
 // verifyInstance verifies the token of a cloud instance, and notes its owner in case the attestation fails later.
 func (s *Server) verifyInstance(ctx context.Context, token []byte) (*identity.Provider, []identity.Selector, error) {

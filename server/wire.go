@@ -50,7 +50,6 @@ import (
 	"countersign.io/countersign/server/internal/nodecerts"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
-	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/sites"
@@ -97,8 +96,9 @@ func (s *Server) makeServices() (err error) {
 			TrustDomain: c.TrustDomain, State: scoped, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
 		})
 	}
+	tracked := trackedAudit{c.Audit, s}
 	s.rpc, err = rpc.New(rpc.Config{
-		Policy: s.access, Audit: c.Audit, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
+		Policy: s.access, Audit: tracked, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
 		Stored: s.storedNames, Limits: c.Limits, Operator: c.operator, Now: c.Now, Log: c.Log, Timer: c.Timer,
 		Tracer: c.Tracer, Scoped: s.scopes.Rules(),
 	})
@@ -156,9 +156,7 @@ func (s *Server) makeServices() (err error) {
 			Contacts: contacts,
 		})
 	}
-	s.refused = refused.New(refused.Config{
-		State: c.State, HomeCluster: c.Home.Cluster, HomeAccounts: c.Home.AgentAccounts, Uptime: s.clock.Uptime,
-	})
+	s.refused = s.newRefused()
 	s.admission = admission.New(admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
@@ -241,7 +239,7 @@ func (s *Server) makeServices() (err error) {
 		s.copies = copies.New(copies.Config{Self: c.Self, State: whole, Cluster: cluster})
 	}
 	s.secrets = secrets.New(secrets.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
+		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope:   secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
 		ProveUntil: s.issuance.ProveUntil, Writes: handedOut, Copies: s.copies, MaxTTL: c.MaxSecretTTL,

@@ -54,7 +54,10 @@ type ListenConfig struct {
 	// Starting reports whether the member is still starting, and so could only refuse an agent; nil: never. It must not
 	// block. Meanwhile only a few agents and guests get a handshake.
 	Starting func() bool
-	Log      *slog.Logger
+	// Distrusted is told the address of a caller that wanted to attest, but has rejected the member's certificate. It
+	// may be nil, and must not block.
+	Distrusted func(netip.Addr)
+	Log        *slog.Logger
 }
 
 // Listener completes each TLS handshake and then routes the connection by its protocol and caller. Run accepts
@@ -352,6 +355,7 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 	err := tc.HandshakeContext(ctx)
 	if its.finish(); err != nil {
 		l.cfg.Log.Debug("TLS handshake failed", "address", s.addr, "error", err)
+		l.noteDistrust(tc, err)
 		c.Close()
 		return
 	}
@@ -388,6 +392,19 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 	}
 	if !to.put(ctx, c) {
 		c.Close()
+	}
+}
+
+// noteDistrust looks for the TLS alert of an agent. A timeout or a lost connection says nothing about its trust.
+func (l *Listener) noteDistrust(tc *tls.Conn, err error) {
+	alert, ok := errors.AsType[*net.OpError](err)
+	if !ok || alert.Op != "remote error" || l.cfg.Distrusted == nil {
+		return
+	}
+
+	from, ok := tc.RemoteAddr().(*net.TCPAddr)
+	if ok && tc.ConnectionState().NegotiatedProtocol == api.ALPNAttest {
+		l.cfg.Distrusted(from.AddrPort().Addr())
 	}
 }
 

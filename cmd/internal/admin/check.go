@@ -31,6 +31,9 @@ Every member checks the permissions of its files, and whether its certificates a
 own machine, the command reads the configuration (-c) and checks those files even if the member is down. It also checks
 whether an agent on that machine could read the member's keys.
 
+Notices name the workloads and agents that the members keep refusing. Anybody can cause a refusal, and many are
+intended, so they do not change the exit code.
+
 Every member also tries its dependencies, such as the upstream CA, its keys and the databases. A service that has been
 failing for 30 seconds is a warning. With -o wide, the output lists every dependency and its last success.
 

@@ -97,11 +97,30 @@ func TestVerdictForScopedRole(t *testing.T) {
 	for examined, want := range map[string]string{
 		"entries members": "Healthy: no problems found",
 		"entries":         "Healthy: no problems found (only your scope was checked)",
+		"refused-workloads": "Healthy: no problems found (only your scope was checked) (only member a answered, and " +
+			"other members may refuse more workloads)",
+		"refused-workloads members": "Healthy: no problems found",
 	} {
-		r := &check.Report{Examined: strings.Fields(examined)}
+		r := &check.Report{Member: "a", Examined: strings.Fields(examined)}
 		if got := r.Summary(); got != want {
 			t.Errorf("%s: got %q, want %q", examined, got, want)
 		}
+	}
+}
+
+func TestLastLineCountsRefusals(t *testing.T) {
+	r := &check.Report{Examined: []string{"members"}}
+	for i, name := range []string{
+		"kek", "refused-workloads", "refused-workloads", "refused-agents", "agent-labels", "unloaded-settings",
+	} {
+		r.Add(check.Notice, name, strings.Repeat("x", i), "what", "todo")
+	}
+	r.SortAndFilter([]string{"agent-labels"})
+
+	const want = "Healthy: no errors or warnings, 5 notices (2 about refused workloads, 1 about refused agents, " +
+		"1 about unloaded settings) (1 finding ignored)"
+	if got := r.Summary(); got != want || r.Verdict() != nil {
+		t.Errorf("got %q and the verdict %v, want %q and no failure", got, r.Verdict(), want)
 	}
 }
 

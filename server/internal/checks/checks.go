@@ -23,10 +23,11 @@ type Part struct {
 	examines target
 }
 
+// target is a set of bits.
 type target int
 
 const (
-	cluster target = iota
+	cluster target = 1 << iota
 	member
 	records
 )
@@ -39,9 +40,12 @@ func OfCluster(run Func) Part { return Part{run, cluster} }
 // are listed once. Only the report of the member that was asked has the members' health.
 func OfMember(run Func) Part { return Part{run, member} }
 
-// OfRecords is like OfCluster, for records that a scope can hold. It is the only kind of part that runs for a scoped
-// admin, who gets the findings that were added inside About or Each.
+// OfRecords is like OfCluster, for records that a scope can hold. It also runs for a scoped admin, who gets the
+// findings that were added inside About or Each, or by ShowToScope.
 func OfRecords(run Func) Part { return Part{run, records} }
+
+// OfMembersRecords is both OfMember and OfRecords. For a scoped admin, only the member that was asked runs it.
+func OfMembersRecords(run Func) Part { return Part{run, member | records} }
 
 // Check is a named list of parts.
 type Check struct {
@@ -61,7 +65,7 @@ func Adopt(c checkup.Check) Check {
 }
 
 func (c Check) only(t target) []Part {
-	return slices.DeleteFunc(slices.Clone(c.parts), func(p Part) bool { return p.examines != t })
+	return slices.DeleteFunc(slices.Clone(c.parts), func(p Part) bool { return p.examines&t == 0 })
 }
 
 func (c Check) run(ctx context.Context, x *checkup.Report) {

@@ -25,6 +25,7 @@ func TestWhoRunsWhichPart(t *testing.T) {
 	all := List{
 		New("a", OfCluster(finds("cluster")), OfMember(finds("member")), OfRecords(finds("record"))),
 		New("b", OfRecords(finds("unjudged"))),
+		New("c", OfMembersRecords(finds("both"))),
 		Adopt(checkup.Check{Name: "tasks", AtEveryMember: true, Run: finds("task")}),
 	}
 	want := func(ctx context.Context, l List, want string) {
@@ -41,9 +42,9 @@ func TestWhoRunsWhichPart(t *testing.T) {
 			t.Errorf("found %q, want %s", got, want)
 		}
 	}
-	want(t.Context(), all, "cluster member record unjudged task")
-	want(t.Context(), all.ForOtherMember(), "member task")
-	want(scope.With(t.Context(), scope.Set{}), all, "record") // a task's error may name the records of any team
+	want(t.Context(), all, "cluster member record unjudged both task")
+	want(t.Context(), all.ForOtherMember(), "member both task")
+	want(scope.With(t.Context(), scope.Set{}), all, "record both") // a task's error may name the records of any team
 	if a, tasks := all.RunsForScopes("a"), all.RunsForScopes("tasks"); !a || tasks {
 		t.Errorf("runs for scopes: a %t, tasks %t; want only a", a, tasks)
 	}

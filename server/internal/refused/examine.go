@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/server/checkup"
 )
 
-// maxListed is how many callers of each severity are named. Beyond checkup.MaxFindings, notices would cause a warning.
+// maxListed is how many callers of each kind a check names. Beyond checkup.MaxFindings, notices would cause a warning.
 const maxListed = 7
 
 // Examine reports the callers that are still being refused. The text has no counts or times, so that the findings of

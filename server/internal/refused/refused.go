@@ -1,14 +1,15 @@
-// Package refused remembers the agents that this member keeps refusing although their evidence is valid, and reports
-// them in countersign check. It looks at the outcome of an attestation or renewal, so it needs no list of the causes.
+// Package refused remembers the agents and workloads that this member keeps refusing, and reports them in countersign
+// check. It looks at the outcomes of calls, so it needs no list of the causes.
 //
-// Anybody can ask to be attested, and must not be able to raise an alarm that way. A caller therefore counts only once
-// its evidence has been verified, and causes a warning only if the installation expects it to be an agent. The other
-// callers, such as ordinary pods, have a separate table, so that they cannot push the expected ones out.
+// Anybody can ask to be attested, and must not be able to raise an alarm that way. A caller therefore causes a warning
+// only if its evidence has been verified, and the installation expects it to be an agent. The other callers, such as
+// ordinary pods, have separate tables, so that they cannot push the expected ones out.
 package refused
 
 import (
 	"bytes"
 	"context"
+	"iter"
 	"slices"
 	"sync"
 	"time"
@@ -20,17 +21,6 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-const (
-	// A caller is reported after minRefusals that are at least minSpacing apart. A short burst counts once.
-	minRefusals, minSpacing = 3, 15 * time.Second
-	// A series has ended if the caller stays away for minQuiet, and for twice its longest pause so far.
-	minQuiet = time.Minute
-	// maxPause is the longest pause in a series. A pod that restarts every five minutes may ask three members in turn.
-	maxPause = 16 * time.Minute
-	// maxCallers is the size of each table.
-	maxCallers = 1024
-)
-
 // Config is what a Tracker needs. HomeCluster and HomeAccounts are optional.
 type Config struct {
 	State State
@@ -39,6 +29,12 @@ type Config struct {
 	HomeAccounts []string
 	// Uptime must not jump when the clock is set.
 	Uptime func() time.Duration
+	Now    func() time.Time
+
+	// These functions tell whether the cause of a refusal is gone. They must not block or record anything.
+	Agents      func() iter.Seq[*identity.Agent]
+	HasIdentity func([]identity.Selector) bool
+	HasSecret   func(ids []string, name string) bool
 }
 
 // State is the replicated state; package store documents the methods.
@@ -55,6 +51,9 @@ type Tracker struct {
 
 	mu               sync.Mutex
 	expected, others table
+
+	workloads, secrets, strangers refusalLog // see ExamineWorkloads
+	agents, machines              refusalLog // see ExamineAgents
 }
 
 type table map[caller]*series
@@ -62,15 +61,13 @@ type table map[caller]*series
 // caller includes the service account, because all pods of a node would have the same agent ID.
 type caller struct{ id, account string }
 
-// series is a run of refusals without a success. Its times are uptimes.
+// series is a run of an agent's refusals without a success.
 type series struct {
-	agent         identity.Agent
-	last, counted time.Duration // the last refusal, and the last that was counted
-	pause         time.Duration // the longest so far
-	count         int
-	renewal       bool // the last refusal was that of a renewal
-	reason        string
-	revision      uint64 // of the agent's record at the last refusal; zero: there was none
+	streak
+	agent    identity.Agent
+	renewal  bool // the last refusal was that of a renewal
+	reason   string
+	revision uint64 // of the agent's record at the last refusal; zero: there was none
 }
 
 // New starts nothing.
@@ -121,28 +118,33 @@ type observedStream struct {
 func (s observedStream) Context() context.Context { return s.ctx }
 
 func (o observed) Attest(stream attestStream) error {
-	return o.tracker.track(stream.Context(), func(ctx context.Context) error {
+	a, err := o.tracker.track(stream.Context(), func(ctx context.Context) error {
 		return o.NodeServer.Attest(observedStream{stream, ctx})
 	})
+	if err != nil {
+		o.tracker.noteAttestation(stream.Context(), a, err)
+	}
+	return err
 }
 
 func (o observed) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.AgentSVID, error) {
 	var svid *nodev1.AgentSVID
-	err := o.tracker.track(ctx, func(ctx context.Context) (err error) {
+	_, err := o.tracker.track(ctx, func(ctx context.Context) (err error) {
 		svid, err = o.NodeServer.Renew(ctx, req)
 		return err
 	})
 	return svid, err
 }
 
-func (t *Tracker) track(ctx context.Context, call func(context.Context) error) error {
+// track also returns the agent whose evidence the call has shown. Its ID is empty if there was none.
+func (t *Tracker) track(ctx context.Context, call func(context.Context) error) (*identity.Agent, error) {
 	var a attempt
 	err := call(context.WithValue(ctx, attemptKey{}, &a))
 	hungUp := err != nil && ctx.Err() != nil
 	if a.agent.ID != "" && !hungUp {
 		t.record(&a, err)
 	}
-	return err
+	return &a.agent, err
 }
 
 func (t *Tracker) record(a *attempt, refusal error) {
@@ -162,42 +164,23 @@ func (t *Tracker) record(a *attempt, refusal error) {
 	defer t.mu.Unlock()
 	s := callers[key]
 	if s == nil || s.isOver(now, revision) {
-		callers.makeRoom(now)
+		makeRoom(callers, now)
 		if s == nil && len(callers) >= maxCallers {
 			return
 		}
-		s = &series{last: now}
+		s = &series{}
 		callers[key] = s
 	}
-	if s.count == 0 || now-s.counted >= minSpacing {
-		s.count, s.counted = s.count+1, now
-	}
-	s.pause, s.last = max(s.pause, now-s.last), now
+	s.add(now, minSpacing)
 	s.agent, s.reason, s.revision = a.agent, reasonOf(refusal), revision
 	s.renewal = a.renewal
-}
-
-// makeRoom keeps the running series. If new callers replaced them, none of a large fleet would last to be reported.
-func (callers table) makeRoom(now time.Duration) {
-	if len(callers) < maxCallers {
-		return
-	}
-	for key, s := range callers {
-		if s.ended(now) {
-			delete(callers, key)
-		}
-	}
 }
 
 // isOver reports whether a refusal begins a new series. It does after a long pause, or after a shorter one during which
 // another member has admitted the agent.
 func (s *series) isOver(now time.Duration, revision uint64) bool {
-	return now-s.last > maxPause || (s.ended(now) && (s.reportable() || revision > s.revision))
+	return s.lapsed(now) || (s.ended(now) && revision > s.revision)
 }
-
-func (s *series) reportable() bool { return s.count >= minRefusals }
-
-func (s *series) ended(now time.Duration) bool { return now-s.last > max(minQuiet, 2*s.pause) }
 
 // lacksInstanceKey reports whether the caller claims a cloud instance without the key that is on record for its agent.
 // Any pod on the instance can get its token, and cannot be told from an agent that is new or has lost its key.

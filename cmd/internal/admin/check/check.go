@@ -160,14 +160,46 @@ func (r *Report) Summary() string {
 	} else if r.count(Notice) > 0 {
 		line = "Healthy: no errors or warnings, " + r.counts(Notice)
 	}
-	// A member skips this check only for a caller with a scoped role, who must not conclude that the cluster is well.
+	line += r.breakdown()
+
+	// A member skips the check members only for a caller with a scoped role, who must not conclude that the cluster is
+	// well. It asks no other member for such a caller, and each member knows only whom it has refused itself.
 	if !slices.Contains(r.Examined, "members") {
 		line += " (only your scope was checked)"
+		if slices.Contains(r.Examined, "refused-workloads") {
+			line += " (only member " + r.Member + " answered, and other members may refuse more workloads)"
+		}
 	}
 	if r.Ignored > 0 {
 		line += " (" + prose.Count(r.Ignored, "finding", "findings") + " ignored)"
 	}
 	return line
+}
+
+// breakdown counts the notices that may explain why something does not work now. Anybody can cause a refusal, and many
+// are intended, so they must not change the verdict. But "Healthy" alone would send the reader away.
+func (r *Report) breakdown() string {
+	var parts []string
+	problems := r.Problems()
+	for _, kind := range []struct{ check, about string }{
+		{"refused-workloads", "refused workloads"}, {"refused-agents", "refused agents"},
+		{"agent-labels", "missing agent labels"}, {"unloaded-settings", "unloaded settings"},
+	} {
+		n := 0
+		for _, p := range problems {
+			if p.Check == kind.check && p.Severity == Notice {
+				n++
+			}
+		}
+		if n > 0 {
+			parts = append(parts, fmt.Sprintf("%d about %s", n, kind.about))
+		}
+	}
+
+	if len(parts) == 0 {
+		return ""
+	}
+	return " (" + strings.Join(parts, ", ") + ")"
 }
 
 // IsCheck reports whether a name is that of a check. A newer member may run checks that this program does not know.

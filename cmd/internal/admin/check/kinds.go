@@ -32,6 +32,7 @@ var Kinds = []Kind{
 	{"first-start", "",
 		"a `join_token_file`, `backup.restore` or `ca.jwt_algorithm` that disagrees with the member's data"},
 	{"next-start", "", "settings on a member's disk that would keep it from starting"},
+	{"unloaded-settings", "", "settings on a member's disk that it has not loaded, because it was not restarted"},
 	{"clock", "timedatectl status",
 		"members whose clocks jumped or differ (a warning from 2 seconds, an error from 10)"},
 	{"clock-here", "timedatectl status",
@@ -68,11 +69,17 @@ var Kinds = []Kind{
 	{"attestation", "",
 		"agents that keep failing node attestation, although their credentials are valid; agents whose machine " +
 			"certificate would be rejected at their next attestation, or expires soon"},
+	{"refused-agents", "countersign agent list",
+		"callers that keep failing to connect as agents, such as evicted, banned or wiped machines, and those with " +
+			"a wrong CA pin"},
+	{"refused-workloads", "countersign audit query --outcome refused --since 15m",
+		"workloads and Vault clients that keep asking, and get no identity or no secret"},
 	{"nodes", "", "agents that lack something on their node, such as the container engine or a privilege"},
 	{"sds", "", "agents that rejected a call from Envoy or Istio in the last ten minutes, because it lacked the " +
 		"SPIFFE header"},
 	{"entries", "countersign entry list",
 		"entries that have no effect or cross Kubernetes clusters, and workloads that match too many entries"},
+	{"agent-labels", "countersign agent list", "entries that select a label that no agent has"},
 	{"powers", "countersign entry list -o wide",
 		"admin entries and role bindings that are too broad, or that grant no role"},
 	{"scopes", "countersign scope list",
