@@ -31,6 +31,10 @@ const KeyFile = "key file"
 // LooseFile returns the key for a private file that other users can open.
 func LooseFile(path string) string { return "loose file " + path }
 
+// AgentRefused returns the key for an agent that is rejected at an address. An evicted agent tries its SVID, which
+// names it, and then its persistent key, which does not.
+func AgentRefused(address string) string { return "agent refused at " + address }
+
 // MemberDown returns the key for a member that does not count towards the quorum.
 func MemberDown(member string) string { return "down " + member }
 

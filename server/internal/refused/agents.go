@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
@@ -82,6 +83,7 @@ func rejectedAgent(r refusal) finding.Finding {
 		Remedy: "if the agent was evicted or banned on purpose, stop it. Only if you trust its machine, join it " +
 			"again (" + rejoinGuide + ")",
 		Command: auditCommand(r.addr.String()) + " --action agent.",
+		Cause:   cause.OriginOf(cause.AgentRefused(r.addr.String())),
 	}
 }
 
@@ -107,5 +109,6 @@ func unverifiedAgent(r refusal) finding.Finding {
 		Remedy: "the caller is not verified, so first find out whose it is. If it is your agent, read its log, and " +
 			"correct its credential or join it again (" + rejoinGuide + ")",
 		Command: auditCommand(r.addr.String()) + " --action agent.",
+		Cause:   cause.EffectOf(cause.AgentRefused(r.addr.String())),
 	}
 }

@@ -266,3 +266,20 @@ func TestWhichAgentsAreNamed(t *testing.T) {
 	w.agents = append(w.agents, &identity.Agent{Address: "2001:db8::2", AttestedAt: w.clock().Add(time.Second)})
 	w.wantPlaces("after it has joined again", w.tracker.ExamineAgents, "agent "+testAgent)
 }
+
+func TestEvictedMachineIsOneProblem(t *testing.T) {
+	w := newNoticeWorld(t)
+	w.note(codes.PermissionDenied, throughAgent(audit.SyncAgent, identity.RefusedAgentGone, testAgent))
+	for _, address := range []string{"192.0.2.1", "192.0.2.2"} {
+		w.attestFrom(address, func(context.Context, identity.Agent) {}, identity.ErrUnauthenticated)
+	}
+
+	found := notices(t.Context(), t, w.tracker.ExamineAgents)
+	if len(found) != 3 {
+		t.Fatalf("found %v, want notices for the agent and for two addresses", found)
+	}
+	agent, same, other := found[0].Cause.GetKey(), found[1].Cause.GetKey(), found[2].Cause.GetKey()
+	if agent != same || agent == other {
+		t.Errorf("got the causes %q, %q and %q, want only the first two to be equal", agent, same, other)
+	}
+}
