@@ -136,7 +136,7 @@ func entryDetails(req any) audit.Details {
 		d = append(d, audit.Detail{Key: "hint", Value: r.Hint})
 	}
 	if r.ManagedBy != "" {
-		d = append(d, audit.Detail{Key: "managed_by", Value: ShortText(r.ManagedBy)})
+		d = append(d, audit.Detail{Key: "managed_by", Value: r.ManagedBy})
 	}
 	if len(r.FederatesWith) > 0 {
 		d = append(d, audit.Detail{Key: "federates_with", Value: strings.Join(r.FederatesWith, " ")})

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"strings"
 	"testing"
 
 	"countersign.io/countersign/api"
@@ -26,8 +27,8 @@ func TestAuditedEntryHasItsHintAndManager(t *testing.T) {
 		t.Errorf("the details of a plain entry are %v, want only its selectors", got)
 	}
 
-	e.Hint, e.ManagedBy = "internal", "git"
-	if got := entryDetails(api.EntryToWire(e)); got.Get("hint") != "internal" || got.Get("managed_by") != "git" {
-		t.Errorf("the details are %v, want hint=internal and managed_by=git", got)
+	e.Hint, e.ManagedBy = strings.Repeat("h", identity.MaxHintBytes), strings.Repeat("m", identity.MaxManagedBy)
+	if got := entryDetails(api.EntryToWire(e)); got.Get("hint") != e.Hint || got.Get("managed_by") != e.ManagedBy {
+		t.Errorf("the details are %v, want all of the longest hint and the longest manager", got)
 	}
 }
