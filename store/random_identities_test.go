@@ -15,11 +15,17 @@ func (l *randomLog) entry() identity.Entry {
 	if l.oneIn(3) {
 		e.ExpiresAt = l.within(time.Hour).In(time.FixedZone("", 7200))
 	}
+	if l.oneIn(3) {
+		e.X509TTL, e.JWTTTL, e.Hint, e.Admin = time.Hour, time.Minute, l.few("hint"), l.oneIn(3)
+		e.DNSNames, e.FederatesWith = []string{l.few("host") + ".example.org"}, []string{l.few("partner")}
+	}
 	if l.uses(level2) {
 		e.Downstream, e.AdminRole = l.yes(), oneOf(l, "", identity.AdminReader, identity.AdminOperator)
+		e.ManagedBy = oneOf(l, "", "", "git")
 	}
 	if l.uses(level3) {
 		e.KeepDefault, e.CommonName = identity.DefaultLast, l.few("name")
+		e.IPAddresses, e.AllowChosenNames = []string{"192.0.2.1"}, l.yes()
 	}
 	if l.uses(level4) {
 		e.JWTClaims, e.JWTUnique = []string{"team=" + l.few("team")}, l.yes()
