@@ -42,11 +42,11 @@ ALL       ?=
 RACE      ?=
 TESTFLAGS ?= -timeout 25m -p $(shell echo $$(($$(nproc) + $(if $(RACE),1,3))))
 PACKAGES  ?= ./cmd/internal/admin ./integration ./member ./raft ./server ./...
-GOTEST    ?= $(if $(ALL)$(RACE),$(GO) test $(PACKAGES),$(QUICKTEST))
+GOTEST    ?= $(if $(ALL)$(RACE)$(filter-out file,$(origin PACKAGES)),$(GO) test $(PACKAGES),$(QUICKTEST))
 
 # A plain make test leaves out what takes longest to compile or run. CI runs all of it, because it sets its own GOTEST.
 # Its tags are those of make dev, whose compiled packages it reuses, and quick, which excludes single test files. The
-# tags go into GOFLAGS, because some tests build programs.
+# tags go into GOFLAGS, because some tests build programs. Nothing is left out of packages that PACKAGES names.
 LONG      := EveryCredentialAtEveryDoor|Simulation|CrashAroundTheRecord|LateHeartbeatsStartNoElection|RemoveDead
 LEFT_OUT  := controller|cmd/internal/run/controller|deploy/internal/notices|integration/(bench.*|pgo|simulation|soak)
 QUICKTEST  = GOFLAGS="$$GOFLAGS -tags=$(BUILDTAGS),nocontroller,quick" $(GO) test -skip '^Test($(LONG))$$' \

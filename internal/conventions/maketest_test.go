@@ -45,7 +45,8 @@ func compiledByMakeTest(t *testing.T, variables ...string) []string {
 // One import in one test file would add minutes to a new user's first make test.
 func TestPlainMakeTestCompilesNoLargeLibrary(t *testing.T) {
 	plain := compiledByMakeTest(t)
-	all := compiledByMakeTest(t, "ALL=1", "PACKAGES=./controller ./workloadapi/csi")
+	all := compiledByMakeTest(t, "ALL=1")
+	named := compiledByMakeTest(t, "PACKAGES=./controller ./workloadapi/csi")
 	if !slices.Contains(plain, "countersign.io/countersign/workloadapi/csi.test") {
 		t.Fatal("a plain make test lacks the tests of workloadapi/csi")
 	}
@@ -59,6 +60,9 @@ func TestPlainMakeTestCompilesNoLargeLibrary(t *testing.T) {
 		}
 		if !slices.Contains(all, library) {
 			t.Errorf("make test ALL=1 leaves out the tests that use %s", library)
+		}
+		if !slices.Contains(named, library) {
+			t.Errorf("make test leaves out the tests that use %s, although PACKAGES names them", library)
 		}
 	}
 }
