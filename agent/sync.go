@@ -214,9 +214,9 @@ func (a *Agent) boundChange(s *link.Session, handles []uint64) {
 	}
 	time.AfterFunc(confirmTimeout, func() {
 		if a.cache.Unconfirmed(handles, a.clock.Now().Add(-confirmTimeout)) {
-			a.link.Fail(s, fmt.Errorf("%w: the member did not confirm the workloads' identities within %v after "+
-				"their registration entries changed. The agent reconnects automatically", identity.ErrUnavailable,
-				confirmTimeout))
+			a.link.Leave(s.Stream.Context(), s, fmt.Errorf("%w: the member did not confirm the workloads' identities "+
+				"within %v after their registration entries changed. The agent reconnects automatically",
+				identity.ErrUnavailable, confirmTimeout))
 		}
 	})
 }

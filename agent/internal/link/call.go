@@ -40,7 +40,9 @@ func (l *Link) Call(ctx context.Context, slack func() time.Duration, f func(cont
 		}
 		last = fmt.Errorf("member %s: %w", s.Addr, err)
 		l.cfg.Log.Warn("a call to a member failed: trying the next member", "member", s.Addr, "error", err)
-		l.Fail(s, err)
+		if !l.Leave(ctx, s, err) {
+			break
+		}
 	}
 	return fmt.Errorf("%w: %w", identity.ErrUnavailable, last)
 }
@@ -97,7 +99,7 @@ func (l *Link) CallSticky(ctx context.Context, c StickyCall) error {
 	}
 	err = s.try(ctx, l.Slack(), c.Extra, func(ctx context.Context, s *Session) error { return at(ctx, s.Conn) })
 	if errors.Is(err, errHung) {
-		l.Fail(s, err)
+		l.Leave(ctx, s, err)
 	}
 	tries, ownClock := 1, c.blamesClock(err)
 	for _, addr := range l.Addresses() {

@@ -31,7 +31,7 @@ const (
 )
 
 // Replacement delivers a session with a current member while this session's member is cut off from the leader, or from
-// the Kubernetes API server. The receiver must adopt or close it.
+// the Kubernetes API server, or has failed a sidecar's call. The receiver must adopt or close it.
 func (s *Session) Replacement() <-chan *Session { return s.replacement }
 
 // watchMember runs a search whenever the member says that it is not current, until ctx ends.
@@ -178,9 +178,17 @@ func (s *Session) moveTo(ctx context.Context, other *Session, timeout time.Durat
 		return ErrLags
 	}
 
+	if err := s.offer(ctx, next); err != nil {
+		return err
+	}
+	s.link.cfg.Log.Warn(message, "member", s.Addr)
+	return nil
+}
+
+// offer hands the owner the replacement of s, or closes it.
+func (s *Session) offer(ctx context.Context, next *Session) (err error) {
 	select {
 	case s.replacement <- next:
-		s.link.cfg.Log.Warn(message, "member", s.Addr)
 		return nil
 	case <-s.done:
 		err = s.why

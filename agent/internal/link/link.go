@@ -260,14 +260,19 @@ func (l *Link) Fail(s *Session, err error) {
 	mine := l.sess == s
 	if mine {
 		l.sess, l.lastEnded = nil, time.Now()
-		if errors.Is(err, errHung) {
-			l.hung, l.hungAt = l.hung+1, l.lastEnded
-			l.extendOverload(l.longestStorm()) // all its agents move, or all members are overloaded
-		}
+		l.noteFailure(err)
 		l.changed.Notify()
 	}
 	l.mu.Unlock()
 	if mine {
 		s.end(err)
+	}
+}
+
+// noteFailure lengthens the timeouts if a session has ended because its member hung. The caller holds mu.
+func (l *Link) noteFailure(err error) {
+	if errors.Is(err, errHung) {
+		l.hung, l.hungAt = l.hung+1, time.Now()
+		l.extendOverload(l.longestStorm()) // all its agents move, or all members are overloaded
 	}
 }
