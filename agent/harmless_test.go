@@ -205,3 +205,29 @@ func TestJWTOfAnAwaitedEntryIsNotCached(t *testing.T) {
 		}
 	})
 }
+
+func TestRestartKeepsTheSVIDsThatHaveNotExpired(t *testing.T) {
+	for _, briefFirst := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			m := c.memoryMember("a")
+			grants := []testGrant{webFor(time.Hour), {entry: "e-brief", id: web().id + "/brief", ttl: time.Minute}}
+			if briefFirst {
+				slices.Reverse(grants)
+			}
+			c.grant("web", grants...)
+			cfg := c.config()
+			cfg.StateDir = memoryDir(t)
+			a := run(t, cfg)
+			current(t, a.Agent, caller("web"))
+			a.halt()
+
+			failWeb(errNoAPIServer, m)
+			time.Sleep(2 * time.Minute)
+			u, err := boot(t, cfg).Current(t.Context(), caller("web"))
+			if served := err == nil && len(u.SVIDs) == 1; served == briefFirst {
+				t.Errorf("with the expired SVID first (%t), the other is served: %t (%v)", briefFirst, served, err)
+			}
+		})
+	}
+}

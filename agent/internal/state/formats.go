@@ -243,6 +243,9 @@ func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapsho
 		}
 		s := identity.X509SVID{EntryID: j.EntryID, EntryRevision: j.EntryRevision, ID: id, Chain: j.Chain, Hint: j.Hint}
 		if err := t.VerifyWorkload(&s, key, now); err != nil {
+			if i > 0 && hasExpired(j.Chain, now) { // as in a running agent, only the first takes the others with it
+				continue
+			}
 			return nil, err
 		}
 		for _, name := range j.FederatesWith {
@@ -255,6 +258,11 @@ func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapsho
 		w.SVIDs = append(w.SVIDs, s)
 	}
 	return w, nil
+}
+
+func hasExpired(chain [][]byte, now time.Time) bool {
+	certs, err := trust.ParseChain(chain)
+	return err == nil && len(certs) > 0 && now.After(certs[0].NotAfter)
 }
 
 // notBefore returns the NotBefore of a chain's leaf, or zero if the leaf cannot be parsed.
