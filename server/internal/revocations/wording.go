@@ -96,6 +96,9 @@ func describeHolder(e *audit.Record) *adminv1.RevocationReport_Holder {
 		who, action = cmp.Or(e.Details.Get("name"), e.Subjects[0]), "log in again"
 	case strings.HasPrefix(who, "acme:"):
 		action = "renew the certificate with a new key"
+	case strings.HasPrefix(who, "k8s:"):
+		action = "get a new SVID. A running sidecar does so by itself. But after about 90 seconds of an outage of " +
+			"the Kubernetes API server, sidecars hear nothing, and members cannot list them in this report"
 	default:
 		action = "get a new SVID; a running sidecar does so by itself"
 	}
