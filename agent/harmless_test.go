@@ -231,3 +231,18 @@ func TestRestartKeepsTheSVIDsThatHaveNotExpired(t *testing.T) {
 		})
 	}
 }
+
+// An edit of a Kubernetes cluster is harmless, although the cluster may no longer accept a pod's token.
+func TestRejectedTokenEndsTheSVIDAfterAHarmlessEdit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		c.grant("web", webFor(time.Hour))
+		w := watchUpdates(t, run(t, c.config()).Agent, caller("web"))
+		w.next()
+
+		failWeb(identity.ErrUnauthenticated, m)
+		c.pushHarmless()
+		w.end(identity.ErrDenied)
+	})
+}

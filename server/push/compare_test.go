@@ -13,6 +13,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/entrydigest"
@@ -396,4 +397,28 @@ func TestReplacementDoesNotSoftenAWaitingNotice(t *testing.T) {
 			t.Errorf("stricter(%d, replaced) = %d, want an urgency that does not wait and is as strict", waiting, got)
 		}
 	}
+}
+
+// The issuer reads only so many entries for one pod. Beyond that, the pod keeps only what its own entries give.
+func TestVeryManyEntriesThatSelectOnLabels(t *testing.T) {
+	withPodScene(t, creates("a", "/web"), func(p *podScene) {
+		p.unreadable = true
+		for i := range 130 {
+			p.create(fmt.Sprint(i), "/web", selecting(identity.Selector(fmt.Sprint(otherLabel, i))))
+		}
+		p.expect("after the entries were created", none)
+		p.remove("a")
+		p.expect("after the deletion", strict)
+	})
+}
+
+func TestBlockedIDIsWithdrawnWhileLabelsAreUnreadable(t *testing.T) {
+	withPodScene(t, creates("a", "/web"), func(p *podScene) {
+		p.unreadable = true
+		block := revocation.Record{ID: "spiffe://example.org/web", CreatedAt: p.Now, BlockUntil: p.Now.Add(time.Hour)}
+		block.Before, block.ExpiresAt = p.Now, block.BlockUntil
+		p.State.Must(servertest.ErrOf(p.State.Revoke(p.t.Context(), block)))
+		p.restartMember()
+		p.expect("after the block", strict)
+	})
 }
