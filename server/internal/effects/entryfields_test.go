@@ -15,7 +15,7 @@ func TestEveryEntryFieldHasItsEffect(t *testing.T) {
 		entryfields.NotSent:        entryfields.NotSentReason,
 		"ID CreatedAt Revision":    "an update cannot change them",
 		"X509TTL JWTTTL JWTUnique": "the workloads keep their names and rights",
-		"Hint":                     "it only labels an identity that the workloads keep",
+		"Hint":                     "the workloads keep the identity, although a program may choose it by the hint",
 		"ManagedBy":                "it decides who edits the entry, not what the workloads get",
 	}, func(before, after *identity.Entry) bool {
 		effects := func(next *identity.Entry) string {
