@@ -21,6 +21,7 @@ var directed = map[string]struct {
 	revokeAtASite:         {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
 	"lose-a-revocation":   {[]string{revocations}, loseRevocation},
 	loseTheAPIServer:      {nil, loseAPIServer},
+	editInAnOutage:        {nil, editInOutage},
 	"restart-and-change":  {nil, restartAndChange},
 	"member-ahead":        {nil, withClockError(clockError{off: 35 * time.Second, lasts: time.Minute})},
 	"node-corrected":      {nil, withClockError(clockError{node: true, off: 70 * time.Second, lasts: atOnce})},
@@ -33,7 +34,8 @@ func TestDirected(t *testing.T) {
 			t.Parallel()
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Themes: d.themes, Favourite: ids[0],
-				Directed: name, Site: name == revokeAtASite,
+				Directed: name, Site: name == revokeAtASite, Partner: name == editInAnOutage,
+				Pods: name == loseTheAPIServer || name == editInAnOutage,
 			})
 			if r.Failure != "" || r.Stalled != "" {
 				t.Errorf("schedule %s: %s: %s%s\n\n%s", name, r.Invariant, r.Failure, r.Stalled,

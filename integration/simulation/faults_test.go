@@ -125,6 +125,9 @@ func (w *world) inject(s step, victim *host) []injected {
 	if f == nil {
 		f = clockFaults[s.Name]
 	}
+	if f == nil {
+		f = podFaults[s.Name]
+	}
 	w.notef("%s", name)
 	undo := f(w, victim, rand.New(rand.NewPCG(s.Seed, 0)))
 	if undo == nil {

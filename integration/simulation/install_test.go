@@ -53,7 +53,7 @@ func (w *world) install() {
 		},
 		&workload{
 			subject: subject{"pod", kubeFact}, selectors: []string{"k8s:cluster:prod", "k8s:sa:pod"},
-			token: w.issuers.kube.podToken,
+			token: func() string { return w.issuers.kube.podToken("pod") },
 		})
 	w.lastTouched = w.workloads[0]
 	a := w.newAdmin(w.home.members[0], w.plan.Seed)
@@ -88,6 +88,9 @@ func (w *world) install() {
 		for range 3 {
 			a.generate(method)
 		}
+	}
+	if w.plan.Pods {
+		w.installPods(a)
 	}
 	if w.plan.has(revocations) {
 		w.installDenial(set)
@@ -243,9 +246,9 @@ func (i tokenIssuer) token(more map[string]any) string {
 	return token
 }
 
-func (i tokenIssuer) podToken() string {
+func (i tokenIssuer) podToken(name string) string {
 	named := func(name string) map[string]string { return map[string]string{"name": name, "uid": name} }
-	return i.token(map[string]any{"sub": "system:serviceaccount:shop:pod", "kubernetes.io": map[string]any{
-		"namespace": "shop", "serviceaccount": named("pod"), "pod": named("pod"), "node": named("k1"),
+	return i.token(map[string]any{"sub": "system:serviceaccount:shop:" + name, "kubernetes.io": map[string]any{
+		"namespace": "shop", "serviceaccount": named(name), "pod": named(name), "node": named("k1"),
 	}})
 }

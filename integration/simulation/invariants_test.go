@@ -57,6 +57,7 @@ type trouble struct {
 	skew    time.Duration // of the one wrong clock
 	// These outlast a recovery while a rotation is under way.
 	trustChanged bool
+	tainted      bool // agents may withdraw the SVIDs of an authority
 	forced       bool // a rotation has not waited for everybody, or authorities were lost
 }
 
@@ -168,7 +169,7 @@ func (w *world) watchWorkloads() {
 
 // checkUninterrupted requires that no SVID runs out while a majority is healthy. After a change of the entries an agent
 // gives up SVIDs that no member confirms in time, so the promise is only for entries that have not changed.
-// pods_test.go checks it for harmless edits.
+// continuity_test.go checks it for the steps of an admin.
 func (w *world) checkUninterrupted() error {
 	t := &w.trouble
 	p := period{from: t.since.Add(-atOnce)}

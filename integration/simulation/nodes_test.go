@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/testing/simnet"
+	"countersign.io/countersign/workloadapi/secrets"
 )
 
 // node is a machine with an agent. It proves itself by a certificate, or else by a join token.
@@ -40,13 +41,15 @@ type node struct {
 	run                   *agentRun // nil while it is down
 	keptDown              int
 	clock                 machineClock
+	away                  spell // in which its agent hears of no change; only podFaults note it
 }
 
 type agentRun struct {
 	*agent.Agent
-	net  *simnet.Host
-	ctx  context.Context
-	stop context.CancelFunc
+	secrets *secrets.Store
+	net     *simnet.Host
+	ctx     context.Context
+	stop    context.CancelFunc
 }
 
 // workload is a process on a node, or a job or a pod that has a token and no agent.
@@ -162,6 +165,8 @@ func (n *node) start() {
 	w.outside(func() { r.Agent, err = agent.New(c) })
 	w.must(err)
 	r.ctx, r.stop = context.WithCancel(hostclock.With(background, n.clock.read))
+	r.secrets = secrets.New(r.Agent, c.Log)
+	go r.secrets.Run(r.ctx)
 	n.run = r
 	for _, x := range n.workloads {
 		n.follow(x, r)

@@ -238,6 +238,11 @@ func (w *world) occupyAdmin() (release func()) {
 func (w *world) operate(s step) {
 	defer w.occupyAdmin()()
 	a := w.newAdmin(w.home.members[s.Victim], s.Seed)
+	if o, ok := podOperations[s.Name]; ok && w.plan.Pods && s.Seed%4 != 0 {
+		a.method = s.Name
+		o.generate(a)
+		return
+	}
 	if w.plan.has(scopes) && isForTeam(s) {
 		if hangUp := a.joinTeam(); hangUp != nil {
 			defer hangUp()
@@ -261,6 +266,7 @@ func (a *admin) record(req any, changes facts, call func() error) error {
 		return errInDoubt
 	}
 	write, p := w.model.begin(changes, time.Now()), period{from: w.trouble.horizon(0)}
+	endStep, refused := w.beginStep(), false
 	err := call()
 	what, by := req, ""
 	if len(changes) > 0 {
@@ -278,11 +284,13 @@ func (a *admin) record(req any, changes facts, call func() error) error {
 		w.seen[shortName(a.method)]++
 	case codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.FailedPrecondition, codes.PermissionDenied:
 		write.refuse()
-		outcome = "refused: " + status.Convert(err).Message()
+		outcome, refused = "refused: "+status.Convert(err).Message(), true
 	default:
 		outcome = "unknown: " + err.Error()
+		w.lostAnswer = w.lostAnswer || len(changes) > 0
 	}
-	w.notef("%s%s at %s %.200s: %.200s", shortName(a.method), by, a.at.name,
+	endStep(refused)
+	w.notef("%s%s at %s %.700s: %.200s", shortName(a.method), by, a.at.name,
 		strings.ReplaceAll(fmt.Sprint(what), "spiffe://"+homeDomain, ""), outcome)
 	return err
 }
@@ -377,11 +385,11 @@ func (a *admin) someEntry() *adminv1.Entry {
 	return pick(a, entries, a.w.factOfEntry)
 }
 
-// entries returns those of the workloads.
+// entries returns those of w.workloads.
 func (h *host) entries() ([]*adminv1.Entry, error) {
 	res, err := h.admin().ListEntries(background, &adminv1.ListRequest{})
 	return slices.DeleteFunc(res.GetEntries(), func(e *adminv1.Entry) bool {
-		return e.SpiffeId == teamAdminID || e.SpiffeId == siteID
+		return e.SpiffeId == teamAdminID || e.SpiffeId == siteID || isPodEntry(e)
 	}), err
 }
 
@@ -534,6 +542,7 @@ func rotate(a *admin) {
 			return
 		}
 	}
+	a.w.trouble.tainted = a.w.trouble.tainted || req.Taint
 	a.changeTrust(req)
 }
 
@@ -553,6 +562,7 @@ func stepAuthority(a *admin) {
 	if req.Force {
 		a.w.trouble.force()
 	}
+	a.w.trouble.tainted = a.w.trouble.tainted || a.method == adminv1.Trust_TaintAuthority_FullMethodName
 	a.changeTrust(req)
 }
 

@@ -17,6 +17,7 @@ type plan struct {
 	Partner       bool // there is a federation partner
 	Site          bool // there is a downstream cluster
 	Company       bool // home is below a company's root
+	Pods          bool // there is a Kubernetes node, and continuity_test.go judges in place of the probes and the thief
 	Rotations     int  // that the installation has been through before the first round; see world.age
 	OldLevel      bool // the members begin at the previous level, and each restart upgrades one
 	Themes        []string
@@ -150,9 +151,40 @@ func newPlan(seed uint64, rounds int) plan {
 		p.makeAged(r)
 	}
 	if rounds == wholeSchedule && seed%8 == 6 {
-		p.Directed = loseTheAPIServer
+		p.makePods(r)
 	}
 	return p
+}
+
+// makePods replaces the rounds by ones with pods. Most of their calls are about the pods or their secrets, and fall
+// into an outage of the API server.
+func (p *plan) makePods(r *rand.Rand) {
+	p.Pods, p.Site, p.Company = true, false, false
+	calls, podCalls := p.calls(), plan{Themes: []string{"secrets", "federation"}}.calls()
+	podCalls = slices.DeleteFunc(podCalls, func(name string) bool { return containsAny(name, "Transit/", "Trust/") })
+	for _, method := range slices.Sorted(maps.Keys(podOperations)) {
+		podCalls = append(podCalls, slices.Repeat([]string{method}, 2*podOperations[method].weight)...)
+	}
+	restarts := slices.DeleteFunc(slices.Sorted(maps.Keys(podFaults)), func(f string) bool { return f == apiOutage })
+
+	for i := range p.Rounds {
+		var round []step
+		add := func(name string, at, lasts time.Duration) {
+			round = append(round,
+				step{name, at.Round(time.Millisecond), lasts.Round(time.Millisecond), r.IntN(members), r.Uint64()})
+		}
+		if i > 0 && r.IntN(4) > 0 {
+			add(apiOutage, upTo(r, roundTime/2), oneOf(r, upTo(r, roundTime), roundTime))
+		}
+		for range oneOf(r, 3, 6, 12) {
+			add(oneOf(r, oneOf(r, podCalls...), oneOf(r, podCalls...), oneOf(r, calls...)), upTo(r, roundTime), 0)
+		}
+		for range r.IntN(3) { // they end within the round, which waits for every node that is not sick
+			add(oneOf(r, restarts...), upTo(r, roundTime*3/4), upTo(r, oneOf(r, time.Second, roundTime/5)))
+		}
+		slices.SortStableFunc(round, func(a, b step) int { return int(a.At - b.At) })
+		p.Rounds[i] = round
+	}
 }
 
 // makeAged gives the installation a past. Age matters most below an upstream, so it makes a site more likely.
@@ -202,6 +234,9 @@ func (p plan) String() string {
 		p.Latency, p.SnapshotAfter, p.Partner, p.Site, p.OldLevel, strings.Join(p.Themes, ", "))
 	if p.Company {
 		out += "\nbelow a company's root"
+	}
+	if p.Pods {
+		out += "\nwith pods"
 	}
 	if p.Rotations > 0 {
 		out += fmt.Sprintf("\naged by %d rotations", p.Rotations)

@@ -1,13 +1,16 @@
 package simulation
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"slices"
+	"strings"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -17,223 +20,295 @@ import (
 )
 
 const (
-	loseTheAPIServer = "lose-the-api-server"
-
-	harmless = "a harmless edit never takes an unexpired SVID"
-	renewed  = "no SVID expires while a member can renew it"
-
-	// renewalTime is the least that is left of an SVID when its renewal becomes due.
-	renewalTime = jwtTTL / 2
+	reviewedCluster = "reviewed"
+	clusterSelector = "k8s:cluster:" + reviewedCluster
+	labelSelector   = "k8s:pod-label:tier:front"
+	accountSelector = "k8s:sa:"
 )
 
-// podNode is a Kubernetes node whose pod has two volumes. One has an open stream, and the other is only fetched from.
-// Its entry has only harmless edits, so the model need not know it.
-type podNode struct {
+// The pods' default IDs are among ids, so that the generated entries, policies and revocations concern them.
+var pods = []pod{{"web", true}, {"api", false}}
+
+// kubeNode is a Kubernetes node whose pods need a TokenReview for everything that a member gives them.
+type kubeNode struct {
 	*node
-	api   *apiServer
-	entry *adminv1.Entry
-	token string // empty from the agent's restart until the kubelet's next pass
-
-	obstacles int       // how many faults keep all members from issuing
-	ableSince time.Time // when the last of them ended
-	finished  bool
+	api       *apiServer
+	outages   spell // of the API server, for any member
+	obstacles spell // that keep all members from issuing
+	tokenless int   // how many faults keep the pods' tokens from the agent
 }
 
-// loseAPIServer takes the API server from one, two and all members, in an order that the seed chooses. Each outage
-// has a harmless edit, which may meet a reconnection or a restart of the agent.
-func loseAPIServer(w *world) {
-	n := w.newPodNode()
-	w.spawn(n.followStream)
-	w.spawn(n.keepFetchingX509)
-	w.spawn(n.keepFetchingJWTs)
-	w.sleep(atOnce)
-
-	outages := []struct {
-		members int
-		edit    func()
-	}{
-		{1, oneOf(w.rand, func() {}, n.edit)}, {2, oneOf(w.rand, n.edit, n.editAndReconnect)},
-		{members, n.editAndReconnect}, {oneOf(w.rand, 0, members), n.editDuringRestart},
-	}
-	for _, i := range w.rand.Perm(len(outages)) {
-		n.runOutage(outages[i].members, outages[i].edit)
-	}
-
-	n.remove()
-	w.seen[loseTheAPIServer]++
-	w.recover()
-}
-
-func (w *world) newPodNode() *podNode {
-	api := w.newAPIServer()
-	n := &podNode{api: api, token: api.podToken(), ableSince: time.Now(), node: &node{
-		cluster: w.home, name: "k1", ip: w.newAddress(), log: w.newLogPipe("k1"), kubeCluster: api.name, kubeNode: "k1",
+// installPods registers the cluster with a default ID, and lets its pods read the secrets.
+func (w *world) installPods(a *admin) {
+	k := &kubeNode{api: w.newAPIServer(), node: &node{
+		cluster: w.home, name: "k1", ip: w.newAddress(), log: w.newLogPipe("k1"),
+		kubeCluster: reviewedCluster, kubeNode: "k1",
 	}}
-	w.must(n.reinstall())
-	w.must(w.await(time.Minute, n.checkAdmitted))
+	w.kube, w.nodes = k, append(w.nodes, k.node)
+	w.must(k.register())
+	w.must(k.reinstall())
+	w.must(w.await(time.Minute, k.checkAdmitted))
 
-	var err error
-	n.entry, err = n.intact().admin().CreateEntry(background, &adminv1.Entry{
-		SpiffeId: "spiffe://example.org/reviewed", Selectors: []string{"k8s:cluster:" + api.name, "k8s:ns:shop"},
-	})
-	w.must(err)
-	return n
+	a.method = adminv1.Secrets_SetSecretPolicy_FullMethodName
+	w.must(a.change(&adminv1.SecretPolicy{Prefix: prefixes[0], Id: patterns[0], Can: []string{"read"}},
+		facts{policyFact(prefixes[0], patterns[0]): allow}))
 }
 
-func (n *podNode) remove() {
-	n.finished = true
-	n.crash(false)
-
-	at := n.intact().admin()
-	_, err := at.DeleteEntry(background, &adminv1.NameRequest{Name: n.entry.Id})
-	n.w.must(err)
-	_, err = at.EvictAgent(background, &adminv1.NameRequest{Name: n.id})
-	n.w.must(err)
-	_, err = at.DeleteKubeCluster(background, &adminv1.NameRequest{Name: n.api.name})
-	n.w.must(err)
-}
-
-// runOutage takes the API server from so many members, beginning with the agent's, for longer than an SVID lasts.
-// After an outage for all, that member gets it back last.
-func (n *podNode) runOutage(count int, edit func()) {
-	w := n.w
-	own := slices.IndexFunc(n.members, func(h *host) bool {
-		return net.JoinHostPort(h.ip, mainPort) == n.run.Status().Member
-	})
-	hosts := slices.Concat(n.members[max(own, 0):], n.members)[:count]
-	drop := oneOf(w.rand, false, true)
-	defer n.api.failFor(hosts[:min(count, members-1)], drop)()
-
-	restoreOne := func() {}
-	if count == members {
-		restoreOne = all(n.obstruct(), n.api.failFor(hosts[members-1:], drop))
+// register registers the cluster, unless it is registered.
+func (k *kubeNode) register() error {
+	if k == nil || k.w.model.podRecords().Registered {
+		return nil
 	}
-	w.sleep(upTo(w.rand, 5*time.Second))
-	edit()
-	w.sleep(atOnce + upTo(w.rand, atOnce))
-	restoreOne()
-	w.sleep(x509TTL)
-
-	n.checkEditArrived()
-}
-
-// obstruct notes that no member can issue for the pod until undo is called.
-func (n *podNode) obstruct() (undo func()) {
-	n.obstacles++
-	return func() {
-		n.obstacles--
-		n.ableSince = time.Now()
-	}
-}
-
-func (n *podNode) edit() {
-	n.entry.X509Ttl = durationpb.New(max(n.entry.X509Ttl.AsDuration(), x509TTL) + time.Second)
-	n.w.notef("the pod's entry gets the lifetime %v", n.entry.X509Ttl.AsDuration())
-	var err error
-	n.entry, err = n.intact().admin().UpdateEntry(background, n.entry)
-	n.w.must(err)
-}
-
-func (n *podNode) editAndReconnect() {
-	n.edit()
-	n.w.sleep(upTo(n.w.rand, 5*time.Second))
-	n.w.notef("the connections of %s are reset", n.name)
-	n.w.net.Reset(n.ip, simnet.Both, 1)
-}
-
-func (n *podNode) editDuringRestart() {
-	defer n.obstruct()()
-	n.w.notef("the agent of %s restarts", n.name)
-	n.crash(false)
-	n.token = ""
-	n.edit()
-	n.start()
-
-	n.w.sleep(atOnce)
-	n.token = n.api.podToken()
-}
-
-func (n *podNode) checkEditArrived() {
-	u, err := n.fetch(n.run, "streamed")
-	if err == nil && u.SVIDs[0].EntryRevision != n.entry.Revision {
-		err = fmt.Errorf("the pod's SVID is of revision %d, want %d", u.SVIDs[0].EntryRevision, n.entry.Revision)
-	}
-	n.w.check(available, err)
+	return k.w.newAdmin(k.intact(), 0).putPodCluster(func(r *podRecords) { r.DefaultPath = accountPath })
 }
 
 // volume stands in for the CSI driver.
-func (n *podNode) volume(name string) attestor.Func {
+func (k *kubeNode) volume(p pod, name string) attestor.Func {
 	return func(context.Context) (*attestor.Workload, error) {
-		x := &attestor.Workload{Key: attestor.VolumeKey("pod", name), Evidence: identity.Evidence{Pod: "shop/pod/pod"}}
-		n.w.inside(func() { x.Evidence.Token = []byte(n.token) })
+		x := &attestor.Workload{
+			Key:      attestor.VolumeKey(p.account, name),
+			Evidence: identity.Evidence{Pod: "shop/" + p.account + "/" + p.account},
+		}
+		k.w.inside(func() {
+			if k.tokenless == 0 {
+				x.Evidence.Token = []byte(k.api.tokens[p.account])
+			}
+		})
 		return x, nil
 	}
 }
 
-// judge checks both invariants when the agent has failed a caller whose last SVID lasts until expires.
-func (n *podNode) judge(r *agentRun, what string, expires time.Time, err error) {
-	switch {
-	case n.run != r || err == nil:
-	case time.Now().Before(expires):
-		n.w.check(harmless, fmt.Errorf("the pod lost %s %v before its expiry: %w", what, time.Until(expires), err))
-	case n.obstacles == 0 && time.Since(n.ableSince) > renewalTime:
-		n.w.check(renewed, fmt.Errorf("the pod lacks %s: %w", what, err))
-	}
+const apiOutage = "lose the API server"
+
+// podFaults are the steps of a plan with pods that are no calls. None of them is trouble, so every promise holds.
+var podFaults = map[string]fault{
+	apiOutage: func(w *world, _ *host, r *rand.Rand) func() {
+		return w.kube.loseAPIServer(oneOf(r, 1, 2, members, members, members, members), oneOf(r, false, true))
+	},
+	"restart an agent": func(w *world, _ *host, r *rand.Rand) func() {
+		return oneOf(r, w.kube.node, oneOf(r, w.nodes...)).restart()
+	},
+	"restart an agent that has saved no token": func(w *world, _ *host, _ *rand.Rand) func() {
+		return w.kube.restartWithoutTokens()
+	},
+	"reset an agent's connections": func(w *world, _ *host, _ *rand.Rand) func() {
+		w.net.Reset(w.kube.ip, simnet.Both, 1)
+		w.kube.away.begin()()
+		return func() {}
+	},
 }
 
-// repeat calls use every few seconds while the agent runs.
-func (n *podNode) repeat(use func(*agentRun)) {
-	for ; !n.finished; n.w.sleep(3 * time.Second) {
-		if n.run != nil {
-			use(n.run)
-		}
+// loseAPIServer takes the API server from so many members, beginning with the agent's.
+func (k *kubeNode) loseAPIServer(count int, drop bool) (undo func()) {
+	own := slices.IndexFunc(k.members, func(h *host) bool {
+		return k.run != nil && net.JoinHostPort(h.ip, mainPort) == k.run.Status().Member
+	})
+	hosts := slices.Concat(k.members[max(own, 0):], k.members)[:count]
+	undo = all(k.outages.begin(), k.api.failFor(hosts, drop))
+	// Members that have lost it in turn may all be without it.
+	if count == members || k.outages.active > 1 {
+		return all(undo, k.obstacles.begin())
 	}
+	return undo
 }
 
-func (n *podNode) followStream() {
-	var expires time.Time
-	n.repeat(func(r *agentRun) {
-		var err error
-		n.w.outside(func() {
-			err = r.Updates(r.ctx, n.volume("streamed"), func(u *identity.Update) error {
-				expires = u.SVIDs[0].NotAfter
-				return nil
-			})
+func (n *node) restart() (start func()) {
+	n.w.notef("the agent of %s stops", n.name)
+	n.crash(false)
+	n.keptDown++
+	return all(n.away.begin(), func() {
+		n.keptDown--
+		n.start()
+	})
+}
+
+// restartWithoutTokens leaves the volumes without tokens until the kubelet's next pass, as after an upgrade from 0.9.0.
+func (k *kubeNode) restartWithoutTokens() (start func()) {
+	start, end := k.restart(), k.obstacles.begin()
+	k.tokenless++
+	return all(start, func() {
+		k.w.spawn(func() {
+			k.w.sleep(atOnce)
+			k.tokenless--
+			end()
 		})
-		n.judge(r, "its stream", expires, err)
 	})
 }
 
-func (n *podNode) fetch(r *agentRun, volume string) (u *identity.Update, err error) {
-	n.w.outside(func() { u, err = r.Current(r.ctx, n.volume(volume)) })
-	return u, err
+// podOperations take the place of most operations of the same names, in a plan with pods. Their weights add to those of
+// the plan's themes.
+var podOperations = map[string]operation{
+	adminv1.Admin_CreateEntry_FullMethodName: {6, func(a *admin) {
+		e := a.newPodEntry()
+		if held := a.w.model.podRecords().Entries; len(held) > 0 && a.rand.IntN(3) == 0 { // it gives what another does
+			account, labelled := e.Account, e.Labelled
+			e = oneOf(a.rand, held...)
+			e.Account, e.Labelled = account, labelled
+		}
+		a.createPodEntry(e)
+	}},
+	adminv1.Admin_UpdateEntry_FullMethodName: {5, updatePodEntry},
+	adminv1.Admin_DeleteEntry_FullMethodName: {6, func(a *admin) {
+		if n := len(a.w.model.podRecords().Entries); n > 0 {
+			a.deletePodEntry(a.rand.IntN(n))
+		}
+	}},
+	adminv1.Admin_AddKubeCluster_FullMethodName: {4, func(a *admin) {
+		a.putPodCluster(func(r *podRecords) {
+			if a.rand.IntN(3) > 0 && r.Registered {
+				r.AgentAccount = !r.AgentAccount
+			} else {
+				r.DefaultPath = oneOf(a.rand, accountPath, accountPath, "/db", "")
+			}
+		})
+	}},
+	adminv1.Admin_DeleteKubeCluster_FullMethodName: {0, func(a *admin) {
+		records := podRecords{Entries: a.w.model.podRecords().Entries}
+		a.change(&adminv1.NameRequest{Name: reviewedCluster}, facts{podsFact: records.String()})
+	}},
 }
 
-func (n *podNode) keepFetchingX509() {
-	var expires time.Time
-	n.repeat(func(r *agentRun) {
-		u, err := n.fetch(r, "fetched")
-		n.judge(r, "an X.509-SVID", expires, err)
-		if err == nil {
-			expires = u.SVIDs[0].NotAfter
-		}
-	})
+func (a *admin) newPodEntry() podEntry {
+	r := a.rand
+	return podEntry{
+		Account: oneOf(r, "", pods[0].account, pods[1].account), Labelled: r.IntN(4) == 0,
+		Path: oneOf(r, "/web", "/api", "/db", accountPath), Hint: oneOf(r, "", "", "", "inside"),
+		DNSName: oneOf(r, "", "", "", "shop.test"), Federated: a.w.partner != nil && r.IntN(3) == 0,
+		KeepDefault: oneOf(r, "", "", "", "first", "last"), TTL: oneOf(r, 0, 0, jwtTTL),
+	}
 }
 
-// keepFetchingJWTs expects a token only from the run of the agent that has cached it, and only beside an X.509-SVID.
-func (n *podNode) keepFetchingJWTs() {
-	expires := map[*agentRun]time.Time{}
-	n.repeat(func(r *agentRun) {
-		u, err := n.fetch(r, "fetched")
-		if err != nil {
-			return
-		}
+// updatePodEntry changes one property of an entry.
+func updatePodEntry(a *admin) {
+	entries := a.w.model.podRecords().Entries
+	if len(entries) == 0 {
+		return
+	}
 
-		var tokens []identity.JWTSVID
-		n.w.outside(func() { tokens, err = r.FetchJWT(r.ctx, n.volume("fetched"), []string{"db"}, spiffeid.ID{}) })
-		n.judge(r, "a JWT-SVID", expires[r], err)
-		if err == nil {
-			expires[r] = slices.MinFunc([]time.Time{tokens[0].ExpiresAt, u.SVIDs[0].NotAfter}, time.Time.Compare)
-		}
+	i, other := a.rand.IntN(len(entries)), a.newPodEntry()
+	e := entries[i]
+	oneOf(a.rand,
+		func() { e.TTL = cmp.Or(e.TTL, x509TTL) + time.Second },
+		func() { e.Account = other.Account },
+		func() { e.Labelled = !e.Labelled },
+		func() { e.Path = other.Path },
+		func() { e.Hint, e.DNSName = other.Hint, other.DNSName },
+		func() { e.Federated, e.KeepDefault = other.Federated, other.KeepDefault },
+	)()
+	a.updatePodEntry(i, e)
+}
+
+func (a *admin) putPodCluster(edit func(*podRecords)) error {
+	records := a.w.model.podRecords()
+	edit(&records)
+	k := a.w.kube.api.registration()
+	k.Replace, k.DefaultId, k.NoDefaultId = records.Registered, records.DefaultPath, records.DefaultPath == ""
+	if records.AgentAccount {
+		k.AgentAccounts = []string{"other/agent"}
+	}
+
+	records.Registered, a.method = true, adminv1.Admin_AddKubeCluster_FullMethodName
+	return a.change(k, facts{podsFact: records.String()})
+}
+
+func (a *admin) createPodEntry(e podEntry) error {
+	records := a.w.model.podRecords()
+	records.Entries, a.method = append(records.Entries, e), adminv1.Admin_CreateEntry_FullMethodName
+	return a.change(e.request(), facts{podsFact: records.String()})
+}
+
+func (a *admin) updatePodEntry(i int, e podEntry) (err error) {
+	records, req := a.w.model.podRecords(), e.request()
+	if req.Id, err = a.podEntryID(i); err != nil {
+		return err
+	}
+	records.Entries[i], a.method = e, adminv1.Admin_UpdateEntry_FullMethodName
+	return a.change(req, facts{podsFact: records.String()})
+}
+
+func (a *admin) deletePodEntry(i int) error {
+	records := a.w.model.podRecords()
+	id, err := a.podEntryID(i)
+	if err != nil {
+		return err
+	}
+	records.Entries, a.method = slices.Delete(records.Entries, i, i+1), adminv1.Admin_DeleteEntry_FullMethodName
+	return a.change(&adminv1.NameRequest{Name: id}, facts{podsFact: records.String()})
+}
+
+func (a *admin) podEntryID(i int) (string, error) {
+	entries, err := a.at.podEntries()
+	if i >= len(entries) {
+		return "", errors.Join(err, errInDoubt)
+	}
+	return entries[i].Id, nil
+}
+
+func (e podEntry) request() *adminv1.Entry {
+	req := &adminv1.Entry{
+		SpiffeId: "spiffe://" + homeDomain + e.Path, Selectors: []string{clusterSelector, "k8s:ns:shop"},
+		Hint: e.Hint, DnsNames: strings.Fields(e.DNSName), KeepDefault: e.KeepDefault,
+	}
+	if e.Account != "" {
+		req.Selectors = append(req.Selectors, accountSelector+e.Account)
+	}
+	if e.Labelled {
+		req.Selectors = append(req.Selectors, labelSelector)
+	}
+	if e.Federated {
+		req.FederatesWith = []string{partnerDomain}
+	}
+	if e.TTL != 0 {
+		req.X509Ttl = durationpb.New(e.TTL)
+	}
+	return req
+}
+
+func isPodEntry(e *adminv1.Entry) bool { return slices.Contains(e.Selectors, clusterSelector) }
+
+// podEntries returns the oldest first.
+func (h *host) podEntries() ([]*adminv1.Entry, error) {
+	res, err := h.admin().ListEntries(background, &adminv1.ListRequest{})
+	entries := slices.DeleteFunc(res.GetEntries(), func(e *adminv1.Entry) bool { return !isPodEntry(e) })
+	slices.SortFunc(entries, func(a, b *adminv1.Entry) int {
+		return a.CreatedAt.AsTime().Compare(b.CreatedAt.AsTime())
 	})
+	return entries, err
+}
+
+// readClusters adds the Kubernetes clusters and the pods' entries to a member's state.
+func (w *world) readClusters(h *host, state facts) error {
+	res, err := h.admin().ListKubeClusters(background, &adminv1.ListRequest{})
+	if err != nil {
+		return fmt.Errorf("listing the Kubernetes clusters: %w", err)
+	}
+	var records podRecords
+	for _, k := range res.KubeClusters {
+		if k.Name == reviewedCluster {
+			records = podRecords{Registered: true, DefaultPath: k.DefaultId, AgentAccount: len(k.AgentAccounts) > 0}
+		} else {
+			state[kubeFact] = present
+		}
+	}
+	if w.kube == nil {
+		return nil
+	}
+
+	entries, err := h.podEntries()
+	for _, e := range entries {
+		read := podEntry{
+			Labelled: slices.Contains(e.Selectors, labelSelector),
+			Path:     strings.TrimPrefix(e.SpiffeId, h.td.IDString()),
+			Hint:     e.Hint, DNSName: strings.Join(e.DnsNames, " "), Federated: len(e.FederatesWith) > 0,
+			KeepDefault: e.KeepDefault, TTL: e.X509Ttl.AsDuration(),
+		}
+		for _, s := range e.Selectors {
+			if account, ok := strings.CutPrefix(s, accountSelector); ok {
+				read.Account = account
+			}
+		}
+		records.Entries = append(records.Entries, read)
+	}
+	state[podsFact] = records.String()
+	return err
 }

@@ -74,7 +74,13 @@ func (w *world) recover() {
 	})
 	w.awaitRecovery(w.resumeDatabase)
 	w.sleep(2 * time.Second) // for writes that were under way
-	w.awaitRecovery(w.readBack)
+	w.awaitRecovery(func() error {
+		if err := w.readBack(); err != nil {
+			return err
+		}
+		w.lostAnswer = false
+		return w.kube.register()
+	})
 	if w.plan.OldLevel && w.rewound.After(w.recovered) { // older members need an agent to tell them of a rollback
 		w.home.published = nil
 	}
@@ -107,7 +113,8 @@ func (w *world) recover() {
 	w.checkTaints()
 	w.checkPins()
 	forced := w.trouble.forced
-	if w.trouble, w.recovered = (trouble{trustChanged: rotating}), time.Now(); forced && rotating {
+	w.trouble, w.recovered = trouble{trustChanged: rotating, tainted: w.trouble.tainted && rotating}, time.Now()
+	if forced && rotating {
 		w.trouble.force()
 	}
 	w.notef("recovered")
@@ -250,10 +257,6 @@ func (w *world) readState(h *host) (facts, error) {
 			state[clientFact(c.Id)] = present
 		}
 	}
-	if res, err := h.admin().ListKubeClusters(background, &adminv1.ListRequest{}); found(err) &&
-		len(res.KubeClusters) > 0 {
-		state[kubeFact] = present
-	}
 	if _, err := adminv1.NewFederationClient(h).GetFederation(background,
 		&adminv1.NameRequest{Name: partnerDomain}); found(err) {
 		state[federationFact] = present
@@ -261,7 +264,7 @@ func (w *world) readState(h *host) (facts, error) {
 	if s, err := adminv1.NewScopesClient(h).GetScope(background, &adminv1.ScopeRequest{Name: teamScope}); found(err) {
 		state[scopeFact] = valueOfScope(s)
 	}
-	return state, errors.Join(append(errs, w.readRevocations(h, state))...)
+	return state, errors.Join(append(errs, w.readClusters(h, state), w.readRevocations(h, state))...)
 }
 
 // readmitNodes returns nil once every agent that is not banned is connected. repaired says when one was installed anew.

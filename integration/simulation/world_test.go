@@ -43,6 +43,10 @@ type world struct {
 	nodes              []*node  // of home
 	workloads          []*workload
 	partnersWorkload   *workload
+	kube               *kubeNode    // nil unless the plan has pods
+	clients            []*client    // likewise
+	stepping           bool         // a call of the admin is under way
+	lostAnswer         bool         // of such a call, since the last recovery
 	visitor            *simnet.Host // of the thief, and of workloads without an agent
 	issuers            issuers
 	database           *database // may be nil
@@ -99,8 +103,14 @@ func (w *world) run() {
 	if w.plan.Rotations > 0 {
 		w.age()
 	}
-	w.spawn(w.watchWorkloads)
-	w.spawn(w.runThief)
+	if w.plan.Pods {
+		w.startClients()
+		w.spawn(w.watchViews)
+		w.sleep(atOnce)
+	} else {
+		w.spawn(w.watchWorkloads)
+		w.spawn(w.runThief)
+	}
 	if d, ok := directed[w.plan.Directed]; ok {
 		w.sleep(atOnce)
 		d.run(w)

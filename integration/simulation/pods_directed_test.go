@@ -1,0 +1,87 @@
+package simulation
+
+import (
+	"time"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/testing/simnet"
+)
+
+// The written schedules with pods.
+const (
+	loseTheAPIServer = "lose-the-api-server"
+	editInAnOutage   = "edit-in-an-outage"
+)
+
+// loseAPIServer takes the API server from one, two and all members, for longer than an SVID lasts. Each outage has a
+// harmless edit, which may meet a reconnection or a restart of the agent.
+func loseAPIServer(w *world) {
+	k, a := w.kube, w.newAdmin(w.home.intact(), 0)
+	e := podEntry{Account: pods[0].account, Path: "/db", TTL: x509TTL}
+	w.must(a.createPodEntry(e))
+	edit := func() {
+		e.TTL += time.Second
+		w.must(a.updatePodEntry(0, e))
+	}
+	editAndReconnect := func() {
+		edit()
+		w.sleep(upTo(w.rand, 5*time.Second))
+		w.net.Reset(k.ip, simnet.Both, 1)
+	}
+	editDuringRestart := func() {
+		start := k.restartWithoutTokens()
+		edit()
+		start()
+	}
+
+	for i, step := range []func(){edit, editAndReconnect, editAndReconnect, editDuringRestart} {
+		count := min(i+1, members)
+		w.sleep(renewalTime)
+		restore := k.loseAPIServer(count, i%2 == 1)
+		w.sleep(upTo(w.rand, 5*time.Second))
+		step()
+		if count < members {
+			w.sleep(x509TTL)
+		}
+		w.sleep(atOnce)
+		restore()
+	}
+	w.sleep(renewalTime + atOnce)
+}
+
+// editInOutage makes each kind of change while no member can issue. In most of them, one pod must keep its SVIDs.
+func editInOutage(w *world) {
+	k, a := w.kube, w.newAdmin(w.home.intact(), 0)
+	web, api := pods[0].account, pods[1].account
+	inOutage := func(steps ...func() error) {
+		w.sleep(atOnce)
+		restore := k.loseAPIServer(members, false)
+		for _, step := range steps {
+			w.sleep(time.Second)
+			w.must(step())
+		}
+		w.sleep(atOnce + fetchEvery)
+		restore()
+		w.sleep(renewalTime)
+	}
+	create := func(e podEntry) func() error { return func() error { return a.createPodEntry(e) } }
+	remove := func(i int) func() error { return func() error { return a.deletePodEntry(i) } }
+	editCluster := func(edit func(*podRecords)) func() error { return func() error { return a.putPodCluster(edit) } }
+
+	// The cluster is edited, and an identity is added.
+	w.must(a.createPodEntry(podEntry{Account: web, Path: "/web", Federated: true}))
+	inOutage(editCluster(func(r *podRecords) { r.AgentAccount = true }), create(podEntry{Account: web, Path: "/added"}))
+
+	// Other entries give the same as a deleted one, and as the default.
+	inOutage(create(podEntry{Path: accountPath, Federated: true, Account: web}), remove(0), remove(0))
+	inOutage(create(podEntry{Account: api, Path: "/api"}))
+
+	// The first entry with a label makes the labels unreadable. A federation and a default ID must end all the same.
+	w.must(a.deletePodEntry(1))
+	inOutage(create(podEntry{Labelled: true, Path: "/db"}), func() error {
+		w.net.Reset(k.ip, simnet.Both, 1) // a member then hears of the pods anew
+		w.sleep(noticeTime)
+		a.method = adminv1.Federation_DeleteFederation_FullMethodName
+		return a.change(&adminv1.DeleteFederationRequest{TrustDomain: partnerDomain}, facts{federationFact: ""})
+	}, editCluster(func(r *podRecords) { r.DefaultPath = "" }))
+}
