@@ -38,6 +38,7 @@ type wish struct {
 	expired bool                  // want has ended
 	have    []*identity.Intention // more than one while a deny is replaced, or after a lost answer
 	err     error                 // why want is not made
+	held    bool                  // want is a valid allow that waits for a rejected deny, as err says
 	current bool                  // the API server has confirmed obj
 	unseen  bool                  // obj is nil, but no deletion was seen: after a restore it may be yet to come
 	lost    []*identity.Intention // those of have whose destination is another namespace's now
@@ -66,6 +67,8 @@ func (w *wish) surplus(r *identity.Intention) bool {
 	switch {
 	case slices.Contains(w.lost, r):
 		return true
+	case w.held && stillAllows(w.want, r):
+		return false
 	case w.unseen, w.err != nil:
 		return !denies(r) && r != w.made() // fail closed
 	case w.ending():

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
 )
 
 const (
@@ -115,6 +116,13 @@ func (n *naming) ruleOf(o *v1alpha1.Intention, to identity.Pattern) (*identity.I
 func sameRule(a, b *identity.Intention) bool {
 	return a.SameTraffic(b) && a.Action == b.Action && a.Shadow == b.Shadow && a.Note == b.Note &&
 		a.ExpiresAt.Equal(b.ExpiresAt)
+}
+
+// stillAllows reports whether old is an allow, and next allows all of its calls for at least as long. Keeping old in
+// place of next then lets no call through that the resource's author has withdrawn.
+func stillAllows(next, old *identity.Intention) bool {
+	lastsAsLong := next.ExpiresAt.IsZero() || (!old.ExpiresAt.IsZero() && !next.ExpiresAt.Before(old.ExpiresAt))
+	return allows(next) && old.Action == identity.Allow && lastsAsLong && intention.Covers(next, old)
 }
 
 // denies and allows report what a rule enforces. The rule may be nil.

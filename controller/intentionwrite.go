@@ -41,9 +41,9 @@ func (p *pass) write(ctx context.Context) error {
 	if err := p.putPending(ctx, func(w *wish) bool { return denies(w.want) }); err != nil {
 		return err
 	}
-	// 3. Allows come and change. Those whose change was refused go.
+	// 3. Allows come and change. Those whose change was refused go, unless a held change only widens them.
 	p.holdAllows()
-	if err := p.putPending(ctx, func(w *wish) bool { return w.find(denies) == nil }); err != nil {
+	if err := p.putPending(ctx, func(w *wish) bool { return !denies(w.replaced()) }); err != nil {
 		return err
 	}
 	if err := p.removeSurplus(ctx, false); err != nil {
@@ -58,11 +58,15 @@ func (p *pass) write(ctx context.Context) error {
 
 // holdAllows refuses new allows for a destination of a deny that could not be made. "All but this one" must not become
 // "all" by a typing error.
+//
+// A held allow is valid, and the deny may belong to somebody else or name a cluster that has left. So the allow keeps
+// its stored rule if the new one covers that: adding a port must not cut off the callers of the other ports.
 func (p *pass) holdAllows() {
 	missing := map[identity.Pattern]bool{}
 	pending := slices.DeleteFunc(slices.Clone(p.wishes), func(w *wish) bool {
-		return !w.pending() || !allows(w.want) ||
-			w.find(func(r *identity.Intention) bool { return allows(r) && r.SameTraffic(w.want) }) != nil
+		return !w.pending() || !allows(w.want) || w.find(func(r *identity.Intention) bool {
+			return allows(r) && r.SameTraffic(w.want) && !r.Expired(p.began)
+		}) != nil
 	})
 	for _, deny := range p.wishes {
 		if deny.err == nil || deny.made() != nil || deny.to == "" || missing[deny.to] || deny.obj.Spec.Shadow ||
@@ -72,6 +76,7 @@ func (p *pass) holdAllows() {
 		missing[deny.to] = true
 		for _, w := range pending {
 			if w.err == nil && intention.Overlap(w.to, deny.to) {
+				w.held = true
 				w.err = fmt.Errorf("%w: this allow Intention is on hold, because the deny Intention %s for the same "+
 					"destination could not be applied. Correct or delete that deny Intention", errConflict, deny.name)
 			}
@@ -127,20 +132,47 @@ func (p *pass) putPending(ctx context.Context, choose func(*wish) bool) error {
 	return nil
 }
 
-// put writes a resource's rule. A deny of other traffic than before becomes a new rule, so that the old one can hold
-// until the allows have changed too.
+// replaced returns the stored rule that want overwrites, or nil if want becomes a new rule. A deny of other traffic
+// than before becomes a new rule, so that the old one can hold until the allows have changed too.
+func (w *wish) replaced() *identity.Intention {
+	other := w.find(func(r *identity.Intention) bool { return !denies(r) })
+	if !denies(w.want) {
+		return cmp.Or(other, w.find(denies))
+	}
+	return cmp.Or(w.find(func(r *identity.Intention) bool { return denies(r) && r.SameTraffic(w.want) }), other)
+}
+
+// checkUnfinished bounds the denies that pile up if a resource is edited again and again, and each pass is interrupted
+// before it deletes the earlier versions. None of those may be overwritten instead, because an allow that was written
+// meanwhile may rely on it.
+func (p *pass) checkUnfinished(w *wish) error {
+	stored := 0
+	for _, r := range p.rules {
+		if denies(r) {
+			stored++
+		}
+	}
+
+	if len(w.have) > 1 && stored >= 2*p.quota {
+		return fmt.Errorf("%w: namespace %s has %d stored deny intentions, because too many edits were interrupted. "+
+			"Create this Intention under another name, and then delete this one", identity.ErrInvalid, p.namespace,
+			stored)
+	}
+	return nil
+}
+
+// put writes a resource's rule.
 func (p *pass) put(ctx context.Context, w *wish) error {
 	if err := p.confirm(ctx, w); err != nil {
 		return err
 	}
 	req := &adminv1.PutIntentionRequest{Intention: api.IntentionToWire(w.want)}
 	call := p.cfg.Intentions.CreateIntention
-	old := w.find(func(r *identity.Intention) bool { return !denies(r) || !denies(w.want) || r.SameTraffic(w.want) })
-	if old == nil && len(w.have) > 1 { // edits of unfinished replacements must not pile up
-		old = slices.MaxFunc(w.have, byRevision)
-	}
+	old := w.replaced()
 	if old != nil {
 		call, req.Intention.Id, req.Intention.Revision = p.cfg.Intentions.UpdateIntention, old.ID, old.Revision
+	} else if err := p.checkUnfinished(w); err != nil {
+		return err
 	}
 	res, err := call(ctx, req)
 	if err != nil {
@@ -192,5 +224,3 @@ func (p *pass) record(w *wish, old, now *identity.Intention) {
 		p.page.delivery.askAgain()
 	}
 }
-
-func byRevision(a, b *identity.Intention) int { return cmp.Compare(a.Revision, b.Revision) }
