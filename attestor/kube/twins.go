@@ -154,7 +154,7 @@ func (v *Verifier) ruleOutClones(ctx context.Context, c *cluster, t *token) {
 
 // CheckNotMoved checks that what the members find with a cluster's kubeconfig, such as a request for a certificate or a
 // secret, belongs to the cluster of that name. After a restore into a joined cluster, it does not. Verify makes the
-// same check for tokens. The error wraps identity.ErrUnavailable.
+// same check for tokens. The error wraps identity.ErrUnavailable, and also kubetwin.ErrMoved if the check found a move.
 func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	all := v.clusters.Load().all
 	i := slices.IndexFunc(all, func(c *cluster) bool { return c.Name == name })
@@ -189,10 +189,14 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	}
 
 	if err := v.checkNotFormer(c, issuer); err != nil {
-		return fmt.Errorf("%w: Kubernetes cluster %q gets no identities: %w", identity.ErrUnavailable, name, err)
+		err = fmt.Errorf("%w: Kubernetes cluster %q gets no identities: %w", identity.ErrUnavailable, name, err)
+		return withCause{err, kubetwin.ErrMoved}
 	}
 	return nil
 }
+
+// ClustersChanged returns a channel that is closed when SetClusters has next replaced the clusters.
+func (v *Verifier) ClustersChanged() <-chan struct{} { return v.set.Changed() }
 
 // issuedMembersToken reports whether the members' token has one of c's issuers and, if c has keys, its signature.
 // Without the API server's keys, nothing else shows that the kubeconfig still leads to c.

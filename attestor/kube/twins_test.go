@@ -278,8 +278,12 @@ func TestMoveOfAClusterWithoutFetchedKeys(t *testing.T) {
 				if tc.allowed {
 					want = nil
 				}
-				if err := r.CheckNotMoved(t.Context(), "main"); !errors.Is(err, want) {
+				err := r.CheckNotMoved(t.Context(), "main")
+				if !errors.Is(err, want) {
 					t.Errorf("CheckNotMoved = %v, want %v", err, want)
+				}
+				if detected := tc.restored && tc.status == 0; errors.Is(err, kubetwin.ErrMoved) != detected {
+					t.Errorf("CheckNotMoved = %v, want a detected move: %t", err, detected)
 				}
 			})
 		}

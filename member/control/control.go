@@ -36,7 +36,7 @@ const (
 	maxRetry = time.Minute
 )
 
-// Config configures Run. All fields are required.
+// Config configures Run. All fields but Verifier are required.
 type Config struct {
 	Kubernetes  config.Kubernetes
 	TrustDomain spiffeid.TrustDomain
@@ -49,6 +49,9 @@ type Config struct {
 	Signer      podCertificateSigner
 	Faults      *Faults
 	Log         *slog.Logger
+	// Verifier is the member's *kube.Verifier. Without it, resources are followed even after the members were
+	// restored into another cluster.
+	Verifier moveChecker
 }
 
 // Run publishes the bundle and follows custom resources, as far as the configuration asks for it, until ctx ends.

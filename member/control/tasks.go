@@ -98,7 +98,8 @@ func SPIREConfig(s config.SPIRE) *controller.SPIREConfig {
 	}
 }
 
-// runAsAdmin runs a controller that makes changes through this member's admin socket.
+// runAsAdmin runs a controller that makes changes through this member's admin socket. It does so only while the
+// resources are those of the cluster that the settings name.
 func (c Config) runAsAdmin(ctx context.Context, cfg controller.Config) error {
 	conn, err := grpc.NewClient("unix:"+c.AdminSocket, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
@@ -109,7 +110,7 @@ func (c Config) runAsAdmin(ctx context.Context, cfg controller.Config) error {
 	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
 	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
 	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.Rules}
-	return controller.Run(ctx, cfg)
+	return c.runUnlessMoved(ctx, cfg.Report, func(ctx context.Context) error { return controller.Run(ctx, cfg) })
 }
 
 func (c Config) followSecretSyncs(ctx context.Context, report func(string, error)) error {

@@ -4,10 +4,17 @@
 // lost cluster says "in-cluster", so it then leads to the joined cluster's API server and has that cluster's keys.
 package kubetwin
 
-import "fmt"
+import (
+	"errors"
+	"fmt"
+)
 
 // Guide is the page with the recovery.
 const Guide = "docs/fix/lost-kubernetes-cluster.md"
+
+// ErrMoved marks the finding that the members run in a joined cluster under the name of another. A check that could
+// not be made does not have this mark.
+var ErrMoved = errors.New("the members seem to run in a joined cluster")
 
 // Error is the fault of a registration that has a signing key of another one.
 type Error struct {
