@@ -5,6 +5,7 @@ package joined
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/x509"
 	"errors"
@@ -26,7 +27,7 @@ import (
 )
 
 const (
-	// interval is how often the leader looks at each cluster. An API server has no watch for its keys.
+	// interval is how often the leader looks at each cluster. An API server has no watch for its keys or issuer.
 	interval       = time.Minute
 	requestTimeout = 5 * time.Second
 	// checkName is the check that shows the findings of Assess.
@@ -119,24 +120,24 @@ func addressHint(server string, err error) string {
 	return flags
 }
 
-// newToken returns a credential without keys, and the ID of the key that signed its token.
+// newToken returns a credential without keys, and the origin of its token.
 func (s *Service) newToken(ctx context.Context, api kube.Joined,
-	account string) (_ identity.KubeCredential, kid string, _ error) {
+	account string) (identity.KubeCredential, origin, error) {
 	c := identity.KubeCredential{Account: account, IssuedAt: s.cfg.Now().UTC().Truncate(time.Second)}
 	in, err := readInstallation(ctx, api, account)
 	if err != nil {
-		return c, "", err
+		return c, origin{}, err
 	}
 	token, expires, err := api.NewTokenFor(ctx, account, in.tokenLife)
 	if err != nil {
-		return c, "", err
+		return c, origin{}, err
 	}
 	defer clear(token)
 	c.ExpiresAt = c.IssuedAt.Add(min(expires.Sub(c.IssuedAt), in.tokenLife))
 	if c.SealedToken, err = s.cfg.Seal(token, api.Cluster.TokenAD(s.cfg.TrustDomain)); err != nil {
-		return c, "", fmt.Errorf("encrypting the token: %w", err)
+		return c, origin{}, fmt.Errorf("encrypting the token: %w", err)
 	}
-	return c, keyID(token), nil
+	return c, originOf(token), nil
 }
 
 // RunLeader keeps the credentials current for as long as this member leads. s may be nil.
@@ -182,8 +183,8 @@ func (s *Service) keepCurrent(ctx context.Context, name string) {
 	})
 }
 
-// refresh stores a new token if one is due or the signing key has changed, and the keys if they have changed. Either
-// may fail alone. A token that is not stored is lost without harm, because the old one stays valid.
+// refresh stores a new token if one is due or the origin of tokens has changed, and the keys if they have changed.
+// Either may fail alone. A token that is not stored is lost without harm, because the old one stays valid.
 func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	token, err := s.cfg.Open(k.Credential.SealedToken, k.TokenAD(s.cfg.TrustDomain))
 	if err != nil {
@@ -213,10 +214,10 @@ func (s *Service) refresh(ctx context.Context, k *identity.KubeCluster) error {
 	} else if err == nil && !bytes.Equal(keys, next.JWKS) {
 		next.JWKS, changed = keys, true
 	}
-	if !due && fault == nil {
-		var replaced bool
-		replaced, fault = s.followSigningKey(actx, api, &next)
-		changed = changed || replaced
+	if !due {
+		// The keys may be unreadable because the issuer has changed, so their fault must not prevent this.
+		replaced, err := s.followOrigin(ctx, api, &next)
+		changed, fault = changed || replaced, cmp.Or(fault, err)
 	}
 	if !changed {
 		return fault

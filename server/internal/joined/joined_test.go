@@ -47,6 +47,7 @@ type world struct {
 	tokens  map[string]time.Time // with their expiry
 	kid     string               // the published keys, separated by spaces
 	signer  string               // the kid of new tokens; empty: they are no JWTs
+	claims  string               // of new tokens, as the members of a JSON object
 	hiccup  bool                 // the next request is refused
 }
 
@@ -119,7 +120,8 @@ func (w *world) ServeHTTP(out http.ResponseWriter, r *http.Request) {
 		token = fmt.Sprint("a-token-of-the-members-", len(w.tokens))
 		if w.signer != "" {
 			encode := base64.RawURLEncoding.EncodeToString
-			token = encode([]byte(`{"alg":"ES256","kid":"`+w.signer+`"}`)) + ".e30." + encode([]byte(token))
+			token = encode([]byte(`{"alg":"ES256","kid":"`+w.signer+`"}`)) + "." + encode([]byte("{"+w.claims+"}")) +
+				"." + encode([]byte(token))
 		}
 		var ask struct {
 			Spec struct{ ExpirationSeconds int }
