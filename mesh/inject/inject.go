@@ -308,6 +308,7 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 			port(mesh.TotalsPortName, settings.ProbePort()), port(mesh.MetricsPortName, settings.MetricsPort()),
 		}
 	}
+	in.warnOfLostGuarantee(child(proxy, "resources"))
 	in.replace("initContainers", mesh.Container, proxy)
 	in.replace("volumes", mesh.Volume, object{"name": mesh.Volume, "csi": object{
 		"driver": driver, "readOnly": true, "volumeAttributes": object{mesh.VolumeAttribute: "true"},
