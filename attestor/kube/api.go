@@ -441,6 +441,9 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 	case apierrors.IsForbidden(err):
 		hint = "Grant the user of kubeconfig " + a.kubeconfig + " this permission: " + right
 	}
+	if kind == errUnreachable && isBlocked(err) {
+		hint += ". " + egressHint
+	}
 	if a.fixed != nil {
 		token, _ := a.openToken() // without one, there is nothing to withhold
 		secret += string(token)

@@ -172,6 +172,9 @@ func TestTokenReviewFails(t *testing.T) {
 			if got := errcode.Of(err); got != errcode.Of(want) {
 				t.Errorf("the error's code is %q, want %q", got, errcode.Of(want))
 			}
+			if mentions := strings.Contains(err.Error(), egressHint); mentions != (name == "down") {
+				t.Errorf("got %v, want the egress rules mentioned only if the API server gives no answer", err)
+			}
 			noLeak(t, err.Error()+r.log.String(), tok)
 			if strings.Contains(err.Error()+r.log.String(), api.token) {
 				t.Error("the member's own credentials were told")
