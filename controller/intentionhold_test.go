@@ -2,6 +2,8 @@ package controller
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
@@ -111,4 +113,24 @@ func TestInterruptedDeniesStayAndAreBounded(t *testing.T) {
 	w.apply("other", calls("deny", "last", "db"))
 	w.remove("d")
 	w.holds("deny last db")
+}
+
+// A crash can leave a resource with its new allow and an earlier deny. If the resource is edited again, that allow must
+// change before any other deny is lifted.
+func TestAllowBesideALeftoverDenyChangesFirst(t *testing.T) {
+	w := newRuleWorld(t)
+	w.apply("a", calls("deny", "eve", "db"))
+	w.apply("b", calls("allow", "*", "db"))
+	leftover := *w.rules.all[w.shows("a", "Denies Ready Delivered").Status.Rule]
+	leftover.From, leftover.ManagedBy = "spiffe://example.org/ns/shop/sa/bob", ruleOwner("main", "shop", "b")
+	w.rules.set("leftover", &leftover)
+
+	w.wrote = func() {
+		if enforced(slices.Collect(maps.Values(w.rules.all)), w.now)[modelCall{"eve", "db", 80}] {
+			t.Errorf("eve may call db at revision %d, although she may not before or after", w.rules.revision)
+		}
+	}
+	w.apply("a", calls("allow", "web", "api"))
+	w.apply("b", calls("allow", "web", "db"))
+	w.holds("allow web api", "allow web db")
 }
