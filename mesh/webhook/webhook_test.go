@@ -227,7 +227,9 @@ func TestReviews(t *testing.T) {
 			operation + `","resource":{"resource":"pods"},"object":{"spec":{` + spec + `}}}}`
 	}
 	const containers = `"containers":[{"name":"a"}]`
+	const guaranteed = `"containers":[{"name":"a","resources":{"limits":{"cpu":"1","memory":"1Gi"}}}]`
 	for body, want := range map[string]string{
+		review("CREATE", guaranteed):                       "allowed patched warned",
 		review("CREATE", containers):                       "allowed patched",
 		review("CREATE", containers+`,"hostNetwork":true`): "allowed warned",
 		review("UPDATE", containers):                       "allowed",
