@@ -57,6 +57,7 @@ func (m *member) checks() []checkup.Check {
 		ofCluster("resources-off", func(_ context.Context, x *checkup.Report) {
 			examineUnfollowed(x, &m.c.Kubernetes, m.managers)
 		}),
+		ofCluster("intention-resources", m.examineIntentionResources),
 		ofCluster("mesh-off", func(ctx context.Context, x *checkup.Report) {
 			examineMeshLabels(ctx, x, &m.c.Kubernetes, m.home.Namespaces)
 		}),

@@ -109,6 +109,9 @@ var Kinds = []Kind{
 	{"resources-off", "countersign entry list -o wide",
 		"records that were created from custom resources in the members' Kubernetes cluster, although " +
 			"`resources` is off"},
+	{"intention-resources", "countersign intention list -o wide",
+		"Intention resources that are rejected or on hold, and the Kubernetes clusters whose resources the members " +
+			"cannot read"},
 	{"mesh", "countersign mesh status",
 		"Kubernetes clusters that the mesh's service discovery cannot read, missing kernel features on nodes, " +
 			"failing imports, and running pods without a proxy in a strict namespace"},
