@@ -11,14 +11,16 @@ import (
 
 // TestKeyFileErrorHasOneCause checks that no layer repeats the cause, and that nothing follows a command to copy.
 func TestKeyFileErrorHasOneCause(t *testing.T) {
-	const wrongLength = "the key file PATH must contain exactly 32 raw bytes (not hex or base64). Restore it from " +
-		`your copy. If the key has never been used, you can generate one with "head -c 32 /dev/urandom"`
+	const wrongLength = "the key file PATH must contain exactly 32 raw bytes, or those bytes as base64 (44 " +
+		"characters) or hex (64 digits). Restore it from your copy. If the key has never been used, you can " +
+		`generate one with "head -c 32 /dev/urandom"`
 	for name, c := range map[string]struct {
 		size int
 		mode fs.FileMode
 		want string
 	}{
-		"hex":      {65, 0o600, wrongLength},
+		"long hex": {65, 0o600, wrongLength},
+		"huge":     {5000, 0o600, wrongLength},
 		"empty":    {0, 0o600, wrongLength},
 		"readable": {32, 0o644, "PATH is accessible to other users (mode 0644). To fix that, run: `chmod 0600 PATH`"},
 	} {

@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
+	"countersign.io/countersign/internal/keys/keyfile"
 )
 
 // fileKEKFormat is the first byte of a file KEK's ciphertext.
@@ -22,9 +23,10 @@ type fileKEK struct {
 	aead cipher.AEAD
 }
 
-// OpenFileKEK reads the 32-byte key at path, and makes one (mode 0600, random) where there is none. A file that
-// others may read, or of another length, is refused. Two processes must not make the same key at once: the caller
-// holds the lock of the folder. A crash leaves either no key or a whole one.
+// OpenFileKEK reads the 32-byte key at path, which may be raw, base64 or hex. If there is no file, it creates one with
+// a random raw key and mode 0600. A file that others may read, or that holds anything else, is rejected. Two processes
+// must not make the same key at once, so the caller holds the lock of the directory. A crash leaves either no key or a
+// whole one.
 func OpenFileKEK(path string) (KEK, error) { return openFileKEK(context.Background(), path, false) }
 
 func openFileKEK(ctx context.Context, path string, mustExist bool) (KEK, error) {
@@ -32,20 +34,22 @@ func openFileKEK(ctx context.Context, path string, mustExist bool) (KEK, error) 
 	if err != nil {
 		return nil, fmt.Errorf("opening key file %q: %w", path, err)
 	}
-	key, err := durable.ReadPrivateFile(abs, keyBytes+1)
+	file, err := durable.ReadPrivateFile(abs, keyfile.MaxBytes)
 	if errors.Is(err, fs.ErrNotExist) && !mustExist {
-		key = make([]byte, keyBytes)
-		rand.Read(key)
-		err = dryrun.WriteFile(ctx, abs, key, 0o600)
+		file = make([]byte, keyBytes)
+		rand.Read(file)
+		err = dryrun.WriteFile(ctx, abs, file, 0o600)
 	}
-	defer clear(key)
+	defer clear(file)
 	if err != nil && !errors.Is(err, durable.ErrTooLarge) {
 		return nil, err // it names the file
 	}
-	if len(key) != keyBytes {
-		return nil, fmt.Errorf("the key file %s must contain exactly %d raw bytes (not hex or base64). Restore it "+
-			"from your copy. If the key has never been used, you can generate one with \"head -c %[2]d /dev/urandom\"",
-			abs, keyBytes)
+
+	key, ok := keyfile.Decode(file)
+	defer clear(key)
+	if !ok {
+		return nil, fmt.Errorf("the key file %s must contain %s. Restore it from your copy. If the key has never "+
+			"been used, you can generate one with \"head -c %d /dev/urandom\"", abs, keyfile.Forms, keyBytes)
 	}
 	aead, err := newAEAD(key)
 	if err != nil {
