@@ -140,7 +140,9 @@ func (s *Server) CountSVIDs(who Call, n int) error {
 	return nil
 }
 
-func (l *limits) allow(addr netip.Addr) error {
+// allow counts a stranger's call. All addresses of an IPv6 network share one limit.
+func (l *limits) allow(caller netip.Addr) error {
+	addr := identity.Origin(caller)
 	factor := l.cfg.Origins.Factor(addr)
 	own := limiterOf(l.byAddr, addr, l.cfg.GuestRate*float64(factor), l.cfg.GuestBurst*factor)
 	// The address's limit comes first, so that its excess calls do not use up the total.

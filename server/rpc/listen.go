@@ -352,27 +352,28 @@ func (l *Listener) handshake(ctx context.Context, s *stranger) {
 	}
 	tc := tls.Server(its, l.tls)
 	c := &conn{Conn: tc, forget: func() { l.forget(s) }}
+	from := remoteIP(s.tcp)
 	err := tc.HandshakeContext(ctx)
 	if its.finish(); err != nil {
-		l.cfg.Log.Debug("TLS handshake failed", "address", s.addr, "error", err)
+		l.cfg.Log.Debug("TLS handshake failed", "address", from, "error", err)
 		l.noteDistrust(tc, err)
 		c.Close()
 		return
 	}
 	st := tc.ConnectionState()
 	if st.NegotiatedProtocol == api.ALPNAttest {
-		l.putOnProbation(ctx, c, s.addr, st.PeerCertificates)
+		l.putOnProbation(ctx, c, from, st.PeerCertificates)
 		return
 	}
-	if c.caller, err = tlsCaller(st.PeerCertificates, s.addr); err != nil {
-		l.cfg.Log.Debug("rejected a client certificate", "address", s.addr, "error", err)
+	if c.caller, err = tlsCaller(st.PeerCertificates, from); err != nil {
+		l.cfg.Log.Debug("rejected a client certificate", "address", from, "error", err)
 		c.Close()
 		return
 	}
 	to := l.route(st.NegotiatedProtocol, c.caller)
 	if to == nil {
 		l.cfg.Log.Debug("rejected a connection because this caller may not use its ALPN protocol",
-			"address", s.addr, "alpn", st.NegotiatedProtocol, "caller", c.caller.Kind)
+			"address", from, "alpn", st.NegotiatedProtocol, "caller", c.caller.Kind)
 		c.Close()
 		return
 	}
@@ -406,6 +407,13 @@ func (l *Listener) noteDistrust(tc *tls.Conn, err error) {
 	if ok && tc.ConnectionState().NegotiatedProtocol == api.ALPNAttest {
 		l.cfg.Distrusted(from.AddrPort().Addr())
 	}
+}
+
+// remoteIP returns the whole address of a connection's other end, which people need to find the machine. The limits
+// count its identity.Origin instead.
+func remoteIP(c net.Conn) netip.Addr {
+	from, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // the zero address, unless it is a connection over IP
+	return from.Addr().Unmap().WithZone("")
 }
 
 // enlist counts the connection of an agent or an admin until forget is called. It returns nil if that one has too many.
