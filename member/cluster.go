@@ -150,6 +150,7 @@ func (m *member) checkNotCloned(ctx context.Context) error {
 // cluster gives the server access to the membership and its health.
 func (m *member) cluster() peers.Cluster {
 	return peers.Cluster{
+		Advertise: m.c.Advertise,
 		Staleness: m.node.Staleness,
 		Members: func() []peers.MemberStatus {
 			var out []peers.MemberStatus

@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"math"
 	"math/big"
 	"slices"
 	"strings"
@@ -591,6 +592,10 @@ func TestNotReady(t *testing.T) {
 	st, err := w.admin(t).Status(servertest.Context(t), &adminv1.Empty{})
 	if err != nil || st.Issuing || !strings.Contains(st.NotIssuingBecause, "max_staleness") {
 		t.Fatalf("status %v, error %v", st, err)
+	}
+	w.stale.Store(math.MaxInt64) // a member that knows its cluster has restarted, so it is not new
+	if err := w.srv.Ready(); err == nil || !strings.Contains(err.Error(), "since it started, so its state") {
+		t.Errorf("after a restart: got %v, want a warning of old data", err)
 	}
 	w.stale.Store(0)
 	if err := w.srv.Ready(); err != nil {

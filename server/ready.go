@@ -53,19 +53,7 @@ func (s *Server) Ready() error {
 		return err
 	}
 	if stale := s.cfg.Cluster.Staleness(); stale > s.cfg.MaxStaleness {
-		since := "since it started, so its state may be older"
-		if stale < 365*24*time.Hour {
-			since = "for " + stale.Round(time.Second).String() + ", longer"
-		}
-		why := fmt.Errorf("%w: this member has not heard from a leader %s than max_staleness (%v). Its data may be "+
-			"out of date, so use another member",
-			identity.RefusedStale, since, s.cfg.MaxStaleness)
-		if s.cfg.Cluster.Refused != nil {
-			if refused := s.cfg.Cluster.Refused(); refused != "" {
-				return fmt.Errorf("%w (%s)", why, refused)
-			}
-		}
-		return why
+		return s.explainStaleness(stale)
 	}
 	// At a start, the state is current a moment before its watchers have processed it.
 	if !s.caughtUp.Load() {
@@ -78,6 +66,35 @@ func (s *Server) Ready() error {
 		s.cfg.Probes.Monitor.Changed()
 	}
 	return nil
+}
+
+// explainStaleness says why a member has been without a leader for too long.
+func (s *Server) explainStaleness(stale time.Duration) error {
+	cluster, never := s.cfg.Cluster, stale >= 365*24*time.Hour
+	refused := ""
+	if cluster.Refused != nil {
+		refused = cluster.Refused()
+	}
+
+	// A new member learns the membership from the leader's log, so without one it has never been reached. It has no
+	// data that could be old.
+	if never && refused == "" && len(cluster.Members()) == 0 {
+		return fmt.Errorf("%w: this new member has not heard from a leader since it joined. The other members must "+
+			"be able to reach it at its advertised address, %s. Check that they resolve that address to this "+
+			"machine, and that no firewall blocks the port", identity.RefusedStale, cluster.Advertise)
+	}
+
+	since := "since it started, so its state may be older"
+	if !never {
+		since = "for " + stale.Round(time.Second).String() + ", longer"
+	}
+	why := fmt.Errorf("%w: this member has not heard from a leader %s than max_staleness (%v). Its data may be "+
+		"out of date, so use another member",
+		identity.RefusedStale, since, s.cfg.MaxStaleness)
+	if refused != "" {
+		return fmt.Errorf("%w (%s)", why, refused)
+	}
+	return why
 }
 
 // startHold is how long after a member's start the agents' streams wait for it to be ready. That covers an election,

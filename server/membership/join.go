@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -128,7 +129,7 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 		return nil, err
 	}
 	if err := s.cfg.Cluster.AddMember(ctx, req.Id, req.Address); err != nil {
-		return nil, fmt.Errorf("%w; try again with the same token", err)
+		return nil, explainFailedAdd(err, req, s.cfg.Cluster.Members())
 	}
 	if !spent {
 		err = use()
@@ -145,6 +146,19 @@ func (s *Service) admit(ctx context.Context, req *memberv1.JoinRequest) (pod *ku
 		}
 	}
 	return pod, err
+}
+
+// explainFailedAdd names the member that has the newcomer's address, as when a machine was rebuilt under another name.
+// Trying again cannot help until that member is removed.
+func explainFailedAdd(err error, req *memberv1.JoinRequest, members []peers.MemberStatus) error {
+	for _, m := range members {
+		if errors.Is(err, identity.ErrPrecondition) && m.Address == req.Address && m.ID != req.Id {
+			return fmt.Errorf("%w: the address %s belongs to member %q. Advertise another address. Only if the new "+
+				"member replaces that one, remove it first: `countersign cluster remove %s`",
+				identity.ErrPrecondition, m.Address, m.ID, shellword.Quote(m.ID))
+		}
+	}
+	return fmt.Errorf("%w; try again with the same token", err)
 }
 
 func joinEvent(req *memberv1.JoinRequest, pod *kube.Claims, outcome audit.Outcome) audit.Event {

@@ -65,6 +65,8 @@ const (
 // Errors must wrap identity.ErrUnavailable when there is no leader, and identity.ErrPrecondition when the leader
 // refuses.
 type Cluster struct {
+	// Advertise is the address at which the others should reach this member, for messages.
+	Advertise string
 	// Staleness is the time since a leader was last heard: 0 on the leader, very large if none was since the start.
 	Staleness func() time.Duration
 	// Members returns the current members and their roles.
