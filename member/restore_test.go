@@ -181,6 +181,10 @@ func TestRestoreReusesNothing(t *testing.T) {
 			!strings.Contains(steps, "no member of the old cluster") {
 			t.Errorf("next steps: %s", steps)
 		}
+		if steps := strings.Join(res.Next, "\n"); strings.Contains(steps, "Kubernetes") ||
+			!strings.Contains(steps, "Transit keys") {
+			t.Errorf("want a step on transit keys, and none on Kubernetes, which this cluster lacks: %s", steps)
+		}
 		m, w, stop = startMember(t, c)
 		if r, s := m.store.Revision(), m.store.Bundle().Sequence; r <= p.revision || s <= p.sequence || r < 1<<32 {
 			t.Errorf("round %d: it goes on at revision %d and sequence %d: %d and %d were given before",

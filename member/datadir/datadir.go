@@ -52,6 +52,8 @@ type Dir struct {
 	DataKeys    *DataKeys     // changes Keyring together with its file
 	MemberKey   *MemberKey    // may be nil before OpenMemberKey
 	Vault       *vault.Client // the client of seal.vault, or nil
+	// StartCommand is how the operator starts this member, for the steps that Restore returns. It may be empty.
+	StartCommand string
 
 	path    string
 	member  memberFile

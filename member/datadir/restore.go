@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -102,9 +103,8 @@ func (d *Dir) Restore(
 		return nil, fmt.Errorf("restoring %s into %s: %w", path, c.DataDir, err)
 	}
 	res.State = backups.ReportState(out)
-	res.Next = append(nextSteps(sum, h), keySteps...)
-	res.Next = append(res.Next, "If Kubernetes began to use a transit key after this backup, create that key again. "+
-		"In that case, "+rescue)
+	res.Next = append(nextSteps(sum, h, cmp.Or(d.StartCommand, "countersign server run")), keySteps...)
+	res.Next = append(res.Next, laterKeysStep(sum.KubeClusters > 0 || len(keySteps) > 0, rescue))
 	for _, a := range authorities {
 		if a.State.Vouched() {
 			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
@@ -244,7 +244,7 @@ func (d *Dir) restoreState(
 }
 
 // nextSteps lists the steps that are left to the operator.
-func nextSteps(sum store.Summary, h backup.Header) []string {
+func nextSteps(sum store.Summary, h backup.Header, startCommand string) []string {
 	at := h.CreatedAt.UTC().Format(time.RFC3339)
 	save := "If a secret and its policy or entry are both newer than the backup, save the secret from a workload " +
 		"now. Workloads lose that secret once this member starts"
@@ -258,7 +258,7 @@ func nextSteps(sum store.Summary, h backup.Header) []string {
 	return []string{
 		"Make sure that no member of the old cluster is running, or can restart with its old data directory",
 		save,
-		"Start this member, which is now the only one in the cluster: `countersign server run`. If the backup is " +
+		"Start this member, which is now the only one in the cluster: `" + startCommand + "`. If the backup is " +
 			"days old, \"countersign status\" explains how to confirm that the clock is correct",
 		"Join the other members again, with empty data directories. Create a token for each: `countersign token " +
 			"create --server`",

@@ -11,10 +11,19 @@ import (
 
 func TestRestorePromisesCopiesOnlyWithEpochs(t *testing.T) {
 	for level, stay := range map[uint32]bool{featurelevel.Epochs - 1: false, featurelevel.Epochs: true} {
-		steps := strings.Join(nextSteps(store.Summary{}, backup.Header{Level: level}), "\n")
+		steps := strings.Join(nextSteps(store.Summary{}, backup.Header{Level: level}, "start"), "\n")
 		if strings.Contains(steps, "workloads still have") != stay ||
 			strings.Contains(steps, "get its older value") == stay {
 			t.Errorf("at level %d, want steps for copies that stay: %t, got\n%s", level, stay, steps)
+		}
+	}
+}
+
+func TestRestoreSpeaksOfKubernetesOnlyIfThereIsOne(t *testing.T) {
+	for _, hasKubernetes := range []bool{false, true} {
+		step := laterKeysStep(hasKubernetes, "rescue the Secrets")
+		if strings.Contains(step, "Kubernetes") != hasKubernetes || strings.Contains(step, "rescue") != hasKubernetes {
+			t.Errorf("with Kubernetes: %t, got the step %q", hasKubernetes, step)
 		}
 	}
 }

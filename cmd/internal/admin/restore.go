@@ -14,7 +14,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/member"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/datadir"
@@ -51,9 +53,18 @@ cluster, in conflict with the restored one.`,
 			if err != nil {
 				return err
 			}
+			hasUnit := service.Runs(cmd.Context(), "countersign", file)
+			d.StartCommand = "countersign server run -c " + shellword.Quote(file)
+			if hasUnit {
+				d.StartCommand = "systemctl enable --now countersign"
+			}
 			res, err := d.Restore(cmd.Context(), c, args[0], time.Now(), readProgress(cmd))
 			if err != nil {
 				return err
+			}
+			if hasUnit && c.Backup.Dir != "" {
+				res.Next = append(res.Next, "Once the member runs, enable its timers: `systemctl enable --now "+
+					"countersign-check.timer countersign-rehearse.timer`")
 			}
 			if sealkey.InFolder(configured, c.DataDir) {
 				res.Next = append(res.Next, "Keep a copy of the key "+configured+" elsewhere. It decrypts this "+

@@ -26,9 +26,18 @@ func unitOf(ctx context.Context, name, file string) unit {
 	if err != nil {
 		return nil
 	}
+	u := show(ctx, name+".service")
+	if !strings.Contains(u["ExecStart"], " "+file+" ") {
+		return nil
+	}
+	return u
+}
+
+// show returns the properties of a unit, or nil if systemd does not answer.
+func show(ctx context.Context, unitName string) unit {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	out, err := exec.CommandContext(ctx, "systemctl", "show", name+".service").Output()
+	out, err := exec.CommandContext(ctx, "systemctl", "show", unitName).Output()
 	if err != nil {
 		return nil
 	}
@@ -36,9 +45,6 @@ func unitOf(ctx context.Context, name, file string) unit {
 	for line := range strings.Lines(string(out)) {
 		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
 		u[key] = value
-	}
-	if !strings.Contains(u["ExecStart"], " "+file+" ") {
-		return nil
 	}
 	return u
 }
