@@ -31,6 +31,11 @@ service.
 
 It overwrites no configuration but the unedited file that the package installed.
 
+--production sets a new member up with a seal key outside its data directory, and with a backup every 6 hours into
+/var/lib/countersign-backup. It installs the backup key from --backup-key-file, and never generates that key or replaces
+any. Settings that --shared-file has are left to that file. With --start, it also enables the timers for "check" and
+"backup rehearse". To restore a backup, omit --start until "backup restore" has succeeded.
+
 With --ensure, a script can repeat the command. A machine that has joined needs no token and is left alone, and one
 that has never joined gets the new token. Flags that contradict the existing file are an error. In the output of
 -o json, "changed" says whether the command wrote a file, or enabled or started the service.
@@ -45,6 +50,7 @@ With --start, the exit code is 5 if the service is not ready in time. The servic
 member without data, which is stopped and disabled. That also happens if the command is interrupted.`,
 		Example: `  countersign init
   countersign init first --trust-domain example.org --advertise ca-1.example.org --peers ca-2.example.org,ca-3.example.org
+  countersign init first --trust-domain example.org --name ca-1 --production --backup-key-file backup.key --start
   countersign init join --trust-domain example.org --advertise ca-2.example.org --token-file join
   countersign init join --trust-domain example.org --shared-file /etc/countersign/shared.yaml --token-file join
   countersign token create --agent --name web-1 | countersign init agent --name web-1 --token-file - --ensure --start
@@ -58,6 +64,9 @@ member without data, which is stopped and disabled. That also happens if the com
 			}
 			if cmd.Flags().Changed("shared-file") && a.SharedFile == "" {
 				return fmt.Errorf("%w: --shared-file is empty. Give the file's path", identity.ErrInvalid)
+			}
+			if cmd.Flags().Changed("backup-key-file") && !a.Production {
+				return fmt.Errorf("%w: --backup-key-file requires --production", identity.ErrInvalid)
 			}
 
 			text := cmd.OutOrStdout()
@@ -85,6 +94,10 @@ member without data, which is stopped and disabled. That also happens if the com
 	f.StringVar(&a.Dir, "dir", filepath.Dir(config.DefaultServerFile), "directory for the configuration and the token")
 	f.StringSliceVar(&a.Peers, "peers", nil,
 		"HOST or HOST:PORT of the members that will join the first; while one answers, it creates no second CA")
+	f.BoolVar(&a.Production, "production", false,
+		"give a new member a seal key outside its data directory, a backup key and scheduled backups")
+	f.StringVar(&a.BackupKeyFile, "backup-key-file", "",
+		"for --production, the file with the cluster's backup key: 32 bytes as base64, hex or raw")
 	f.BoolVar(&a.Ensure, "ensure", false, "do only what is missing, so that the command can be repeated")
 	f.BoolVar(&a.ReplaceToken, "replace-token", false, "give an agent a new token, even if it has joined or is banned")
 	f.BoolVar(&a.Start, "start", false, "enable and start the systemd service, and wait until it is ready")

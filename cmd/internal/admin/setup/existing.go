@@ -1,6 +1,7 @@
 package setup
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -104,13 +105,26 @@ func (a *Answers) inspectMember() error {
 		return err
 	}
 
-	if conflicts := a.conflictsWith(c); conflicts != "" {
-		return a.contradiction(conflicts)
+	a.found = machine{configured: true, tokenFile: c.JoinTokenFile, dataDir: c.DataDir}
+	joined, dataErr := hasData(c.DataDir)
+	a.found.joined = joined
+
+	if a.Production {
+		if err := a.checkConverted(c); err != nil {
+			return cmp.Or(dataErr, err)
+		}
+	}
+	conflicts := a.conflictsWith(c)
+	if conflicts == "" {
+		return dataErr
 	}
 
-	a.found = machine{configured: true, tokenFile: c.JoinTokenFile, dataDir: c.DataDir}
-	a.found.joined, err = hasData(c.DataDir)
-	return err
+	if a.Role == RoleJoin && c.JoinTokenFile == "" && !joined && dataErr == nil {
+		return fmt.Errorf("%w. If this first member has lost its data and should join the others, add the line "+
+			"\"%s\" to the file, and repeat the command", a.contradiction(conflicts),
+			strings.TrimSpace(setting("join_token_file", a.service().tokenFile)))
+	}
+	return a.contradiction(conflicts)
 }
 
 // conflictsWith describes the flags that contradict a member's settings. It is empty if none does.

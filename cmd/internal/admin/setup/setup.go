@@ -39,6 +39,9 @@ type Answers struct {
 	Ensure, ReplaceToken, Start bool
 	Wait                        time.Duration // for Start
 
+	Production    bool
+	BackupKeyFile string // for Production
+
 	token    []byte // as it was saved or typed
 	hasToken bool   // there is one to store, although it may be empty or invalid
 	found    machine
@@ -46,6 +49,7 @@ type Answers struct {
 	result   Result
 
 	sharedKeys []string // the settings that SharedFile has
+	production production
 }
 
 // Result is what init prints as JSON.
@@ -55,6 +59,8 @@ type Result struct {
 	TokenFile  string `json:"token_file"`
 	Changed    bool   `json:"changed"` // init wrote a file, or enabled or started the service
 	Joined     bool   `json:"joined"`  // the machine has been in a cluster, so Ensure needs no token
+
+	Next []string `json:"next,omitempty"` // with Production, what is left for a person to do
 }
 
 // Run sets the machine up, and tells out what it does. If stdin is a terminal, it asks on stderr for missing answers.
@@ -64,6 +70,7 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Write
 	if cli.IsTerminal(stdin) {
 		q = &questions{in: bufio.NewScanner(stdin), out: stderr}
 	}
+	defer a.production.clearKeys()
 	err := a.complete(ctx, q, stdin)
 	if err == nil {
 		err = a.write(out)
@@ -80,6 +87,9 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Write
 		err = a.start(ctx, out, stderr)
 	} else if !a.found.joined {
 		a.adviseStart(out)
+	}
+	if a.Production && err == nil {
+		a.adviseProduction(out)
 	}
 	return &a.result, err
 }
@@ -104,6 +114,11 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 	}
 	if err := a.checkName(); err != nil {
 		return err
+	}
+	if a.Production {
+		if err := a.planKeys(); err != nil {
+			return err
+		}
 	}
 	if a.Start {
 		if err := a.findUnit(ctx); err != nil {
@@ -142,6 +157,9 @@ func (a *Answers) checkFlags() (err error) {
 	case a.ReplaceToken && a.Ensure:
 		return fmt.Errorf("%w: --ensure leaves an agent that has joined alone, but --replace-token gives it a new "+
 			"token. Use only one of them", identity.ErrInvalid)
+	case a.Production && a.Role == RoleAgent:
+		return fmt.Errorf("%w: only a member takes --production, because an agent has no seal key and no backups",
+			identity.ErrInvalid)
 	case a.Start && a.Wait <= 0:
 		return fmt.Errorf("%w: --wait must be above 0, such as 1m", identity.ErrInvalid)
 	}

@@ -28,6 +28,7 @@ func (a *Answers) readShared() (err error) {
 		return fmt.Errorf("--shared-file: %w", err)
 	}
 	a.sharedKeys = keys
+	a.production.settings = settingsOf(values)
 	a.TrustDomain = cmp.Or(a.TrustDomain, values.TrustDomain)
 	if a.DataDir == "" && values.DataDir != "" {
 		a.DataDir = filepath.Clean(values.DataDir)

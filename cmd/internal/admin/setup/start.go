@@ -23,6 +23,13 @@ func (a *Answers) findUnit(ctx context.Context) error {
 		return fmt.Errorf("%w: --start found no systemd service %s that reads %s. Install the package, or omit "+
 			"--start and start the program yourself", identity.ErrPrecondition, s.unit, s.file)
 	}
+
+	for _, timer := range a.timers() {
+		if !timer.Loaded(ctx) {
+			return fmt.Errorf("%w: --production --start enables %s, but that unit is missing or masked. Install the "+
+				"package or unmask the unit, or omit --start", identity.ErrPrecondition, timer)
+		}
+	}
 	return nil
 }
 
@@ -48,10 +55,37 @@ func (a *Answers) start(ctx context.Context, out, progress io.Writer) error {
 	}
 
 	if err := cli.Wait(ctx, progress, a.Wait, a.unit.Ready); err != nil {
-		return a.abandonStart(ctx, err, "The service keeps trying")
+		outcome := "The service keeps trying"
+		if a.Production {
+			outcome += ". Once it is ready, repeat this command with --ensure to enable the timers"
+		}
+		return a.abandonStart(ctx, err, outcome)
 	}
 	a.result.Joined = true
 	fmt.Fprintf(out, "The service %s is ready\n", name)
+	return a.startTimers(ctx, out)
+}
+
+// timers returns the timers that --start enables.
+func (a *Answers) timers() []systemd.Timer {
+	if !a.Production {
+		return nil
+	}
+	return []systemd.Timer{"countersign-check.timer", "countersign-rehearse.timer"}
+}
+
+// startTimers runs once the member is ready, so that a start that is abandoned leaves no timer that can only fail.
+func (a *Answers) startTimers(ctx context.Context, out io.Writer) error {
+	for _, timer := range a.timers() {
+		started, err := timer.Start(ctx)
+		if err != nil {
+			return fmt.Errorf("%w\nThe member is running. To enable its timers, repeat this command with --ensure", err)
+		}
+		if started {
+			a.result.Changed = true
+			fmt.Fprintln(out, "Enabled and started", timer)
+		}
+	}
 	return nil
 }
 
@@ -72,6 +106,15 @@ func (a *Answers) abandonStart(ctx context.Context, err error, outcome string) e
 // adviseStart says how to start the service without --start.
 func (a *Answers) adviseStart(out io.Writer) {
 	s := a.service()
+	if a.Production && a.Role == RoleFirst {
+		fmt.Fprintln(out, "\nThe first start creates a new CA. If you are restoring a backup, first run:"+
+			"\n\n  countersign backup restore FILE -c", shellword.Quote(s.file))
+	}
+	if a.Production && a.packagedUser() != nil {
+		fmt.Fprintln(out, "\nTo start the service and its timers, repeat this command with --ensure and --start.")
+		return
+	}
+
 	command := s.command + " -c " + shellword.Quote(s.file)
 	if a.packagedUser() != nil {
 		command = "systemctl enable --now " + s.unit

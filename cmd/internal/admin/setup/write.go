@@ -35,6 +35,9 @@ const (
 	// Neither are these.
 	newServerSettings = "\n# Compress and index full audit files, which zstdcat reads (docs/admin/audit.md).\n" +
 		"audit:\n  file:\n    compress: true\n"
+	// defaultSealSettings is the part of the default file that is not true of a member for production.
+	defaultSealSettings = "# The key that protects the data lies beside the data until you name another " +
+		"(docs/operate/sealing.md).\n#seal:\n#  key: file:/var/lib/countersign/kek\n\n"
 	// memberUser runs the member's unit. Each unit of the package has a user of its own name.
 	memberUser = "countersign"
 	// maxTokenFile leaves room for UTF-16.
@@ -89,6 +92,10 @@ func (a *Answers) render() (string, error) {
 		}
 	}
 	text += a.unlessShared("audit.file.compress", newServerSettings)
+	if a.Production {
+		text += a.renderProduction()
+		tail = strings.Replace(tail, defaultSealSettings, "", 1)
+	}
 	if a.DataDir != "" {
 		tail = strings.Replace(tail, "#data_dir: "+config.DefaultDataDir+"\n",
 			a.unlessShared("data_dir", setting("data_dir", a.DataDir)), 1)
@@ -111,8 +118,8 @@ func setting(key, value string) string {
 	return string(line)
 }
 
-// write checks everything, and then writes the token before the configuration that names it. After a failure the same
-// command can run again.
+// write checks everything, and then writes the token and the keys before the configuration that names them. After a
+// failure the same command can run again.
 func (a *Answers) write(out io.Writer) (err error) {
 	s := a.service()
 	a.result = Result{Role: a.Role, ConfigFile: s.file, TokenFile: a.found.tokenFile, Joined: a.found.joined}
@@ -139,6 +146,9 @@ func (a *Answers) write(out io.Writer) (err error) {
 	}
 	newToken := a.result.Changed
 	if err := a.storeName(out); err != nil {
+		return err
+	}
+	if err := a.storeKeys(out); err != nil {
 		return err
 	}
 	if a.found.configured {

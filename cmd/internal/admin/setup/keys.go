@@ -1,0 +1,237 @@
+package setup
+
+import (
+	"crypto/rand"
+	"crypto/subtle"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strconv"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/keys/keyfile"
+	"countersign.io/countersign/internal/parse/input"
+)
+
+// keyFile is a key that the member needs in a file.
+type keyFile struct {
+	path  string
+	key   []byte
+	found fs.FileInfo // of the file that holds this key already, or nil
+}
+
+func (p *production) clearKeys() {
+	for _, k := range p.keys {
+		clear(k.key)
+	}
+}
+
+// planKeys decides which key files to write. It makes all checks, so that a failure changes nothing.
+func (a *Answers) planKeys() error {
+	if !a.found.configured {
+		if err := a.chooseSettings(); err != nil {
+			return err
+		}
+	}
+	if err := a.planBackupKey(); err != nil {
+		return err
+	}
+	return a.planSealKey()
+}
+
+// planBackupKey never generates a key, because nobody would have a copy of it after the loss of all members.
+func (a *Answers) planBackupKey() error {
+	path := keyPath(a.production.settings.backupKey)
+	switch {
+	case path == "" && a.BackupKeyFile == "":
+		return nil
+	case path == "":
+		return fmt.Errorf("%w: --backup-key-file would not be used, because the setting backup.key does not have the "+
+			"form file:/PATH. Remove the flag, or correct the setting", identity.ErrInvalid)
+	case a.BackupKeyFile == "":
+		return fmt.Errorf("%w: --production requires --backup-key-file. All members use the same backup key, so give "+
+			"your copy of it. Only for a new cluster, create one: `(umask 077; set -C; head -c 32 /dev/urandom | "+
+			"base64 > backup.key)`", identity.ErrInvalid)
+	}
+
+	given, err := readGivenKey(a.BackupKeyFile)
+	if err != nil {
+		return err
+	}
+	installed, err := a.inspectKeyFile("backup.key", path)
+	defer clear(installed.key)
+	a.production.keys = append(a.production.keys, keyFile{path: path, key: given, found: installed.found})
+	if err != nil {
+		return err
+	}
+
+	if installed.found != nil && subtle.ConstantTimeCompare(installed.key, given) != 1 {
+		return fmt.Errorf("%w: %s already holds a different backup key than %s. Nothing was changed. Give your copy "+
+			"of the installed key. Only if that key is the wrong one, move it to a safe place, because backups may "+
+			"need it, and repeat the command", identity.ErrPrecondition, path, a.BackupKeyFile)
+	}
+	return nil
+}
+
+func readGivenKey(path string) ([]byte, error) {
+	if durable.IsStdin(path) {
+		return nil, fmt.Errorf("%w: --backup-key-file takes a regular file, and not standard input",
+			identity.ErrInvalid)
+	}
+
+	file, err := input.ReadFile(path, keyfile.MaxBytes)
+	defer clear(file)
+	if _, isKey := keyfile.Decode([]byte(path)); err != nil && isKey && len(path) != keyfile.KeyBytes {
+		return nil, fmt.Errorf("%w: cannot read --backup-key-file. It takes a file name, and not the key itself",
+			identity.ErrInvalid)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: reading --backup-key-file: %w", identity.ErrInvalid, err)
+	}
+
+	key, ok := keyfile.Decode(file)
+	if !ok {
+		return nil, fmt.Errorf("%w: --backup-key-file %s must contain %s. Check that you have copied the whole key, "+
+			"and nothing else", identity.ErrInvalid, path, keyfile.Forms)
+	}
+	return key, nil
+}
+
+// planSealKey keeps an existing key. It makes none beside a keyring, which a new key could never open. The new file
+// would also hide that the right one is missing, as when its volume is not mounted.
+func (a *Answers) planSealKey() error {
+	path := keyPath(a.production.settings.sealKey)
+	if path == "" {
+		return nil
+	}
+	k, err := a.inspectKeyFile("seal.key", path)
+	if err != nil {
+		return err
+	}
+
+	if k.found == nil {
+		keyring := filepath.Join(a.found.dataDir, "keyring")
+		hasKeyring, err := exists(keyring)
+		if err != nil {
+			return err
+		}
+		if hasKeyring {
+			return fmt.Errorf("%w: the seal key %s does not exist, and a new key could not decrypt %s. Nothing was "+
+				"changed. Restore the key file. If it is lost, move the data directory away, and rebuild the member "+
+				"(%s#rebuild-a-member). If the member still uses another key, follow %s",
+				identity.ErrPrecondition, path, keyring, productionPage, convertSealPage)
+		}
+		k.key = make([]byte, keyfile.KeyBytes)
+		rand.Read(k.key)
+	}
+	a.production.keys = append(a.production.keys, k)
+	return nil
+}
+
+// inspectKeyFile reads the key at path, or checks that one can be put there.
+func (a *Answers) inspectKeyFile(name, path string) (keyFile, error) {
+	if !a.found.configured && a.packagedUser() != nil && hiddenFromUnit(path) {
+		return keyFile{}, fmt.Errorf("%w: the member's service cannot see %s (%s). Choose a file in %s",
+			identity.ErrInvalid, path, name, a.Dir)
+	}
+
+	info, err := os.Lstat(path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		// A missing directory may be a volume that is not mounted, so init creates only its own.
+		if _, err := os.Stat(filepath.Dir(path)); err != nil && filepath.Dir(path) != a.Dir {
+			return keyFile{}, fmt.Errorf("%w: cannot create %s (%s): %w. Create or mount its directory",
+				identity.ErrPrecondition, path, name, err)
+		}
+		return keyFile{path: path}, nil
+	case err != nil:
+		return keyFile{}, fmt.Errorf("reading %s: %w", name, err)
+	case !info.Mode().IsRegular():
+		return keyFile{}, fmt.Errorf("%w: %s (%s) is not a regular file, so the member could not use it. Put the key "+
+			"itself there", identity.ErrPrecondition, path, name)
+	}
+
+	file, err := input.ReadFile(path, keyfile.MaxBytes)
+	defer clear(file)
+	if err != nil {
+		return keyFile{}, fmt.Errorf("reading %s: %w", name, err)
+	}
+	key, ok := keyfile.Decode(file)
+	if !ok {
+		return keyFile{}, fmt.Errorf("%w: %s (%s) must contain %s, and init never replaces a key file. Restore it "+
+			"from your copy. If it has never been used, move it away", identity.ErrPrecondition, path, name,
+			keyfile.Forms)
+	}
+	return keyFile{path: path, key: key, found: info}, nil
+}
+
+// storeKeys writes the keys raw, which is the only form that release 0.9.0 reads.
+func (a *Answers) storeKeys(out io.Writer) error {
+	for _, k := range a.production.keys {
+		if k.found != nil && a.found.joined { // the files of a member that has run stay exactly as they are
+			continue
+		}
+		owner, err := a.keyOwner(k)
+		if err != nil {
+			return err
+		}
+		if k.found != nil && k.found.Size() == keyfile.KeyBytes && k.found.Mode().Perm()&0o077 == 0 &&
+			ownerOf(k.found) == owner {
+			continue
+		}
+
+		if err := k.write(owner); err != nil {
+			return fmt.Errorf("writing %s: %w", k.path, err)
+		}
+		a.result.Changed = true
+		fmt.Fprintln(out, "Wrote", k.path)
+	}
+	return nil
+}
+
+// keyOwner returns the user ID of the member. Its own files show that best, since a drop-in may have changed the user.
+func (a *Answers) keyOwner(k keyFile) (int, error) {
+	if info, err := os.Lstat(filepath.Join(a.found.dataDir, "member.json")); err == nil {
+		return ownerOf(info), nil
+	}
+	if k.found != nil && a.found.configured && ownerOf(k.found) != 0 {
+		return ownerOf(k.found), nil
+	}
+	if u := a.packagedUser(); u != nil {
+		return strconv.Atoi(u.Uid)
+	}
+	if k.found != nil {
+		return ownerOf(k.found), nil
+	}
+	return os.Geteuid(), nil
+}
+
+// write gives the file its name last, so a crash leaves either no new file or one that the member can use. If the key
+// was found there, only its form, mode and owner change. Otherwise a link creates the name, because unlike a rename it
+// fails if another process has put a key there meanwhile.
+func (k keyFile) write(owner int) error {
+	dir := filepath.Dir(k.path)
+	tmp, err := os.CreateTemp(dir, "."+filepath.Base(k.path)+".*.tmp")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(tmp.Name())
+
+	_, err = tmp.Write(k.key)
+	if err := errors.Join(err, tmp.Chmod(0o600), tmp.Chown(owner, -1), tmp.Sync(), tmp.Close()); err != nil {
+		return err
+	}
+
+	place := os.Link
+	if k.found != nil {
+		place = os.Rename
+	}
+	if err := place(tmp.Name(), k.path); err != nil {
+		return err
+	}
+	return durable.SyncDir(dir)
+}

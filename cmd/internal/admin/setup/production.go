@@ -1,0 +1,165 @@
+package setup
+
+import (
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/shellword"
+)
+
+// This file has the settings and the advice of --production. keys.go has its key files.
+
+const (
+	packageBackupDir = "/var/lib/countersign-backup"
+	productionPage   = "docs/install/production.md"
+	convertSealPage  = "docs/operate/sealing.md#convert-a-member"
+	convertSteps     = convertSealPage + " and docs/operate/backup.md#on-a-schedule"
+)
+
+// production is what --production has decided, before anything is written.
+type production struct {
+	settings productionSettings // from the existing configuration, or else from the shared file and init's defaults
+	keys     []keyFile
+}
+
+// productionSettings are the settings that make a member fit for production.
+type productionSettings struct{ sealKey, backupKey, backupDir string }
+
+func settingsOf(c *config.Server) productionSettings {
+	return productionSettings{sealKey: c.Seal.Key, backupKey: c.Backup.Key, backupDir: c.Backup.Dir}
+}
+
+// gaps describes what the settings lack for production. Any place for the keys and any schedule will do, because an
+// admin who has since chosen an HSM or a bucket must still be able to repeat the command.
+func (s productionSettings) gaps(dataDir string) string {
+	var gaps []string
+	if s.sealKey == "" || keyIsIn(dataDir, s.sealKey) {
+		gaps = append(gaps, "seal.key is in the data directory")
+	}
+
+	switch {
+	case s.backupKey == "", keyPath(s.backupKey) != "" && keyPath(s.backupKey) == keyPath(s.sealKey):
+		gaps = append(gaps, "backup.key names no key of its own")
+	case keyIsIn(dataDir, s.backupKey):
+		gaps = append(gaps, "backup.key is in the data directory")
+	}
+
+	if s.backupDir == "" {
+		gaps = append(gaps, "backup.dir is not set")
+	}
+	return strings.Join(gaps, "; ")
+}
+
+// keyPath returns the file that a key's URI names, or "" if the key is no file.
+func keyPath(uri string) string {
+	u, err := url.Parse(uri)
+	if err != nil || u.Scheme != "file" || !filepath.IsAbs(u.Path) {
+		return ""
+	}
+	return filepath.Clean(u.Path)
+}
+
+func keyURI(path string) string {
+	return (&url.URL{Scheme: "file", OmitHost: true, Path: path}).String()
+}
+
+func keyIsIn(dir, uri string) bool { return strings.HasPrefix(keyPath(uri), filepath.Clean(dir)+"/") }
+
+// checkConverted accepts an existing configuration only if it is fit for production, because init never edits one.
+func (a *Answers) checkConverted(c *config.Server) error {
+	a.production.settings = settingsOf(c)
+	gaps := a.production.settings.gaps(c.DataDir)
+	if gaps == "" {
+		return nil
+	}
+
+	cure := "To convert the member, follow " + convertSteps
+	if !a.found.joined {
+		cure += ". This member has no data, so you can instead move the file away, and repeat the command"
+	}
+	return fmt.Errorf("%w: --production sets up only new members, and %s lacks its settings (%s). Nothing was "+
+		"changed. %s", identity.ErrPrecondition, a.service().file, gaps, cure)
+}
+
+// chooseSettings gives a new member the default of each setting that the shared file lacks.
+func (a *Answers) chooseSettings() error {
+	s := &a.production.settings
+	fill := func(name string, value *string, usual string) {
+		if !slices.Contains(a.sharedKeys, name) {
+			*value = usual
+		}
+	}
+	fill("seal.key", &s.sealKey, keyURI(filepath.Join(a.Dir, "kek")))
+	fill("backup.key", &s.backupKey, keyURI(filepath.Join(a.Dir, "backup.key")))
+	fill("backup.dir", &s.backupDir, packageBackupDir)
+
+	if gaps := s.gaps(a.dataDir()); gaps != "" {
+		return fmt.Errorf("%w: --production cannot use these settings (%s). Nothing was changed. Correct the shared "+
+			"file, or choose a --dir outside the data directory", identity.ErrInvalid, gaps)
+	}
+	return nil
+}
+
+// renderProduction returns the settings of --production that the shared file lacks.
+func (a *Answers) renderProduction() string {
+	s := a.production.settings
+	section := func(name string, settings ...string) (text string) {
+		for _, line := range settings {
+			key, _, _ := strings.Cut(line, ":")
+			text += a.unlessShared(name+"."+key, "  "+line)
+		}
+		if text == "" {
+			return ""
+		}
+		return name + ":\n" + text
+	}
+
+	text := section("seal", setting("key", s.sealKey)) +
+		section("backup", setting("dir", s.backupDir), "every: 6h\n", "keep: 28\n", setting("key", s.backupKey))
+	if text == "" {
+		return ""
+	}
+	return "\n# From --production. Before you put one of these settings into a shared file, remove its line here.\n" +
+		text
+}
+
+// adviseProduction says what is left for a person to do.
+func (a *Answers) adviseProduction(out io.Writer) {
+	s := a.production.settings
+	if _, err := os.Stat(s.backupDir); err != nil && s.backupDir == packageBackupDir {
+		a.result.Next = append(a.result.Next, "Create "+packageBackupDir+" for the member's user, with mode 0700. "+
+			"The package usually provides it")
+	}
+	if installed := keyPath(s.backupKey); installed != "" {
+		a.result.Next = append(a.result.Next, "Keep the backup key in a password manager, and test that copy "+
+			"against a backup. You cannot restore without it")
+		if !sameFile(a.BackupKeyFile, installed) {
+			a.result.Next = append(a.result.Next, "Then delete "+shellword.Quote(a.BackupKeyFile)+
+				" from this machine. The member has its own copy")
+		}
+	}
+	if !config.IsBucket(s.backupDir) {
+		a.result.Next = append(a.result.Next, "Copy the backups in "+s.backupDir+" to another machine regularly")
+	}
+	a.result.Next = append(a.result.Next,
+		"Give the timers' services an OnFailure=, so that somebody learns of a failed check or rehearsal",
+		"Go through the rest of "+productionPage)
+
+	fmt.Fprintln(out, "\nLeft for you to do:")
+	for _, step := range a.result.Next {
+		fmt.Fprintf(out, "  - %s.\n", step)
+	}
+}
+
+func sameFile(a, b string) bool {
+	first, errFirst := os.Stat(a)
+	second, errSecond := os.Stat(b)
+	return errFirst == nil && errSecond == nil && os.SameFile(first, second)
+}
