@@ -31,36 +31,76 @@
       loop: "{{ with_data }}"
       changed_when: false
       when: shared == ''
-    - when: "'file:/etc/countersign/backup.key' in shared"
+    - name: Find the backup key
+      vars:
+        settings: "{{ (shared | from_yaml) or {} }}"
+        named: "{{ (settings.backup | default({}, true)).key | default('', true) }}"
+      set_fact:
+        shared_seal: "{{ settings.seal | default({}, true) }}"
+        shared_key: "{{ named }}"
+        key_is_file: "{{ named == '' or named.startswith('file:') }}"
+        key_path: "{{ named[5:] if named.startswith('file:') else '/etc/countersign/backup.key' }}"
+        has_key: "{{ (playbook_dir ~ '/backup.key') is exists }}"
+    - name: Look for the members' backup keys
+      stat: {path: "{{ key_path }}", get_checksum: false}
+      delegate_to: "{{ item }}"
+      loop: "{{ groups.members }}"
+      register: backup_keys
+    # Only a cluster that has run without a backup key gets new members without one.
+    - name: Decide whether new members are for production
+      vars: {found: "{{ backup_keys.results | selectattr('stat.exists') | map(attribute='item') | list }}"}
+      set_fact:
+        with_key: "{{ found }}"
+        production: "{{ has_key or shared_key != '' or found | length > 0 or with_data | length == 0 }}"
+    - name: Check that no member needs a backup.key that is missing here
+      assert:
+        that: has_key or with_data | difference(with_key) | length == 0
+        fail_msg: shared.yaml names a backup key that a member lacks. Put your copy of that key into backup.key.
+      when: shared_key.startswith('file:')
+    - when: has_key and key_is_file
       block:
-        - name: Look for the members' backup keys
-          stat: {path: /etc/countersign/backup.key, get_checksum: false}
-          delegate_to: "{{ item }}"
-          loop: "{{ groups.members }}"
-          register: backup_keys
-        - name: Compare them with backup.key
-          copy: {src: backup.key, dest: /etc/countersign/backup.key}
-          check_mode: true
+        - name: Upload the backup key
+          copy: {src: backup.key, dest: /run/backup.key, mode: "0600"}
           diff: false
+          changed_when: false
           delegate_to: "{{ item }}"
-          loop: "{{ backup_keys.results | selectattr('stat', 'defined') | selectattr('stat.exists') | map(attribute='item') | list }}"
-          register: compared
-        - name: Check that no member has another backup key
-          assert:
-            that: compared is not changed
-            fail_msg: A member has another backup key, which was not overwritten. Put your copy of that key into backup.key.
+          loop: "{{ with_key or [ca] }}"
+        - name: Check that the key is valid, and that no member has another
+          script: {cmd: "backup-key.py compare /run/backup.key {{ key_path | quote }}", executable: python3}
+          changed_when: false
+          delegate_to: "{{ item }}"
+          loop: "{{ with_key or [ca] }}"
+      always:
+        - name: Delete the uploaded keys
+          file: {path: /run/backup.key, state: absent}
+          changed_when: false
+          delegate_to: "{{ item }}"
+          loop: "{{ with_key or [ca] }}"
 
 - name: Set up the members that have no data
   hosts: members
   gather_facts: false
   serial: 1
   vars:
+    is_new: true
+    init_installs_keys: "{{ production and '--production' in init_help.stdout }}"
+    production_flags: >-
+      {{ '--production' if init_installs_keys else '' }}
+      {{ '--backup-key-file /run/backup.key' if init_installs_keys and key_is_file else '' }}
+    # A member that has lost only its data keeps the name in its server.yaml.
     init_flags: >-
-      {{ '--shared-file /etc/countersign/shared.yaml' if shared else '' }}
-      --ensure --trust-domain {{ trust_domain }} --name {{ inventory_hostname }} --advertise {{ inventory_hostname }}
+      {{ production_flags }} {{ '--shared-file /etc/countersign/shared.yaml' if shared else '' }}
+      {{ '' if configured.rc == 0 else '--name ' ~ inventory_hostname }}
+      --ensure --trust-domain {{ trust_domain }} --advertise {{ inventory_hostname }}
   tasks:
     - meta: end_host
       when: inventory_hostname in with_data
+    - name: Check that there is a backup key
+      assert:
+        that: has_key or not key_is_file or not production
+        fail_msg: >-
+          A new member needs backup.key beside site.yaml. Put your copy of the cluster's key there.
+          Only for a new cluster, create one as README.md shows.
     - &install
       block:
         - name: Copy the package
@@ -73,53 +113,85 @@
           register: dpkg
           changed_when: "'Setting up' in dpkg.stdout"
           failed_when: dpkg.rc != 0 or 'still runs the old release' in dpkg.stderr
+    - name: Ask whether this release has --production
+      command: countersign init --help
+      register: init_help
+      changed_when: false
+    - name: Check that the member will get its backup key
+      assert:
+        that: init_installs_keys or shared_key != '' or not production
+        fail_msg: This release has no "init --production". Use a newer package, or name the keys in shared.yaml.
     - import_tasks: shared-tasks.yaml
       when: shared != ''
-    - name: Create the cluster
-      command: countersign init first {{ init_flags }} --peers {{ groups.members | join(',') }} --start
-      when: inventory_hostname == ca
-    - when: inventory_hostname != ca
-      block:
-        - name: List the members
-          command: countersign cluster members -o name
-          delegate_to: "{{ ca }}"
-          register: listed
-          until: listed.rc == 0
-          changed_when: false
-        - name: Check that this member is new, or named in rejoin
-          assert:
-            that: inventory_hostname not in listed.stdout_lines or inventory_hostname in (rejoin | default('')).split(',')
-            fail_msg: >-
-              {{ inventory_hostname }} is a member, but has no data. Check that its disk is mounted.
-              If the data is lost, add -e rejoin={{ inventory_hostname }}
-        - name: Make a former first member join, and keep its settings
-          shell: >-
-            if grep -q ^advertise server.yaml && ! grep -q ^join_token_file server.yaml;
-            then sed -i '/^advertise/a join_token_file: /etc/countersign/server.token' server.yaml; fi
-          args: {chdir: /etc/countersign}
-        - name: Remove the member that has lost its data
-          command: countersign cluster remove {{ inventory_hostname }}
-          delegate_to: "{{ ca }}"
-          when: inventory_hostname in listed.stdout_lines
-        - name: Create a member's token
-          command: countersign token create --server --name {{ inventory_hostname }} --ttl {{ token_ttl }}
-          delegate_to: "{{ ca }}"
-          register: token
-          no_log: true
-        - name: Store the member's token
-          command: {cmd: "countersign init join {{ init_flags }} --token-file -", stdin: "{{ token.stdout }}"}
-          no_log: true
-        - name: Join the cluster
-          command: countersign init join --ensure --start
+    - name: Ask whether the member has a configuration
+      command: grep -q ^advertise /etc/countersign/server.yaml
+      register: configured
+      changed_when: false
+      failed_when: false
+    - block:
+        - name: Upload the backup key
+          copy: {src: backup.key, dest: /run/backup.key, mode: "0600"}
+          diff: false
+          when: init_installs_keys and key_is_file
+        - name: Create the cluster
+          command: countersign init first {{ init_flags }} --peers {{ groups.members | join(',') }} --start
+          when: inventory_hostname == ca
+        - when: inventory_hostname != ca
+          vars:
+            # A member that was set up by hand may be named after its host, so its address counts too.
+            known: "{{ listed.stdout | from_json }}"
+            old_names: >-
+              {{ (known | selectattr('id', '==', inventory_hostname) | list +
+                  known | selectattr('address', '==', inventory_hostname ~ ':8443') | list)
+                 | map(attribute='id') | unique | list }}
+          block:
+            - name: List the members
+              command: countersign cluster members -o json
+              delegate_to: "{{ ca }}"
+              register: listed
+              until: listed.rc == 0
+              changed_when: false
+            - name: Check that this member is new, or named in rejoin
+              assert:
+                that: old_names | length == 0 or inventory_hostname in (rejoin | default('')).split(',')
+                fail_msg: >-
+                  {{ inventory_hostname }} is a member, but has no data. Check that its disk is mounted.
+                  If the data is lost, add -e rejoin={{ inventory_hostname }}
+            - name: Check that only one member has this name or address
+              assert:
+                that: old_names | length < 2
+                fail_msg: The inventory does not match "countersign cluster members". Remove the lost member by hand.
+            - name: Make a former first member join, and keep its settings
+              shell: >-
+                if grep -q ^advertise server.yaml && ! grep -q ^join_token_file server.yaml;
+                then sed -i '/^advertise/a join_token_file: /etc/countersign/server.token' server.yaml; fi
+              args: {chdir: /etc/countersign}
+            - name: Remove the member that has lost its data
+              command: countersign cluster remove {{ old_names | first | quote }}
+              delegate_to: "{{ ca }}"
+              when: old_names | length > 0
+            - name: Create a member's token
+              command: countersign token create --server --name {{ inventory_hostname }} --ttl {{ token_ttl }}
+              delegate_to: "{{ ca }}"
+              register: token
+              no_log: true
+            - name: Store the member's token
+              command: {cmd: "countersign init join {{ init_flags }} --token-file -", stdin: "{{ token.stdout }}"}
+              no_log: true
+            - name: Join the cluster
+              command: countersign init join {{ production_flags }} --ensure --start
       rescue: &explain
         - name: Show the error, which no_log hides together with the token
           fail: {msg: "{{ ansible_failed_result.stderr | default('') or ansible_failed_result.msg }}"}
+      always:
+        - name: Delete the uploaded key
+          file: {path: /run/backup.key, state: absent}
 
 - name: Upgrade and configure the members, one at a time
   hosts: members
   gather_facts: false
   serial: 1
-  vars: {unit: countersign}
+  vars: {unit: countersign, is_new: false, init_installs_keys: false}
   tasks:
     # systemctl waits for the restart that an upgrade has begun.
     - &healthy
@@ -149,9 +221,16 @@
           register: restart
           changed_when: restart.stdout != ''
         - *healthy
-        - name: Enable the timers
-          systemd: {name: "countersign-{{ item }}.timer", enabled: true, state: started}
-          loop: [check, rehearse]
+    - name: Ask whether the member has scheduled backups
+      command: grep -qx '  dir. /var/lib/countersign-backup' /etc/countersign/server.yaml
+      register: scheduled
+      changed_when: false
+      failed_when: false
+    # init has enabled a new member's timers, unless the run was interrupted.
+    - name: Enable the timers
+      systemd: {name: "countersign-{{ item }}.timer", enabled: true, state: started}
+      loop: [check, rehearse]
+      when: shared != '' or scheduled.rc == 0
     - &current
       name: Check that the service runs the installed program
       shell: >-

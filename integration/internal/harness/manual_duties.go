@@ -43,6 +43,8 @@ func ManualDuties() []Duty {
 		of("TestTwoMachines", "docs/install/two-machines.md", "", ""),
 		of("TestTwoMachines", "docs/operate/agents.md", "", "#Join an agent again"),
 		of("TestProduction", "docs/install/production.md", "", ""),
+		of("TestConvertMembers", "docs/operate/sealing.md", "", "#Convert a member"),
+		of("TestConvertMembers", "docs/operate/backup.md", "", "#On a schedule"),
 		of("TestNginxOnAMachine", consumers+"nginx.md", "", ""),
 		of("TestLoginManual", "docs/admin/login.md", "", "countersign"),
 		of("TestCloudInstances", "docs/identities/machines.md", "", "#Name and label machines"),

@@ -4,7 +4,10 @@ package manual
 
 import (
 	"fmt"
+	"os/exec"
+	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 
 	"countersign.io/countersign/integration/cluster"
@@ -32,6 +35,13 @@ func TestAnsible(t *testing.T) {
 	f.run("ca-1", noData)
 	f.build("ca-3")
 
+	t.Log("Nor is one created without a valid backup key.")
+	f.fails("admin", playbook("old", ""), "needs backup.key")
+	f.run("admin", "echo secret >/root/ansible/backup.key")
+	f.fails("admin", playbook("old", ""), "must contain exactly 32")
+	f.run("ca-1", noData)
+	f.run("admin", "cd /root/ansible; rm backup.key; "+f.blocksOf(twoMachinesPage, "Create the backup key")[0])
+
 	t.Log("Interrupted runs recover after their tokens have expired.")
 	f.interruptPlaybook("ca-2", "countersign", "members")
 	f.run("admin", playbook("old", "--limit members"))
@@ -41,6 +51,9 @@ func TestAnsible(t *testing.T) {
 	f.run("api-1", "echo ready >ready; systemd-run -q -d python3 -m http.server -b 127.0.0.1 8080")
 	f.await("web-1", callAPI)
 	roots := f.run("ca-1", showPins)
+	for _, name := range fleetMembers {
+		f.checkProduction(name, roots)
+	}
 
 	t.Log("The second run changes nothing.")
 	tokens := f.run("ca-1", "countersign token list -o name")
@@ -80,7 +93,7 @@ func TestAnsible(t *testing.T) {
 		f.run("ca-1", noData)
 		f.prints("ca-2", "countersign cluster members", "ca-1")
 		f.run("admin", playbook("new", "--limit ca-1 -e rejoin=ca-1"))
-		f.prints("ca-1", showPins, roots)
+		f.checkProduction("ca-1", roots)
 	}
 
 	t.Log("A banned machine stays out, even after a rebuild.")
@@ -95,58 +108,90 @@ func TestAnsible(t *testing.T) {
 	}
 }
 
-// TestAnsibleProduction adopts the page's installation, and gives the playbook the files of the production example.
+// TestAnsibleProduction adopts an installation of release 0.9.0's page, and converts it with shared settings.
 func TestAnsibleProduction(t *testing.T) {
-	harness.Slow(t, "ansible", "rsyslog")
+	harness.Slow(t, "ansible")
 	f := newFleet(t, 5)
 	f.copyCheckout()
-	twoMachines := f.linesOf(twoMachinesPage, "Two machines by mutual TLS")
-	f.typeLines(twoMachines)
+	f.typeWithoutProduction("Two machines by mutual TLS")
 	roots := f.run("ca-1", showPins)
-	f.run("admin", "cp -r /packages/ansible /root")
+	f.run("admin", saveKey+"; cp -r /packages/ansible /root")
 	inPlaybook := func(script string) { f.run("admin", "cd /root/ansible; "+script) }
 
-	t.Log("The members get the settings, and an allow that has left the file is deleted.")
-	f.prepareProduction("/root/ansible")
-	createKey := f.linesOf(productionPage, "Write the settings")[0]
-	inPlaybook(createKey + "; sed -i '/^intentions:/,$d' access.yaml")
+	t.Log("The members get the settings and a raw key, and an allow that has left the file is deleted.")
+	f.saveBlock("admin", sealingPage, "/etc/countersign/server.yaml", "seal.yaml")
+	f.saveBlock("admin", backupPage, "/etc/countersign/server.yaml", "backup.yaml")
+	inPlaybook("cat /tmp/{seal,backup}.yaml >shared.yaml; sed -i '/^intentions:/,$d' access.yaml")
+	f.fails("admin", playbook("old", ""), "names a backup key that a member lacks")
+	inPlaybook("cp /tmp/backup.key .")
 	f.run("admin", playbook("old", ""))
 	for _, name := range fleetMembers {
 		f.checkProduction(name, roots)
 	}
 	f.run("ca-1", `test -z "$(countersign intention list -o name)"`)
-	f.prints("admin", playbook("old", "--limit ca-2"), "changed=0")
+
+	t.Log("The same key, raw and encrypted, changes nothing.")
+	inPlaybook(fmt.Sprintf("base64 -d /tmp/backup.key >backup.key; echo password >/tmp/password; LC_ALL=C.UTF-8 "+
+		"PYTHONPATH=%[1]q %[1]q/bin/ansible-vault encrypt --vault-password-file /tmp/password backup.key",
+		cluster.Tool("ansible")))
+	f.prints("admin", playbook("old", "--limit ca-2 --vault-password-file /tmp/password"), "changed=0")
 
 	t.Log("A machine that runs under another name stops the playbook, even if no name is recorded.")
+	inPlaybook("rm backup.key") // a run that adds no member needs none
 	inPlaybook(`echo '    web-2: {ansible_host: web-1, label: role=web, proxy_flags: ""}' >>inventory.yaml`)
 	f.fails("admin", playbook("old", "--limit web-2"), "this machine was set up as")
 	f.run("web-1", "rm /etc/countersign/agent.name")
 	f.fails("admin", playbook("old", "--limit web-2"), "No agent is named web-2")
 
-	t.Log("A rebuilt member returns only with the settings and the right backup key.")
+	t.Log("A rebuilt member returns only with the settings and the right backup key, whatever its old name was.")
+	f.build("ca-1")
+	f.run("admin", pasteKey)
+	rebuild := f.blocksOf(productionPage, "Rebuild a member")
+	f.typeBlocks(rebuild[0], strings.Replace(rebuild[1], "--name ca-1 --advertise", "--advertise", 1))
 	f.build("ca-1")
 	rejoin := playbook("old", "--limit ca-1 -e rejoin=ca-1")
-	inPlaybook("mkdir away; mv shared.yaml backup.key away; : >/var/log/collected")
+	inPlaybook("mv shared.yaml away")
 	f.fails("admin", rejoin, "shared_file: /etc/countersign/shared.yaml")
-	inPlaybook("mv away/shared.yaml .; " + createKey)
+	inPlaybook("mv away shared.yaml")
+	f.fails("admin", rejoin, "needs backup.key")
+	inPlaybook("head -c 32 /dev/zero | base64 >backup.key")
 	f.fails("admin", rejoin, "A member has another backup key")
-	inPlaybook("mv away/backup.key .")
+	f.run("ca-2", "test ! -e /run/backup.key")
+	inPlaybook("base64 -d /tmp/backup.key | od -An -v -tx1 >backup.key")
 	f.run("admin", rejoin)
 	f.checkProduction("ca-1", roots)
 
 	t.Log("After the loss of all members, the playbook joins the others to the restored one.")
-	inPlaybook("ssh root@ca-1 'cat /var/lib/countersign-backup/*.backup' >newest.backup")
+	f.run("admin", "ssh root@ca-1 'cat /var/lib/countersign-backup/*.backup' >newest.backup")
 	for _, name := range fleetMembers {
 		f.build(name)
 	}
-	f.run("admin", ": >/var/log/collected; "+twoMachines[0])
-	restore := f.linesOf(productionPage, "Install the keys", "Restore after all members are lost")
-	for _, line := range restore[:len(restore)-1] {
-		inPlaybook(line)
-	}
+	f.run("admin", "ssh ca-1 sudo install -Dm 644 /dev/stdin /etc/countersign/shared.yaml </root/ansible/shared.yaml")
+	restore := f.blocksOf(productionPage, "Restore after all members are lost")[0]
+	f.typeBlocks(strings.Replace(restore, "--ensure", "--ensure --shared-file /etc/countersign/shared.yaml", 1))
+	f.run("ca-1", "systemctl enable --now countersign")
 	f.run("admin", playbook("old", "--limit members"))
 	for _, name := range fleetMembers {
 		f.checkProduction(name, roots)
+	}
+}
+
+// TestPlaybookReadsKeysAsInitDoes gives the playbook's script the samples of the product's own decoder.
+func TestPlaybookReadsKeysAsInitDoes(t *testing.T) {
+	const samples = "../internal/keys/keyfile/testdata/"
+	for dir, want := range map[string]string{"accepted": "", "rejected": "must contain exactly 32"} {
+		files, _ := filepath.Glob(samples + dir + "/*")
+		if len(files) == 0 {
+			t.Fatalf("found no samples in %s", samples+dir)
+		}
+
+		for _, file := range files {
+			out, err := exec.Command("/usr/bin/python3", "../examples/ansible/backup-key.py", "compare", file,
+				samples+"accepted/raw").CombinedOutput()
+			if (err == nil) != (want == "") || !strings.Contains(string(out), want) {
+				t.Errorf("%s: got %q with error %v, want %q", file, out, err, want)
+			}
+		}
 	}
 }
 

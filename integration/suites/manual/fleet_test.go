@@ -30,12 +30,8 @@ func newFleet(t *testing.T, network int, tools ...string) *fleet {
 	harness.NeedRoot(t)
 	built := harness.Built(t, packages("deb"))
 	run, dir := packageRunner(t), t.TempDir()
-	run("cp", "-a", built+"/old", built+"/new", "testdata/fleet/prepare", "testdata/fleet/collector",
-		"../examples/ansible", dir)
+	run("cp", "-a", built+"/old", built+"/new", "testdata/fleet/prepare", "../examples/ansible", dir)
 	run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", dir+"/ssh-key")
-	run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
-		"-subj", "/CN=siem", "-addext", "subjectAltName=DNS:siem.example.org",
-		"-keyout", dir+"/siem.key", "-out", dir+"/siem.pem")
 
 	net, err := cluster.NewNet(network)
 	if err != nil {
@@ -49,7 +45,6 @@ func newFleet(t *testing.T, network int, tools ...string) *fleet {
 		}
 		hosts += net.IP(name) + " " + name + "\n"
 	}
-	hosts += net.IP("admin") + " siem.example.org\n"
 	harness.WriteFile(t, dir+"/hosts", []byte(hosts))
 	run("chmod", "644", dir+"/hosts")
 

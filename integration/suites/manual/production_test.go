@@ -3,88 +3,75 @@
 package manual
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )
 
 const (
 	productionPage  = "docs/install/production.md"
 	twoMachinesPage = "docs/install/two-machines.md"
+	sealingPage     = "docs/operate/sealing.md"
+	backupPage      = "docs/operate/backup.md"
+
 	showPins        = "countersign bundle show | grep -o 'sha256:[0-9a-f]*'"
 	hashKeys        = "sha256sum /etc/countersign/{kek,backup.key}"
+	productionFlags = "--production --backup-key-file /run/backup.key"
+	loseData        = "systemctl stop countersign; rm -r /var/lib/countersign; systemctl start --no-block countersign"
+
+	// The file "manager" stands for the password manager. What comes out of it has the line ending of Windows.
+	saveKey       = "cp backup.key manager"
+	pasteKey      = `printf '%s\r\n' "$(cat manager)" >saved.key`
+	pasteWrongKey = "head -c 32 /dev/zero | base64 >saved.key"
 )
 
 var fleetMembers = []string{"ca-1", "ca-2", "ca-3"}
 
-// TestProduction types the worked example of docs/install/production.md, and then loses one member and all three.
+// TestProduction types both pages from nothing to production, and then loses one member and all three.
 func TestProduction(t *testing.T) {
-	harness.Slow(t, "rsync", "rsyslog")
+	harness.Slow(t, "rsync")
 	harness.TypesManual(t)
-	const keys, settings, timers = "Install the keys", "Apply the settings", "Start the timers, and copy the backups"
 	f := newFleet(t, 3, "rsync")
 	f.copyCheckout()
-	twoMachines := f.linesOf(twoMachinesPage, "Two machines by mutual TLS")
-	f.typeLines(twoMachines)
+	f.typeBlocks(f.blocksOf(twoMachinesPage, "Two machines by mutual TLS")...)
+	f.run("admin", saveKey)
 	roots := f.run("ca-1", showPins)
-	f.prepareProduction(".")
-
-	// The page's stand-in for a service is the agent's /ready, which may fail while the agent changes its member.
-	f.run("api-1", "echo ready >ready; systemd-run -q -d python3 -m http.server -b 127.0.0.1 8080; "+
-		"sed -i s/8081/8080/ /etc/countersign/proxy-www-data.env; systemctl restart "+proxyUnit)
-	f.await("web-1", callAPI)
-
-	t.Log("The example restarts each member once, and fails no call.")
-	example := f.linesOf(productionPage, "Write the settings", keys, settings, timers)
-	if len(example) > 10 {
-		t.Errorf("the example has %d lines to type, want at most 10", len(example))
-	}
-	f.underTraffic(func() { f.typeLines(example) })
 	for _, name := range fleetMembers {
-		f.run(name, "[ $(journalctl -u countersign | grep -c 'Stopped countersign') = 1 ]")
+		f.run(name, "[ $(journalctl -u countersign | grep -c 'Stopped countersign') = 0 ]")
+		f.run(name, "test ! -e /var/lib/countersign/kek")
 		f.checkProduction(name, roots)
 	}
 
-	t.Log("Repeating it keeps the keys, and the old seal key is no longer needed.")
-	before := f.run("ca-1", "rm /var/lib/countersign/kek; "+hashKeys)
-	f.typeLines(example)
-	f.fails("admin", "mkdir other; cd other; "+example[0]+"; "+example[1], "differ")
-	f.prints("ca-1", hashKeys, before)
-
-	t.Log("A faulty file stops at the first member, and restarts none.")
-	apply, running := f.linesOf(productionPage, settings), f.processes("countersign", fleetMembers...)
-	f.fails("admin", "cd other; echo 'listen: :1' >shared.yaml; "+apply[0], "listen is also set")
-	f.fails("admin", apply[1], "listen is also set")
-	f.run("ca-2", "countersign config check")
+	t.Log("Only the right copy of the key passes, and then no other copy is left.")
+	finish := f.blocksOf(productionPage, "Finish a cluster of machines")
+	f.run("admin", pasteWrongKey)
+	f.blockFails(finish[0], "decrypt")
+	f.run("admin", "test -e backup.key; "+pasteKey)
+	f.typeBlocks(finish...)
+	f.run("admin", "test ! -e backup.key; test ! -e saved.key")
 	f.checkOnFailure("ca-1")
-	f.run("admin", apply[0])
-	f.fails("ca-1", "chmod 600 /etc/countersign/shared.yaml; countersign config check", "permission denied")
-	f.fails("ca-1", "chmod 666 /etc/countersign/shared.yaml; countersign check", "chmod go-w")
-	if f.processes("countersign", fleetMembers...) != running {
-		t.Error("a member restarted although the file was faulty")
-	}
 
-	t.Log("A rebuilt member has all the settings.")
-	f.build("ca-1")
-	f.run("admin", ": >/var/log/collected; "+twoMachines[0])
-	f.typeLines(f.linesOf(productionPage, keys, "Rebuild a member", timers))
-	f.checkProduction("ca-1", roots)
+	t.Log("Typing the first page again, with a new key, replaces none.")
+	keys := f.run("ca-1", hashKeys)
+	f.typeBlocks(f.blocksOf(twoMachinesPage, "Create the backup key")...)
+	f.blockFails(f.blocksOf(twoMachinesPage, "Start the members")[0], "different backup key")
+	f.prints("ca-1", hashKeys, keys)
 
-	t.Log("The copies off the members bring the cluster back.")
-	for _, name := range fleetMembers {
-		f.build(name)
-	}
-	f.run("admin", ": >/var/log/collected; cp $(ls -t backups/* | sed -n 1p) newest.backup; "+twoMachines[0])
-	f.typeLines(f.linesOf(productionPage, keys, "Restore after all members are lost"))
-	f.await("ca-1", "countersign check") // the agents reconnect
-	f.typeLines(f.linesOf(productionPage, timers))
+	f.checkRebuilding()
+	f.typeBlocks(finish...)
 	for _, name := range fleetMembers {
 		f.checkProduction(name, roots)
 	}
-	f.run("web-1", "runuser -u www-data -- countersign-agent fetch jwt --audience restored >/dev/null; "+callAPI)
+
+	f.checkRestoring()
+	f.typeBlocks(finish...)
+	for _, name := range fleetMembers {
+		f.checkProduction(name, roots)
+	}
+	f.await("ca-1", "countersign check") // the agents reconnect
+	f.run("web-1", "runuser -u www-data -- countersign-agent fetch jwt --audience restored >/dev/null")
+	f.await("web-1", callAPI)
 
 	t.Log("A purge removes the timers, and keeps the backups and their key.")
 	f.run("ca-3", "dpkg -P countersign; ls /var/lib/countersign-backup/*.backup; "+hashKeys)
@@ -92,65 +79,146 @@ func TestProduction(t *testing.T) {
 		`test -z "$(find /etc/systemd/system -name 'countersign*'; systemctl list-timers | grep countersign)"`)
 }
 
-// prepareProduction starts the collector, and saves the page's shared.yaml in a directory of the admin.
-func (f *fleet) prepareProduction(dir string) {
-	f.run("admin", fmt.Sprintf("/packages/collector %q", cluster.Tool("rsyslog")))
-	f.saveBlock("admin", productionPage, "shared.yaml", dir+"/shared.yaml")
+// checkRebuilding takes first the data and then the whole disk from ca-1.
+func (f *fleet) checkRebuilding() {
+	rebuild := f.blocksOf(productionPage, "Rebuild a member")
+	remove, join := rebuild[0], rebuild[1]
+	survivors, keys := f.processes("countersign", "ca-2", "ca-3"), f.run("ca-1", hashKeys)
+	f.run("admin", pasteKey+"; cp /packages/new/*.deb bin/package/countersign_0_amd64.deb")
+
+	f.t.Log("A member that has data is neither removed nor upgraded.")
+	f.blockFails(remove, "")
+	f.prints("ca-2", "countersign cluster members", "ca-1")
+	f.prints("ca-1", "dpkg-query -W countersign", "0.1.0")
+
+	f.t.Log("The first member has lost only its data, and init names the cure.")
+	const cure = "join_token_file: /etc/countersign/server.token"
+	f.run("ca-1", loseData)
+	f.typeBlocks(remove, remove)
+	f.blockFails(join, cure)
+	f.run("ca-1", "echo '"+cure+"' >>/etc/countersign/server.yaml")
+	f.typeBlocks(join)
+
+	f.t.Log("A member that has joined needs no cure.")
+	f.run("ca-1", loseData)
+	f.typeBlocks(remove, join, join)
+	f.prints("ca-1", hashKeys, keys)
+
+	f.t.Log("A member that is named after its host is found by its address.")
+	f.build("ca-1")
+	f.typeBlocks(remove, strings.Replace(join, "--name ca-1 --advertise", "--advertise", 1))
+	f.prints("ca-2", "countersign cluster members", f.run("ca-1", "hostname"))
+	f.build("ca-1")
+	f.typeBlocks(remove, join)
+	f.prints("ca-2", "countersign cluster members -o name | sort | xargs", "ca-1 ca-2 ca-3")
+
+	if f.processes("countersign", "ca-2", "ca-3") != survivors {
+		f.t.Error("rebuilding ca-1 restarted another member")
+	}
 }
 
-// checkProduction checks from the outside that a member has everything that the worked example promises.
+// checkRestoring loses all members, and brings them back from the copies of their backups.
+func (f *fleet) checkRestoring() {
+	restore := f.blocksOf(productionPage, "Restore after all members are lost")
+	for _, name := range fleetMembers {
+		f.build(name)
+	}
+	f.run("admin", "cp $(ls -t backups/* | sed -n 1p) newest.backup; "+pasteWrongKey)
+
+	f.t.Log("After a failed restore, the next block creates no CA.")
+	f.blockFails(restore[0], "decrypt")
+	f.blockFails(restore[1], "")
+	f.run("ca-1", "test ! -e /var/lib/countersign/member.json; test ! -e /etc/countersign/backup.key")
+
+	f.t.Log("The restore prints steps for a packaged member without Kubernetes.")
+	f.run("admin", pasteKey)
+	steps := f.run("admin", asTyped(restore[0]))
+	if !strings.Contains(steps, "systemctl enable --now countersign\n") || strings.Contains(steps, "server run") ||
+		strings.Contains(steps, "Kubernetes API") {
+		f.t.Error("want a step that starts the service, and none for server run or Kubernetes")
+	}
+	f.typeBlocks(restore[1])
+}
+
+// TestConvertMembers types the steps for members that were set up without --production.
+func TestConvertMembers(t *testing.T) {
+	harness.Slow(t)
+	harness.TypesManual(t)
+	const server = "/etc/countersign/server.yaml"
+	f := newFleet(t, 7)
+	f.copyCheckout()
+	f.typeWithoutProduction("Create the backup key", "Install the package", "Start the members")
+	roots := f.run("ca-1", showPins)
+	start := f.blocksOf(twoMachinesPage, "Start the members")[0]
+	seal, backups := f.blocksOf(sealingPage, "Convert a member"), f.blocksOf(backupPage, "On a schedule")
+
+	f.blockFails(start, "sealing.md#convert-a-member and docs/operate/backup.md#on-a-schedule")
+	f.run("ca-1", "test ! -e /etc/countersign/kek; test ! -e /etc/countersign/backup.key")
+
+	f.run("admin", "rm backup.key; "+backups[0]+"; "+saveKey)
+	for _, name := range fleetMembers {
+		f.run(name, asTyped(seal[0]))
+		f.saveBlock(name, sealingPage, server, "seal.yaml")
+		f.run(name, "cat seal.yaml >>"+server+"; "+seal[1])
+		f.run(name, "sed -i /old_keys/d "+server+"; rm /var/lib/countersign/kek")
+
+		f.run("admin", "ssh "+name+" sudo install -m 600 /dev/stdin /run/backup.key <backup.key")
+		f.run(name, asTyped(backups[1]))
+		f.saveBlock(name, backupPage, server, "backup.yaml")
+		f.run(name, "cat backup.yaml >>"+server)
+		f.run(name, asTyped(backups[2]))
+		f.checkProduction(name, roots)
+	}
+
+	t.Log("The steps replace no key, and restart no member whose settings are faulty.")
+	keys, running := f.run("ca-1", hashKeys), f.processes("countersign", fleetMembers...)
+	f.run("ca-1", asTyped(seal[0]))
+	f.fails("ca-1", "head -c 32 /dev/zero | base64 >/run/backup.key\n"+asTyped(backups[1]), "differ")
+	f.run("ca-1", "echo 'nonsense: 1' >>"+server)
+	f.fails("ca-1", seal[1], "nonsense")
+	f.fails("ca-1", asTyped(backups[2]), "nonsense")
+	f.run("ca-1", "sed -i /nonsense/d "+server)
+
+	t.Log("The first page now finds its settings in effect.")
+	f.run("admin", pasteKey)
+	f.typeBlocks(start, f.blocksOf(productionPage, "Test your copy of the backup key")[0])
+	if f.run("ca-1", hashKeys) != keys || f.processes("countersign", fleetMembers...) != running {
+		t.Error("a key was replaced, or a member restarted")
+	}
+}
+
+// checkProduction checks from the outside that a member has everything that --production promises.
 func (f *fleet) checkProduction(name, roots string) {
 	f.t.Helper()
 	f.prints(name, showPins, roots)
 	f.prints(name, "countersign seal status | grep "+name, "file:/etc/countersign/kek")
-	f.await(name, "ls /var/lib/countersign-backup/*.backup")
+	f.prints(name, "stat -c '%U %a %s' /etc/countersign/{kek,backup.key} | xargs",
+		"countersign 600 32 countersign 600 32")
+	f.run(name, "test ! -e /run/backup.key")
+	f.await(name, "ls /var/lib/countersign-backup/countersign-*.backup")
 	f.run(name, "for job in countersign-{check,rehearse}; do systemctl is-enabled $job.timer; "+
 		"systemctl is-active $job.timer; done; systemctl start countersign-rehearse")
-	f.run("admin", "curl -fsS "+name+":8080/metrics | grep '^countersign_ready 1'")
-	f.await("admin", `grep -q '"member":"[^"]*`+name+`"' /var/log/collected`)
 }
 
-// checkOnFailure installs the manual's drop-in on a member whose check fails.
+// checkOnFailure installs the page's drop-in, and makes the services of both timers fail.
 func (f *fleet) checkOnFailure(name string) {
-	const dropIn = "/etc/systemd/system/countersign-check.service.d/alert.conf"
-	f.saveBlock(name, "docs/operate/monitoring.md", dropIn, dropIn)
+	const dropIn = "/etc/systemd/system/countersign-.service.d/alert.conf"
+	f.saveBlock(name, productionPage, dropIn, dropIn)
 	f.run(name, `printf '[Service]\nExecStart=touch /run/alert-%%i\n' >/etc/systemd/system/alert@.service`)
-	f.fails(name, "systemctl daemon-reload; systemctl start countersign-check", "failed")
-	f.await(name, "test -e /run/alert-countersign-check")
-}
+	f.run(name, "systemctl daemon-reload; systemctl start countersign-check countersign-rehearse; ! ls /run/alert-*")
 
-// saveBlock writes a file from the page's code block that begins with the given title as a comment.
-func (f *fleet) saveBlock(name, page, title, path string) {
-	f.t.Helper()
-	_, rest, found := strings.Cut(harness.TextOf(f.t, "../"+page), "\n# "+title+"\n")
-	if !found {
-		f.t.Fatalf("%s has no block for %s", page, title)
+	f.run(name, "chmod 600 /etc/countersign/server.yaml")
+	for _, service := range []string{"countersign-check", "countersign-rehearse"} {
+		f.fails(name, "systemctl start "+service, "failed")
+		f.await(name, "test -e /run/alert-"+service)
 	}
-	block, _, _ := strings.Cut(rest, "```")
-	f.run(name, "install -Dm 644 /dev/stdin "+path+" <<'END'\n"+block+"END")
+	f.run(name, "chmod 644 /etc/countersign/server.yaml")
 }
 
-// linesOf returns the command lines of some sections of a page, in the order of the headings.
-func (f *fleet) linesOf(page string, headings ...string) (lines []string) {
+// typeWithoutProduction types sections of the first page without that flag, as release 0.9.0 had them.
+func (f *fleet) typeWithoutProduction(headings ...string) {
 	f.t.Helper()
-	all := harness.ManualLines(f.t)
-	for _, heading := range headings {
-		before := len(lines)
-		for _, l := range all {
-			if l.Page == page && l.Under(heading) {
-				lines = append(lines, l.Text)
-			}
-		}
-		if len(lines) == before {
-			f.t.Fatalf("%s has no command lines under %q", page, heading)
-		}
-	}
-	return lines
-}
-
-func (f *fleet) typeLines(lines []string) {
-	f.t.Helper()
-	for _, line := range lines {
-		f.run("admin", line)
+	for _, block := range f.blocksOf(twoMachinesPage, headings...) {
+		f.typeBlocks(strings.ReplaceAll(block, productionFlags, ""))
 	}
 }

@@ -14,17 +14,6 @@ const proxyUnit = "countersign-proxy@www-data"
 // TestTwoMachines types docs/install/two-machines.md twice, and then takes its machines through their later life.
 func TestTwoMachines(t *testing.T) {
 	harness.TypesManual(t)
-	var install, relabel []string
-	for _, l := range harness.DutyLines(t) {
-		if l.Page == twoMachinesPage {
-			install = append(install, l.Text)
-		} else {
-			relabel = append(relabel, l.Text)
-		}
-	}
-	if len(install) > 12 {
-		t.Errorf("the page has %d lines to type, want at most 12", len(install))
-	}
 	access := harness.TextOf(t, "../examples/ansible/access.yaml")
 	if !strings.Contains(harness.TextOf(t, "../"+twoMachinesPage), "# access.yaml\n"+access+"```") {
 		t.Fatal("the page and examples/ansible have different files access.yaml")
@@ -32,8 +21,10 @@ func TestTwoMachines(t *testing.T) {
 
 	f := newFleet(t, 1)
 	f.copyCheckout()
+	install := f.blocksOf(twoMachinesPage, "Two machines by mutual TLS")
+	relabel := f.linesOf("docs/operate/agents.md", "Join an agent again")
 	typePage := func() string {
-		f.typeLines(install)
+		f.typeBlocks(install...)
 		return f.processes("countersign countersign-agent "+proxyUnit, "ca-1", "ca-2", "ca-3", "web-1", "api-1")
 	}
 	f.run("api-1", "dpkg --unpack /packages/old/*.deb") // an interrupted installation leaves this state
@@ -42,6 +33,8 @@ func TestTwoMachines(t *testing.T) {
 		t.Error("typing the page again restarted a service")
 	}
 	f.prints("web-1", callAPI, "ready")
+	f.prints("ca-1", "countersign cluster members -o name | sort | xargs", "ca-1 ca-2 ca-3")
+	f.checkTimers("ca-1")
 	f.fails("web-1", "curl -fsS 127.0.0.1:9000/ready", "curl: (5")
 	f.prints("web-1", "countersign init agent --ensure --start -o json", `"changed": false`)
 	f.fails("web-1", "countersign init first --trust-domain example.org --dir other --start", "no systemd service")
@@ -51,10 +44,10 @@ func TestTwoMachines(t *testing.T) {
 	f.run("web-1", `grep -qzxF "$(cat /etc/countersign/proxy-www-data.env)" `+
 		"/proc/$(systemctl show --value -p MainPID "+proxyUnit+")/environ")
 
-	f.checkPruning(install[5])
+	f.checkPruning(f.blocksOf(twoMachinesPage, "Say who may call whom")[0])
 	f.checkUserUnits()
 	f.checkRelabelling(relabel[0], relabel[1])
-	f.checkBan(install[4], relabel[0])
+	f.checkBan(f.blocksOf(twoMachinesPage, "Join the machines")[0], relabel[0])
 	f.checkStartingOver()
 
 	f.run("web-1", "dpkg -r countersign; test -z \"$(find /etc/systemd/system -name 'countersign*')\"")
@@ -63,12 +56,26 @@ func TestTwoMachines(t *testing.T) {
 	// The same steps on a rebuilt first member create no CA, and leave no service that could do so later.
 	f.build("ca-1")
 	f.run("ca-1", "dpkg -i /packages/old/*.deb")
-	f.await("admin", "{ "+install[1]+" --wait 2s 2>&1 || true; } | grep 'is already running at'")
-	f.fails("admin", install[1]+" --wait 1s", "stopped and disabled")
+	start := strings.Replace(f.blocksOf(twoMachinesPage, "Start the members")[0], "--start", "--start --wait 2s", 1)
+	f.await("admin", "("+asTyped(start)+"\ntrue) 2>&1 | grep 'is already running at'")
+	f.blockFails(start, "stopped and disabled")
 	f.fails("ca-1", "systemctl is-enabled countersign", "disabled")
+	f.fails("ca-1", "systemctl is-enabled countersign-check.timer", "disabled")
 	f.checkInterruptedStart()
 	f.run("ca-1", "test ! -e /var/lib/countersign/member.json")
 	f.fails("ca-2", "countersign cluster status --wait 1s", "Stopped waiting")
+}
+
+// checkTimers checks what --production --start does about the timers of a running member.
+func (f *fleet) checkTimers(name string) {
+	const again = "countersign init first --production --backup-key-file /etc/countersign/backup.key --ensure " +
+		"--start -o json"
+	f.prints(name, again, `"changed": false`)
+	f.fails(name, "systemctl -q disable --now countersign-check.timer; systemctl -q mask countersign-check.timer; "+
+		again, "missing or masked")
+	f.prints(name, "systemctl -q unmask countersign-check.timer; "+again, `"changed": true`)
+	f.run(name, "for job in countersign-{check,rehearse}.timer; do systemctl is-enabled $job; "+
+		"systemctl is-active $job; done")
 }
 
 // checkPruning deletes the allow from the page's file, and puts it back.
@@ -155,7 +162,7 @@ func (f *fleet) checkBan(join, replaceToken string) {
 	// After a reboot, only the persistent key shows that the agent has joined.
 	f.run("ca-1", "countersign agent ban web-1")
 	f.run("web-1", "systemctl stop countersign-agent; rm -r /run/countersign; cp /etc/countersign/agent.token spent")
-	f.fails("admin", strings.Replace(join, "--start", "--start --wait 1s", 1), "is not ready")
+	f.blockFails(strings.Replace(join, "--start", "--start --wait 1s", 1), "is not ready")
 	f.await("web-1", "systemctl show -p StatusText countersign-agent | grep banned")
 	f.fails("web-1", "countersign init agent --ensure --start --wait 2s", "--name web-1 --label role=web")
 	f.run("web-1", "cmp spent /etc/countersign/agent.token")
