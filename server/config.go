@@ -75,7 +75,7 @@ type Config struct {
 	Migration migration.Store
 	// Checks are further parts of countersign check, which the owner of the Server implements.
 	Checks []checkup.Check
-	// Development is for countersign dev. It drops the notices of countersign check that only matter in production.
+	// Development is for countersign dev. It drops the notices and warnings that only matter in production.
 	Development bool
 	// FetchExports is optional. It is that of directory.Config.
 	FetchExports func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error)

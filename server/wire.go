@@ -201,7 +201,7 @@ func (s *Server) makeServices() (err error) {
 	if whole != nil {
 		s.planner = effects.New(effects.Config{
 			Self: c.Self, State: whole, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
-			Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier,
+			Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier, Development: c.Development,
 			KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
 			Leases:         c.State.Leases,
 			ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {

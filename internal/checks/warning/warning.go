@@ -26,8 +26,10 @@ const (
 // Entries.
 const (
 	DefaultIdentity   Name = "default-identity"
+	DefaultIDLost     Name = "default-id-lost"
 	IDChanged         Name = "id-changed"
 	SelectorsWidened  Name = "selectors-widened"
+	EveryProcess      Name = "every-process"
 	AnyCluster        Name = "any-cluster"
 	HoldersUnmatched  Name = "holders-unmatched"
 	GivesAuthority    Name = "gives-authority"
@@ -107,7 +109,7 @@ func Names() []Name {
 	return []Name{
 		Managed, Expired, ExpiryExtended, AccessRemains, Redundant, SimilarStays, ListReplaced, NoFederation,
 		BlockedID, Misspelled, OwnRoleLost, RoleRaised, KubernetesKey, DatabaseDefiner,
-		DefaultIdentity, IDChanged, SelectorsWidened, AnyCluster, HoldersUnmatched,
+		DefaultIdentity, DefaultIDLost, IDChanged, SelectorsWidened, EveryProcess, AnyCluster, HoldersUnmatched,
 		GivesAuthority, ChosenNames, LastSecurityEntry, ReservedID, NeverMatches, MatchesNobody, BadPlaceholder,
 		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,
 		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, ForeignID, BanSpreads, BanLifted,

@@ -48,6 +48,8 @@ type Config struct {
 	ListDatabases func(context.Context, *adminv1.ListDatabasesRequest) (*adminv1.ListDatabasesResponse, error)
 	// ReadBarrier waits until State has every acknowledged write.
 	ReadBarrier func(context.Context) error
+	// Development is set under countersign dev, whose only agent serves the developer's own processes.
+	Development bool
 }
 
 // State is what a Planner reads beside a view; package store documents the methods.

@@ -35,6 +35,7 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 		p.reserveID(e)
 	}
 	p.compareDefaults(old, e)
+	p.compareDefaultAccess(old, e)
 	Examine(&p.Report, old, e, p.examineEntry)
 	Examine(&p.Report, old, e, p.examineCrossing)
 }

@@ -155,6 +155,17 @@ func (p *plan) examineSelectors(e *identity.Entry) {
 		p.examineAgentKind(e)
 		p.examineReferences(e)
 		p.examineLabelSelectors(e)
+		p.examineReach(e)
+	}
+}
+
+// examineReach finds an entry that selects nothing but a kind of agent. Such entries are often written for
+// countersign dev, and reach a real cluster by mistake.
+func (p *plan) examineReach(e *identity.Entry) {
+	if !p.cfg.Development && len(e.Selectors) == 1 && e.Selectors[0].Name() == "agent:kind" {
+		p.Warn(warning.EveryProcess, "this entry gives %s to every process on every machine that has %s. If that is "+
+			"not intended, add selectors for the machines and for the process, such as agent:label:role:web and "+
+			"unix:user:web", e.SPIFFEID, e.Selectors[0])
 	}
 }
 

@@ -119,7 +119,7 @@ func newWorld(t *testing.T, level uint32, stored ...string) *world {
 	return w
 }
 
-// store makes a change, or reads "cluster NAME", "secret NAME", "definer NAME AGENT" or
+// store makes a change, or reads "cluster NAME [DEFAULT-ID]", "secret NAME", "definer NAME AGENT" or
 // "agent KIND SEGMENT/NAME [NODE]".
 func (w *world) store(text string) {
 	w.t.Helper()
@@ -127,6 +127,7 @@ func (w *world) store(text string) {
 	case "cluster":
 		_, err := w.state.PutKubeCluster(w.t.Context(), identity.KubeCluster{
 			Name: words[1], Issuer: "https://" + words[1], Audience: "a", JWKS: []byte(`{"keys":[]}`),
+			DefaultID: strings.Join(words[2:], ""),
 		}, false)
 		w.state.Must(err)
 	case "secret":
@@ -187,7 +188,7 @@ func pattern(name string) identity.Pattern {
 
 // change reads one of these. Names are relative to the trust domain, and @ stands for the start of agents' IDs.
 //
-//	entry ID NAME SELECTOR,... [ROLE] [downstream] [first] [DURATION] [DNS.NAME]
+//	entry ID NAME SELECTOR,... [ROLE] [downstream] [first|last] [DURATION] [DNS.NAME]
 //	rule ID ACTION FROM TO [PORT] [/PATH] [shadow] [DURATION]
 //	policy PREFIX NAME ACTION CAPABILITY,... [guarded]
 //	-entry ID, -rule ID, -policy PREFIX NAME, ban AGENT, evict AGENT, unban AGENT
@@ -225,7 +226,7 @@ func (w *world) entry(words []string) *identity.Entry {
 			e.ExpiresAt = w.now.Add(d)
 		} else if strings.Contains(word, ".") {
 			e.DNSNames = append(e.DNSNames, word)
-		} else if word == identity.DefaultFirst {
+		} else if word == identity.DefaultFirst || word == identity.DefaultLast {
 			e.KeepDefault = word
 		} else if word == "downstream" {
 			e.Downstream = true

@@ -1,0 +1,217 @@
+package effects
+
+import (
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/secret"
+)
+
+// This file finds the secret policies and intentions that stop applying to pods when a change of an entry takes their
+// default ID. Policies apply to all IDs of a pod, but intentions only to the first, which its proxy presents. Policies
+// and intentions are read as they will be after the change, so files that also move the access to the new ID get no
+// warning.
+
+// affectedRecords lists some records that stop applying.
+type affectedRecords struct {
+	names  []string
+	hidden bool // there are some that the caller may not see
+}
+
+func (a *affectedRecords) add(name string, visible bool) {
+	if !visible {
+		a.hidden = true
+	} else if !slices.Contains(a.names, name) {
+		a.names = append(a.names, name)
+	}
+}
+
+func (a *affectedRecords) any() bool { return len(a.names) > 0 || a.hidden }
+
+func (a *affectedRecords) String() string {
+	switch {
+	case !a.hidden:
+		return Some(a.names)
+	case len(a.names) == 0:
+		return "records outside your scope"
+	}
+	return Some(a.names) + ", and records outside your scope"
+}
+
+// defaultLoss collects what one change of an entry takes from pods.
+type defaultLoss struct {
+	*plan
+	ids     []identity.Pattern // the default IDs that are taken
+	entries []string           // the IDs of the entries that the pods have afterwards
+
+	allowPolicies, denyPolicies, allowRules, denyRules affectedRecords
+}
+
+// compareDefaultAccess warns if the replacement of old by e takes the default ID from pods, and they then lose access
+// or escape a deny. Either entry may be nil.
+func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
+	if old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
+		slices.Equal(old.Selectors, e.Selectors) {
+		return
+	}
+
+	// The selectors of these entries stand for the pods that may be affected.
+	var affected []*identity.Entry
+	if e != nil && !e.Expired(p.now) && !keepsFirst(e) {
+		affected = append(affected, e)
+	}
+	if old != nil && old.KeepDefault != "" {
+		affected = append(append(affected, old), p.narrower(old)...)
+	}
+
+	loss := &defaultLoss{plan: p}
+	for _, x := range affected {
+		for _, d := range p.defaultEntries(x) {
+			pods := &defaultPods{plan: p, entry: d, known: map[identity.Pattern]podChange{}}
+			loss.comparePolicies(pods)
+			loss.compareRules(pods)
+		}
+	}
+	loss.report()
+}
+
+// defaultEntries returns the default IDs that the pods of an entry have today, as entries. An entry that selects only
+// agents is taken to be for host processes, unless it says that the agents are on Kubernetes nodes.
+func (p *plan) defaultEntries(e *identity.Entry) []*identity.Entry {
+	clusters := p.view.Before.KubeClusters()
+	onNodes := slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
+		return s == "agent:kind:kube" || strings.HasPrefix(string(s), "agent:kube-")
+	})
+	if a, ok := p.cfg.State.Agent(valueOf(e.Selectors, "agent:id")); ok && a.KubeCluster != "" {
+		onNodes = true
+		clusters = slices.DeleteFunc(slices.Clone(clusters), func(k identity.KubeCluster) bool {
+			return k.Name != a.KubeCluster
+		})
+	}
+	if !onNodes && !namesPods(e) {
+		return nil
+	}
+	return scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: clusters}.Entries(e)
+}
+
+func (l *defaultLoss) comparePolicies(pods *defaultPods) {
+	policies, _ := l.policiesOverlapping(secret.Root, scope.PatternOf(pods.entry))
+	for _, x := range policies {
+		change := pods.namedBy(x.ID)
+		if !change.losesID || l.policyFollows(x, change.ids) {
+			continue
+		}
+
+		records := &l.allowPolicies
+		if x.Deny {
+			records = &l.denyPolicies
+		}
+		records.add(x.Key(), l.scopes == nil || l.scopes.SeesPolicy(x.Prefix, string(x.ID)))
+		l.note(pods, change)
+	}
+}
+
+// policyFollows reports whether all that a policy allows, or denies, also applies to one of the IDs.
+func (p *plan) policyFollows(x *secret.Policy, ids []identity.Pattern) bool {
+	missing := x.Can
+	for _, id := range ids {
+		if x.ID.Matches(string(id)) {
+			return true
+		}
+
+		related, _ := p.policiesOverlapping(x.Prefix, id)
+		for _, o := range related {
+			rest := without(missing, o.Can)
+			counts := o.Deny || o.Guarded || !x.Guarded
+			if o.Deny != x.Deny || !counts || !spans(o, x.Prefix, id) || len(rest) == len(missing) {
+				continue
+			}
+			missing = rest
+			if !p.view.PolicyChanged(o) {
+				p.restOn(txn.SecretPolicy, o.Key(), o.Revision)
+			}
+		}
+	}
+	return len(missing) == 0
+}
+
+func (l *defaultLoss) compareRules(pods *defaultPods) {
+	id := scope.PatternOf(pods.entry)
+
+	outgoing, _ := l.rulesOverlapping(id, anybody)
+	for _, r := range outgoing {
+		if change := pods.namedBy(r.From); change.presentsOther {
+			l.compareRule(pods, change, r, change.ids[0], r.To)
+		}
+	}
+
+	incoming, _ := l.rulesOverlapping(anybody, id)
+	for _, r := range incoming {
+		if change := pods.namedBy(r.To); change.presentsOther {
+			l.compareRule(pods, change, r, r.From, change.ids[0])
+		}
+	}
+}
+
+// compareRule notes an intention, unless its calls get the same decision under their new names.
+func (l *defaultLoss) compareRule(pods *defaultPods, change podChange, r *identity.Intention,
+	from, to identity.Pattern) {
+	moved := *r
+	moved.From, moved.To = from, to
+	if intention.Covers(r, &moved) {
+		return
+	}
+	for _, o := range l.view.IntentionsBetween(string(from), string(to), maxCompared) {
+		if l.enforces(o, r.Action) && meets(&moved, o) && outlasts(o, &moved) {
+			if !l.view.RuleChanged(o) {
+				l.restOn(txn.Intention, o.ID, o.Revision)
+			}
+			return
+		}
+	}
+
+	records := &l.allowRules
+	if r.Action == identity.Deny {
+		records = &l.denyRules
+	}
+	records.add(ruleName(r), l.scopes == nil || l.scopes.SeesRule(string(r.From), string(r.To)))
+	l.note(pods, change)
+}
+
+func (l *defaultLoss) note(pods *defaultPods, change podChange) {
+	if id := scope.PatternOf(pods.entry); !slices.Contains(l.ids, id) {
+		l.ids = append(l.ids, id)
+	}
+	l.entries = append(l.entries, without(change.entries, l.entries)...)
+}
+
+// report gives every sentence the same remedy, because an entry has only one position for the default ID.
+func (l *defaultLoss) report() {
+	position := identity.DefaultLast
+	if l.allowRules.any() || l.denyRules.any() {
+		position = identity.DefaultFirst
+	}
+
+	for _, found := range []struct {
+		records        *affectedRecords
+		format, action string
+	}{
+		{&l.allowPolicies, "lose it, and with it the access that these secret policies give: %s", "allow"},
+		{&l.denyPolicies, "lose it, so these secret policies no longer deny them access: %s", "deny"},
+		{&l.allowRules, "stop presenting it, so these intentions no longer allow calls from or to them: %s", "allow"},
+		{&l.denyRules, "stop presenting it, so these intentions no longer deny calls from or to them: %s", "deny"},
+	} {
+		if !found.records.any() {
+			continue
+		}
+		l.add(Warning{Kind: Caution, Name: warning.DefaultIDLost, Concerns: l.entries, Text: sentence(
+			"matching pods with the default ID %s "+found.format+". Either %s the same for their new ID first, or "+
+				"keep the default ID by giving their entry --keep-default %s (keep_default in a file)",
+			Some(l.ids), found.records.String(), found.action, position)})
+	}
+}
