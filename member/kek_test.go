@@ -28,6 +28,7 @@ type standIn struct {
 	mu      sync.Mutex
 	status  int // of every answer but those to logins; 0: it works
 	sealed  bool
+	rejects bool            // every secret ID
 	live    map[string]bool // tokens
 	made    int
 	renewed int
@@ -74,6 +75,8 @@ func (v *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case v.sealed:
 		fail(503, "Vault is sealed")
+	case path == "auth/approle/login" && v.rejects:
+		fail(400, "invalid role or secret ID")
 	case path == "auth/approle/login":
 		v.made++
 		token = fmt.Sprint("s.", v.made)

@@ -264,7 +264,7 @@ func (m *member) replicate(ctx context.Context) error {
 		if at, err = backups.Locate(b); err == nil {
 			m.backups = backups.NewSchedule(backups.ScheduleConfig{
 				Location: at, Member: c.Name, Every: b.Every, Keep: b.Keep, MaxCovered: m.backedUp.Load(),
-				Save: m.saveBackup, Record: m.recordBackup, Log: m.log,
+				Save: m.saveBackup, Record: m.recordBackup, RisksCredential: m.backupRisksCredential, Log: m.log,
 			})
 		}
 	}

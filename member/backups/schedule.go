@@ -30,7 +30,8 @@ type Schedule struct {
 	log    *slog.Logger
 	record func(file string, err error) // called after each attempt
 
-	maxCovered uint64
+	maxCovered      uint64
+	risksCredential func(error) bool // may be nil
 
 	now    func() time.Time
 	sleep  func(context.Context, time.Duration) bool // reports whether ctx lasted
@@ -43,7 +44,10 @@ type Schedule struct {
 	mu     sync.Mutex
 	since  time.Time // start of the running or hung attempt; zero if there is none
 	fault  error     // of the last try
+	next   time.Time // of the next try, if the last one failed
 	newest time.Time // of the newest complete backup; zero if there is none
+	// onlyPruning says that the last try stored its backup, so that its fault is about the older ones.
+	onlyPruning bool
 	// covered is a revision that the newest backup includes, and required one that it should include.
 	covered, required uint64
 	interrupt         context.CancelFunc // ends the current wait for the next backup; may be nil
@@ -54,7 +58,6 @@ type Schedule struct {
 const (
 	backupTimeFormat = "20060102T150405Z"
 	backupSuffix     = ".backup"
-	retryBackup      = time.Minute
 	// A backup holds on to the state as it was at its beginning, and the state's file grows meanwhile.
 	minTimeout, maxTimeout = 5 * time.Minute, time.Hour
 	hangGrace              = 5 * time.Second
@@ -72,6 +75,9 @@ type ScheduleConfig struct {
 	// MaxCovered limits the revision that an existing backup is taken to include. The backup may be of a history that a
 	// recovery or rebuild has discarded, and whose revisions are being used again.
 	MaxCovered uint64
+	// RisksCredential reports whether repeating the attempt that failed with an error could lock or use up a
+	// credential. Such attempts are repeated rarely. It may be nil.
+	RisksCredential func(error) bool
 }
 
 // NewSchedule returns a schedule that does nothing until Run is called.
@@ -80,14 +86,14 @@ func NewSchedule(c ScheduleConfig) *Schedule {
 		at: c.Location, member: c.Member, every: c.Every, keep: c.Keep, save: c.Save, record: c.Record, log: c.Log,
 		now: time.Now, sleep: retry.Sleep, jitter: func(most time.Duration) time.Duration { return rand.N(most + 1) },
 		create: c.Location.Create, limit: max(min(c.Every, maxTimeout), minTimeout), grace: hangGrace,
-		maxCovered: c.MaxCovered,
+		maxCovered: c.MaxCovered, risksCredential: c.RisksCredential,
 	}
 }
 
 // Run makes backups until ctx ends. A failure does not stop the member; it is logged and reported by Health.
 func (s *Schedule) Run(ctx context.Context) error {
 	wait := s.firstDelay(ctx)
-	backoff := retry.Backoff{Min: min(retryBackup, s.every), Max: min(retryBackup<<10, s.every)}
+	retries := newRetries(s.every)
 	for tried := uint64(0); s.waitUntilDue(ctx, wait, tried); {
 		s.mu.Lock()
 		tried = s.required
@@ -97,21 +103,36 @@ func (s *Schedule) Run(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return nil
 		}
+
 		s.mu.Lock()
-		if s.fault = err; err == nil && s.newest.Equal(at) {
+		stored := s.newest.Equal(at)
+		s.mu.Unlock()
+
+		if err == nil || stored {
+			// Another backup would not repair a failure to prune, and would only fill the storage.
+			retries = newRetries(s.every)
+			// Jitter spreads out the backups of members that started together.
+			wait = s.every - s.jitter(s.every/10)
+		} else {
+			wait = retries.next(errors.Is(err, errMayBeStored) || (s.risksCredential != nil && s.risksCredential(err)))
+		}
+
+		s.mu.Lock()
+		s.fault, s.onlyPruning, s.next = err, stored, s.now().Add(wait)
+		if stored {
 			s.covered = max(s.covered, tried)
 		}
 		s.mu.Unlock()
+
 		s.record(s.at.Path(s.name(at)), err)
-		if err != nil {
-			wait = backoff.Next()
+		switch {
+		case err != nil && stored:
+			s.log.Error("old backups could not be removed after a scheduled backup",
+				"dir", s.at.Path(""), "error", err, "again_in", wait)
+		case err != nil:
 			s.log.Error("a scheduled backup failed; earlier backups are kept",
 				"dir", s.at.Path(""), "error", err, "again_in", wait)
-			continue
 		}
-		backoff.Reset()
-		// Jitter spreads out the backups of members that started together.
-		wait = s.every - s.jitter(s.every/10)
 	}
 	return nil
 }
@@ -209,11 +230,17 @@ func (s *Schedule) Health() error {
 			"makes no progress for %v",
 			s.since.UTC().Format(time.RFC3339), s.limit)
 	}
+
+	next := s.next.UTC().Format(time.RFC3339)
+	if s.onlyPruning {
+		return fmt.Errorf("the last scheduled backup was stored, but old backups could not be removed (the next "+
+			"attempt follows the backup at %s): %w", next, s.fault)
+	}
 	newest := "there is no earlier backup"
 	if !s.newest.IsZero() {
 		newest = "the newest backup is from " + s.newest.UTC().Format(time.RFC3339)
 	}
-	return fmt.Errorf("the last scheduled backup failed (%s): %w", newest, s.fault)
+	return fmt.Errorf("the last scheduled backup failed (%s; the next attempt is at %s): %w", newest, next, s.fault)
 }
 
 // attempt makes one backup and gives up if that stalls for limit. A file system can hang for ever, whatever the context
@@ -293,7 +320,7 @@ func (s *Schedule) writeFile(
 		return fmt.Errorf("writing %s: %w", s.at.Path(name), err)
 	}
 	if err := f.Commit(); err != nil {
-		return err
+		return s.markIfStored(ctx, name, err)
 	}
 	s.mu.Lock()
 	s.newest = at

@@ -273,7 +273,7 @@ func TestScheduleFails(t *testing.T) {
 	if len(s.record) != 6 || s.record[1] != before[1]+" <nil>" || !strings.Contains(s.record[5], "no space left") {
 		t.Errorf("it told %v", s.record)
 	}
-	if !slices.Equal(s.waits[1:], []time.Duration{time.Minute, 2 * time.Minute, 4 * time.Minute, 8 * time.Minute}) {
+	if !slices.Equal(s.waits[1:], []time.Duration{time.Minute, 2 * time.Minute, 4 * time.Minute, 5 * time.Minute}) {
 		t.Errorf("it tried again after %v", s.waits)
 	}
 	s.left, s.fail = 1, nil

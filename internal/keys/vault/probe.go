@@ -155,6 +155,11 @@ const unlockAdvice = "Write a valid secret ID to secret_id_file. If \"vault read
 	"first unlock it with \"vault write -f sys/locked-users/MOUNT_ACCESSOR/unlock/ROLE_ID\". To avoid a lockout, " +
 	"the next test waits for an hour, or until you write that file"
 
+// SecretIDRejected reports whether an error comes from a login that counts towards locking the AppRole.
+func SecretIDRejected(err error) bool {
+	return errors.Is(err, ErrLogin) && errors.Is(err, probe.Certain)
+}
+
 // rejectedLogin is the last login that the server rejected.
 type rejectedLogin struct {
 	err          error
