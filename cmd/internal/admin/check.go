@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"regexp"
@@ -29,7 +30,8 @@ encryption keys, backups, and agents that lag behind.
 
 Every member checks the permissions of its files, and whether its certificates are damaged or expire soon. On a member's
 own machine, the command reads the configuration (-c) and checks those files even if the member is down. It also checks
-whether an agent on that machine could read the member's keys.
+whether an agent on that machine could read the member's keys. Unless the configuration is the one that the package
+installed, the command asks that member, and does not fall back to "countersign dev".
 
 Notices name the workloads and agents that the members keep refusing. Anybody can cause a refusal, and many are
 intended, so they do not change the exit code.
@@ -54,6 +56,7 @@ otherwise 0.`,
 			if !cmd.Flag("timeout").Changed {
 				a.timeout = time.Minute // the check waits for members that are down, and for agents
 			}
+			a.target.MemberFile = cmp.Or(file, config.DefaultServerFile)
 			stop := working(cmd.ErrOrStderr(), "checking")
 			asked := a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error { return r.AskMember(ctx, c) })
 			stop()

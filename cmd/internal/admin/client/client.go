@@ -41,6 +41,9 @@ type Target struct {
 	Context string
 	// Relay is a command that runs the function Relay beside a member. It overrides all other fields.
 	Relay []string
+	// MemberFile is the configuration of the local member that the command is about. If somebody has set a member up
+	// there, the command never falls back to countersign dev. It may be empty.
+	MemberFile string
 
 	selected *selection      // nil: ContextName decides at each use
 	dialer   *resolve.Dialer // nil, except in tests
@@ -78,6 +81,8 @@ type Link struct {
 	// relayFault is the message of a Target.Relay that has failed.
 	relayed    bool
 	relayFault atomic.Pointer[string]
+
+	memberFile string // of the Target
 }
 
 // Expires returns when a remote member ends this connection, because its SVID expires. It is zero for the admin socket.
@@ -111,11 +116,11 @@ func (t Target) Dial(ctx context.Context) (*Link, error) {
 		return nil, fmt.Errorf("%w: --svid, --svid-key, --svid-bundle and --as apply only to a remote member. Give "+
 			"its address with --member", identity.ErrInvalid)
 	}
-	path, err := AdminSocket(t.Socket)
+	path, err := t.localSocket()
 	if err != nil {
 		return nil, err
 	}
-	l := &Link{where: path}
+	l := &Link{where: path, memberFile: t.MemberFile}
 	l.Conn, err = l.failed.dial("unix:"+path, insecure.NewCredentials(), socketOptions(path)...)
 	return l, err
 }
@@ -163,7 +168,7 @@ func (l *Link) translateError(err error) error {
 	case l.remote && errors.Is(err, identity.ErrUnavailable):
 		return fmt.Errorf("asking the member at %s as %s: %w", l.where, l.who, err)
 	case errors.Is(err, identity.ErrUnavailable):
-		return localsocket.Explain("member", l.where, `"countersign server run" or "countersign dev"`, err)
+		return localsocket.Explain("member", l.where, startAdvice(l.where, l.memberFile, config.DefaultServerFile), err)
 	}
 	return err
 }

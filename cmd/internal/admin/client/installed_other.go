@@ -1,0 +1,6 @@
+//go:build !linux
+
+package client
+
+// memberConfigured is false, because members run only on Linux.
+func memberConfigured(string) bool { return false }
