@@ -28,6 +28,8 @@ import (
 const (
 	// agentName tells the agents of dev from any that the user has joined.
 	agentName = "countersign-dev"
+	// The agent's label lets an entry select it without matching the machines of a real cluster.
+	labelKey, labelValue = "countersign", "dev"
 	// owner marks the records of the files, so that the next start deletes those that the files no longer have.
 	owner = "dev"
 )
@@ -51,7 +53,8 @@ func (d *Domain) checkFiles() error {
 		return fmt.Errorf("%w\nThe files are for the trust domain %q, but this CA has %q. %s",
 			err, ofFiles, td.Name(), d.startOver())
 	case err != nil && needsAgent:
-		return fmt.Errorf("%w\nTo select the development agent, add the selector agent:kind:join_token", err)
+		return fmt.Errorf("%w\nTo select the development agent, add the selector agent:label:%s:%s",
+			err, labelKey, labelValue)
 	case err == nil && len(d.Files.Records) == 0:
 		return fmt.Errorf("%w: the files of --apply contain no records. Add an entry, or omit the flag",
 			identity.ErrInvalid)
@@ -91,7 +94,7 @@ func (d *Domain) writeRecords(ctx context.Context, agent *config.Agent) error {
 }
 
 // awaitLevel waits for the newest feature level, which a new or upgraded member may reach just after it begins to
-// issue. The files, the agent's name and its persistent key all depend on the level.
+// issue. The files, the agent's name, its label and its persistent key all depend on the level.
 func awaitLevel(ctx context.Context, c adminv1.AdminClient) error {
 	for {
 		status, err := c.ClusterStatus(ctx, &adminv1.Empty{})
@@ -181,7 +184,9 @@ func replaceAgent(ctx context.Context, c adminv1.AdminClient, agent *config.Agen
 		return fmt.Errorf("removing the previous agent's key: %w", err)
 	}
 
-	res, err := c.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent, Name: agentName})
+	res, err := c.CreateToken(ctx, &adminv1.CreateTokenRequest{
+		Purpose: identity.JoinAgent, Name: agentName, Labels: map[string]string{labelKey: labelValue},
+	})
 	if err != nil {
 		return fmt.Errorf("creating the agent's join token: %w", api.FromStatus(err))
 	}
