@@ -226,6 +226,7 @@ func (m *member) info() []byte {
 	i.Now, i.Admins = m.hooks.now().UTC(), peers.AdminsHash(m.adminRoles())
 	i.MaxStaleness = int64(m.c.MaxStaleness / time.Second)
 	i.Settings = sharedSettings(m.c)
+	maps.Copy(i.Settings, sharedLifetimes(m.c))
 	if m.serving.Load() != nil && m.machineRoots != "" { // it may still be written until serving is set
 		i.Settings["x509pop.ca_file"] = m.machineRoots
 	}

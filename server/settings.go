@@ -51,6 +51,17 @@ var sharedSettings = []sharedSetting{
 	{"vault_api.kv_mounts", checkup.Warning, "Which secret a Vault client reads depends on which member it reaches"},
 }
 
+// sharedLifetimes are compared only between the members that report them. Those of older releases do not.
+var sharedLifetimes = []sharedSetting{
+	{"x509_ttl", checkup.Warning, "How long an X.509-SVID lasts depends on which member signs it"},
+	{"jwt_ttl", checkup.Warning, "How long a JWT-SVID lasts depends on which member signs it"},
+	{"ca.ttl", checkup.Notice, "How long the next authority lasts depends on which member is the leader"},
+	{"vault_api.token_ttl", checkup.Warning, vaultTokensDiffer},
+	{"vault_api.token_max_ttl", checkup.Warning, vaultTokensDiffer},
+}
+
+const vaultTokensDiffer = "How long a Vault client's token lasts depends on which member it reaches"
+
 const vaultLoginsDiffer = "Whether a Vault client is accepted depends on which member it reaches"
 
 // examineSettings compares the members' shared settings.
@@ -58,7 +69,7 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 	ids := slices.DeleteFunc(slices.Sorted(maps.Keys(x.Infos)), func(id string) bool {
 		return x.Infos[id].Settings == nil
 	})
-	for _, s := range sharedSettings {
+	for _, s := range slices.Concat(sharedSettings, sharedLifetimes) {
 		value := func(id string) string { return x.Infos[id].Settings[s.name] }
 		shown := func(id string) string { return cmp.Or(rpc.ShortText(value(id)), "not set") }
 		// The model is a member that has the setting, because the usual mistake is to leave it out.
@@ -66,8 +77,9 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 		if model < 0 {
 			continue
 		}
+		mayBeUnknown := s.name == machineRootsSetting || slices.Contains(sharedLifetimes, s)
 		for _, id := range ids {
-			unknown := s.name == machineRootsSetting && value(id) == ""
+			unknown := mayBeUnknown && value(id) == ""
 			portClosed := strings.HasPrefix(s.name, "vault_api.") && x.Infos[id].Settings["vault_api"] == ""
 			if value(id) != value(ids[model]) && !unknown && !portClosed {
 				x.Put(finding.Finding{

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
@@ -363,16 +364,24 @@ func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
 		return
 	}
 	for id, info := range x.Infos {
-		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness {
+		// If both have the default, the cause is x509_ttl, which the check "settings" reports.
+		explained := stalenessFollowsLifetime(own) && stalenessFollowsLifetime(info)
+		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness && !explained {
 			x.Put(finding.Finding{
 				Severity: checkup.Warning,
 				Subject:  place.Member(id),
 				Problem: fmt.Sprintf("max_staleness is %v on this member, but %v on %s",
 					time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second,
 					s.cfg.MemberID),
-				Remedy: "set the same max_staleness on every member. Members rely on it to know when a " +
-					"disconnected member has stopped issuing",
+				Remedy: "set the same max_staleness on every member. Its default is x509_ttl, so first make sure " +
+					"that x509_ttl is the same. Members rely on max_staleness to know when a disconnected member " +
+					"has stopped issuing",
 			})
 		}
 	}
+}
+
+// stalenessFollowsLifetime reports whether a member's max_staleness is known to equal its x509_ttl.
+func stalenessFollowsLifetime(info peers.MemberInfo) bool {
+	return info.Settings["x509_ttl"] == typed.Format(time.Duration(info.MaxStaleness)*time.Second)
 }

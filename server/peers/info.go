@@ -43,7 +43,7 @@ type MemberInfo struct {
 	// SealKeyInData says the same of its key-encryption key.
 	SealKeyInData *bool `json:"seal_key_in_data,omitempty"`
 	// Settings holds those that all members should share, by their names in server.yaml, unless they have their default
-	// value; nil: its version does not say.
+	// value; nil: its version does not say. Since release 0.10.0 it always has the lifetimes, such as x509_ttl.
 	Settings map[string]string `json:"settings,omitzero"`
 	// Keys are the lasting keys of all members, by name. A member that was away while others joined needs them.
 	Keys map[string][]byte `json:"keys,omitempty"`
