@@ -24,6 +24,8 @@ const (
 	ackTime = 5 * time.Second
 	// absentTime is how long an agent may be away: nodes restart.
 	absentTime = 10 * time.Minute
+	// maxUnseen is how many agents the notice after a member's restart names.
+	maxUnseen = 5
 	// theftTime is how long after the revocation of a tainted authority a downstream cluster must not lag at all.
 	theftTime = 24 * time.Hour
 )
@@ -87,45 +89,85 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 		return
 	}
 	instances := 0
+	var unseen []string // since a member's recent restart
 	superseded := x509pop.Superseded(agents)
 	for _, a := range agents {
 		if a.Banned || c.Parties[a.ID].Connected || superseded[a.ID] {
 			continue
 		}
 		last := a.AttestedAt
-		// a member that has just started has seen nobody before
-		for _, at := range []time.Time{c.Parties[a.ID].Seen, c.Oldest} {
-			if at.After(last) {
-				last = at
-			}
+		if seen := c.Parties[a.ID].Seen; seen.After(last) {
+			last = seen
 		}
+		// A member does not know whom it saw before its start, so the agent may have been connected until then.
+		beforeStart := c.Oldest.After(last)
+		if beforeStart {
+			last = c.Oldest
+		}
+
+		recent := x.Now.Sub(last) <= absentTime
 		switch {
-		case x.Now.Sub(last) <= absentTime:
+		case recent && !beforeStart:
 		case a.Provider != "": // most of them were terminated, which needs nobody's attention
 			instances++
+		case recent:
+			unseen = append(unseen, describeAgent(&a))
 		default:
 			x.Put(finding.Finding{
 				Severity: checkup.Warning,
 				Subject:  place.Agent(a.ID),
 				Problem: "the agent has not been connected to any member since " + last.UTC().Format(time.RFC3339) +
 					" or earlier",
-				Remedy: "start the agent. If it is running, read its log, and check the network from its node to " +
-					"the members (DNS, routes and firewalls)" + s.adviceAfterLoss(x) + ". Only if its node is " +
-					"permanently gone, run: `countersign agent evict " + shellword.Quote(a.ID) + "`",
+				Remedy: "start the agent. If it is running, " + examineAgentAdvice + s.adviceAfterLoss(x) +
+					". Only if its node is permanently gone, run: `countersign agent evict " +
+					shellword.Quote(a.ID) + "`",
 				Command: "countersign agent show " + a.ID,
 			})
 		}
 	}
+	reportUnseen(x, unseen, c.Oldest)
 	if instances > 0 {
 		x.Put(finding.Finding{
 			Severity: checkup.Notice,
 			Subject:  place.General("cloud instances"),
 			Problem:  fmt.Sprintf("%s not connected to any member", prose.Count(instances, "agent is", "agents are")),
-			Remedy: "if the instances are still running, start their agents, and check the network from them to " +
-				"the members. Stopped or terminated instances need no action",
+			Remedy: "if the instances are still running, start their agents, and check their clocks and the " +
+				"network from them to the members. Stopped or terminated instances need no action",
 			Command: "countersign agent list",
 		})
 	}
+}
+
+const examineAgentAdvice = "read its log, check its node's clock, and check the network from its node to the " +
+	"members (DNS, routes and firewalls)"
+
+func describeAgent(a *identity.Agent) string {
+	if a.Name == "" {
+		return a.ID
+	}
+	return fmt.Sprintf("%s (%s)", a.ID, a.Name)
+}
+
+// reportUnseen lists the agents that have not connected since a member's recent start. They share one notice, because
+// a restart can disconnect all agents, and too many findings would cause a warning.
+func reportUnseen(x *checkup.Report, agents []string, started time.Time) {
+	if len(agents) == 0 {
+		return
+	}
+
+	listed := strings.Join(agents[:min(len(agents), maxUnseen)], ", ")
+	if more := len(agents) - maxUnseen; more > 0 {
+		listed += fmt.Sprintf(" and %d more", more)
+	}
+	x.Put(finding.Finding{
+		Severity: checkup.Notice,
+		Subject:  place.General("absent agents"),
+		Problem: fmt.Sprintf("%s not been connected to any member since a member started at %s: %s",
+			prose.Count(len(agents), "agent has", "agents have"), started.UTC().Format(time.RFC3339), listed),
+		Remedy: "check again, because agents may still be reconnecting. If an agent stays away, start it. If it is " +
+			"running, " + examineAgentAdvice + ". This becomes a warning ten minutes after the member's start",
+		Command: "countersign agent list",
+	})
 }
 
 // laggards are the connected agents that have not acknowledged the present bundle.

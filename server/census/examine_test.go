@@ -1,11 +1,15 @@
 package census
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
@@ -64,8 +68,9 @@ func TestSupersededAgentIsNotMissed(t *testing.T) {
 		if len(x.Findings) != 1 || x.Findings[0].Command != "countersign agent show "+a.ID {
 			t.Fatalf("the findings are %v, want only one for the latest agent %s", x.Findings, a.ID)
 		}
-		if todo := x.Findings[0].Todo; !strings.Contains(todo, "check the network") {
-			t.Errorf("the advice for a disconnected agent is %q, want it to mention the network", todo)
+		if todo := x.Findings[0].Todo; !strings.Contains(todo, "check the network") ||
+			!strings.Contains(todo, "clock") {
+			t.Errorf("the advice for a disconnected agent is %q, want it to mention the network and the clock", todo)
 		}
 	}
 }
@@ -90,5 +95,51 @@ func TestDownstreamClusterIsOverdueAfterATheft(t *testing.T) {
 		if got := r.srv.downstreamSeverity(acknowledged, r.Now.Add(theftTime)); got != checkup.Notice {
 			t.Errorf("a day later (tainted: %t), the severity is %q, want a notice", tainted, got)
 		}
+	}
+}
+
+func TestAbsentAgentsAfterARestart(t *testing.T) {
+	r := newRotor(t, func(c *Config) {
+		state := c.State.(*storetest.State)
+		agents, err := access.New(access.Config{Self: c.Self, State: state})
+		state.Must(err)
+		c.Access = agents
+	})
+	r.Crowd(nil)
+	away, present := r.Node("away"), r.Node("present")
+	r.Now = r.Now.Add(time.Hour)
+
+	started := r.Now
+	examine := func(parties ...*memberv1.ReportResponse_Party) []*adminv1.Finding {
+		r.Other("m3", func(m *memberv1.ReportResponse_Self) { m.StartedAt = api.TimeToWire(started) }, parties...)
+		x := &checkup.Report{Now: r.Now}
+		r.srv.examineAbsent(x, r.srv.Take(t.Context(), identity.AuthorityX509, ""), r.srv.cfg.Access.ActiveAgents())
+		return x.Findings
+	}
+
+	r.Now = started.Add(time.Minute)
+	got := examine(connected(present.ID))
+	if len(got) != 1 || got[0].Severity != checkup.Notice || !strings.Contains(got[0].What, away.ID) ||
+		strings.Contains(got[0].What, present.ID) {
+		t.Errorf("just after the restart, the findings are %v, want one notice about %s", got, away.ID)
+	}
+
+	seen := &memberv1.ReportResponse_Party{Id: away.ID, SeenAt: api.TimeToWire(r.Now)}
+	if got := examine(connected(present.ID), seen); len(got) > 0 {
+		t.Errorf("for an agent that was seen since the restart, the findings are %v, want none", got)
+	}
+
+	r.Now = started.Add(absentTime + time.Minute)
+	if got := examine(connected(present.ID)); len(got) != 1 || got[0].Severity != checkup.Warning {
+		t.Errorf("after ten minutes, the findings are %v, want one warning", got)
+	}
+
+	for i := range 2 * checkup.MaxFindings {
+		r.Node(fmt.Sprint("node-", i))
+	}
+	r.Now = r.Now.Add(time.Minute)
+	started = r.Now
+	if got := examine(); len(got) != 1 || !strings.Contains(got[0].What, " more") {
+		t.Errorf("with many absent agents, the findings are %v, want one notice that counts them", got)
 	}
 }

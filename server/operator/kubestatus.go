@@ -125,7 +125,8 @@ func (s *Service) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus,
 func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 	for _, st := range s.kubeStates(x.Infos) {
 		where := place.KubeCluster(st.name)
-		todo := "fix the cause. To see the cluster's state, run: `countersign kube list`"
+		todo := "fix the cause. " + dependencies.WithoutAPIServer + ". To see the cluster's state, run: " +
+			"`countersign kube list`"
 		severity := checkup.Warning
 		if st.nowhere {
 			severity = checkup.Error

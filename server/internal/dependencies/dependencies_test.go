@@ -83,3 +83,15 @@ func TestLooseFileHidesNoOtherFailure(t *testing.T) {
 		}
 	}
 }
+
+func TestFailingKubeClusterMentionsVaultClients(t *testing.T) {
+	x := checkup.Report{Check: "kube-clusters"}
+	Of(t.Context(), "m1", []probe.Result{{
+		ID: probe.ID{Kind: probe.KubeCluster, Name: "main"}, State: probe.StateFailing, Lasting: true,
+		Err: errors.New("connection refused"),
+	}}).AddTo(&x)
+
+	if len(x.Findings) != 1 || !strings.Contains(x.Findings[0].Todo, "Vault's clients") {
+		t.Errorf("findings = %v, want one that mentions Vault's clients", x.Findings)
+	}
+}

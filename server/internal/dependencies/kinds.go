@@ -18,6 +18,10 @@ const differences = "rotation"
 
 const alignUpstreams = "give every member the current settings and files of ca.upstream. New files need no restart"
 
+// WithoutAPIServer names the callers that fail at once, while other pods may still get SVIDs by their tokens alone.
+const WithoutAPIServer = "While a member cannot reach the cluster's API server, it answers Vault's clients whose " +
+	"tokens need a TokenReview with status 503"
+
 var wordings = map[probe.Kind]wording{
 	probe.Upstream: {
 		check: "issuing", subject: "the upstream CA",
@@ -36,7 +40,8 @@ var wordings = map[probe.Kind]wording{
 	},
 	probe.KubeCluster: {
 		check: "kube-clusters", subject: "the Kubernetes cluster", record: place.KubeCluster,
-		todo: "fix the cause. To see the cluster's registration, run: `countersign kube list -o wide`",
+		todo: "fix the cause. " + WithoutAPIServer + ". To see the cluster's registration, run: " +
+			"`countersign kube list -o wide`",
 	},
 	probe.Database: {
 		check: "databases", subject: "the database", record: place.Database,
