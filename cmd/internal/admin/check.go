@@ -30,8 +30,7 @@ encryption keys, backups, and agents that lag behind.
 
 Every member checks the permissions of its files, and whether its certificates are damaged or expire soon. On a member's
 own machine, the command reads the configuration (-c) and checks those files even if the member is down. It also checks
-whether an agent on that machine could read the member's keys. Unless the configuration is the one that the package
-installed, the command asks that member, and does not fall back to "countersign dev".
+whether an agent on that machine could read the member's keys.
 
 Notices name the workloads and agents that the members keep refusing. Anybody can cause a refusal, and many are
 intended, so they do not change the exit code.
@@ -44,7 +43,8 @@ cause are shown together. Use -o wide to see all their details and the checks th
 hide findings that you accept, pass the name shown in brackets to --ignore.
 
 The last line gives the verdict. The exit code is 1 if there is an error or a warning, 5 if no member answers, and
-otherwise 0.`,
+otherwise 0. If this machine's server.yaml is not the one that the package installed, the command never falls back to
+"countersign dev", so it fails while that member is down.`,
 		Example: `  countersign check
   countersign check -c /etc/countersign/server.yaml -o json
   countersign check --member ca-1.example.org:8443 --ignore kek,backups`,
