@@ -33,8 +33,14 @@ func (a *affectedRecords) add(name string, visible bool) {
 
 func (a *affectedRecords) any() bool { return len(a.names) > 0 || a.hidden }
 
+// full reports whether a warning has no room for further names. They are then not looked for, because each costs a
+// search, and files may have thousands of entries.
+func (a *affectedRecords) full() bool { return len(a.names) > maxNamed }
+
 func (a *affectedRecords) String() string {
 	switch {
+	case a.full():
+		return Some(a.names[:maxNamed]) + " and others"
 	case !a.hidden:
 		return Some(a.names)
 	case len(a.names) == 0:
@@ -102,14 +108,14 @@ func (p *plan) defaultEntries(e *identity.Entry) []*identity.Entry {
 func (l *defaultLoss) comparePolicies(pods *defaultPods) {
 	policies, _ := l.policiesOverlapping(secret.Root, scope.PatternOf(pods.entry))
 	for _, x := range policies {
-		change := pods.namedBy(x.ID)
-		if !change.losesID || l.policyFollows(x, change.ids) {
-			continue
-		}
-
 		records := &l.allowPolicies
 		if x.Deny {
 			records = &l.denyPolicies
+		}
+
+		change := pods.namedBy(x.ID)
+		if !change.losesID || records.full() || l.policyFollows(x, change.ids) {
+			continue
 		}
 		records.add(x.Key(), l.scopes == nil || l.scopes.SeesPolicy(x.Prefix, string(x.ID)))
 		l.note(pods, change)
@@ -161,9 +167,14 @@ func (l *defaultLoss) compareRules(pods *defaultPods) {
 // compareRule notes an intention, unless its calls get the same decision under their new names.
 func (l *defaultLoss) compareRule(pods *defaultPods, change podChange, r *identity.Intention,
 	from, to identity.Pattern) {
+	records := &l.allowRules
+	if r.Action == identity.Deny {
+		records = &l.denyRules
+	}
+
 	moved := *r
 	moved.From, moved.To = from, to
-	if intention.Covers(r, &moved) {
+	if records.full() || intention.Covers(r, &moved) {
 		return
 	}
 	for _, o := range l.view.IntentionsBetween(string(from), string(to), maxCompared) {
@@ -175,10 +186,6 @@ func (l *defaultLoss) compareRule(pods *defaultPods, change podChange, r *identi
 		}
 	}
 
-	records := &l.allowRules
-	if r.Action == identity.Deny {
-		records = &l.denyRules
-	}
 	records.add(ruleName(r), l.scopes == nil || l.scopes.SeesRule(string(r.From), string(r.To)))
 	l.note(pods, change)
 }

@@ -1,6 +1,7 @@
 package effects
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -162,5 +163,18 @@ func TestRemainingEntryMayAcceptTheLoss(t *testing.T) {
 	found := defaultIDWarnings(w.reports(t.Context(), w.change("-entry o")))
 	if len(found) != 1 || !slices.Equal(found[0].Concerns, []string{"e"}) {
 		t.Errorf("warnings = %+v, want one that concerns the entry e", found)
+	}
+}
+
+func TestTakingTheDefaultIDNamesOnlySomeRecords(t *testing.T) {
+	w := newWorld(t, store.Level, splitRecords(withDefaults)...)
+	for i := range 2 * maxNamed {
+		w.store(fmt.Sprintf("policy team-%d/ ns/shop/* allow read", i))
+	}
+
+	found := defaultIDWarnings(w.reports(t.Context(), w.change(ownID)))
+	if len(found) != 1 || strings.Count(found[0].Text, "team-") != maxNamed ||
+		!strings.Contains(found[0].Text, " and others.") {
+		t.Errorf("warnings = %+v, want one that names %d policies and mentions the others", found, maxNamed)
 	}
 }
