@@ -22,7 +22,8 @@ var Kinds = []Kind{
 	{"admins", "countersign cluster status", "members whose `admin.ids` differ"},
 	{"staleness", "countersign cluster status", "members whose `max_staleness` differs"},
 	{"settings", "countersign cluster status",
-		"members that lack a setting that the others have, such as `audit.syslog`"},
+		"members that lack a setting that the others have, such as `audit.syslog`, or whose lifetimes differ, " +
+			"such as `x509_ttl`"},
 	{"tpm", "countersign agent list", "agents that still work, although their key was removed from `tpm.keys_file`"},
 	{"divergence", "countersign cluster status",
 		"members whose replicated state differs from the others', and saved copies of such a state"},
@@ -64,7 +65,7 @@ var Kinds = []Kind{
 			"a backup target that cannot be used"},
 	{"agents", "countersign agent list",
 		"agents that lack the current bundle, cannot apply updates, were cloned, have the name of a later agent, " +
-			"or have been disconnected for ten minutes; " +
+			"or have been disconnected for ten minutes (a notice if they are absent since a member's recent start); " +
 			"changes that were lost when the cluster was restored from a backup or snapshot"},
 	{"attestation", "",
 		"agents that keep failing node attestation, although their credentials are valid; agents whose machine " +
