@@ -65,6 +65,7 @@ func ManualDuties() []Duty {
 		of("TestHelmRelease", "README.md", "", "helm install"),
 		of("TestHelmRelease", kube, "", "helm install", "helm uninstall"),
 		of("TestHelmRelease", "docs/operate/upgrade.md", "VERSION", "helm "),
+		of("TestHandOverToGitOps", "docs/install/kubernetes-options.md", "", "#Hand a release to Argo CD"),
 		of("TestDeletedByThePipe", kube, "", install+"--kube-version", "kubectl delete workloadidentities",
 			"countersign uninstall", "kubectl label namespace countersign countersign.io/keep-", "kubectl label crd",
 			"kubectl delete crd", "kubectl delete configmap", "kubectl delete clustertrustbundle",
@@ -108,6 +109,8 @@ func ManualDuties() []Duty {
 			"#Connect a machine to the mesh"),
 		of("TestMeshRecipes/ingress", "docs/access/mesh-recipes.md", "",
 			"#Put an ingress controller in front of a strict namespace"),
+		of("TestMeshRecipes/gateway", "docs/access/mesh-gateway-api.md",
+			"https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.5.1/standard-install.yaml", ""),
 		of("TestMeshRecipes/grpc", "docs/access/mesh-recipes.md", "", "#Balance gRPC calls in the mesh"),
 
 		of("TestConsumerEnvoyAccess", consumers+"envoy.md", "", "#Envoy and the intentions"),

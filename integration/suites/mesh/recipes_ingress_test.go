@@ -12,22 +12,33 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
+const (
+	traefikTool = "proxies/bin/traefik"
+	badGateway  = "error: 50[02]" // depending on when the reset reaches Traefik
+)
+
+// buildTraefik gives the node the image that the pages name.
+func (p *meshPlay) buildTraefik() error {
+	image := node.Image{
+		Name: "docker.io/library/traefik:v3.7.1", Programs: []string{cluster.Tool(traefikTool)},
+		Entrypoint: []string{"/traefik"},
+	}
+	// This adds the dynamic loader, which Traefik needs but ldd does not list.
+	if err := image.AddLinked("/bin", "/bin/sh"); err != nil {
+		return err
+	}
+	return p.N.Build(p.Ctx, image)
+}
+
 // ingressRecipe follows docs/access/mesh-recipes.md with Traefik as the controller and nginx as the application.
 func ingressRecipe(shop *meshPlay) {
-	t, traefik := shop.T, cluster.Tool("proxies/bin/traefik")
-	harness.NeedCondaProgram(t, traefik)
-	harness.NeedPrograms(t, "openssl")
+	t := shop.T
 	page, ingress, legacy := shop.recipe(recipesPage), shop.in(t, "ingress"), shop.namespace("legacy", "")
 	t.Cleanup(func() {
 		if t.Failed() {
 			ingress.showPods()
 		}
 	})
-	image := node.Image{
-		Name: "docker.io/library/traefik:v3.7.1", Programs: []string{traefik}, Entrypoint: []string{"/traefik"},
-	}
-	shop.must(image.AddLinked("/bin", "/bin/sh")) // for the dynamic loader, which Traefik needs but ldd does not list
-	shop.must(shop.N.Build(shop.Ctx, image))
 	shop.deploy(shop.webApp("web", 1))
 	legacy.deploy(legacy.webApp("web", 1))
 	shop.m.OK("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key -out tls.crt " +
@@ -42,7 +53,6 @@ func ingressRecipe(shop *meshPlay) {
 		"--connect-to ::"+node.Address+":"+ingress.nodePort("traefik")+"\n"))
 	web := shop.ready("web", 1)
 	ingress.ready("traefik", 1)
-	const badGateway = "error: 50[02]" // depending on when the reset reaches Traefik
 	toShop := page.line("curl")
 	toLegacy := strings.Replace(toShop, "shop.", "legacy.", 1)
 

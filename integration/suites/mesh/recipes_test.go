@@ -8,15 +8,18 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
+	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// TestMeshRecipes follows the pages about machines, ingress and gRPC. They share a cluster and a strict namespace.
+// TestMeshRecipes follows the pages about machines, ingress, Gateway API and gRPC. They share a cluster and a strict
+// namespace.
 func TestMeshRecipes(t *testing.T) {
-	harness.Slow(t, "proxies")
+	harness.Slow(t, "proxies", "gatewayapi")
 	ctx, cancel := context.WithTimeout(context.Background(), 25*time.Minute)
 	t.Cleanup(cancel)
 	p := newMeshCluster(t, "example.org")
@@ -31,8 +34,18 @@ func TestMeshRecipes(t *testing.T) {
 			follow(p)
 		}
 	}
+	traefik := sync.OnceValue(shop.buildTraefik)
+	withTraefik := func(follow func(*meshPlay)) func(*meshPlay) {
+		return typed(func(p *meshPlay) {
+			harness.NeedCondaProgram(p.T, cluster.Tool(traefikTool))
+			harness.NeedPrograms(p.T, "openssl")
+			p.must(traefik())
+			follow(p)
+		})
+	}
 	shop.sideBySide(map[string]func(*meshPlay){
-		"machines": typed(machinesRecipe), "ingress": typed(ingressRecipe), "grpc": typed(grpcRecipe),
+		"machines": typed(machinesRecipe), "grpc": typed(grpcRecipe),
+		"ingress": withTraefik(ingressRecipe), "gateway": withTraefik(gatewayRecipe),
 	})
 }
 
