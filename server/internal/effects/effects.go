@@ -157,6 +157,8 @@ func (p *plan) judge(c view.Change) Report {
 		p.changePolicy(old, next)
 	} else if old, next, _ := view.As[identity.KubeCluster](c); next != nil {
 		p.changeKubeCluster(old, next)
+	} else if old != nil {
+		p.deleteKubeCluster(old)
 	} else if old, next, _ := view.As[identity.Agent](c); next != nil {
 		p.banAgent(old)
 	} else if old != nil {

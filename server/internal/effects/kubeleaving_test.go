@@ -1,0 +1,78 @@
+package effects
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/view"
+	"countersign.io/countersign/store"
+)
+
+// newWorldWithNorth has the clusters main and north, and an entry for pods of north.
+func newWorldWithNorth(t *testing.T) *world {
+	w := newWorld(t, store.Level, "entry e apps/job k8s:cluster:north,k8s:ns:a")
+	for name, prefix := range map[string]string{"main": "", "north": "/north"} {
+		_, err := w.state.PutKubeCluster(t.Context(), identity.KubeCluster{
+			Name: name, Issuer: "https://" + name, Audience: "a", JWKS: []byte(`{"keys":[]}`),
+			DefaultID: prefix + identity.DefaultKubeID,
+		}, false)
+		w.state.Must(err)
+	}
+	return w
+}
+
+// deleteNorth returns the warnings about the deletion, which is made together with the other changes.
+func (w *world) deleteNorth(others ...Change) string {
+	north, _ := w.state.KubeCluster("north")
+	v, deletion := w.view(others...), view.ChangeOf(north, nil)
+	v.Changes = append(v.Changes, deletion)
+	report := w.Judge(w.t.Context(), v)(deletion)
+	if blocking := report.Blocking(); len(blocking) > 0 {
+		w.t.Errorf("got the blocking warnings %q, want none", blocking)
+	}
+	return strings.Join(report.Texts(), "\n")
+}
+
+func TestDeletedClusterNamesItsIntentions(t *testing.T) {
+	const stays = "refer to Kubernetes cluster north, and stay: r ("
+	for _, c := range []struct{ rule, managedBy, want string }{
+		{"allow north/ns/a/sa/b db", "", stays + "allow)"},
+		{"deny north/* db", "", stays + "deny)"},
+		{"allow web north/ns/a/sa/*", "files", stays + "allow)"},
+		{"allow apps/job db", "", stays + "allow)"},
+		{"allow web db", "intention/north/shop/a", stays + "allow, from its resource shop/a)"},
+		{
+			"deny north/ns/sandbox/sa/* ns/shop/sa/*", "intention/main/shop/no-sandbox",
+			"resources refer to Kubernetes cluster north: shop/no-sandbox in main (deny)",
+		},
+		{"allow * db", "", ""},
+		{"allow ns/north/sa/web db", "intention/main/north/a", ""},
+		{"allow northern/* db", "intention/northern/shop/a", ""},
+		{"allow north/ns db", "", ""},
+		{"allow spiffe://partner.example/north/* db", "", ""},
+	} {
+		w := newWorldWithNorth(t)
+		change := w.change("rule r " + c.rule)
+		change.PutRule.ManagedBy = c.managedBy
+		w.state.Must(w.write(t.Context(), change))
+
+		if got := w.deleteNorth(); !strings.Contains(got, c.want) || (c.want == "" && got != "") {
+			t.Errorf("%s: got the warnings %q, want %q", c.rule, got, c.want)
+		}
+		if got := w.deleteNorth(w.change("-rule r")); got != "" {
+			t.Errorf("%s: got the warnings %q although the intention is deleted too, want none", c.rule, got)
+		}
+	}
+}
+
+func TestDeletedClusterCountsFurtherIntentions(t *testing.T) {
+	w := newWorldWithNorth(t)
+	for i := range maxLeftSentences*maxNamed + 2 {
+		w.store(fmt.Sprintf("rule r%02d allow north/* db%[1]d", i))
+	}
+	if got := w.deleteNorth(); !strings.Contains(got, "r24 (allow) and 2 more") {
+		t.Errorf("got the warnings %q, want 25 names and a count", got)
+	}
+}
