@@ -319,6 +319,31 @@ func TestUnknownDigestsAndNewKeysAreStrict(t *testing.T) {
 	}
 }
 
+func TestNewKeysAreStrictForAnAgentThatWasAway(t *testing.T) {
+	replacesKeys := func(p *podScene) {
+		k := mainCluster()
+		k.Issuer += "/new"
+		p.State.Must(servertest.ErrOf(p.State.ReplaceKubeCluster(p.t.Context(), k)))
+	}
+	for name, c := range map[string]struct {
+		before, change sceneStep
+		want           string
+	}{
+		"new keys":                   {nil, replacesKeys, strict},
+		"and an entry with that ID":  {nil, steps(replacesKeys, creates("a", defaultPath)), strict},
+		"an edit after earlier keys": {replacesKeys, allowsAgentAccount, harmless},
+	} {
+		for _, unreadable := range []bool{false, true} {
+			withPodScene(t, c.before, func(p *podScene) {
+				p.unreadable = unreadable
+				c.change(p)
+				p.restartMember()
+				p.expect(name, c.want)
+			})
+		}
+	}
+}
+
 func TestExpiredSVIDTakesNoOther(t *testing.T) {
 	hasTwo := steps(creates("a", "/web"), creates("b", "/b"), denies("/b"), denies("/denied"))
 	for name, c := range map[string]struct {

@@ -32,6 +32,18 @@ func (w *watch) outdate() {
 	}
 }
 
+// predatesCluster reports whether a pod holds a default SVID from an earlier generation of its kube cluster. Its agent
+// was then not connected when outdatePods ran. The revision of a default entry is that of its cluster, and a generation
+// is the revision at which it began. The caller holds mu.
+func (h *hub) predatesCluster(w *watch, sel []identity.Selector) bool {
+	for _, x := range w.held {
+		if x.isDefault() {
+			return x.revision < h.generations[identity.KubeClusterOf(sel)]
+		}
+	}
+	return false
+}
+
 // outdatePods outdates the pods of the kube clusters whose generation has changed since the last call. The caller holds
 // mu, and compares those pods afterwards.
 func (h *hub) outdatePods() {

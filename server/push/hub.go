@@ -89,6 +89,8 @@ type held struct {
 	expired  bool               // the SVID has expired, and the agent serves only the others
 }
 
+func (x held) isDefault() bool { return (&identity.Entry{ID: x.id}).IsDefault() }
+
 type expiry struct {
 	at    time.Time
 	timer *time.Timer
@@ -235,6 +237,10 @@ func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds
 			return err
 		}
 	}
+	if h.predatesCluster(w, sel) {
+		w.outdate()
+	}
+
 	how := h.compare(w)
 	if how == upToDate {
 		w.notified = 0
