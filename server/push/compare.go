@@ -70,7 +70,7 @@ func (h *hub) compareHeld(w *watch, sel []identity.Selector) urgency {
 	}
 
 	how := c.judgeHeld()
-	used := slices.DeleteFunc(slices.Clone(c.entries), func(e *identity.Entry) bool { return !c.isUsed(e) })
+	used := c.usedEntries()
 	h.federate(w, used)
 	h.scheduleExpiries(w, used)
 	if how == minor { // the renewal would need the labels too, and their arrival causes another comparison
@@ -84,7 +84,7 @@ func (h *hub) compareHeld(w *watch, sel []identity.Selector) urgency {
 func (h *hub) compareStored(w *watch, sel []identity.Selector) comparison {
 	c := comparison{sel: sel}
 	for _, x := range w.held {
-		if h.entry == nil || (&identity.Entry{ID: x.id}).IsDefault() {
+		if h.entry == nil || x.isDefault() {
 			continue
 		}
 
@@ -209,14 +209,18 @@ func (c *comparison) isNew(e *identity.Entry) bool {
 	return true
 }
 
-// isUsed reports whether an entry is held, or stands in for a held one.
-func (c *comparison) isUsed(e *identity.Entry) bool {
+// usedEntries returns the entries that are held, or stand in for a held one. An entry may be among them twice.
+func (c *comparison) usedEntries() (used []*identity.Entry) {
 	for i := range c.held {
-		if x := &c.held[i]; x.id == e.ID || c.sourceOf(x) == e {
-			return true
+		own, source := entryByID(c.entries, c.held[i].id), c.sourceOf(&c.held[i])
+		if own != nil {
+			used = append(used, own)
+		}
+		if source != nil && source != own {
+			used = append(used, source)
 		}
 	}
-	return false
+	return used
 }
 
 // keepsChoices reports whether programs would go on choosing the same identities. Most take the first SVID, and others
