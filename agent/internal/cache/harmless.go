@@ -47,7 +47,7 @@ func (c *Cache) noteUnreported(w *Workload, res *Result, now time.Time) {
 	had := w.watchedSVIDs()
 	switch {
 	case !w.live(now):
-	case !sameRights(had, res.SVIDs[:min(len(had), len(res.SVIDs))]): // identities that are appended take nothing
+	case !stillGives(had, res.SVIDs):
 		c.newEpoch(w)
 	case w.edit == nil && !SameEntries(had, res.SVIDs):
 		w.edits++
@@ -84,12 +84,33 @@ func (w *Workload) needsRenewal(now time.Time) bool {
 	return !now.Before(w.renewAt) || (w.edit != nil && !postponed)
 }
 
+// stillGives reports whether the new SVIDs continue all of the old ones, of which there must be one at least. Added
+// identities may stand anywhere, unless programs would then choose another SVID as the first, or by a hint.
+func stillGives(had, now []identity.X509SVID) bool {
+	if len(now) == 0 || !continues(had[0], now[0]) {
+		return false
+	}
+
+	next := 0 // in had
+	for i := range now {
+		hasHint := func(s identity.X509SVID) bool { return s.Hint == now[i].Hint }
+		switch {
+		case next < len(had) && continues(had[next], now[i]):
+			next++
+		case now[i].Hint != "" && !slices.ContainsFunc(had[:next], hasHint) && slices.ContainsFunc(had[next:], hasHint):
+			return false
+		}
+	}
+	return next == len(had)
+}
+
 // sameRights is like SameEntries, but allows for harmless edits.
-func sameRights(a, b []identity.X509SVID) bool {
-	return slices.EqualFunc(a, b, func(x, y identity.X509SVID) bool {
-		sameDigest := len(x.EntryDigest) > 0 && bytes.Equal(x.EntryDigest, y.EntryDigest)
-		return x.EntryID == y.EntryID && x.ID == y.ID && (x.EntryRevision == y.EntryRevision || sameDigest)
-	})
+func sameRights(a, b []identity.X509SVID) bool { return slices.EqualFunc(a, b, continues) }
+
+// continues reports whether two SVIDs are by the same entry, which has had at most harmless edits between them.
+func continues(x, y identity.X509SVID) bool {
+	sameDigest := len(x.EntryDigest) > 0 && bytes.Equal(x.EntryDigest, y.EntryDigest)
+	return x.EntryID == y.EntryID && x.ID == y.ID && (x.EntryRevision == y.EntryRevision || sameDigest)
 }
 
 // EntryVersion names one revision of an entry.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -135,5 +136,35 @@ func TestChangeKeepsAQueuedWorkloadsTurn(t *testing.T) {
 	c.renewQueued(t.Context(), w, func(context.Context, *Workload) { asked = true })
 	if !asked {
 		t.Error("the workload's turn has passed without a request")
+	}
+}
+
+func TestAddedIdentitiesMayStandAnywhereUnlessTheyChangeAChoice(t *testing.T) {
+	// Each word is an entry's ID, which a colon and a hint may follow.
+	svids := func(text string) (all []identity.X509SVID) {
+		for word := range strings.FieldsSeq(text) {
+			entry, hint, _ := strings.Cut(word, ":")
+			all = append(all, identity.X509SVID{EntryID: entry, Hint: hint})
+		}
+		return all
+	}
+	for _, c := range []struct {
+		had, now string
+		want     bool
+	}{
+		{"a default", "a default", true},
+		{"a default", "a default b", true},
+		{"a default", "a b default", true},
+		{"a default", "b a default", false},
+		{"a default", "a b", false},
+		{"a default", "a", false},
+		{"a b c", "a c b", false},
+		{"a c:h", "a b:i c:h", true},
+		{"a c:h", "a b:h c:h", false},
+		{"a:h c:h", "a:h b:h c:h", true},
+	} {
+		if got := stillGives(svids(c.had), svids(c.now)); got != c.want {
+			t.Errorf("stillGives(%s; %s) = %t, want %t", c.had, c.now, got, c.want)
+		}
 	}
 }
