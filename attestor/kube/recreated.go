@@ -52,14 +52,7 @@ func (v *Verifier) acceptRecreated(ctx context.Context, c *cluster, t *token, re
 		return reviewErr
 	}
 
-	// 2. The cluster has signed it. Nothing has checked that yet if the cluster relies on TokenReview alone.
-	keys := c.signers()
-	refreshMissing(ctx, []*keySource{keys}, t.kid)
-	if !keys.signed(t) {
-		return reviewErr
-	}
-
-	// 3. Another account has taken the name. This is not cached, so that deleting that account takes effect at once.
+	// 2. Another account has taken the name. This is not cached, so that deleting that account takes effect at once.
 	recreated, err := c.api.isRecreated(ctx, claims.Namespace, t.claims.Kubernetes.ServiceAccount)
 	switch {
 	case errors.Is(err, errAccountsForbidden):
@@ -69,6 +62,12 @@ func (v *Verifier) acceptRecreated(ctx context.Context, c *cluster, t *token, re
 		return err
 	case !recreated:
 		return reviewErr
+	}
+
+	// 3. The cluster has signed the token. This follows step 2, so that a failure to fetch the keys cannot delay the
+	// rejection of a deleted account.
+	if err := c.checkRecreatedSignature(ctx, t, reviewErr); err != nil {
+		return err
 	}
 
 	// 4. The watch would report the pod's end, which the TokenReview no longer can.
@@ -88,6 +87,27 @@ func (v *Verifier) acceptRecreated(ctx context.Context, c *cluster, t *token, re
 		return reviewErr
 	}
 	return nil
+}
+
+// checkRecreatedSignature verifies the token's signature, which nothing has checked yet if the cluster relies on
+// TokenReview alone. A rejection ends the pod's SVIDs, so a fetch of the keys that may succeed later is not one.
+func (c *cluster) checkRecreatedSignature(ctx context.Context, t *token, reviewErr error) error {
+	keys := c.signers()
+	var fetchErr error
+	if len(keys.find(t.kid)) == 0 {
+		fetchErr = keys.refresh(ctx)
+	}
+
+	switch {
+	case keys.signed(t):
+		return nil
+	case fetchErr == nil, errors.Is(fetchErr, errNotPublished):
+		return reviewErr
+	case errors.Is(fetchErr, errForbidden):
+		return fmt.Errorf("%w. To keep serving a pod whose account was recreated, the members need the cluster's "+
+			"keys. Grant their user the ClusterRole system:service-account-issuer-discovery", reviewErr)
+	}
+	return fmt.Errorf("verifying a pod whose service account was recreated: %w%.0w", fetchErr, errUnreachable)
 }
 
 var errAccountsForbidden = errors.New("the members may not read service accounts")

@@ -157,6 +157,19 @@ func TestRecreatedAccount(t *testing.T) {
 		"a cluster that hides its keys": {func(r *recreatedRig) {
 			r.cluster.JWKS = nil
 			r.api.setRefuse("jwks", http.StatusForbidden)
+		}, rejected, "system:service-account-issuer-discovery"},
+		"a cluster that publishes no keys": {func(r *recreatedRig) {
+			r.cluster.JWKS = nil
+			r.api.setRefuse("jwks", http.StatusNotFound)
+		}, rejected, asBefore},
+		"the fetch of the keys fails": {func(r *recreatedRig) {
+			r.cluster.JWKS = nil
+			r.api.setRefuse("jwks", http.StatusServiceUnavailable)
+		}, unavailable, "fetching JWKS"},
+		"a deleted account while the fetch of the keys fails": {func(r *recreatedRig) {
+			r.cluster.JWKS = nil
+			r.api.setRefuse("jwks", http.StatusServiceUnavailable)
+			r.deleteAccount()
 		}, rejected, asBefore},
 	} {
 		t.Run(name, func(t *testing.T) {

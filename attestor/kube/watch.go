@@ -127,7 +127,7 @@ func (c *apiClient) metadataOf(resource string) source {
 	return metadataFrom(c.meta.Resource(resources()[resource]))
 }
 
-// resources are the kinds of objects that are watched, by their names.
+// resources are the kinds of objects that are watched or looked up, by their names.
 func resources() map[string]schema.GroupVersionResource {
 	return map[string]schema.GroupVersionResource{
 		"pods":            {Version: "v1", Resource: "pods"},
