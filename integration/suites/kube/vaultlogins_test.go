@@ -261,8 +261,8 @@ func (v *vaultLogins) checkRestrictions() {
 	v.expect(200, `["db"]`, account, "LIST kv/metadata/shop")
 }
 
-// checkDuringUpgrade shows the Vault tokens of an upgraded member to a member of the last release. That member must
-// reject the restricted ones, because it would give them guarded secrets.
+// checkDuringUpgrade shows the Vault tokens of an upgraded member to a member of the last release. That member lacks
+// the settings that admit the restricted ones, so it must reject them.
 func (v *vaultLogins) checkDuringUpgrade() {
 	w := harness.NewWorldOf(v.T, harness.BuildRelease(v.T, harness.LastCommit), 2, "")
 	harness.Register(w, "--jwks-file", v.k.Jwks(),
