@@ -9,6 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/internal/defaultid"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -227,26 +228,9 @@ func (s *Service) expandEntry(e *identity.Entry, sel []identity.Selector) (grant
 	return g, err
 }
 
-// A kube cluster's pods get its default identity if no entry matches them, or if a matching entry keeps the default.
-
-// withDefault adds the default entry to a workload's entries where it applies. The default goes first if any entry asks
-// for that, because peers that rely on the default ID do not know about the other entries.
+// withDefault adds the default entry to a workload's entries where it applies.
 func (s *Service) withDefault(cluster string, entries []*identity.Entry) []*identity.Entry {
-	kept, first := len(entries) == 0, false
-	for _, e := range entries {
-		kept, first = kept || e.KeepDefault != "", first || e.KeepDefault == identity.DefaultFirst
-	}
-	if !kept {
-		return entries
-	}
-	d := s.defaultEntry(cluster)
-	switch {
-	case d == nil || slices.ContainsFunc(entries, func(e *identity.Entry) bool { return e.SPIFFEID == d.SPIFFEID }):
-		return entries
-	case first:
-		return slices.Insert(entries, 0, d)
-	}
-	return append(entries, d)
+	return defaultid.Add(entries, func() *identity.Entry { return s.defaultEntry(cluster) })
 }
 
 func (s *Service) defaultEntry(cluster string) *identity.Entry {

@@ -6,10 +6,11 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/internal/defaultid"
 )
 
 // defaultPods stands for the pods of one Kubernetes cluster that have some selectors. It tells what the view's changes
-// do to their default ID, by the rules of withDefault in package issuance.
+// do to their default ID.
 type defaultPods struct {
 	*plan
 	entry *identity.Entry // has the template of the default ID, and the pods' selectors
@@ -52,16 +53,13 @@ func (d *defaultPods) usable(entries []*identity.Entry) []*identity.Entry {
 
 // defaultAmong reports whether pods with these entries and selectors have their default ID, and have it first.
 func (d *defaultPods) defaultAmong(entries []*identity.Entry, sel []identity.Selector) (has, first bool) {
-	if len(entries) == 0 {
-		return true, true
-	}
-
 	id := idFor(d.entry, sel)
 	givesIt := func(e *identity.Entry) bool {
 		return e.SPIFFEID == d.entry.SPIFFEID || (idFor(e, sel) == id && !strings.HasSuffix(string(id), "*"))
 	}
-	has = slices.ContainsFunc(entries, func(e *identity.Entry) bool { return e.KeepDefault != "" || givesIt(e) })
-	return has, givesIt(entries[0]) || slices.ContainsFunc(entries, keepsFirst)
+
+	entries = defaultid.Add(slices.Clip(entries), func() *identity.Entry { return d.entry })
+	return slices.ContainsFunc(entries, givesIt), givesIt(entries[0])
 }
 
 // idFor returns the narrowest pattern that has the IDs which an entry gives to workloads with the selectors.
