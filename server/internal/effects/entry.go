@@ -104,6 +104,12 @@ func (p *plan) describeRights(old, e *identity.Entry) {
 			"name",
 			cmp.Or(e.FixedCommonName(), e.CommonName))
 	}
+	if e.Hint != "" && e.Hint != old.Hint {
+		p.gain("matching workloads can choose this identity by the hint %q", e.Hint)
+	}
+	if old.Hint != "" && e.Hint != old.Hint {
+		p.lose("matching workloads can no longer choose this identity by the hint %q", old.Hint)
+	}
 	p.compareList("DNS names", old.DNSNames, e.DNSNames)
 	p.compareList("IP addresses", old.IPAddresses, e.IPAddresses)
 	p.compareList("JWT claims", old.JWTClaims, e.JWTClaims)

@@ -1,6 +1,7 @@
 package effects
 
 import (
+	"strings"
 	"testing"
 
 	"countersign.io/countersign/identity"
@@ -15,7 +16,6 @@ func TestEveryEntryFieldHasItsEffect(t *testing.T) {
 		entryfields.NotSent:        entryfields.NotSentReason,
 		"ID CreatedAt Revision":    "an update cannot change them",
 		"X509TTL JWTTTL JWTUnique": "the workloads keep their names and rights",
-		"Hint":                     "the workloads keep the identity, although a program may choose it by the hint",
 		"ManagedBy":                "it decides who edits the entry, not what the workloads get",
 	}, func(before, after *identity.Entry) bool {
 		effects := func(next *identity.Entry) string {
@@ -26,4 +26,16 @@ func TestEveryEntryFieldHasItsEffect(t *testing.T) {
 		}
 		return effects(after) != effects(before)
 	})
+}
+
+func TestChangedHintIsDescribedWithoutAWarning(t *testing.T) {
+	p := newWorld(t, store.Level).newPlan()
+	p.detailed = true
+	p.updateEntry(&identity.Entry{Hint: "internal"}, &identity.Entry{Hint: "external"})
+
+	got := p.Response()
+	gains, losses := strings.Join(got.Gains, "\n"), strings.Join(got.Losses, "\n")
+	if !strings.Contains(gains, `"external"`) || !strings.Contains(losses, `"internal"`) || len(got.Warnings) > 0 {
+		t.Errorf("got %v, want the gain of the new hint, the loss of the old one, and no warning", got)
+	}
 }
