@@ -2,6 +2,9 @@ package member
 
 import (
 	"io"
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -26,6 +29,32 @@ func TestOnlyARejectedSecretIDSlowsBackupsDown(t *testing.T) {
 		err := m.saveBackup(t.Context(), io.Discard)
 		if err == nil || m.backupRisksCredential(err) != c.risky {
 			t.Errorf("%s: the backup returned %v, want a failure that is risky: %t", c.name, err, c.risky)
+		}
+	}
+}
+
+func TestALimitedTokenSlowsBackupsDown(t *testing.T) {
+	t.Parallel()
+	for _, uses := range []int{0, 50} {
+		v, dir := newStandIn(t), shortDir(t)
+		v.uses, v.live["s.given"] = uses, true
+		file := filepath.Join(dir, "token")
+		if err := os.WriteFile(file, []byte("s.given"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+
+		settings, _, _ := strings.Cut(v.settings(t, dir), "approle:")
+		m := startHere(t, dir, "m1", settings+"token_file: "+file+"\n", func(m *member) {
+			m.c.Backup.Dir, m.c.Backup.Key = "", "transit:transit/backup"
+			m.probes.Speedup = 10_000
+		})
+		until(t, "the seal key was probed", func() bool {
+			result := m.probes.Result(sealKeyID())
+			return result.Err != nil || !result.LastSuccess.IsZero()
+		})
+
+		if risky := m.backupRisksCredential(io.ErrShortWrite); risky != (uses > 0) {
+			t.Errorf("with num_uses %d, repeating a backup is risky: %t, want %t", uses, risky, uses > 0)
 		}
 	}
 }

@@ -32,6 +32,7 @@ type standIn struct {
 	live    map[string]bool // tokens
 	made    int
 	renewed int
+	uses    int                  // that every token has; 0: unlimited
 	wrapped map[string][2]string // plaintext and place by ciphertext
 }
 
@@ -84,6 +85,8 @@ func (v *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		auth(token)
 	case !v.live[token]:
 		fail(403, "permission denied")
+	case path == "auth/token/lookup-self":
+		answer(200, map[string]any{"data": map[string]any{"num_uses": v.uses}})
 	case path == "auth/token/renew-self":
 		v.renewed++
 		auth(token)
