@@ -19,6 +19,7 @@ func (s *Server) newRefused() *refused.Tracker {
 		State: c.State, HomeCluster: c.Home.Cluster, HomeAccounts: c.Home.AgentAccounts,
 		Uptime: s.clock.Uptime, Now: c.Now, Agents: c.State.AllAgents,
 		HasIdentity: s.hasIdentity, HasSecret: s.hasSecret,
+		IsWaiting: func(ids []string, name string) bool { return s.secrets.IsWaiting(ids, name) },
 	})
 }
 

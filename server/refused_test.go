@@ -83,12 +83,46 @@ func TestCheckNamesAWorkloadWithoutItsSecret(t *testing.T) {
 		w.want(1, "shop/b", "", codes.NotFound)
 		w.want(1, "bank/a", "", codes.PermissionDenied)
 	})
-	denied, missing := "$ countersign secret policy check bank/a --id "+secretsTD+"/uid/1", "not found: secret shop/b"
+	denied := "$ countersign secret policy check bank/a --id " + secretsTD + "/uid/1"
+	missing := `not found: secret shop/b" $ countersign secret list shop/`
 	w.wantNotices(t, nil, "refused-workloads", denied, missing)
 
 	w.policy("bank/ /uid/* read")
 	w.wantNotices(t, nil, "refused-workloads", missing)
 	w.put("shop/b", 0)
+	w.wantNotices(t, nil, "refused-workloads")
+}
+
+func TestCheckNamesAWorkloadThatWaitsForItsSecret(t *testing.T) {
+	w := newSecretsWorld(t)
+	stream, err := w.broker.Changes(servertest.Context(t))
+	w.state.Must(err)
+	send := func(req *secretv1.ChangesRequest) {
+		w.state.Must(stream.Send(req))
+		w.state.Must(servertest.ErrOf(stream.Recv()))
+	}
+	send(&secretv1.ChangesRequest{Watch: []string{"bank/a", "shop/a", "shop/b", "shop/c"}})
+
+	// Neither a single read nor a name that nobody watches is a reason for a notice.
+	w.state.Must(servertest.ErrOf(w.broker.ReadSecret(t.Context(), &secretv1.ReadSecretRequest{
+		Evidence: uidEvidence(2), Get: &secretv1.GetRequest{Name: "bank/a"}, OneOff: true,
+	})))
+	w.want(1, "shop/a", "", codes.OK)
+	w.want(1, "shop/unwatched", "", codes.NotFound)
+	w.wantNotices(t, nil, "refused-workloads")
+
+	w.want(1, "bank/a", "", codes.PermissionDenied)
+	w.want(1, "shop/b", "", codes.NotFound)
+	w.want(1, "shop/c", "", codes.NotFound)
+	w.ahead.Add(int64(2 * time.Minute))
+	w.wantNotices(t, nil, "refused-workloads", "bank/a", "shop/b", "shop/c")
+
+	send(&secretv1.ChangesRequest{Forget: []string{"shop/c"}, Watch: []string{"other"}})
+	w.wantNotices(t, nil, "refused-workloads", "bank/a", "shop/b")
+	w.put("shop/b", 0)
+	w.wantNotices(t, nil, "refused-workloads", "bank/a")
+
+	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:id:" + w.node.ID}, SpiffeId: secretsTD + "/bank"})
 	w.wantNotices(t, nil, "refused-workloads")
 }
 

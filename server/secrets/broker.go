@@ -111,6 +111,9 @@ func (s *Service) ReadSecret(ctx context.Context,
 	}
 	switch api.Code(err) {
 	case codes.PermissionDenied, codes.NotFound, codes.InvalidArgument, codes.FailedPrecondition:
+		if !req.OneOff {
+			s.watchers.noteWaiting(req.Get.GetName(), p)
+		}
 		resp.Secret, resp.Unchanged = nil, false
 		resp.Refused = api.ErrorToWire(s.cfg.RPC.Report(rpc.CallOf(ctx).Caller, method, err))
 		return resp, nil

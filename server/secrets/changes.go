@@ -33,6 +33,7 @@ type watcher struct {
 	wake   chan struct{} // holds one element while pending may have names
 	// watchers.mu guards these. pending is a subset of names, so an agent that does not read costs nothing more.
 	names, pending map[string]bool
+	waiting        map[string]*Principal // for some of the names, the follower that was refused last
 }
 
 // watchers holds this member's streams. The zero value has none.
@@ -52,7 +53,7 @@ func (s *Service) Changes(stream changesStream) error {
 	defer end(nil)
 	w := &watcher{
 		caller: rpc.CallOf(ctx).Caller, end: end, wake: make(chan struct{}, 1),
-		names: map[string]bool{}, pending: map[string]bool{},
+		names: map[string]bool{}, pending: map[string]bool{}, waiting: map[string]*Principal{},
 	}
 	if err := s.watchers.add(w); err != nil {
 		return err
@@ -180,6 +181,7 @@ func (x *watchers) update(w *watcher, watch, forget []string) error {
 func (x *watchers) forget(w *watcher, name string) {
 	delete(w.names, name)
 	delete(w.pending, name)
+	delete(w.waiting, name)
 	if delete(x.byName[name], w); len(x.byName[name]) == 0 {
 		delete(x.byName, name)
 	}
@@ -188,6 +190,7 @@ func (x *watchers) forget(w *watcher, name string) {
 // notify needs watchers.mu.
 func (w *watcher) notify(name string) {
 	w.pending[name] = true
+	delete(w.waiting, name) // every follower now asks again
 	select {
 	case w.wake <- struct{}{}:
 	default:

@@ -18,13 +18,16 @@ func (t *Tracker) Note(code string, e *audit.Event) {
 	if e.Outcome != audit.Refused || code == codes.ResourceExhausted.String() {
 		return
 	}
+	if e.Who.Kind == "admin" { // "secret get" has the same action as a workload's read
+		return
+	}
 
 	switch e.Action {
 	case audit.IssueX509, audit.IssueJWT, audit.IssueWIT, audit.VaultLogin:
 		t.noteWorkload(code, e)
 	case audit.ReadSecret:
 		if len(e.Subjects) > 1 { // the secret's name, and then the workload's IDs
-			t.noteSecret(e)
+			t.noteSecret(code, e)
 		} else {
 			t.noteWorkload(code, e)
 		}
@@ -49,11 +52,12 @@ func (t *Tracker) refusalOf(e *audit.Event) refusal {
 	return r
 }
 
-func (t *Tracker) noteSecret(e *audit.Event) {
+func (t *Tracker) noteSecret(code string, e *audit.Event) {
 	r := t.refusalOf(e)
 	r.ids = slices.Clone(e.Subjects[1:])
 	r.topic = topic{strings.Join(r.ids, " "), e.Subjects[0]}
 	r.selectors, _ = identity.ParseSelectors(e.Workload) // a workload that came with an SVID has none
+	r.missing = code == codes.NotFound.String()
 	r.blocked = !t.cfg.HasSecret(r.ids, r.detail)
 	t.secrets.add(r, t.cfg.Uptime())
 }

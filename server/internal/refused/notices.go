@@ -38,6 +38,7 @@ type refusal struct {
 	noEntry   bool                // no entry matched it, and selectors has all of its selectors
 
 	ids     []string // of a workload that asked for the secret named in detail
+	missing bool     // a policy allows the secret, but it was not found
 	blocked bool     // HasSecret was false at the time, so the cause is gone once it is true
 }
 
@@ -91,12 +92,15 @@ func (l *refusalLog) hasRoom(source string, now time.Duration) bool {
 }
 
 // current returns copies of the streaks to report, in order.
-func (l *refusalLog) current(now time.Duration) (all []refusal) {
+func (l *refusalLog) current(now time.Duration) []refusal {
+	return slices.DeleteFunc(l.sorted(), func(r refusal) bool { return !r.continues(now) })
+}
+
+// sorted returns copies of all streaks.
+func (l *refusalLog) sorted() (all []refusal) {
 	l.mu.Lock()
 	for _, r := range l.streaks {
-		if r.reportable() && !r.ended(now) {
-			all = append(all, *r)
-		}
+		all = append(all, *r)
 	}
 	l.mu.Unlock()
 

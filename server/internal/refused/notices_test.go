@@ -37,6 +37,7 @@ func newNoticeWorld(t *testing.T) *noticeWorld {
 		Agents:      func() iter.Seq[*identity.Agent] { return slices.Values(w.agents) },
 		HasIdentity: func([]identity.Selector) bool { return false },
 		HasSecret:   func([]string, string) bool { return w.hasSecret },
+		IsWaiting:   func([]string, string) bool { return false },
 	})
 	return w
 }
@@ -113,6 +114,8 @@ func fromStranger(address, reason string) audit.Event {
 func TestWhichRefusalsCount(t *testing.T) {
 	outage := noEntry("unix:uid:1")
 	outage.Outcome = audit.Failed
+	typo := throughAgent(audit.ReadSecret, identity.ErrNotFound, "shop/typo")
+	typo.Who.Kind = "admin"
 	forged := fromStranger("192.0.2.9:5", "the issuer "+noEntry("k8s:cluster:main", "k8s:ns:shop").Reason)
 	for name, c := range map[string]struct {
 		code  codes.Code
@@ -136,6 +139,7 @@ func TestWhichRefusalsCount(t *testing.T) {
 		"a token that is on its way": {
 			codes.FailedPrecondition, throughAgent(audit.IssueX509, identity.ErrPrecondition), "",
 		},
+		"an admin's read": {codes.NotFound, typo, ""},
 		"an admin's call": {codes.PermissionDenied, throughAgent("admin.create_entry", identity.ErrDenied), ""},
 	} {
 		w := newNoticeWorld(t)

@@ -35,6 +35,9 @@ type Config struct {
 	Agents      func() iter.Seq[*identity.Agent]
 	HasIdentity func([]identity.Selector) bool
 	HasSecret   func(ids []string, name string) bool
+
+	// IsWaiting reports whether a workload that was refused a secret waits for it, and so has no need to ask again.
+	IsWaiting func(ids []string, name string) bool
 }
 
 // State is the replicated state; package store documents the methods.

@@ -36,6 +36,9 @@ func (s *streak) reportable() bool { return s.count >= minRefusals }
 
 func (s *streak) ended(now time.Duration) bool { return now-s.last > max(minQuiet, 2*s.pause) }
 
+// continues reports whether the caller keeps being refused.
+func (s *streak) continues(now time.Duration) bool { return s.reportable() && !s.ended(now) }
+
 // lapsed reports whether a refusal now begins a new streak.
 func (s *streak) lapsed(now time.Duration) bool {
 	return now-s.last > maxPause || (s.ended(now) && s.reportable())

@@ -2,8 +2,10 @@ package refused
 
 import (
 	"context"
+	"path"
 	"slices"
 	"strings"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
@@ -38,9 +40,9 @@ func (t *Tracker) ExamineWorkloads(ctx context.Context, x *checkup.Report) {
 		"more workloads keep getting no identity",
 		func(r refusal) finding.Finding { return withoutIdentity(r, limited) })
 
-	secrets := slices.DeleteFunc(t.secrets.current(now), func(r refusal) bool {
+	secrets := slices.DeleteFunc(t.secrets.sorted(), func(r refusal) bool {
 		own := set.HasSecret(r.detail) || slices.ContainsFunc(r.ids, set.HasID) || set.HasWorkload(r.selectors)
-		return (limited && !own) || (r.blocked && t.cfg.HasSecret(r.ids, r.detail))
+		return (limited && !own) || !t.lacksSecret(r, now)
 	})
 	list(ctx, x, secrets, maxListed, "more request for a secret keeps failing",
 		"more requests for secrets keep failing",
@@ -50,6 +52,15 @@ func (t *Tracker) ExamineWorkloads(ctx context.Context, x *checkup.Report) {
 		list(ctx, x, t.strangers.current(now), maxAddresses, "more address has callers with rejected credentials",
 			"more addresses have callers with rejected credentials", unverifiedWorkload)
 	}
+}
+
+// lacksSecret reports whether a workload still wants the secret, and the state shows no repair. A workload that waits
+// counts only if the state has the cause, because no later refusal would confirm any other cause.
+func (t *Tracker) lacksSecret(r refusal, now time.Duration) bool {
+	if !r.blocked {
+		return r.continues(now)
+	}
+	return (r.continues(now) || t.cfg.IsWaiting(r.ids, r.detail)) && !t.cfg.HasSecret(r.ids, r.detail)
 }
 
 // list adds a notice for each of the first refusals, and one that counts the others. The sources take turns, so that a
@@ -94,8 +105,8 @@ func withoutIdentity(r refusal, limited bool) finding.Finding {
 	}
 
 	where, who := describeWorkload(r, limited)
-	problem := who + " keeps asking for an identity, but gets none. The error is " + r.reason
-	remedy := "if the workload should have an identity, fix the cause of the error"
+	problem := who + " keeps asking for an identity, but is denied. The error is " + r.reason
+	remedy := "if the workload should have that identity, fix the cause of the error"
 	if r.noEntry {
 		problem = who + " keeps asking for an identity, but no entry matches it"
 		remedy = "if the workload should have an identity, create or correct its entry. Otherwise, no action is needed"
@@ -164,22 +175,33 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 		where = checks.PlaceOf(checks.Secret(name)).Called(text)
 	}
 
+	remedy := "check that a policy allows the ID that the workload has now to read this secret"
+	if r.missing {
+		remedy = "a policy allows the workload to read this name. If it is the right name, put the secret. If not, " +
+			"correct it in the workload's settings"
+	}
+
 	command := auditCommand(r.ids[0])
-	if valid && !strings.HasPrefix(name, "-") {
+	switch {
+	case !valid || strings.HasPrefix(name, "-") || !seesSecret:
+	case !r.missing:
 		command = "countersign secret policy check " + shellword.Quote(name)
 		for _, id := range r.ids {
 			command += " --id " + shellword.Quote(id)
+		}
+	case !secret.Reserved(name):
+		command = "countersign secret list"
+		if prefix, _ := path.Split(name); prefix != "" {
+			command += " " + shellword.Quote(prefix)
 		}
 	}
 
 	return finding.Finding{
 		Severity: checkup.Notice,
 		Subject:  where,
-		Problem: "the workload keeps asking for the secret " + quote(name) + ", but does not get it. The error is " +
-			r.reason,
-		Remedy: "if the workload should have this secret, check that the secret exists, and that a policy allows " +
-			"the ID that the workload has now. Otherwise, no action is needed",
-		Command: command,
+		Problem:  "the workload asks for the secret " + quote(name) + ", but does not get it. The error is " + r.reason,
+		Remedy:   remedy + ". If the workload does not need the secret, no action is needed",
+		Command:  command,
 	}
 }
 
