@@ -22,26 +22,34 @@ func (p *plan) deleteKubeCluster(old *identity.KubeCluster) {
 		return slices.ContainsFunc(own, fits) && !slices.ContainsFunc(others, fits)
 	}
 
-	var ofOtherClusters, rest []string
+	var ofOtherClusters, unclear, rest []string
 	for r := range pages.All(p.cfg.State.Intentions) {
+		if r.Expired(p.now) || p.view.RuleChanged(r) {
+			continue
+		}
+
 		resource, isResource := strings.CutPrefix(r.ManagedBy, "intention/")
 		cluster, name, _ := strings.Cut(resource, "/")
-		isOwn := isResource && cluster == old.Name
+		isReferring := refers(r.From) || refers(r.To)
 		switch {
-		case r.Expired(p.now) || p.view.RuleChanged(r):
-		case !isOwn && !refers(r.From) && !refers(r.To):
-		case isResource && !isOwn:
-			ofOtherClusters = append(ofOtherClusters, fmt.Sprintf("%s in %s (%s)", name, cluster, r.Action))
-		case isOwn:
+		case isResource && cluster == old.Name:
 			rest = append(rest, fmt.Sprintf("%s (%s, from its resource %s)", r.ID, r.Action, name))
-		default:
+		case isResource && isReferring:
+			ofOtherClusters = append(ofOtherClusters, fmt.Sprintf("%s in %s (%s)", name, cluster, r.Action))
+		case isReferring:
 			rest = append(rest, fmt.Sprintf("%s (%s)", r.ID, r.Action))
+		case isResource && old.DefaultID != "" && fitsTemplate(r.From, p.defaultTemplate(old)):
+			// Another cluster has these IDs too, and a stored rule does not say which of the two its resource names.
+			unclear = append(unclear, fmt.Sprintf("%s in %s (%s)", name, cluster, r.Action))
 		}
 	}
 
-	p.warnOfLeft("these Intention resources refer to Kubernetes cluster %s: %s. Change or delete them. A resource "+
-		"that names an unregistered cluster is rejected, and a rejected deny holds back new allows for its "+
-		"destination", old.Name, ofOtherClusters)
+	const rejected = "A resource that names an unregistered cluster is rejected, and a rejected deny holds back new " +
+		"allows for its destination"
+	p.warnOfLeft("these Intention resources refer to Kubernetes cluster %s: %s. Change or delete them. "+rejected,
+		old.Name, ofOtherClusters)
+	p.warnOfLeft("Kubernetes cluster %s shares its IDs with another, so these Intention resources may name it: %s. "+
+		"Change only those that have it in spec.from.cluster. "+rejected, old.Name, unclear)
 	p.warnOfLeft("these intentions refer to Kubernetes cluster %s, and stay: %s. They apply to any cluster that gets "+
 		"the same IDs later, so delete those that you no longer need", old.Name, rest)
 }
@@ -61,29 +69,36 @@ func (p *plan) warnOfLeft(format, cluster string, names []string) {
 }
 
 // idTemplates returns the templates of the IDs that only the pods of k get, by its default ID or by entries that select
-// it. It also returns the default IDs of the other clusters. A cluster with the same default ID as k is left out,
-// because a resource may have named either of the two.
+// it. It also returns the default IDs of the other clusters.
 func (p *plan) idTemplates(k *identity.KubeCluster) (own, others []string) {
-	inCluster := func(template, name string) string { return strings.ReplaceAll(template, "{k8s:cluster}", name) }
-	root := p.cfg.TrustDomain.IDString()
 	if k.DefaultID != "" {
-		own = append(own, inCluster(root+k.DefaultID, k.Name))
+		own = append(own, p.defaultTemplate(k))
 	}
-
 	for _, other := range p.view.KubeClusters() {
-		template := inCluster(root+other.DefaultID, other.Name)
-		if other.DefaultID != "" && !slices.Contains(own, template) {
-			others = append(others, template)
+		if other.Name != k.Name && other.DefaultID != "" {
+			others = append(others, p.defaultTemplate(&other))
 		}
 	}
 
+	// The intentions of an ID that another entry still grants are still needed.
+	granted := map[string]bool{}
 	entries, _ := p.view.Entries("", 0)
 	for _, e := range entries {
 		if identity.KubeClusterOf(e.Selectors) == k.Name {
 			own = append(own, inCluster(e.SPIFFEID, k.Name))
+		} else {
+			granted[e.SPIFFEID] = true
 		}
 	}
-	return own, others
+	return slices.DeleteFunc(own, func(template string) bool { return granted[template] }), others
+}
+
+func (p *plan) defaultTemplate(k *identity.KubeCluster) string {
+	return inCluster(p.cfg.TrustDomain.IDString()+k.DefaultID, k.Name)
+}
+
+func inCluster(template, name string) string {
+	return strings.ReplaceAll(template, "{k8s:cluster}", name)
 }
 
 // fitsTemplate reports whether a pattern matches some of a template's IDs. It takes a segment with a placeholder for

@@ -67,6 +67,33 @@ func TestDeletedClusterNamesItsIntentions(t *testing.T) {
 	}
 }
 
+// The advice to delete an intention would cut off the workloads that keep its IDs.
+func TestDeletedClusterSparesIntentionsOfSharedIDs(t *testing.T) {
+	for _, c := range []struct{ rule, managedBy, want string }{
+		{"allow apps/job db", "", ""},
+		{"allow web apps/job", "intention/main/shop/a", ""},
+		{"allow north/ns/a/sa/web north/ns/a/sa/db", "", ""},
+		{"allow web north/ns/a/sa/db", "intention/twin/a/b", ""},
+		{"deny north/ns/a/sa/* db", "intention/twin/a/b", "may name it: a/b in twin (deny). Change only those"},
+	} {
+		w := newWorldWithNorth(t)
+		w.store("entry f apps/job k8s:cluster:main,k8s:ns:a")
+		_, err := w.state.PutKubeCluster(t.Context(), identity.KubeCluster{
+			Name: "twin", Issuer: "https://twin", Audience: "a", JWKS: []byte(`{"keys":[]}`),
+			DefaultID: "/north" + identity.DefaultKubeID,
+		}, false)
+		w.state.Must(err)
+		change := w.change("rule r " + c.rule)
+		change.PutRule.ManagedBy = c.managedBy
+		w.state.Must(w.write(t.Context(), change))
+
+		got := w.deleteNorth()
+		if !strings.Contains(got, c.want) || (c.want == "" && got != "") || strings.Contains(got, "delete") {
+			t.Errorf("%s: got the warnings %q, want %q and no advice to delete", c.rule, got, c.want)
+		}
+	}
+}
+
 func TestDeletedClusterCountsFurtherIntentions(t *testing.T) {
 	w := newWorldWithNorth(t)
 	for i := range maxLeftSentences*maxNamed + 2 {
