@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
@@ -33,8 +34,17 @@ type unappliedReader func(context.Context, *identity.KubeCluster) ([]intentionst
 
 func (m *member) examineIntentionResources(ctx context.Context, x *checkup.Report) {
 	if m.c.Kubernetes.Resources || hasController(m.store.AllAdminEntries(), m.managers) {
-		examineUnapplied(ctx, x, m.store.KubeClusters(), m.readUnapplied)
+		examineUnapplied(ctx, x, clustersToAsk(&m.c.Kubernetes, m.store.KubeClusters()), m.readUnapplied)
 	}
+}
+
+// clustersToAsk leaves out the cluster of members that the chart has installed without resources. No controller runs
+// there, and the members may not list resources. The check resources-off reports the records that are left from them.
+func clustersToAsk(home *config.Kubernetes, all []identity.KubeCluster) []identity.KubeCluster {
+	if !home.Forms() || home.Resources {
+		return all
+	}
+	return slices.DeleteFunc(slices.Clone(all), func(k identity.KubeCluster) bool { return k.Name == home.Cluster })
 }
 
 // hasController reports whether a separate controller seems to follow resources. Without one, nothing is rejected.

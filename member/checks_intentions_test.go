@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/member/internal/intentionstatus"
 	"countersign.io/countersign/server/checkup"
@@ -52,6 +53,25 @@ func TestCheckReportsUnappliedIntentions(t *testing.T) {
 			if f.Severity != checkup.Notice || (i == c.notices-1 && !strings.HasSuffix(f.What, c.last)) {
 				t.Errorf("%s: got %v, want notices, of which the last ends in %q", c.clusters, f, c.last)
 			}
+		}
+	}
+}
+
+func TestOwnClusterIsAskedOnlyIfItMayHaveAController(t *testing.T) {
+	for name, c := range map[string]struct {
+		home config.Kubernetes
+		want string
+	}{
+		"with resources":    {config.Kubernetes{Cluster: "main", StatefulSet: "ca", Resources: true}, "main west"},
+		"without resources": {config.Kubernetes{Cluster: "main", StatefulSet: "ca"}, "west"},
+		"members on hosts":  {config.Kubernetes{Cluster: "main"}, "main west"},
+	} {
+		var names []string
+		for _, k := range clustersToAsk(&c.home, []identity.KubeCluster{{Name: "main"}, {Name: "west"}}) {
+			names = append(names, k.Name)
+		}
+		if got := strings.Join(names, " "); got != c.want {
+			t.Errorf("%s: the check asks %q, want %q", name, got, c.want)
 		}
 	}
 }
