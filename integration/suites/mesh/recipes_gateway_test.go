@@ -11,6 +11,17 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
+// strangersGateway asks for the port and the host name of the page's Gateway.
+const strangersGateway = `
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: stranger, namespace: default}
+spec:
+  gatewayClassName: traefik
+  listeners:
+  - {name: https, protocol: HTTPS, port: 8443, hostname: shop.example.org, tls: {certificateRefs: [{name: a}]}}
+`
+
 // gatewayRecipe follows docs/access/mesh-gateway-api.md, with nginx as the application.
 func gatewayRecipe(shop *meshPlay) {
 	const definitions = "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.5.1/standard-install.yaml"
@@ -30,6 +41,8 @@ func gatewayRecipe(shop *meshPlay) {
 	page.run("--server-side")
 	shop.m.OK("kubectl wait --for=condition=Established --timeout=2m crd/{gatewayclasses,gateways,httproutes}" +
 		".gateway.networking.k8s.io")
+	harness.WriteFile(t, filepath.Join(shop.m.Dir, "stranger.yaml"), []byte(strangersGateway))
+	shop.m.OK("kubectl apply -f stranger.yaml")
 	page.run("apply -f gateway.yaml")
 	page.run("create secret")
 	page.run("kubectl rollout")
@@ -41,6 +54,10 @@ func gatewayRecipe(shop *meshPlay) {
 	backend, toShop := shop.ready("storefront", 1), page.line("curl")
 	shop.prints(shop.m, "kubectl get httproute -n shop storefront -o jsonpath='{..conditions[*].status}'",
 		"^True True$")
+
+	// Traefik has ignored the Gateway of a namespace that the page does not list, although that one came first.
+	shop.prints(shop.m, "kubectl get gateway -n default stranger -o jsonpath='{.status.conditions[*].status}'",
+		"^Unknown Unknown$")
 
 	// A route alone opens nothing.
 	shop.prints(shop.m, toShop, badGateway)
