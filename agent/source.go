@@ -94,7 +94,7 @@ func identify(ctx context.Context, attest attestor.Func) (*attestor.Workload, er
 // no change is missed.
 func (a *Agent) find(ctx context.Context, wl *attestor.Workload, s *cache.Stream) (*cache.Workload, error) {
 	for try := 0; ; try++ {
-		w, err := a.fetch(ctx, wl)
+		w, err := a.fetch(ctx, wl, outdatedRetries)
 		if err != nil || s == nil {
 			return w, err
 		}
@@ -105,9 +105,13 @@ func (a *Agent) find(ctx context.Context, wl *attestor.Workload, s *cache.Stream
 	}
 }
 
+// outdatedRetries is how often a caller asks again because another change has overtaken the response. Changes often
+// come in quick succession, and must not fail a caller that is entitled before and after each of them.
+const outdatedRetries = 2
+
 // fetch returns the workload with a live identity, from the cache or from a member. Concurrent callers share one
 // request, and a refusal is cached briefly.
-func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*cache.Workload, error) {
+func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload, retries int) (*cache.Workload, error) {
 	if err := checkEvidence(&wl.Evidence); err != nil {
 		return nil, err
 	}
@@ -146,6 +150,9 @@ func (a *Agent) fetch(ctx context.Context, wl *attestor.Workload) (*cache.Worklo
 				trace.Of(ctx).ServedBy(f.Span)
 			}
 			if f.Err != nil && !(fault.Transient(f.Err) && a.cache.Usable(w, a.clock.Now())) {
+				if f.Outdated && retries > 0 {
+					return a.fetch(ctx, wl, retries-1)
+				}
 				return nil, f.Err
 			}
 			if mine && !had && f.Err == nil && a.cfg.FirstSVID != nil { // one caller counts for all that share it

@@ -23,6 +23,9 @@ type Flight struct {
 	// Span is that of the request, for the other waiters to link to. It is set before done is closed.
 	Span    *trace.Span
 	Renewal *trace.Span // ends with the flight
+	// Outdated says that the response was discarded because it predates a change, and that the workload still has its
+	// old SVIDs. It is set before done is closed.
+	Outdated bool
 }
 
 // Result is a member's verified answer for one workload: its SVIDs, or err.
@@ -70,6 +73,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		f.Err = fmt.Errorf("%w: the workload's registration entries have changed, and the member that answered has "+
 			"not caught up yet. Try again",
 			identity.ErrUnavailable)
+		f.Outdated = len(w.svids) > 0
 		c.askLater(w, f.Err, now)
 	case res.Err == nil && res.Kept > 0 && w.fingerprints == nil: // keepNone came after the request
 		f.Err = errNotKept
