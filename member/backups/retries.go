@@ -38,6 +38,12 @@ var errMayBeStored = errors.New("the backup exists, but its storage did not conf
 
 // markIfStored adds errMayBeStored to the error of a commit, if the backup is listed.
 func (s *Schedule) markIfStored(ctx context.Context, name string, err error) error {
+	if ctx.Err() != nil { // the commit has timed out, and attempt waits for the result only for the grace period
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), s.grace/2)
+		defer cancel()
+	}
+
 	if names, _ := s.at.list(ctx); slices.Contains(names, name) { // err already says that the storage fails
 		return fmt.Errorf("%w: %w", errMayBeStored, err)
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -81,6 +82,45 @@ func TestFailedCommitIsRepeatedSoonOnlyIfItStoredNothing(t *testing.T) {
 		if got := s.delays(t); !slices.Equal(got, want) {
 			t.Errorf("stored %t: delays = %v, want %v", stores, got, want)
 		}
+	}
+}
+
+// stalledCommit gets no answer until its context ends.
+type stalledCommit struct {
+	failingCommit
+	done <-chan struct{}
+}
+
+func (f stalledCommit) Commit() error {
+	err := f.failingCommit.Commit()
+	<-f.done
+	return err
+}
+
+// remote is a location that needs a live context for a listing, as a bucket does.
+type remote struct{ Location }
+
+func (r remote) list(ctx context.Context) ([]string, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	return r.Location.list(ctx)
+}
+
+func TestTimedOutCommitIsRepeatedSoonOnlyIfItStoredNothing(t *testing.T) {
+	for stores, want := range map[bool]time.Duration{false: time.Minute, true: time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newScheduled(t, 1)
+			s.at = remote{s.at}
+			s.create = func(ctx context.Context, name string, replace bool) (File, error) {
+				f, err := s.at.Create(ctx, name, replace)
+				return stalledCommit{failingCommit{f, stores}, ctx.Done()}, err
+			}
+
+			if got := s.delays(t)[0]; got != want {
+				t.Errorf("stored %t: delay = %v, want %v", stores, got, want)
+			}
+		})
 	}
 }
 
