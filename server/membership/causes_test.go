@@ -11,6 +11,10 @@ import (
 
 func TestCausesOfMemberFindings(t *testing.T) {
 	up, stale := peers.MemberHealth{Reachable: true}, peers.MemberHealth{Reachable: true, LastContact: time.Hour}
+	var s Service
+	s.cfg.MaxStaleness = 6 * time.Second
+	silentFor := func(d time.Duration) peers.MemberHealth { return peers.MemberHealth{Reachable: true, LastContact: d} }
+
 	for name, c := range map[string]struct {
 		health peers.MemberHealth
 		info   peers.MemberInfo
@@ -19,13 +23,14 @@ func TestCausesOfMemberFindings(t *testing.T) {
 		"down":               {want: cause.OriginOf(cause.MemberDown("b"))},
 		"not issuing":        {health: up, want: cause.EffectOf(cause.NotIssuing("b"))},
 		"stale":              {health: stale, want: cause.EffectOf(cause.NoLeader)},
+		"just stale":         {health: silentFor(7 * time.Second), want: cause.EffectOf(cause.NoLeader)},
+		"not yet stale":      {health: silentFor(6 * time.Second), want: cause.EffectOf(cause.NotIssuing("b"))},
 		"not voting":         {health: peers.MemberHealth{Reachable: true, Problem: "it is not a member"}},
 		"stale and disputed": {health: stale, info: peers.MemberInfo{Disputed: "x"}},
 	} {
 		c.health.ID, c.health.Voter, c.health.Info = "b", name != "not voting", []byte("{}")
-		c.info.MaxStaleness = 60
 		x := checkup.Report{Healths: []peers.MemberHealth{c.health}, Infos: map[string]peers.MemberInfo{"b": c.info}}
-		new(Service).ExamineMembers(t.Context(), &x)
+		s.ExamineMembers(t.Context(), &x)
 		if len(x.Findings) != 2 {
 			t.Fatalf("%s: found %v, want one finding for the member and one for the cluster", name, x.Findings)
 		}

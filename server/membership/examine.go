@@ -69,7 +69,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 				Subject:  place.Member(h.ID),
 				Problem:  why,
 				Remedy:   todo,
-				Cause:    causeOfUnhealthy(h, x.Infos),
+				Cause:    s.causeOfUnhealthy(h, x.Infos),
 			})
 		}
 	}
@@ -126,16 +126,18 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 }
 
 // causeOfUnhealthy returns the cause of the finding about a member's health.
-func causeOfUnhealthy(h peers.MemberHealth, infos map[string]peers.MemberInfo) cause.Link {
+func (s *Service) causeOfUnhealthy(h peers.MemberHealth, infos map[string]peers.MemberInfo) cause.Link {
+	const leaderMissed = 5 * time.Second // below maxSilence, because a member can fall behind or stop issuing sooner
+
 	info, known := infos[h.ID]
 	switch {
 	case h.Reachable && !h.Voter: // it is still joining, which is only a notice
 	case h.Voter && !h.CanCommit():
 		return cause.OriginOf(cause.MemberDown(h.ID))
 	case !known, !h.CanCommit(), info.Disputed != "": // a separate problem
-	case !info.Issuing && h.LastContact <= time.Duration(info.MaxStaleness)*time.Second:
+	case !info.Issuing && h.LastContact <= s.cfg.MaxStaleness:
 		return cause.EffectOf(cause.NotIssuing(h.ID))
-	case h.Impaired == "" && h.LastContact > maxSilence:
+	case h.Impaired == "" && h.LastContact > leaderMissed:
 		return cause.EffectOf(cause.NoLeader)
 	}
 	return cause.Link{}
