@@ -19,6 +19,8 @@ const (
 	ownID        = "entry e shop/web " + webPods
 	readsAsPod   = "policy shop/ ns/shop/sa/web allow read;"
 	callsAsPod   = "rule r allow ns/shop/sa/web db 5432;"
+	betweenPods  = "rule r allow ns/shop/sa/web ns/shop/sa/db;"
+	bothMove     = ownID + "; entry f shop/db k8s:cluster:main,k8s:ns:shop,k8s:sa:db; rule s allow shop/web shop/db"
 )
 
 func splitRecords(s string) []string {
@@ -93,6 +95,8 @@ func TestTakingTheDefaultID(t *testing.T) {
 			"entry e shop/{k8s:sa} k8s:ns:shop", "", ""},
 		{"the same files give the access", readsAsPod + callsAsPod,
 			ownID + "; policy shop/ shop/web allow read; rule s allow shop/web db", "", ""},
+		{"both ends move, and the old intention goes", betweenPods, bothMove + "; -rule r", "", ""},
+		{"both ends move, and the old intention stays", betweenPods, bothMove, losesCalls, first},
 		{"the same files end the access", readsAsPod, ownID + "; -policy shop/ ns/shop/sa/web", "", ""},
 
 		{"an unrelated edit", readsAsPod + ownID, ownID + " web.shop", "", ""},
