@@ -34,6 +34,7 @@ func (s *Service) attestLasting(ctx context.Context, r node.Request) (identity.A
 			return none, err
 		}
 		name = secret
+		refused.FollowingUp(ctx)
 	}
 	if _, err := identity.ParseLastingKey(e.GetKey()); err != nil {
 		return none, err

@@ -271,6 +271,33 @@ func TestWhichAgentsAreNamed(t *testing.T) {
 	w.wantPlaces("after it has joined again", w.tracker.ExamineAgents, "agent "+testAgent)
 }
 
+func TestWipedMachineIsReportedWithItsUsedToken(t *testing.T) {
+	w := newNoticeWorld(t)
+	w.attestFrom("192.0.2.1", func(context.Context, identity.Agent) {},
+		fmt.Errorf("%w: the token was already used", identity.ErrPrecondition))
+	w.attestFrom("192.0.2.1", func(ctx context.Context, _ identity.Agent) { FollowingUp(ctx) },
+		fmt.Errorf("%w: the key is unknown", identity.ErrUnauthenticated))
+
+	found := notices(t.Context(), t, w.tracker.ExamineAgents)
+	if len(found) != 1 || !strings.Contains(found[0].What, "already used") {
+		t.Errorf("found %v, want one notice that quotes the refusal of the token", found)
+	}
+}
+
+// The secret exists, but not the version that the workload asks for. Putting the secret would replace its value.
+func TestOnlyAnAbsentSecretShouldBePut(t *testing.T) {
+	for _, exists := range []bool{false, true} {
+		w := newNoticeWorld(t)
+		w.hasSecret = exists
+		w.note(codes.NotFound, throughAgent(audit.ReadSecret, identity.ErrNotFound, "shop/a", "spiffe://x/y"))
+
+		found := notices(t.Context(), t, w.tracker.ExamineWorkloads)
+		if len(found) != 1 || strings.Contains(found[0].Todo, "put the secret") == exists {
+			t.Errorf("exists %t: found %v, want the advice to put the secret only if it is absent", exists, found)
+		}
+	}
+}
+
 func TestEvictedMachineIsOneProblem(t *testing.T) {
 	w := newNoticeWorld(t)
 	w.note(codes.PermissionDenied, throughAgent(audit.SyncAgent, identity.RefusedAgentGone, testAgent))

@@ -83,6 +83,7 @@ type attempt struct {
 	agent    identity.Agent
 	accepted bool
 	renewal  bool
+	followUp bool // it only follows another attempt, whose refusal says more
 }
 
 // Identified notes that the caller of Attest has shown a valid token, with which it would become this agent. Any pod or
@@ -96,6 +97,10 @@ func Accepted(ctx context.Context, a identity.Agent) { note(ctx, attempt{agent: 
 func Renewing(ctx context.Context, a identity.Agent) {
 	note(ctx, attempt{agent: a, accepted: true, renewal: true})
 }
+
+// FollowingUp notes that the caller of Attest was just refused a used join token, and now asks whether it used that
+// token itself. If it has not, as after its disk was wiped, the refusal of the token is the one to report.
+func FollowingUp(ctx context.Context) { note(ctx, attempt{followUp: true}) }
 
 func note(ctx context.Context, a attempt) {
 	if current, ok := ctx.Value(attemptKey{}).(*attempt); ok {
@@ -124,8 +129,8 @@ func (o observed) Attest(stream attestStream) error {
 	a, err := o.tracker.track(stream.Context(), func(ctx context.Context) error {
 		return o.NodeServer.Attest(observedStream{stream, ctx})
 	})
-	if err != nil {
-		o.tracker.noteAttestation(stream.Context(), a, err)
+	if err != nil && !a.followUp {
+		o.tracker.noteAttestation(stream.Context(), &a.agent, err)
 	}
 	return err
 }
@@ -139,15 +144,15 @@ func (o observed) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	return svid, err
 }
 
-// track also returns the agent whose evidence the call has shown. Its ID is empty if there was none.
-func (t *Tracker) track(ctx context.Context, call func(context.Context) error) (*identity.Agent, error) {
+// track also returns what the call has shown. The agent's ID is empty if there was no valid evidence.
+func (t *Tracker) track(ctx context.Context, call func(context.Context) error) (*attempt, error) {
 	var a attempt
 	err := call(context.WithValue(ctx, attemptKey{}, &a))
 	hungUp := err != nil && ctx.Err() != nil
 	if a.agent.ID != "" && !hungUp {
 		t.record(&a, err)
 	}
-	return &a.agent, err
+	return &a, err
 }
 
 func (t *Tracker) record(a *attempt, refusal error) {

@@ -176,9 +176,12 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 	}
 
 	remedy := "check that a policy allows the ID that the workload has now to read this secret"
-	if r.missing {
+	switch {
+	case r.missing && r.blocked:
 		remedy = "a policy allows the workload to read this name. If it is the right name, put the secret. If not, " +
 			"correct it in the workload's settings"
+	case r.missing: // an old version, or a database's role
+		remedy = "a policy allows the workload to read this name, so check the name and the version that it asks for"
 	}
 
 	command := auditCommand(r.ids[0])
