@@ -2,6 +2,7 @@ package agent
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"maps"
 	"slices"
 	"testing"
@@ -227,6 +228,45 @@ func TestRestartKeepsTheSVIDsThatHaveNotExpired(t *testing.T) {
 			u, err := boot(t, cfg).Current(t.Context(), caller("web"))
 			if served := err == nil && len(u.SVIDs) == 1; served == briefFirst {
 				t.Errorf("with the expired SVID first (%t), the other is served: %t (%v)", briefFirst, served, err)
+			}
+		})
+	}
+}
+
+// A member takes an entry that is missing from the report for an added identity. If a secret policy denies that
+// identity, the workload would lose its other SVIDs.
+func TestRestartStillReportsTheEntryOfAnExpiredSVID(t *testing.T) {
+	for name, runsFor := range map[string]time.Duration{"while it is down": 0, "while it runs": 2 * time.Minute} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			m := c.memoryMember("a")
+			brief := testGrant{entry: "e-brief", id: web().id + "/brief", ttl: time.Minute}
+			brief.digest = bytes.Repeat([]byte{1}, sha256.Size)
+			c.grant("web", webFor(time.Hour), brief)
+			cfg := c.config()
+			cfg.StateDir = memoryDir(t)
+			a := run(t, cfg)
+			current(t, a.Agent, caller("web"))
+
+			failWeb(errNoAPIServer, m)
+			time.Sleep(runsFor)
+			a.halt()
+			time.Sleep(2 * time.Minute)
+
+			for range 2 {
+				c.locked(func() { clear(c.watched) })
+				a = run(t, cfg)
+				if u := current(t, a.Agent, caller("web")); len(u.SVIDs) != 1 {
+					t.Errorf("after an expiry %s, the agent serves %d SVIDs, want 1", name, len(u.SVIDs))
+				}
+
+				synctest.Wait()
+				var got []*nodev1.Watch_EntryRef
+				c.locked(func() { got = c.watched[1].GetEntries() })
+				if len(got) != 2 || got[0].Expired || !got[1].Expired || !bytes.Equal(got[1].Digest, brief.digest) {
+					t.Errorf("after an expiry %s, the agent reports %v, want the second entry as expired", name, got)
+				}
+				a.halt()
 			}
 		})
 	}

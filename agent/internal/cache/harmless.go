@@ -128,8 +128,9 @@ func (c *Cache) EntryDigests() map[EntryVersion][]byte {
 	defer c.mu.Unlock()
 	digests := map[EntryVersion][]byte{}
 	for _, w := range c.byKey {
-		for i := range w.svids {
-			if s := &w.svids[i]; len(s.EntryDigest) > 0 {
+		svids := w.watchedSVIDs()
+		for i := range svids {
+			if s := &svids[i]; len(s.EntryDigest) > 0 {
 				digests[VersionOf(s)] = s.EntryDigest
 			}
 		}

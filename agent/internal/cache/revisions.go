@@ -49,6 +49,9 @@ func (c *Cache) ResetRevisions(revision uint64) {
 	defer c.mu.Unlock()
 	clear(c.tombstones)
 	for _, w := range c.byKey {
+		if w.beforeExpiry != nil { // its file names those entries too
+			c.markUnsaved(w.key)
+		}
 		w.minRevision, w.ended, w.beforeExpiry = 0, 0, nil
 		if w.edit != nil {
 			w.edit.revision = 0

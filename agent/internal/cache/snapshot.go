@@ -11,7 +11,20 @@ import (
 type Snapshot struct {
 	Key       string
 	Selectors []string
-	SVIDs     []identity.X509SVID
+	// SVIDs includes those after the first that have expired. They are never served, but the member must hear of their
+	// entries: see Workload.beforeExpiry.
+	SVIDs []identity.X509SVID
+}
+
+// Served returns the SVIDs without the expired ones. The first always stays, because its expiry ends the workload.
+func (s *Snapshot) Served(now time.Time) []identity.X509SVID {
+	served := make([]identity.X509SVID, 0, len(s.SVIDs))
+	for i := range s.SVIDs {
+		if i == 0 || now.Before(s.SVIDs[i].NotAfter) {
+			served = append(served, s.SVIDs[i])
+		}
+	}
+	return served
 }
 
 // Restore puts a workload in place, unless it has another SVID by now, a member has said that it has none, or there is
@@ -19,7 +32,8 @@ type Snapshot struct {
 func (c *Cache) Restore(s *Snapshot, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.tombstones[s.Key] > 0 || c.anyRevoked(s.SVIDs, now) {
+	served := s.Served(now)
+	if c.tombstones[s.Key] > 0 || c.anyRevoked(served, now) {
 		c.markUnsaved(s.Key) // this removes its file
 		return
 	}
@@ -27,7 +41,7 @@ func (c *Cache) Restore(s *Snapshot, now time.Time) {
 	if w != nil && len(w.svids) > 0 {
 		return
 	}
-	c.countDetached(s.SVIDs) // earlier callers may not reconnect
+	c.countDetached(served) // earlier callers may not reconnect
 	if !c.fits(0, selectors, s.SVIDs) {
 		c.markUnsaved(s.Key)
 		return
@@ -35,7 +49,10 @@ func (c *Cache) Restore(s *Snapshot, now time.Time) {
 	if w == nil {
 		w = c.add(s.Key)
 	}
-	c.replace(w, s.SVIDs)
+	c.replace(w, served)
+	if len(served) < len(s.SVIDs) {
+		w.beforeExpiry = s.SVIDs
+	}
 	w.selectors, w.persisted = selectors, true
 	c.watch(w)
 	for i := range w.svids {
@@ -77,5 +94,5 @@ func (c *Cache) Snapshot(key string, now time.Time) (_ *Snapshot, first bool) {
 		return nil, false
 	}
 	first, w.persisted = !w.persisted, true
-	return &Snapshot{Key: w.key, Selectors: w.selectors.unpack(), SVIDs: w.svids}, first
+	return &Snapshot{Key: w.key, Selectors: w.selectors.unpack(), SVIDs: w.watchedSVIDs()}, first
 }

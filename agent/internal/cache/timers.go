@@ -95,7 +95,6 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 			}))
 			w.update, w.beforeExpiry = nil, issued
 			c.watch(w)
-			c.markUnsaved(w.key)
 			c.wakeStreams(w)
 		}
 		switch {

@@ -217,7 +217,8 @@ func EncodeWorkload(w *cache.Snapshot) ([]byte, error) {
 	return json.Marshal(f)
 }
 
-// parseWorkload checks every SVID as if a member had sent it.
+// parseWorkload checks every SVID as if a member had sent it. An expired one after the first is returned unverified,
+// with a zero NotAfter, so it is not among Snapshot.Served.
 func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapshot, error) {
 	var f svidFile
 	if err := decode(data, &f, func(f *svidFile) int { return f.Version }); err != nil {
@@ -243,10 +244,10 @@ func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapsho
 		}
 		s := identity.X509SVID{EntryID: j.EntryID, EntryRevision: j.EntryRevision, ID: id, Chain: j.Chain, Hint: j.Hint}
 		if err := t.VerifyWorkload(&s, key, now); err != nil {
-			if i > 0 && hasExpired(j.Chain, now) { // as in a running agent, only the first takes the others with it
-				continue
+			if i == 0 || !hasExpired(j.Chain, now) { // as in a running agent, only the first takes the others with it
+				return nil, err
 			}
-			return nil, err
+			s.Key = key.Private
 		}
 		for _, name := range j.FederatesWith {
 			td, err := spiffeid.TrustDomainFromString(name)

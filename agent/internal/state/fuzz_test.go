@@ -80,7 +80,7 @@ func FuzzWorkloadFile(f *testing.F) {
 		if err != nil {
 			return
 		}
-		for _, s := range w.SVIDs {
+		for _, s := range w.Served(seedTime) {
 			if s.ID.TrustDomain() != td || !seedTime.Before(s.NotAfter) || len(s.Key) == 0 {
 				t.Errorf("taken: %+v", s)
 			}

@@ -136,7 +136,7 @@ func (s *Store) restoreWorkload(path string, t *trust.Bundles, now time.Time) er
 	if err != nil {
 		return err
 	}
-	for _, svid := range w.SVIDs {
+	for _, svid := range w.Served(now) {
 		if err := s.checkChain(svid.Chain); err != nil {
 			return err
 		}
