@@ -103,3 +103,29 @@ func TestDeletedClusterCountsFurtherIntentions(t *testing.T) {
 		t.Errorf("got the warnings %q, want 25 names and a count", got)
 	}
 }
+
+// Entries need not have the same ID to need the same intention.
+func TestDeletedClusterSparesIntentionsOfOtherEntries(t *testing.T) {
+	for _, c := range []struct {
+		entry, rule string
+		isNamed     bool
+	}{
+		{"apps/web k8s:cluster:main,k8s:ns:a", "allow apps/* db", false},
+		{"apps/web k8s:cluster:main,k8s:ns:a", "allow apps/job db", true},
+		{"apps/{k8s:sa} k8s:cluster:main,k8s:ns:a", "allow apps/job db", false},
+		{"north/ns/a/sa/b k8s:cluster:main,k8s:ns:a", "allow north/ns/a/sa/b db", false},
+		{"north/ns/a/sa/b k8s:cluster:main,k8s:ns:a", "deny north/* db", false},
+		{"north/ns/a/sa/b k8s:cluster:main,k8s:ns:a", "allow north/ns/a/sa/c db", true},
+		{"apps/{k8s:cluster} k8s:cluster:main,k8s:ns:a", "allow apps/job db", true},
+		{"apps/{k8s:cluster} k8s:ns:a", "allow apps/job db", true},
+		{"apps/{k8s:cluster} k8s:ns:a", "allow apps/* db", false},
+	} {
+		w := newWorldWithNorth(t)
+		w.store("entry f " + c.entry)
+		w.store("rule r " + c.rule)
+
+		if got := w.deleteNorth(); (got != "") != c.isNamed {
+			t.Errorf("%s beside the entry %s: got the warnings %q, want some: %t", c.rule, c.entry, got, c.isNamed)
+		}
+	}
+}
