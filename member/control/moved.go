@@ -3,6 +3,7 @@ package control
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"sync"
 
@@ -53,6 +54,7 @@ func (c Config) runUnlessMoved(ctx context.Context, report func(string, error),
 			Level:   slog.LevelInfo, // a new installation has yet to register its cluster
 			Backoff: retry.Backoff{Min: minRetry, Max: maxRetry}, Wake: changed,
 		}
+		hasPassed := false
 		check.Every(ctx, task.OnWake, func(ctx context.Context) error {
 			err := c.Verifier.CheckNotMoved(ctx, c.Kubernetes.Cluster)
 			if errors.Is(err, kubetwin.ErrMoved) {
@@ -60,10 +62,13 @@ func (c Config) runUnlessMoved(ctx context.Context, report func(string, error),
 				return task.ErrFinished
 			}
 
-			report(partNotMoved, err)
 			if err == nil {
+				hasPassed = true
 				passed.Notify()
+			} else if !hasPassed {
+				err = fmt.Errorf("no custom resources are applied until this check passes: %w", err)
 			}
+			report(partNotMoved, err)
 			return err
 		})
 	})
@@ -75,7 +80,8 @@ func (c Config) runUnlessMoved(ctx context.Context, report func(string, error),
 	case <-ctx.Done():
 	}
 	if cause := context.Cause(ctx); errors.Is(cause, kubetwin.ErrMoved) {
-		return cause
+		return fmt.Errorf("%w. If the joined cluster is only a clone, change no setting: custom resources are applied "+
+			"again once this member has reached the clone's API server", cause)
 	}
 	return err
 }

@@ -2,6 +2,7 @@ package control
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -38,6 +39,42 @@ func (v *fakeVerifier) set(answer error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.answer = answer
+}
+
+func TestLogSaysWhyTheControllerWaits(t *testing.T) {
+	const waits = "no custom resources are applied until this check passes: "
+	down := errors.New("the API server is down")
+	for name, c := range map[string]struct {
+		first, then error
+		want        string
+	}{
+		"the first check fails": {down, down, `error="` + waits + "the API server is down"},
+		"a later check fails":   {nil, down, `error="the API server is down`},
+		"a clone is joined":     {nil, kubetwin.ErrMoved, "in a joined cluster. If the joined cluster is only a clone"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var log strings.Builder
+			synctest.Test(t, func(t *testing.T) {
+				verifier := &fakeVerifier{answer: c.first}
+				cfg := Config{Faults: &Faults{}, Log: slog.New(slog.NewTextHandler(&log, nil)), Verifier: verifier}
+				go cfg.supervise(t.Context(), "watching", func(ctx context.Context, report func(string, error)) error {
+					return cfg.runUnlessMoved(ctx, report, func(ctx context.Context) error {
+						<-ctx.Done()
+						return nil
+					})
+				})
+				synctest.Wait()
+
+				verifier.set(c.then)
+				verifier.changes.Notify()
+				synctest.Wait()
+			})
+
+			if !strings.Contains(log.String(), c.want) {
+				t.Errorf("got the log %q, want %q", log.String(), c.want)
+			}
+		})
+	}
 }
 
 func TestControllerRunsOnlyInItsOwnCluster(t *testing.T) {
