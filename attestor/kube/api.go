@@ -441,7 +441,7 @@ func (a *apiServer) failure(c *apiClient, doing, right string, err error, secret
 	case apierrors.IsForbidden(err):
 		hint = "Grant the user of kubeconfig " + a.kubeconfig + " this permission: " + right
 	}
-	if kind == errUnreachable && isBlocked(err) {
+	if errors.Is(kind, errUnreachable) && isBlocked(err) {
 		hint += ". " + egressHint
 	}
 	if a.fixed != nil {
