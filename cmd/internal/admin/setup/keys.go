@@ -58,6 +58,9 @@ func (a *Answers) planBackupKey() error {
 			"base64 > backup.key)`", identity.ErrInvalid)
 	}
 
+	if err := a.checkNotSealKey(); err != nil {
+		return err
+	}
 	given, err := readGivenKey(a.BackupKeyFile)
 	if err != nil {
 		return err
@@ -73,6 +76,20 @@ func (a *Answers) planBackupKey() error {
 		return fmt.Errorf("%w: %s already holds a different backup key than %s. Nothing was changed. Give your copy "+
 			"of the installed key. Only if that key is the wrong one, move it to a safe place, because backups may "+
 			"need it, and repeat the command", identity.ErrPrecondition, path, a.BackupKeyFile)
+	}
+	return nil
+}
+
+// checkNotSealKey rejects the other key that is near at hand. The other members do not have it, and init's advice to
+// delete the given file would leave this member unable to open its keyring.
+func (a *Answers) checkNotSealKey() error {
+	s := a.production.settings
+	for _, uri := range append([]string{s.sealKey}, s.oldSealKeys...) {
+		if keyIsAt(a.BackupKeyFile, uri) && !keyIsAt(a.BackupKeyFile, s.backupKey) {
+			return fmt.Errorf("%w: --backup-key-file %s is a seal key of this member. Give the cluster's backup key. "+
+				"Only if your backups were encrypted with this seal key, give a copy of the file",
+				identity.ErrInvalid, a.BackupKeyFile)
+		}
 	}
 	return nil
 }

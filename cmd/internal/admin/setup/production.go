@@ -30,22 +30,33 @@ type production struct {
 }
 
 // productionSettings are the settings that make a member fit for production.
-type productionSettings struct{ sealKey, backupKey, backupDir string }
+type productionSettings struct {
+	sealKey, backupKey, backupDir string
+	oldSealKeys                   []string
+}
 
 func settingsOf(c *config.Server) productionSettings {
-	return productionSettings{sealKey: c.Seal.Key, backupKey: c.Backup.Key, backupDir: c.Backup.Dir}
+	return productionSettings{
+		sealKey: c.Seal.Key, backupKey: c.Backup.Key, backupDir: c.Backup.Dir, oldSealKeys: c.Seal.OldKeys,
+	}
 }
 
 // gaps describes what the settings lack for production. Any place for the keys and any schedule will do, because an
 // admin who has since chosen an HSM or a bucket must still be able to repeat the command.
 func (s productionSettings) gaps(dataDir string) string {
 	var gaps []string
+	for _, uri := range []string{s.sealKey, s.backupKey} {
+		if strings.HasPrefix(uri, "file:") && keyPath(uri) == "" {
+			gaps = append(gaps, fmt.Sprintf("%q does not have the form file:/PATH", uri))
+		}
+	}
+
 	if s.sealKey == "" || keyIsIn(dataDir, s.sealKey) {
 		gaps = append(gaps, "seal.key is in the data directory")
 	}
 
 	switch {
-	case s.backupKey == "", keyPath(s.backupKey) != "" && keyPath(s.backupKey) == keyPath(s.sealKey):
+	case s.backupKey == "", keyIsAt(keyPath(s.backupKey), s.sealKey):
 		gaps = append(gaps, "backup.key names no key of its own")
 	case keyIsIn(dataDir, s.backupKey):
 		gaps = append(gaps, "backup.key is in the data directory")
@@ -57,10 +68,10 @@ func (s productionSettings) gaps(dataDir string) string {
 	return strings.Join(gaps, "; ")
 }
 
-// keyPath returns the file that a key's URI names, or "" if the key is no file.
+// keyPath returns the file that a key's URI names, or "" if the member would open no file for it.
 func keyPath(uri string) string {
 	u, err := url.Parse(uri)
-	if err != nil || u.Scheme != "file" || !filepath.IsAbs(u.Path) {
+	if err != nil || u.Scheme != "file" || u.Host+u.RawQuery+u.Fragment != "" || !filepath.IsAbs(u.Path) {
 		return ""
 	}
 	return filepath.Clean(u.Path)
@@ -70,7 +81,27 @@ func keyURI(path string) string {
 	return (&url.URL{Scheme: "file", OmitHost: true, Path: path}).String()
 }
 
-func keyIsIn(dir, uri string) bool { return strings.HasPrefix(keyPath(uri), filepath.Clean(dir)+"/") }
+func keyIsIn(dir, uri string) bool {
+	return keyPath(uri) != "" && strings.HasPrefix(realPath(keyPath(uri)), realPath(dir)+"/")
+}
+
+func keyIsAt(path, uri string) bool {
+	return path != "" && keyPath(uri) != "" && realPath(keyPath(uri)) == realPath(path)
+}
+
+// realPath makes a path absolute, and follows the symbolic links in the part of it that exists.
+func realPath(path string) string {
+	if abs, err := filepath.Abs(path); err == nil {
+		path = abs
+	}
+	if resolved, err := filepath.EvalSymlinks(path); err == nil {
+		return resolved
+	}
+	if parent := filepath.Dir(path); parent != path {
+		return filepath.Join(realPath(parent), filepath.Base(path))
+	}
+	return path
+}
 
 // checkConverted accepts an existing configuration only if it is fit for production, because init never edits one.
 func (a *Answers) checkConverted(c *config.Server) error {
@@ -137,10 +168,10 @@ func (a *Answers) adviseProduction(out io.Writer) {
 		a.result.Next = append(a.result.Next, "Create "+packageBackupDir+" for the member's user, with mode 0700. "+
 			"The package usually provides it")
 	}
-	if installed := keyPath(s.backupKey); installed != "" {
+	if keyPath(s.backupKey) != "" {
 		a.result.Next = append(a.result.Next, "Keep the backup key in a password manager, and test that copy "+
 			"against a backup. You cannot restore without it")
-		if !sameFile(a.BackupKeyFile, installed) {
+		if !keyIsAt(a.BackupKeyFile, s.backupKey) {
 			a.result.Next = append(a.result.Next, "Then delete "+shellword.Quote(a.BackupKeyFile)+
 				" from this machine. The member has its own copy")
 		}
@@ -156,10 +187,4 @@ func (a *Answers) adviseProduction(out io.Writer) {
 	for _, step := range a.result.Next {
 		fmt.Fprintf(out, "  - %s.\n", step)
 	}
-}
-
-func sameFile(a, b string) bool {
-	first, errFirst := os.Stat(a)
-	second, errSecond := os.Stat(b)
-	return errFirst == nil && errSecond == nil && os.SameFile(first, second)
 }

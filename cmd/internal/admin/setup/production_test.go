@@ -55,6 +55,14 @@ func (s *site) share(text string) {
 	s.SharedFile = s.root + "/shared.yaml"
 }
 
+// link creates a symbolic link. Both names are below the root.
+func (s *site) link(target, name string) {
+	s.t.Helper()
+	if err := os.Symlink(filepath.Join(s.root, target), filepath.Join(s.root, name)); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
 func (s *site) remove(name string) {
 	s.t.Helper()
 	if err := os.Remove(filepath.Join(s.root, name)); err != nil {
@@ -68,6 +76,10 @@ func (s *site) files() map[string]string {
 	all, tree := map[string]string{}, os.DirFS(s.root)
 	err := fs.WalkDir(tree, ".", func(name string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
+			return err
+		}
+		if d.Type() == fs.ModeSymlink {
+			all[name], err = os.Readlink(filepath.Join(s.root, name))
 			return err
 		}
 		data, err := fs.ReadFile(tree, name)
@@ -208,7 +220,27 @@ func TestProductionRejectsBadInput(t *testing.T) {
 		"damaged seal key": {func(s *site) { s.put("etc/kek", "") }, "never replaces"},
 		"a keyring":        {func(s *site) { s.put("data/keyring", "x") }, "could not decrypt"},
 		"a link": {
-			func(s *site) { s.put("etc/x", ""); os.Symlink(s.BackupKeyFile, s.Dir+"/kek") }, "not a regular file",
+			func(s *site) { s.put("etc/x", otherKey); s.link("etc/x", "etc/kek") }, "not a regular file",
+		},
+		"the seal key as the backup key": {
+			func(s *site) { s.put("etc/kek", someKey); s.BackupKeyFile = s.Dir + "/kek" }, "is a seal key",
+		},
+		"an old seal key as the backup key": {
+			func(s *site) { s.share("seal: {old_keys: ['file:ROOT/upload']}") }, "is a seal key",
+		},
+		"a data directory that links to the keys": {
+			func(s *site) { s.put("etc/x", ""); s.link("etc", "data") }, "seal.key is in the data directory",
+		},
+		"one file for both, through a link": {
+			func(s *site) {
+				s.put("etc/x", "")
+				s.link("etc", "l")
+				s.share("seal: {key: 'file:ROOT/l/backup.key'}")
+			},
+			"of its own",
+		},
+		"a host in a key's URI": {
+			func(s *site) { s.share("seal: {key: 'file://mntROOT/kek'}") }, "does not have the form file:/PATH",
 		},
 		"shared file for a key": {
 			func(s *site) { s.share("backup: {key: 'file:ROOT/b'}"); s.BackupKeyFile = "" }, "requires --backup-key",
