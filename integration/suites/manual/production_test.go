@@ -108,8 +108,15 @@ func (f *fleet) checkRebuilding() {
 	f.build("ca-1")
 	f.typeBlocks(remove, strings.Replace(join, "--name ca-1 --advertise", "--advertise", 1))
 	f.prints("ca-2", "countersign cluster members", f.run("ca-1", "hostname"))
+
+	f.t.Log("A rebuilt member does not get another backup key than the cluster has.")
 	f.build("ca-1")
-	f.typeBlocks(remove, join)
+	f.typeBlocks(remove)
+	f.run("admin", pasteWrongKey)
+	f.blockFails(join, "decrypt")
+	f.run("ca-1", "test ! -e /etc/countersign/backup.key")
+	f.run("admin", pasteKey)
+	f.typeBlocks(join)
 	f.prints("ca-2", "countersign cluster members -o name | sort | xargs", "ca-1 ca-2 ca-3")
 
 	if f.processes("countersign", "ca-2", "ca-3") != survivors {
@@ -129,6 +136,13 @@ func (f *fleet) checkRestoring() {
 	f.blockFails(restore[0], "decrypt")
 	f.blockFails(restore[1], "")
 	f.run("ca-1", "test ! -e /var/lib/countersign/member.json; test ! -e /etc/countersign/backup.key")
+
+	f.t.Log("Nobody joins a CA that was created by mistake.")
+	f.run("ca-1", "countersign init first --trust-domain example.org --name ca-1 --advertise ca-1 "+
+		"--production --backup-key-file /run/backup.key --start")
+	f.blockFails(restore[1], "")
+	f.run("ca-2", "test ! -e /etc/countersign/server.token")
+	f.build("ca-1")
 
 	f.t.Log("The restore prints steps for a packaged member without Kubernetes.")
 	f.run("admin", pasteKey)
@@ -162,6 +176,9 @@ func TestConvertMembers(t *testing.T) {
 		f.run(name, "cat seal.yaml >>"+server+"; "+seal[1])
 		f.run(name, "sed -i /old_keys/d "+server+"; rm /var/lib/countersign/kek")
 
+		const hexKey = "head -c 32 /dev/zero | od -An -v -tx1 | tr -d ' ' >/run/backup.key\n"
+		f.fails(name, hexKey+asTyped(backups[1]), "not a key in base64")
+		f.run(name, "test ! -e /etc/countersign/backup.key")
 		f.run("admin", "ssh "+name+" sudo install -m 600 /dev/stdin /run/backup.key <backup.key")
 		f.run(name, asTyped(backups[1]))
 		f.saveBlock(name, backupPage, server, "backup.yaml")
