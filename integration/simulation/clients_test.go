@@ -289,7 +289,7 @@ func (w *world) grantOf(s identity.X509SVID) grant {
 
 // looksLike compares only what an SVID shows.
 func (g grant) looksLike(other grant) bool {
-	g.keepDefault = other.keepDefault
+	g.hidden = other.hidden
 	return g == other
 }
 
@@ -302,10 +302,16 @@ func (c *client) receive(svids []identity.X509SVID) {
 	}
 
 	c.holding = &holding{svids: svids, since: time.Now()}
+	var shown []grant
+	for _, s := range svids {
+		shown = append(shown, c.w.grantOf(s))
+	}
+	if c.process != nil {
+		slices.SortFunc(shown, func(a, b grant) int { return slices.Index(ids, a.id) - slices.Index(ids, b.id) })
+	}
+
 	for _, v := range c.viewsSince(time.Now().Add(-atOnce)) {
-		if slices.EqualFunc(svids, v.grants, func(s identity.X509SVID, g grant) bool {
-			return c.w.grantOf(s).looksLike(g)
-		}) {
+		if slices.EqualFunc(shown, v.grants, grant.looksLike) {
 			c.holding.basis = v
 		}
 	}

@@ -172,8 +172,7 @@ func (c *client) undisturbed(views []*view, p period) bool {
 
 // keeps returns the views since the client got an item, if none of them gives a reason to take the item away.
 func (c *client) keeps(item heldItem) []*view {
-	// The model does not know the order of a process's identities. No outage of the API server concerns it anyway.
-	if item.holding == nil || item.basis == nil || c.process != nil {
+	if item.holding == nil || item.basis == nil {
 		return nil
 	}
 	// An expired default withdraws the others.
@@ -192,7 +191,7 @@ func (c *client) keeps(item heldItem) []*view {
 		}
 		// The agent may have renewed under a later view, since the client last looked.
 		mayBeHeld := i == 0 || held.overlaps(period{from: c.seen}) || (c.holding != nil && held == c.holding.basis)
-		takesAway := func(v *view) bool { return !stillGives(held.grants, v.grants) }
+		takesAway := func(v *view) bool { return !c.stillGets(held.grants, v.grants) }
 		if mayBeHeld && slices.ContainsFunc(views[i:], takesAway) {
 			return nil
 		}
@@ -205,6 +204,15 @@ func (c *client) keeps(item heldItem) []*view {
 		}
 	}
 	return views
+}
+
+// stillGets is stillGives for this client. The model does not know the order of a process's identities, so an added one
+// may have become the first.
+func (c *client) stillGets(held, now []grant) bool {
+	if c.process != nil {
+		return slices.Equal(held, now)
+	}
+	return stillGives(held, now)
 }
 
 // require fails the run if the agent had to serve an item, which it has not. granted must hold for every view.

@@ -15,7 +15,15 @@ import (
 type grant struct {
 	id, hint, dnsName string
 	federated         bool
-	keepDefault       string // an SVID does not show it
+	hidden
+}
+
+// hidden is the part of a grant that an SVID does not show.
+type hidden struct {
+	admin bool
+	// lacksFirst says that the entry puts the default ID first, and that the pod has none. A member cannot tell whether
+	// an edit to that effect would change the first SVID, so it is strict.
+	lacksFirst bool
 }
 
 // podsFact has podRecords as its value.
@@ -71,18 +79,21 @@ func (r podRecords) grants(p pod) (all []grant) {
 		return "spiffe://" + homeDomain + strings.ReplaceAll(path, accountPath, "/"+p.account)
 	}
 
-	kept, first, given := false, false, false
-	for _, e := range r.Entries {
-		if cmp.Or(e.Account, p.account) != p.account || (e.Labelled && !p.labelled) {
-			continue
-		}
-		all = append(all, grant{render(e.Path), e.Hint, e.DNSName, e.Federated, e.KeepDefault})
+	matching := slices.DeleteFunc(slices.Clone(r.Entries), func(e podEntry) bool {
+		return cmp.Or(e.Account, p.account) != p.account || (e.Labelled && !p.labelled)
+	})
+	given := slices.ContainsFunc(matching, func(e podEntry) bool { return e.Path == r.DefaultPath })
+	noDefault := r.DefaultPath == "" || given
+
+	kept, first := false, false
+	for _, e := range matching {
+		unseen := hidden{lacksFirst: noDefault && e.KeepDefault == "first"}
+		all = append(all, grant{render(e.Path), e.Hint, e.DNSName, e.Federated, unseen})
 		kept, first = kept || e.KeepDefault != "", first || e.KeepDefault == "first"
-		given = given || e.Path == r.DefaultPath
 	}
 
 	switch byDefault := (grant{id: render(r.DefaultPath)}); {
-	case r.DefaultPath == "", given, len(all) > 0 && !kept:
+	case noDefault, len(all) > 0 && !kept:
 		return all
 	case first:
 		return slices.Insert(all, 0, byDefault)
@@ -91,12 +102,12 @@ func (r podRecords) grants(p pod) (all []grant) {
 	}
 }
 
-// processGrants returns the identities of a process, in no particular order.
+// processGrants returns the identities of a process, in the order of ids. That of its SVIDs is unknown.
 func (m *model) processGrants(s subject) (all []grant) {
 	for _, id := range ids {
 		value := m.latest(entryFact(s.name, id))
 		if value == powerful || (value != "" && !m.isAdmin(m.latestIs, id, period{})) {
-			all = append(all, grant{id: id, federated: value == federated})
+			all = append(all, grant{id: id, federated: value == federated, hidden: hidden{admin: value == powerful}})
 		}
 	}
 	return all
@@ -162,6 +173,8 @@ func TestModelOfGrants(t *testing.T) {
 		"an entry gives the default":   {with(), with(podEntry{Path: "/web"}), true},
 		"the default stays first":      {with(), with(podEntry{Path: "/db", KeepDefault: "first"}), true},
 		"an entry for other pods":      {with(), with(podEntry{Labelled: true, Path: "/db"}), true},
+		"the default is added last":    {with(api), with(podEntry{Path: "/api", KeepDefault: "last"}), true},
+		"the default is added first":   {with(api), with(podEntry{Path: "/api", KeepDefault: "first"}), false},
 		"the default is replaced":      {with(), with(api), false},
 		"the default comes last":       {with(), with(podEntry{Path: "/db", KeepDefault: "last"}), false},
 		"a lost identity":              {with(api, db), with(api), false},
