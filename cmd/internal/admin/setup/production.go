@@ -85,8 +85,19 @@ func keyIsIn(dir, uri string) bool {
 	return keyPath(uri) != "" && strings.HasPrefix(realPath(keyPath(uri)), realPath(dir)+"/")
 }
 
+// keyIsAt reports whether a key's URI names the file at path. It compares names only if a file does not exist yet,
+// because they do not reveal a bind mount, or where ".." leads after a link.
 func keyIsAt(path, uri string) bool {
-	return path != "" && keyPath(uri) != "" && realPath(keyPath(uri)) == realPath(path)
+	if path == "" || keyPath(uri) == "" {
+		return false
+	}
+
+	given, errGiven := os.Stat(path)
+	named, errNamed := os.Stat(keyPath(uri))
+	if errGiven == nil && errNamed == nil {
+		return os.SameFile(given, named)
+	}
+	return realPath(keyPath(uri)) == realPath(path)
 }
 
 // realPath makes a path absolute, and follows the symbolic links in the part of it that exists.

@@ -225,6 +225,15 @@ func TestProductionRejectsBadInput(t *testing.T) {
 		"the seal key as the backup key": {
 			func(s *site) { s.put("etc/kek", someKey); s.BackupKeyFile = s.Dir + "/kek" }, "is a seal key",
 		},
+		"the seal key by a path that leaves a link": {
+			func(s *site) {
+				s.put("etc/kek", someKey)
+				s.put("etc/sub/x", "")
+				s.link("etc/sub", "l")
+				s.BackupKeyFile = s.root + "/l/../kek"
+			},
+			"is a seal key",
+		},
 		"an old seal key as the backup key": {
 			func(s *site) { s.share("seal: {old_keys: ['file:ROOT/upload']}") }, "is a seal key",
 		},
@@ -337,6 +346,20 @@ func TestProductionNeverReplacesAKey(t *testing.T) {
 	err := keyFile{path: path, key: []byte(someKey)}.write(os.Geteuid())
 	if got, _ := os.ReadFile(path); !errors.Is(err, fs.ErrExist) || string(got) != otherKey {
 		t.Errorf("got the key %q and error %v, want the first key and an error", got, err)
+	}
+}
+
+func TestProductionNeverAdvisesDeletingTheInstalledKey(t *testing.T) {
+	s := newSite(t)
+	if next := fmt.Sprint(s.succeeds().Next); !strings.Contains(next, "delete") {
+		t.Errorf("got the steps %s, want one that deletes the uploaded copy", next)
+	}
+
+	s.put("etc/sub/x", "")
+	s.link("etc/sub", "l")
+	s.BackupKeyFile = s.root + "/l/../backup.key"
+	if next := fmt.Sprint(s.succeeds().Next); strings.Contains(next, "delete") {
+		t.Errorf("got the steps %s, want none that deletes the installed key", next)
 	}
 }
 
