@@ -13,11 +13,11 @@ func TestConfigCheckForeseesTheStart(t *testing.T) {
 	for setting, want := range map[string]string{
 		"":                                 "",
 		"health: 127.0.0.1:8443":           "another setting",
-		"seal: {key: 'file:DIR/hex'}":      "not hex",
+		"seal: {key: 'file:DIR/bad'}":      "exactly 32 raw bytes",
 		"seal: {key: 'file:DIR/new'}":      "",
 		"seal: {key: 'file:DIR/none/kek'}": "cannot create",
 
-		"vault_api: {listen: ':8200', cert_file: DIR/hex, key_file: DIR/hex}":                "vault_api",
+		"vault_api: {listen: ':8200', cert_file: DIR/bad, key_file: DIR/bad}":                "vault_api",
 		"tpm: {keys_file: DIR/none}":                                                         "warning:",
 		"vault_api: {listen: ':8200', cert_file: DIR/none, key_file: DIR/none}":              "warning:",
 		"public: {listen: ':8200', tls: {cert_file: DIR/none, key_file: DIR/none}}":          "warning:",
@@ -25,7 +25,7 @@ func TestConfigCheckForeseesTheStart(t *testing.T) {
 	} {
 		dir := t.TempDir()
 		conf := fmt.Sprintln("version: 1\ntrust_domain: example.org\nname: m\ndata_dir: DIR/d\nadmin_socket: DIR/s")
-		for name, text := range map[string]string{"/s.yaml": conf + setting, "/hex": strings.Repeat("ab", 32)} {
+		for name, text := range map[string]string{"/s.yaml": conf + setting, "/bad": strings.Repeat("ab", 31)} {
 			if err := os.WriteFile(dir+name, []byte(strings.ReplaceAll(text, "DIR", dir)), 0o600); err != nil {
 				t.Fatal(err)
 			}
