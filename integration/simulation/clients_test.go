@@ -32,6 +32,7 @@ type client struct {
 	views   []*view   // the oldest first
 	holding *holding  // nil until its first SVID
 	seen    time.Time // when its agent last showed it X.509-SVIDs
+	lostID  time.Time // when they last lacked an ID that it had before
 	stepped chan struct{}
 }
 
@@ -150,7 +151,9 @@ func (c *client) fetchSecret(r *agentRun, u *use, name string) {
 		return
 	}
 	c.forbidSecret(name, value, began, noticeTime, false)
-	u.hold(name, c.holding.firstExpiry())
+	if c.lostID.Before(began) { // otherwise the value may have been read with that ID
+		u.hold(name, c.holding.firstExpiry())
+	}
 }
 
 // repeat calls follow again whenever it returns, while the agent runs.
@@ -214,6 +217,9 @@ func (c *client) followSecrets() {
 			switch value, ok := files.Values()[name]; {
 			case c.run == nil || c.run != fedBy:
 			case !ok:
+				if c.filesUnconfirmed() {
+					delete(u.held, name)
+				}
 				u.requireSecret(name, files.Why(name), time.Now())
 			default:
 				c.forbidSecret(name, string(value), time.Now(), atOnce, true)
@@ -301,6 +307,9 @@ func (c *client) receive(svids []identity.X509SVID) {
 		return
 	}
 
+	if c.holding != nil && lacksID(svids, c.holding.svids) {
+		c.lostID = time.Now()
+	}
 	c.holding = &holding{svids: svids, since: time.Now()}
 	var shown []grant
 	for _, s := range svids {
@@ -315,6 +324,13 @@ func (c *client) receive(svids []identity.X509SVID) {
 			c.holding.basis = v
 		}
 	}
+}
+
+// lacksID reports whether one of the earlier SVIDs has an ID that none of svids has.
+func lacksID(svids, earlier []identity.X509SVID) bool {
+	return slices.ContainsFunc(earlier, func(had identity.X509SVID) bool {
+		return !slices.ContainsFunc(svids, func(s identity.X509SVID) bool { return s.ID == had.ID })
+	})
 }
 
 func unexpired(svids []identity.X509SVID) []identity.X509SVID {

@@ -255,6 +255,15 @@ func (u *use) requireSecret(name string, refusal error, began time.Time) {
 	})
 }
 
+// filesUnconfirmed reports whether a pod's files may still rest on an ID that it has lost, because no member could
+// answer from soon after that loss until now. The files stay beside the new SVIDs while the agent asks whether those
+// may read the secrets too. The agent does not know the policies, so it must remove the files if it gets no answer.
+func (c *client) filesUnconfirmed() bool {
+	obstacles := &c.w.kube.obstacles
+	return c.process == nil && obstacles.since(time.Now().Add(-renewalTime)) &&
+		obstacles.began.Before(c.lostID.Add(atOnce))
+}
+
 // inEffect returns the period whose steps need not have reached a client by the time that it asked.
 func (c *client) inEffect(asked time.Time, allowed time.Duration) period {
 	from := asked.Add(-allowed)
