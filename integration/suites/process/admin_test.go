@@ -227,7 +227,8 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 func TestCheck(t *testing.T) {
 	t.Parallel()
 	w := harness.NewWorld(t, 3, "admin: {ids: [{id: spiffe://"+harness.TrustDomain+"/ops/dora, role: reader}]}\n")
-	w.CreateEntry("-s", "agent:kind:x509pop", "--id", "spiffe://"+harness.TrustDomain+"/ops/dora")
+	w.CreateEntry("-s", "agent:kind:x509pop", "-s", "unix:uid:4242",
+		"--id", "spiffe://"+harness.TrustDomain+"/ops/dora")
 	dir := filepath.Join(w.Dir, "dora")
 	w.MustAdmin("x509", "mint", "--id", "spiffe://"+harness.TrustDomain+"/ops/dora", "--write", dir)
 	type finding struct{ Severity, Check, Where, What, Todo string }
