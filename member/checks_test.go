@@ -133,7 +133,9 @@ func TestMemberReportsItsSharedSettings(t *testing.T) {
 	c.Drafts.WIT, c.CA.Rotation = true, config.RotationManual
 	m, _, _ := startMember(t, c)
 	info, err := peers.ParseMemberInfo(m.info())
-	want := map[string]string{"drafts.wit": "set", "ca.rotation": "manual"}
+	want := map[string]string{
+		"drafts.wit": "set", "ca.rotation": "manual", "x509_ttl": "1h", "jwt_ttl": "5m", "ca.ttl": "365d",
+	}
 	if err != nil || !maps.Equal(info.Settings, want) {
 		t.Errorf("settings = %v, %v, want %v", info.Settings, err, want)
 	}
