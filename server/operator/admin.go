@@ -110,9 +110,8 @@ func (s *Service) CreateToken(ctx context.Context,
 		ID: newID(), Hash: hash, Purpose: req.Purpose, KubeCluster: req.KubeCluster, KubeNode: req.KubeNode,
 		ExpiresAt: s.cfg.Now().Add(ttl).UTC().Truncate(time.Second), Name: req.Name, Labels: req.Labels,
 	}
-	addresses := s.cfg.Push.Addresses()
 	text, err := node.FormatToken(node.Token{
-		Addresses: addresses[:min(len(addresses), node.MaxAddresses)], Pin: pin, Secret: secret, Purpose: req.Purpose,
+		Addresses: s.tokenAddresses(), Pin: pin, Secret: secret, Purpose: req.Purpose,
 	})
 	if err != nil {
 		return nil, err
@@ -129,6 +128,18 @@ func (s *Service) CreateToken(ctx context.Context,
 	return &adminv1.CreateTokenResponse{
 		Token: text, ExpiresAt: api.TimeToWire(token.ExpiresAt), Id: token.ID, Notes: s.notesOnName(token),
 	}, nil
+}
+
+// tokenAddresses returns the members' addresses for a join token. A new cluster can be ready a moment before it has
+// stored its member list, so the consensus group stands in for an empty one.
+func (s *Service) tokenAddresses() []string {
+	addresses := s.cfg.Push.Addresses()
+	if len(addresses) == 0 {
+		for _, m := range s.cfg.Cluster.Members() {
+			addresses = append(addresses, m.Address)
+		}
+	}
+	return addresses[:min(len(addresses), node.MaxAddresses)]
 }
 
 func (s *Service) checkTokenNode(req *adminv1.CreateTokenRequest) error {
