@@ -1,7 +1,6 @@
 package node
 
 import (
-	"bufio"
 	"context"
 	"fmt"
 	"io"
@@ -50,9 +49,10 @@ func (o *Output) Lines() ([]string, error) {
 	}
 	var out []string
 	part := ""
-	for s := bufio.NewScanner(strings.NewReader(o.text.String())); s.Scan(); {
-		f := strings.SplitN(s.Text(), " ", 4)
-		if len(f) < 4 {
+	for line := range strings.Lines(o.text.String()) {
+		line, ended := strings.CutSuffix(line, "\n") // a read can see the start of a write that is under way
+		f := strings.SplitN(strings.TrimSuffix(line, "\r"), " ", 4)
+		if !ended || len(f) < 4 {
 			continue
 		}
 		if part += f[3]; f[2] == "F" {
