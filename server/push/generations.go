@@ -32,9 +32,9 @@ func (w *watch) outdate() {
 	}
 }
 
-// predatesCluster reports whether a pod holds a default SVID from an earlier generation of its kube cluster. Its agent
-// was then not connected when outdatePods ran. The revision of a default entry is that of its cluster, and a generation
-// is the revision at which it began. The caller holds mu.
+// predatesCluster reports whether a pod holds a default SVID from an earlier generation of its Kubernetes cluster. Its
+// agent was then not connected when outdatePods ran. The revision of a default entry is that of its cluster, and a
+// generation is the revision at which it began. The caller holds mu.
 func (h *hub) predatesCluster(w *watch, sel []identity.Selector) bool {
 	for _, x := range w.held {
 		if x.isDefault() {
