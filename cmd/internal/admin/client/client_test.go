@@ -32,7 +32,7 @@ func TestRemoteFilesWithDamage(t *testing.T) {
 	in := func(name string) string { return filepath.Join(dir, name) }
 	for _, whole := range []bool{true, false} {
 		s, err := fromFiles(in("svid.pem"), in("key.pem"), in("bundle.pem"))
-		if err != nil || len(s.bundle.X509Authorities()) != 1 || (s.damage == nil) != whole {
+		if err != nil || len(s.Bundle.X509Authorities()) != 1 || (s.Damage == nil) != whole {
 			t.Fatalf("whole: %t: %+v, %v", whole, s, err)
 		}
 		raw, err := os.ReadFile(in("bundle.pem"))

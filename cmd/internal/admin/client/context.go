@@ -12,6 +12,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/admin/contexts"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 // ContextVariable selects a context for one shell.
@@ -71,7 +72,7 @@ func (t Target) loadContext() (*contexts.Context, error) {
 	return contexts.Load(name)
 }
 
-func fromContext(c *contexts.Context) (*identitySource, error) {
+func fromContext(c *contexts.Context) (*adminconn.Credentials, error) {
 	defer clear(c.Key)
 	switch end := c.Expires(); {
 	case end.IsZero():
@@ -93,7 +94,6 @@ func fromContext(c *contexts.Context) (*identitySource, error) {
 			"%[2]s`",
 			identity.ErrInvalid, c.Name, err)
 	}
-	s := &identitySource{svid: svid, bundle: x509bundle.FromX509Authorities(svid.ID.TrustDomain(), roots)}
-	s.revokedKeys.Add(c.Revoked...)
-	return s, nil
+	bundle := x509bundle.FromX509Authorities(svid.ID.TrustDomain(), roots)
+	return &adminconn.Credentials{SVID: svid, Bundle: bundle, CheckChains: rejectKeys(c.Revoked)}, nil
 }

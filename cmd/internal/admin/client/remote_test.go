@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
+	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 func TestHungMemberDoesNotHoldUpTheNext(t *testing.T) {
@@ -20,7 +21,7 @@ func TestHungMemberDoesNotHoldUpTheNext(t *testing.T) {
 	target := Target{
 		Members: []string{hung.Addr().String(), well.Address}, SVID: d.Write(t, d.SVID(t, "/ops/alice"), d.Root),
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), dialTime) // the first attempt alone would use it up
+	ctx, cancel := context.WithTimeout(t.Context(), adminconn.DialTime) // the first attempt alone would use it up
 	defer cancel()
 	l, err := target.Dial(ctx)
 	if err != nil {

@@ -13,9 +13,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/resolve"
+	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 // TestLasting checks that a long-running process always uses a valid SVID and an available member, and loses no call
@@ -45,16 +46,24 @@ func TestLasting(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return s.svid.Certificates[0].SerialNumber.Text(16)
+		return s.SVID.Certificates[0].SerialNumber.Text(16)
 	}
 	first := renew()
-	patient := &resolve.Dialer{HeadStart: dialTime} // a slow machine must not let the second member win
-	l := NewRenewingConn(Target{Members: []string{one.Address, two.Address}, SVID: dir, dialer: patient},
+	patient := &resolve.Dialer{HeadStart: adminconn.DialTime} // a slow machine must not let the second member win
+	members := []string{one.Address, two.Address}
+	l := NewRenewingConn(Target{Members: members, SVID: dir, dialer: patient},
 		20*time.Second, slog.New(slog.DiscardHandler))
 	defer l.Close()
 	var mu sync.Mutex
 	now := time.Now()
-	l.now = func() time.Time { mu.Lock(); defer mu.Unlock(); return now }
+	var conn *grpc.ClientConn // the latest
+	connect := l.Connect
+	l.Connect = func(ctx context.Context, members []string) (adminconn.Link, error) {
+		link, err := connect(ctx, members)
+		conn = link.Conn
+		return link, err
+	}
+	l.Now = func() time.Time { mu.Lock(); defer mu.Unlock(); return now }
 	later := func(by time.Duration) { mu.Lock(); defer mu.Unlock(); now = now.Add(by) }
 	ask := func() (string, error) {
 		st, err := adminv1.NewAdminClient(l).Status(t.Context(), &adminv1.Empty{})
@@ -114,13 +123,12 @@ func TestLasting(t *testing.T) {
 	answers("with one again", "one "+third)
 
 	// The next member takes over from one that is down, unavailable or silent.
-	conn := l.cur.Conn
 	one.Server.Stop()
 	// a call would fail until the client notices the disconnect
 	conn.WaitForStateChange(t.Context(), connectivity.Ready)
 	answers("after the end of a member", "two "+third)
 	one = clienttest.StartMember(t, d, "one", "127.0.0.1:0")
-	l.target.Members[0] = one.Address
+	members[0] = one.Address
 	two.Set(fmt.Errorf("%w: no leader", identity.ErrUnavailable), nil, nil)
 	fails("a member without a leader", identity.ErrUnavailable)
 	answers("after that", "one "+third)
@@ -158,7 +166,7 @@ func TestLasting(t *testing.T) {
 	if n := two.Connections(); n != before {
 		t.Errorf("%d connections more for calls that were denied", n-before)
 	}
-	later(renewDeniedAfter)
+	later(10 * time.Second)
 	fails("no admin for long", identity.ErrDenied)
 	two.Set(nil, nil, nil)
 	answers("an admin by now", "two "+fourth)
@@ -185,25 +193,6 @@ func TestLastingBegins(t *testing.T) {
 	all.Wait()
 	if n := m.Connections(); n != 1 {
 		t.Errorf("%d connections", n)
-	}
-	// The timing of those calls varies, so check directly: gRPC reports both a new and an ended connection as idle.
-	var r requestID
-	conn, err := r.dial("passthrough:///127.0.0.1:1", insecure.NewCredentials())
-	if err != nil {
-		t.Fatal(err)
-	}
-	for what, row := range map[string]struct {
-		calls int
-		used  bool
-		want  bool
-	}{"new": {0, false, true}, "with its first call": {1, true, true}, "ended": {0, true, false}} {
-		if got := (&countedLink{Link: &Link{Conn: conn}, calls: row.calls, used: row.used}).alive(); got != row.want {
-			t.Errorf("%s: alive %v", what, got)
-		}
-	}
-	conn.Close()
-	if (&countedLink{Link: &Link{Conn: conn}, calls: 1, used: true}).alive() {
-		t.Error("a connection that is closed is alive")
 	}
 }
 

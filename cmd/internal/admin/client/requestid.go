@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 // requestID remembers the ID of the last call if it failed. The ID identifies the call in the member's audit log.
@@ -21,13 +22,12 @@ type requestID struct {
 	id string
 }
 
-// maxAnswer bounds what a member may send in one message. A page of the largest entries fits.
-const maxAnswer = 64 << 20
-
-// dial connects to a member.
+// dial connects to a member's admin socket.
 func (r *requestID) dial(target string, creds credentials.TransportCredentials,
 	more ...grpc.DialOption) (*grpc.ClientConn, error) {
-	conn, err := grpc.NewClient(target, append(r.options(), append(more, grpc.WithTransportCredentials(creds))...)...)
+	more = append(more, grpc.WithTransportCredentials(creds),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(adminconn.MaxAnswer)))
+	conn, err := grpc.NewClient(target, append(r.options(), more...)...)
 	if err != nil {
 		return nil, fmt.Errorf("connecting to %s: %w", target, err)
 	}
@@ -37,7 +37,6 @@ func (r *requestID) dial(target string, creds credentials.TransportCredentials,
 // options returns what every connection to a member needs.
 func (r *requestID) options() []grpc.DialOption {
 	return []grpc.DialOption{
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
 		grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
 			next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 			if t := trialOf(ctx, method); t != nil {

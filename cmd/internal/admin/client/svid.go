@@ -16,13 +16,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 
-	"countersign.io/countersign/api"
-	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -30,21 +25,12 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/protocol/adminconn"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/text/prose"
 )
 
-// identitySource holds the caller's SVID and trust bundle.
-type identitySource struct {
-	svid   *x509svid.SVID
-	bundle *x509bundle.Bundle
-	damage error // set if the bundle file has a damaged block, which may be a root
-	// These name revoked authorities, which still chain to the bundle below an upstream.
-	revokedKeys distrust.List
-	revokedIDs  []string // subject key IDs, in hex
-}
-
-func (t Target) source(ctx context.Context) (*identitySource, error) {
+func (t Target) source(ctx context.Context) (*adminconn.Credentials, error) {
 	switch c, err := t.loadContext(); {
 	case err != nil:
 		return nil, err
@@ -79,7 +65,7 @@ func (t Target) source(ctx context.Context) (*identitySource, error) {
 	return fromFiles(cert, key, bundle)
 }
 
-func fromFiles(cert, key, bundle string) (*identitySource, error) {
+func fromFiles(cert, key, bundle string) (*adminconn.Credentials, error) {
 	svid, err := readPair(fmt.Sprintf("--svid %s with key %s", cert, key), func() (certPEM, keyPEM []byte, err error) {
 		if certPEM, err = input.Read(cert); err != nil {
 			return nil, nil, fmt.Errorf("reading --svid: %w", err)
@@ -115,14 +101,22 @@ func fromFiles(cert, key, bundle string) (*identitySource, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &identitySource{svid: svid, bundle: memberRoots(b, svid), damage: damage}
-	if left := len(b.X509Authorities()) - len(s.bundle.X509Authorities()); left > 0 && damage == nil {
-		s.damage = fmt.Errorf("ignored %s in %s (neither Countersign's own nor your SVID's root). If the upstream CA "+
+	s := &adminconn.Credentials{
+		SVID: svid, Bundle: memberRoots(b, svid), Damage: damage, CheckChains: rejectKeys(revoked),
+	}
+	if left := len(b.X509Authorities()) - len(s.Bundle.X509Authorities()); left > 0 && damage == nil {
+		s.Damage = fmt.Errorf("ignored %s in %s (neither Countersign's own nor your SVID's root). If the upstream CA "+
 			"has a new root, get a new SVID",
 			prose.Count(left, "other root", "other roots"), bundle)
 	}
-	s.revokedKeys.Add(revoked...)
 	return s, nil
+}
+
+// rejectKeys returns a check that rejects a member whose certificate depends on a key with one of these hashes.
+func rejectKeys(hashes [][]byte) func([][]*x509.Certificate) error {
+	var revoked distrust.List
+	revoked.Add(hashes...)
+	return revoked.CheckChains
 }
 
 // withinFolder follows a link that stays in its own folder, as those of countersign-agent watch --write do. It returns
@@ -191,73 +185,33 @@ func parseSVID(certPEM, keyPEM []byte) (*x509svid.SVID, error) {
 	return x509svid.ParseRaw(slices.Concat(pair.Certificate...), key)
 }
 
-func (t Target) fromWorkloadAPI(ctx context.Context) (*identitySource, error) {
+func (t Target) fromWorkloadAPI(ctx context.Context) (*adminconn.Credentials, error) {
 	addr, err := WorkloadSocket(t.Socket)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, dialTime)
-	defer cancel()
-	x, err := workloadapi.FetchX509Context(ctx, workloadapi.WithAddr(addr),
-		workloadapi.WithDialOptions(api.OwnRootsOnly()))
+	agent, err := grpc.NewClient(strings.TrimPrefix(addr, "tcp://"),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy())
 	if err != nil {
-		if err = api.FromStatus(err); errors.Is(err, identity.ErrDenied) {
-			return nil, fmt.Errorf("the agent at %s gave you no SVID, so you cannot authenticate to a member: %w",
-				addr, err)
-		}
+		return nil, fmt.Errorf("%w: invalid Workload API socket %q: %v", identity.ErrInvalid, addr, err)
+	}
+	defer agent.Close()
+
+	source, err := adminconn.FromAgent(ctx, agent, t.As)
+	switch other, hasOthers := errors.AsType[*adminconn.OtherIDsError](err); {
+	case hasOthers:
+		return nil, fmt.Errorf("%w: --as %s is not one of your identities. The Workload API gives you %s",
+			identity.ErrNotFound, t.As, strings.Join(other.IDs, ", "))
+	case errors.Is(err, identity.ErrDenied):
+		return nil, fmt.Errorf("the agent at %s gave you no SVID, so you cannot authenticate to a member: %w",
+			addr, err)
+	case err != nil:
 		return nil, fmt.Errorf(
 			"%w: cannot get your SVID from the Workload API at %s (%v). Give the agent's socket with --socket, or "+
 				"use --svid",
 			identity.ErrUnavailable, addr, err)
 	}
-	svid := x.DefaultSVID()
-	if t.As != "" {
-		svid = nil
-		var have []string
-		for _, s := range x.SVIDs {
-			have = append(have, s.ID.String())
-			if s.ID.String() == t.As {
-				svid = s
-			}
-		}
-		if svid == nil {
-			return nil, fmt.Errorf("%w: --as %s is not one of your identities. The Workload API gives you %s",
-				identity.ErrNotFound, t.As, strings.Join(have, ", "))
-		}
-	}
-	b, err := x.Bundles.GetX509BundleForTrustDomain(svid.ID.TrustDomain())
-	if err != nil {
-		return nil, fmt.Errorf("finding the trust bundle of %s: %w", svid.ID, err)
-	}
-	s := &identitySource{svid: svid, bundle: b}
-	if len(svid.Certificates) > 2 { // more than the leaf and a member's issuer: the cluster is below an upstream
-		if s.revokedIDs, err = revokedAuthorities(ctx, addr, svid.ID.String()); err != nil {
-			return nil, fmt.Errorf("%w: asking the agent at %s for revoked authorities: %v",
-				identity.ErrUnavailable, addr, err)
-		}
-	}
-	return s, nil
-}
-
-// revokedAuthorities returns the list that the agent gives its proxies.
-func revokedAuthorities(ctx context.Context, addr, id string) ([]string, error) {
-	conn, err := grpc.NewClient(strings.TrimPrefix(addr, "tcp://"),
-		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy())
-	if err != nil {
-		return nil, err
-	}
-	defer conn.Close()
-	stream, err := meshv1.NewMeshClient(conn).WatchRules(
-		metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true"),
-		&meshv1.WatchRulesRequest{SpiffeId: id, OnlyRevoked: true})
-	if err != nil {
-		return nil, err
-	}
-	first, err := stream.Recv()
-	if status.Code(err) == codes.Unimplemented { // an older agent has no list
-		return nil, nil
-	}
-	return first.GetRevoked().GetIds(), err
+	return source, nil
 }
 
 // WorkloadSocket returns the Workload API address from the flag or the environment, or else the first default socket
