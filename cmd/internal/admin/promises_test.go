@@ -167,8 +167,8 @@ func TestHelpStartsWithFirstCommands(t *testing.T) {
 	_, out, _ := command("--help")
 	head, _, _ := strings.Cut(out, "Usage:")
 	first := regexp.MustCompile(`(?m)^  (\w.+?)  `).FindAllStringSubmatch(head, -1)
-	if len(first) != 8 {
-		t.Errorf("the help starts with %d commands, want 8:\n%s", len(first), head)
+	if len(first) != 9 {
+		t.Errorf("the help starts with %d commands, want 9:\n%s", len(first), head)
 	}
 	for _, line := range first {
 		if c := subcommand(newRoot(), line[1]); c == nil || !c.Runnable() {

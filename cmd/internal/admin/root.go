@@ -27,6 +27,7 @@ Start here:
   token create       Create a join token for a new member or agent
   entry create       Give a workload a SPIFFE ID
   intention create   Allow one workload to call another
+  apply              Make the configuration match your files
   status             Show the state of the cluster
   check              Find problems, and see how to fix them
 

@@ -9,6 +9,16 @@ import (
 	"github.com/spf13/pflag"
 )
 
+// introduce answers a group that is run without arguments. A program prints only its description, which says where to
+// start and would scroll away above the list of all commands.
+func introduce(c *cobra.Command) error {
+	if c.HasParent() {
+		return c.Help()
+	}
+	_, err := fmt.Fprintf(c.OutOrStdout(), "%s\n\nTo see all commands, run \"%s --help\".\n", c.Long, c.Name())
+	return err
+}
+
 // foldGlobalFlags makes --help name the flags that many commands share without describing them, so that a command's own
 // flags stand out. The command help describes them all.
 func foldGlobalFlags(root *cobra.Command) {

@@ -168,7 +168,7 @@ func strict(c *cobra.Command) {
 		c.Args, c.DisableFlagsInUseLine, c.SuggestionsMinimumDistance = cobra.ArbitraryArgs, true, 2
 		c.RunE = func(c *cobra.Command, args []string) error {
 			if len(args) == 0 {
-				return c.Help()
+				return introduce(c)
 			}
 			return usage(c, unknownCommand(c, args))
 		}

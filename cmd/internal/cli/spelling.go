@@ -54,9 +54,10 @@ func singular(word string) string {
 	return strings.TrimSuffix(typed.Fold(word), "s")
 }
 
-// unknownCommand names the commands of a group that may be meant. args are the unknown word and those after it.
+// unknownCommand names the commands that may be meant. args are the unknown word and those after it.
 func unknownCommand(group *cobra.Command, args []string) error {
-	var names, below []string
+	word := args[0]
+	var names, near, below []string
 	for _, c := range group.Commands() {
 		if !c.IsAvailableCommand() {
 			continue
@@ -64,37 +65,50 @@ func unknownCommand(group *cobra.Command, args []string) error {
 		names = append(names, c.Name())
 		// The words may be in the wrong order, or the first may be missing.
 		for _, sub := range c.Commands() {
-			if sub.Name() == args[0] && (len(args) == 1 || singular(args[1]) == singular(c.Name())) {
+			if sub.Name() == word && (len(args) == 1 || singular(args[1]) == singular(c.Name())) {
 				below = append(below, c.Name()+" "+sub.Name())
 			}
 		}
 	}
-	near := slices.DeleteFunc(synonyms(args[0]), func(name string) bool { return !slices.Contains(names, name) })
+
+	for _, verb := range synonyms(word) {
+		if c, _, err := group.Find([]string{verb}); err == nil && c != group && !slices.Contains(near, c.Name()) {
+			near = append(near, c.Name())
+		}
+	}
 	if len(near) == 0 && len(below) <= 3 {
 		near = below
 	}
+	near = append(near, inOtherProgram(group, word)...)
+
 	if len(near) == 0 {
-		near = typed.Nearest(args[0], names)
+		near = typed.Nearest(word, names)
 	}
 	if len(near) == 0 {
-		near = group.SuggestionsFor(args[0])
+		near = group.SuggestionsFor(word)
 	}
-	return fmt.Errorf("unknown command %q%s", args[0], perhaps(near))
+	// A similar spelling can mean the opposite. Someone who types "agent unban" must not be advised to ban.
+	near = slices.DeleteFunc(near, func(name string) bool { return typed.Fold(word) == "un"+name })
+	return fmt.Errorf("unknown command %q%s", word, perhaps(near))
 }
 
-// synonyms returns our words for those of other tools.
+// synonyms returns our verbs, or their aliases, for those of other tools and of our other groups.
 func synonyms(word string) []string {
 	switch word {
 	case "ls":
 		return []string{"list"}
 	case "get", "describe", "inspect":
 		return []string{"show", "list"}
+	case "read":
+		return []string{"get", "show"}
 	case "add", "new", "create", "generate":
-		return []string{"create", "add"}
+		return []string{"create", "add", "put"}
 	case "rm", "del", "remove", "delete":
 		return []string{"delete", "remove", "evict"}
-	case "edit", "set":
-		return []string{"update"}
+	case "set":
+		return []string{"update", "put", "use"}
+	case "edit", "update", "put", "write":
+		return []string{"update", "put", "set"}
 	case "start", "serve":
 		return []string{"run"}
 	}
@@ -110,6 +124,10 @@ func perhaps(names []string) string {
 
 // flagError adds the nearest names to the error for an unknown flag.
 func flagError(c *cobra.Command, err error) error {
+	if words := c.Flags().Args(); c.HasSubCommands() && len(words) > 0 {
+		return usage(c, unknownCommand(c, words)) // the flag may be right for the command that was meant
+	}
+
 	if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
 		name := unknown.GetSpecifiedName()
 		if letters := unknown.GetSpecifiedShortnames(); letters != "" { // a long name after one dash

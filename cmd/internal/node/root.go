@@ -11,8 +11,18 @@ import (
 // Root returns the command tree, given the version that the linker set.
 func Root(version string) *cobra.Command {
 	root := &cobra.Command{
-		Use:     "countersign-agent",
-		Short:   "The node agent, and commands that use its SPIFFE Workload API",
+		Use:   "countersign-agent",
+		Short: "The node agent, and commands that use its SPIFFE Workload API",
+		Long: `The node agent, and commands that use its SPIFFE Workload API.
+
+Start here:
+  run          Run the agent on this machine
+  fetch x509   Get an X.509-SVID
+  fetch jwt    Get a JWT-SVID
+  secret get   Read a secret
+  explain      See why a process gets its identities, or gets none
+
+To set up an agent or to manage the cluster, use the program "countersign".`,
 		Version: cli.Version(version),
 	}
 	w := &workload{}
