@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"context"
 	"encoding/json"
 	"net"
 	"os"
@@ -37,6 +38,19 @@ func anyMember(t *testing.T, text, refusal string) {
 // observedMember is anyMember, and shows each request to see before it answers.
 func observedMember(t *testing.T, text, refusal string, see func(method string, req proto.Message)) {
 	t.Helper()
+	serveMember(t, func(_ context.Context, method string, req, answer proto.Message) error {
+		see(method, req)
+		if refusal != "" {
+			return status.Error(codes.NotFound, refusal)
+		}
+		populate(answer.ProtoReflect(), text)
+		return nil
+	})
+}
+
+// serveMember serves every method on the admin socket. fill sets the fields of the one answer, or fails the call.
+func serveMember(t *testing.T, fill func(ctx context.Context, method string, req, answer proto.Message) error) {
+	t.Helper()
 	s := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		name, _ := grpc.MethodFromServerStream(stream)
 		method, err := protoregistry.GlobalFiles.FindDescriptorByName(
@@ -48,11 +62,10 @@ func observedMember(t *testing.T, text, refusal string, see func(method string, 
 		if err := stream.RecvMsg(req); err != nil {
 			return err
 		}
-		if see(name, req); refusal != "" {
-			return status.Error(codes.NotFound, refusal)
-		}
 		answer := dynamicpb.NewMessage(method.(protoreflect.MethodDescriptor).Output())
-		populate(answer, text)
+		if err := fill(stream.Context(), name, req, answer); err != nil {
+			return err
+		}
 		return stream.SendMsg(answer)
 	}))
 	socket := filepath.Join(t.TempDir(), "s")
@@ -140,6 +153,11 @@ func walkArgs(c *cobra.Command, name, format string) []string {
 
 // runAlone runs a command without the other groups, whose preparation would take most of the time.
 func runAlone(t *testing.T, args []string) (code int, out, errOut string) {
+	return runWithInput(t, args, "value")
+}
+
+// runWithInput is runAlone with the given standard input.
+func runWithInput(t *testing.T, args []string, input string) (code int, out, errOut string) {
 	var o, e strings.Builder
 	root := newRoot()
 	for _, group := range slices.Clone(root.Commands()) {
@@ -148,7 +166,7 @@ func runAlone(t *testing.T, args []string) (code int, out, errOut string) {
 		}
 	}
 	root.SetContext(t.Context())
-	root.SetIn(strings.NewReader("value"))
+	root.SetIn(strings.NewReader(input))
 	code = cli.Execute(root, args, &o, &e)
 	return code, o.String(), e.String()
 }

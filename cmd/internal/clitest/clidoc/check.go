@@ -23,7 +23,7 @@ type Flags struct {
 // NewFlags defines the flags. A command's test package calls it once.
 func NewFlags() Flags {
 	return Flags{
-		Update:     flag.Bool("update", false, "write docs/reference/commands.md anew"),
+		Update:     flag.Bool("update", false, "write docs/reference/commands.md and the records in testdata anew"),
 		ManDir:     flag.String("man", "", "write the man pages into this folder"),
 		ManVersion: flag.String("manversion", "dev", "of the man pages"),
 	}
