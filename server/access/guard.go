@@ -78,9 +78,8 @@ func (s *Service) GuardsName(name string) bool {
 	return s.cfg.State.DecideSecret(nil, name, secret.Read).Guarded
 }
 
-// guardRole returns why the guard reserves a request for the role security; empty: it does not. old is the stored entry
-// that the request touches, or nil.
-func (s *Service) guardRole(t touched, old *identity.Entry) (why string) {
+// guardRole reserves a request that could lead to a guarded secret. old is the stored entry that it touches, or nil.
+func (s *Service) guardRole(t touched, old *identity.Entry) verdict {
 	if t.account != "" && s.cfg.ACME != nil {
 		if a, ok := s.cfg.ACME.ACMEAccount(t.account); ok {
 			t.id = a.SPIFFEID
@@ -88,9 +87,9 @@ func (s *Service) guardRole(t touched, old *identity.Entry) (why string) {
 	}
 	switch {
 	case t.secret != "" && s.GuardsName(t.secret):
-		return "a guarded policy covers " + t.secret
+		return verdict{reason: secretGuarded, subject: t.secret}
 	case t.id != "" && len(t.id) <= maxIDBytes && s.isGuarded(t.id):
-		return "a guarded secret policy protects " + t.id
+		return verdict{reason: idGuarded, subject: t.id}
 	case t.policy != nil:
 		return s.policyRole(t.policy)
 	case t.next != nil:
@@ -103,40 +102,40 @@ func (s *Service) guardRole(t touched, old *identity.Entry) (why string) {
 	case old != nil:
 		return s.entryRole(old, nil)
 	}
-	return ""
+	return unreserved()
 }
 
-func (s *Service) policyRole(r *adminv1.SecretPolicy) (why string) {
+func (s *Service) policyRole(r *adminv1.SecretPolicy) verdict {
 	if r.GetGuarded() {
-		return "the policy is guarded"
+		return verdict{reason: policyGuarded}
 	}
 	for _, p := range s.cfg.State.GuardedSecretPolicies() {
 		if secret.Covers(p.Prefix, r.GetPrefix()) || secret.Covers(r.GetPrefix(), p.Prefix) {
-			return "the policy overlaps the guarded policy " + p.Key()
+			return verdict{reason: overlapsGuard, subject: p.Key()}
 		}
 	}
-	return ""
+	return unreserved()
 }
 
 // maxIDBytes is the longest SPIFFE ID that a member signs.
 const maxIDBytes = 2048
 
 // entryRole is guardRole for a change of an entry. old is nil for a new entry, and e for a deleted one.
-func (s *Service) entryRole(old, e *identity.Entry) (why string) {
+func (s *Service) entryRole(old, e *identity.Entry) verdict {
 	if len(s.guardedPatterns()) == 0 {
-		return ""
+		return unreserved()
 	}
 	for _, x := range []*identity.Entry{old, e} {
 		if x != nil && s.mayGiveGuarded(x.SPIFFEID, x.Selectors) {
-			return "the entry can issue an ID that a guarded secret policy protects"
+			return verdict{reason: issuesGuardedID}
 		}
 	}
 	releases := old != nil &&
 		(e == nil || !slices.Equal(old.Selectors, e.Selectors) || !old.ExpiresAt.Equal(e.ExpiresAt))
 	if releases && s.defaultGuarded(old) || e != nil && e.KeepDefault != "" && s.defaultGuarded(e) {
-		return "the entry's pods could get their default ID, which a guarded secret policy protects"
+		return verdict{reason: releasesToDefault}
 	}
-	return ""
+	return unreserved()
 }
 
 // defaultGuarded reports whether a pod that the entry matches could have a guarded default ID.

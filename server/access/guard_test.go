@@ -95,10 +95,10 @@ func entryFor(id, selectors string, edits ...func(*identity.Entry)) *identity.En
 	return e
 }
 
-func wantReserved(t *testing.T, what, why string, want bool) {
+func wantReserved(t *testing.T, what string, v verdict, want bool) {
 	t.Helper()
-	if got := why != ""; got != want {
-		t.Errorf("%s: got reserved for the role security = %t (%s), want %t", what, got, why, want)
+	if got := !v.open; got != want {
+		t.Errorf("%s: got reserved for the role security = %t (%s), want %t", what, got, v.why(), want)
 	}
 }
 

@@ -51,8 +51,10 @@ func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why 
 	if t.entry != "" {
 		old, _ = s.cfg.State.Entry(t.entry)
 	}
-	if why := cmp.Or(s.powerRole(t, old), s.revocationRole(t), s.guardRole(t, old), s.undoRole(t)); why != "" {
-		return identity.AdminSecurity, why
+	for _, v := range []verdict{s.powerRole(t, old), s.revocationRole(t), s.guardRole(t, old), s.undoRole(t)} {
+		if !v.open {
+			return identity.AdminSecurity, v.why()
+		}
 	}
 	if t.liftBan {
 		return identity.AdminOperator, "lifting a ban lets the machine obtain its workloads' identities again"
@@ -63,47 +65,47 @@ func (s *Service) RoleFor(method string, req any) (need identity.AdminRole, why 
 	return "", ""
 }
 
-// revocationRole returns why a revocation, or its deletion, is for the role security; empty: it is not.
-func (s *Service) revocationRole(t touched) (why string) {
+// revocationRole reserves a revocation that may cover an admin, and its deletion.
+func (s *Service) revocationRole(t touched) verdict {
 	if t.lifted != "" {
 		if r, ok := s.cfg.State.Revocation(t.lifted); ok {
 			if r.Upstream != nil {
-				return "this revocation comes from the upstream cluster, so it may cover an admin"
+				return verdict{reason: upstreamRevocation}
 			}
 			t.revoked, t.unknown = r.ID, r.ID == ""
 		}
 	}
 	switch id, _ := spiffeid.FromString(t.revoked); {
 	case t.unknown || identity.IsPerson(id):
-		return "the revocation covers a person, or a certificate that may belong to an admin"
+		return verdict{reason: unknownHolder}
 	case s.isPrivileged(t.revoked):
-		return t.revoked + " is the ID of an admin, or of a downstream cluster"
+		return verdict{reason: privilegedID, subject: t.revoked}
 	}
-	return ""
+	return unreserved()
 }
 
-// powerRole returns why a request could give or take an admin's or a downstream cluster's power; empty: it cannot. old
-// is the stored entry that it touches, or nil.
-func (s *Service) powerRole(t touched, old *identity.Entry) (why string) {
+// powerRole reserves a request that could give or take the privileges of an admin or a downstream cluster. old is the
+// stored entry that it touches, or nil.
+func (s *Service) powerRole(t touched, old *identity.Entry) verdict {
 	if old != nil && old.Powerful() || t.next.GetAdmin() || t.next.GetAdminRole() != "" || t.next.GetDownstream() {
-		return "the entry grants admin or downstream CA privileges"
+		return verdict{reason: privilegedEntry}
 	}
 	ids := []string{t.id, t.next.GetSpiffeId()}
 	if old != nil {
 		ids = append(ids, old.SPIFFEID)
 	}
 	if i := slices.IndexFunc(ids, s.isPrivileged); i >= 0 {
-		return ids[i] + " is the ID of an admin, or of a downstream cluster"
+		return verdict{reason: privilegedID, subject: ids[i]}
 	}
 	switch {
 	case t.member:
-		return "the token admits a member, which can decrypt the CA's keys"
+		return verdict{reason: memberToken}
 	case len(t.next.GetJwtClaims()) > 0:
-		return "the entry has custom JWT claims, which other services may use to grant access"
+		return verdict{reason: customClaims}
 	case s.isInstance(t.evicted):
-		return "after the eviction, any process of the cloud instance can become its agent"
+		return verdict{reason: instanceEvicted}
 	}
-	return ""
+	return unreserved()
 }
 
 // isInstance reports whether only its recorded key separates an agent from the other processes of a cloud instance. It

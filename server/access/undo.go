@@ -14,8 +14,8 @@ import (
 // Undoing needs the role that granting would. Deleting a revocation gives back all SVIDs that it covers. Ending a block
 // or a ban, also by a shorter block, lets an ID or a machine get new ones.
 
-// undoRole returns why a request gives back what only the role security may grant; empty: it does not.
-func (s *Service) undoRole(t touched) (why string) {
+// undoRole reserves a request that gives back what only the role security may grant.
+func (s *Service) undoRole(t touched) verdict {
 	switch {
 	case t.liftBan:
 		return s.machineRole(t.evicted, false)
@@ -28,7 +28,7 @@ func (s *Service) undoRole(t touched) (why string) {
 			return s.coveredRole(r, false)
 		}
 	}
-	return ""
+	return unreserved()
 }
 
 func (s *Service) shortensBlock(r *revocation.Record, to time.Duration) bool {
@@ -36,24 +36,24 @@ func (s *Service) shortensBlock(r *revocation.Record, to time.Duration) bool {
 }
 
 // coveredRole is undoRole for all that a record covers. revives says that its SVIDs count again.
-func (s *Service) coveredRole(r *revocation.Record, revives bool) (why string) {
+func (s *Service) coveredRole(r *revocation.Record, revives bool) verdict {
 	switch id, _ := spiffeid.FromString(r.ID); {
 	case identity.RoleOf(id) == identity.RoleAgent || len(r.Holders) > 0:
 		return s.machineRole(r.ID, revives)
 	case s.isGuarded(r.ID):
-		return "a guarded secret policy protects " + r.ID
+		return verdict{reason: idGuarded, subject: r.ID}
 	}
 	if e := s.findEntry(func(e *identity.Entry) bool {
 		return len(e.JWTClaims) > 0 && r.Serial.IsZero() && MayGive(e.SPIFFEID, e.Selectors, identity.Pattern(r.ID))
 	}); e != nil {
-		return "entry " + e.ID + " issues this ID with custom JWT claims, which other services may use to grant access"
+		return verdict{reason: restoresClaims, subject: e.ID}
 	}
-	return ""
+	return unreserved()
 }
 
 // machineRole is undoRole for all that can be obtained through the agents of a machine. Without revives, only entries
 // that select agents count: an operator can give any machine the others, by a join token.
-func (s *Service) machineRole(agent string, revives bool) (why string) {
+func (s *Service) machineRole(agent string, revives bool) verdict {
 	var agents []*identity.Agent // none: the record is gone, so the machine may be any
 	if a, ok := s.cfg.State.Agent(agent); ok {
 		agents = append(s.cfg.State.AgentsOfMachine(a), a)
@@ -67,18 +67,16 @@ func (s *Service) machineRole(agent string, revives bool) (why string) {
 		counts := revives || slices.ContainsFunc(e.Selectors, selectsAgents)
 		return counts && !e.NamesProvider() && serves(e.Selectors) && s.isReserved(e)
 	}); e != nil {
-		return "entry " + e.ID + " may apply on that machine, and issues an admin ID, a downstream cluster's ID, a " +
-			"guarded ID or custom JWT claims"
+		return verdict{reason: restoresEntry, subject: e.ID}
 	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		pods := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}
 		if revives && k.DefaultID != "" && serves(pods) &&
 			s.mayGiveGuarded(s.cfg.TrustDomain.IDString()+k.DefaultID, pods) {
-			return "pods of Kubernetes cluster " + k.Name + " may have a default ID that a guarded secret policy " +
-				"protects"
+			return verdict{reason: restoresDefault, subject: k.Name}
 		}
 	}
-	return ""
+	return unreserved()
 }
 
 func selectsAgents(x identity.Selector) bool { return strings.HasPrefix(string(x), "agent:") }

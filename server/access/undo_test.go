@@ -36,7 +36,7 @@ func TestWhoMayDeleteARevocation(t *testing.T) {
 
 func TestWhoMayShortenTheBlockOfAGuardedID(t *testing.T) {
 	g, s := withGuard(t)
-	block := func(d time.Duration) string {
+	block := func(d time.Duration) verdict {
 		return s.undoRole(touched{revoked: guardedID, blocks: true, blockFor: d})
 	}
 	wantReserved(t, "the first block", block(time.Hour), false)
