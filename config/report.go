@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // fault is one thing that is wrong with a file.
@@ -97,10 +98,15 @@ func (d *decoder) report(name string, checked *faults) error {
 	slices.SortStableFunc(out.list, func(a, b fault) int {
 		return cmp.Or(cmp.Compare(a.file, b.file), cmp.Compare(uint(a.line-1), uint(b.line-1)))
 	})
-	if err := out.err(); err != nil {
-		return fmt.Errorf("configuration %s:\n%w", name, err)
+	if len(out.list) == 0 {
+		return nil
 	}
-	return nil
+
+	err := &yamlfile.SettingsError{Name: name, Err: out.err()}
+	for _, f := range out.list {
+		err.Faults = append(err.Faults, yamlfile.SettingFault{Key: f.key, Text: f.text})
+	}
+	return err
 }
 
 // blameFile replaces the faults of single keys by one, if the file is of a newer release or of the other program.

@@ -55,7 +55,7 @@ func (d *Domain) Run(ctx context.Context, log *slog.Logger) error {
 
 	server, agent, err := d.configure()
 	if err != nil {
-		return inTermsOfFlags(err)
+		return err
 	}
 	d.TrustDomain = server.TrustDomain // in its normal spelling
 
@@ -163,7 +163,9 @@ log: {level: %q}
 backup: {dir: %q, keep: 1}
 `, d.TrustDomain, d.dataDir(), d.Listen, d.adminSocket(), d.Health, d.LogLevel, filepath.Join(d.dataDir(), "backups")))
 	if err != nil {
-		return nil, nil, err
+		return nil, nil, inTermsOfFlags(err, map[string]string{
+			"trust_domain": "--trust-domain", "listen": "--listen", "health": "--health", "log.level": "--log",
+		})
 	}
 
 	// The token may still name the port of the last run, so the configuration names the member. A laptop sleeps for
@@ -179,5 +181,5 @@ sds_without_header: true
 health: %q
 `, d.TrustDomain, server.Advertise, filepath.Join(d.Dir, "join"),
 		cmp.Or(d.AgentSocket, filepath.Join(d.Dir, "agent.sock")), filepath.Join(d.Dir, "agent.key"), d.AgentHealth))
-	return server, agent, err
+	return server, agent, inTermsOfFlags(err, map[string]string{"socket": "--agent-socket", "health": "--agent-health"})
 }

@@ -1,15 +1,16 @@
 package dev
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
-	"regexp"
 	"strings"
 	"syscall"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // A member's errors speak of its configuration file and of the other members. The user of dev has neither.
@@ -47,14 +48,16 @@ type rewordedError struct {
 func (e rewordedError) Error() string { return e.text }
 func (e rewordedError) Unwrap() error { return e.cause }
 
-// inTermsOfFlags rewrites an error in the generated configuration.
-func inTermsOfFlags(err error) error {
-	if !errors.Is(err, identity.ErrInvalid) {
+// inTermsOfFlags words the faults of a generated configuration. flags has the flag that each setting comes from.
+func inTermsOfFlags(err error, flags map[string]string) error {
+	invalid, ok := errors.AsType[*yamlfile.SettingsError](err)
+	if !ok {
 		return err
 	}
-	text := regexp.MustCompile(`line \d+: (trust_domain|listen|health|log\.level|socket)\b`).
-		ReplaceAllString(err.Error(), "--$1")
-	text = strings.NewReplacer("configuration (countersign dev):\n", "", identity.ErrInvalid.Error()+": ", "",
-		"--trust_domain", "--trust-domain", "--log.level", "--log", "--socket", "--agent-socket").Replace(text)
-	return fmt.Errorf("%w: %s", identity.ErrInvalid, text)
+
+	var lines []string
+	for _, f := range invalid.Faults {
+		lines = append(lines, f.Naming(cmp.Or(flags[f.Key], f.Key)))
+	}
+	return fmt.Errorf("%w: %s", identity.ErrInvalid, strings.Join(lines, "\n"))
 }
