@@ -36,9 +36,10 @@ type Server struct {
 	SharedAddresses []string `yaml:"shared_addresses"`
 	// a file with the output of "countersign token create --server", or /dev/stdin; without it, and without data, the
 	// member begins a new cluster, unless a member answers at one of cluster.peers
-	JoinTokenFile string        `yaml:"join_token_file"`
-	X509TTL       time.Duration `yaml:"x509_ttl"` // lifetime of X.509-SVIDs whose entry names none, 5s to 24h
-	JWTTTL        time.Duration `yaml:"jwt_ttl"`  // lifetime of JWT-SVIDs whose entry names none, 5s to 24h
+	JoinTokenFile string `yaml:"join_token_file"`
+	// lifetime of X.509-SVIDs whose entry names none, 5s to 24h. If you raise it, also set max_staleness
+	X509TTL time.Duration `yaml:"x509_ttl"`
+	JWTTTL  time.Duration `yaml:"jwt_ttl"` // lifetime of JWT-SVIDs whose entry names none, 5s to 24h
 	// give a workload's X.509-SVID without a common name a subject with the hash of its SPIFFE ID, for programs that
 	// reject an empty subject. It should be the same on every member
 	X509HashedSubject bool `yaml:"x509_hashed_subject"`
