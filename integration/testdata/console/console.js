@@ -82,10 +82,21 @@ async function tabThrough(page, name) {
   want(unreached.length === 0, `${name}: no visible focus by Tab on ${unreached.join(" ").slice(0, 400)}`);
 }
 
+// hideVersions hides the column of the members' versions, which would make a picture outdated with each release.
+// It uses a style sheet, which outlasts the page's live updates.
+function hideVersions() {
+  const table = "[aria-label='Table of members']";
+  const column = [...document.querySelectorAll(`${table} thead th`)].findIndex((th) => th.textContent === "Version");
+  const sheet = new CSSStyleSheet();
+  sheet.replaceSync(`${table} tr > :nth-child(${column + 1}) { display: none }`);
+  document.adoptedStyleSheets = [sheet];
+}
+
 async function takePictures(page, input) {
   for (const [name, colorScheme] of [["services", "dark"], ["overview", "light"]]) {
     await page.emulateMedia({ colorScheme });
     await open(page, name);
+    await page.evaluate(hideVersions);
     await page.screenshot({ path: `${input.pictures}/console-${name}.png`, fullPage: true });
   }
 }
