@@ -74,7 +74,7 @@ var allowances = []allowance{
 		because: "fix/stolen-authority: It cannot see that you have repaired a partner or a host"},
 
 	{during: "recover " + goingBack, calls: "migration pg_dump vault", except: "from the database",
-		because: "previews/database-logins: need a leader"},
+		because: "databases/database-logins: need a leader"},
 	{during: "snapshot", warning: earlierState,
 		because: "operate/restore: a warning for the first hour"},
 	{during: "snapshot", warning: earlierState,

@@ -83,7 +83,7 @@ func (d *drill) restore() {
 	d.startMember(m)
 	if d.plan.has("database") {
 		d.checkReports("database resume")
-		m.follow("previews/database-operations: database resume")
+		m.follow("databases/database-operations: database resume")
 	}
 	for _, other := range lost[1:] {
 		d.addMember(other.name, m)

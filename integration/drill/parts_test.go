@@ -168,25 +168,25 @@ func (d *drill) installDatabase() {
 	db.writePrivate("/etc/web.key", d.safe["/etc/countersign/web.key"], "shop")
 	db.serve("database", "shop", "/packages/postgresql")
 	d.await("PostgreSQL has started", db.succeeds("pg_isready -h /tmp"))
-	help, _, _ := strings.Cut(ca.follow("previews/mysql: database add --help"), "In MariaDB")
+	help, _, _ := strings.Cut(ca.follow("databases/mysql: database add --help"), "In MariaDB")
 	db.write("/tmp/roles.sql", strings.Join(regexp.MustCompile(`(?m)^  [A-Z]+ .*;`).FindAllString(help, -1), "\n"))
 	db.run(`psql -h /tmp -U shop postgres -v ON_ERROR_STOP=1 -f roles.sql ` +
 		`-c "ALTER ROLE countersign PASSWORD 'first'" -c 'CREATE DATABASE shop OWNER shop_app'`)
 
 	ca.write("/tmp/db-ca.pem", certificate)
 	ca.writePrivate("/tmp/password", "first", "root")
-	add := d.manual.command("previews/database-logins: database add shop")
+	add := d.manual.command("databases/database-logins: database add shop")
 	if d.manual == d.target { // otherwise the last release would replace the logins, and its faults would count
 		add += " --ttl 3m"
 	}
 	ca.run(add)
-	ca.follow("previews/database-logins: database rotate")
+	ca.follow("databases/database-logins: database rotate")
 	register(ca, api, "shop", "spiffe://example.org/ns/shop/sa/app")
-	ca.follow("previews/database-logins: policy set database/shop")
+	ca.follow("databases/database-logins: policy set database/shop")
 
 	withLogin := func(program string) string {
-		return d.manual.command("previews/database-logins: #url=DATABASE_URL", "-- ./app",
-			d.manual.command("previews/database-logins: shop#ca=PGSSLROOTCERT")+" -- /packages/app "+program)
+		return d.manual.command("databases/database-logins: #url=DATABASE_URL", "-- ./app",
+			d.manual.command("databases/database-logins: shop#ca=PGSSLROOTCERT")+" -- /packages/app "+program)
 	}
 	api.run("runuser -u shop -- " + withLogin("migrate"))
 	for _, port := range []string{"8101", "8102", "8103"} {

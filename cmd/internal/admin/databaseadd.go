@@ -39,7 +39,7 @@ The address must be the server's, not a connection pool's. In PostgreSQL:
 For schema migrations in PostgreSQL, add the database a second time with --act-as-group, another management account,
 and a group that owns the tables. Such a login can change the group's settings, and its open session on a replica keeps
 the group's privileges after the login is revoked. --replace keeps this choice unless you give the flag.
-docs/previews/database-logins.md has the complete set-up.
+docs/databases/database-logins.md has the complete set-up.
 
 In MariaDB:
 

@@ -65,7 +65,7 @@ func TestSiteRejectsBrokenLinks(t *testing.T) {
 		"docs/README.md":      "## Start\n\n- [Moved](moved-pages.md)\n\n[a](no-page.md) [b](../README.md#no-anchor)\n",
 		"docs/moved-pages.md": "| `docs/RUNBOOKS.md` | [c](README.md) |\n",
 
-		"docs/previews/postgresql.md": "", "docs/reference/ports.md": "",
+		"docs/previews/cloud-logins.md": "", "docs/reference/ports.md": "",
 	} {
 		path := filepath.Join(source, name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {

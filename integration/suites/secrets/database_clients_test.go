@@ -136,7 +136,7 @@ func TestDatabasePermanentMigrationAccount(t *testing.T) {
 		t.Run(engine, func(t *testing.T) {
 			w := newDBWorld(t, engine)
 			db, password := w.Db, dbcreds.NewPassword()
-			page, err := os.ReadFile("../docs/previews/mysql.md")
+			page, err := os.ReadFile("../docs/databases/mysql.md")
 			w.Must(err)
 			db.Empower()
 			db.Root("CREATE ROLE shop_app")

@@ -23,7 +23,7 @@ import (
 
 const asOwner = "countersign-agent exec --secret 'database/shop-owner#url=URL' --on-change none -- "
 
-// guide is a server that is set up as docs/previews/database-logins.md says. Its database "fixed" has permanent users
+// guide is a server that is set up as docs/databases/database-logins.md says. Its database "fixed" has permanent users
 // instead.
 type guide struct {
 	*harness.DBWorld
@@ -33,7 +33,7 @@ type guide struct {
 
 func guidePages(w *harness.DBWorld) (pages []byte) {
 	for _, name := range []string{"database-logins", "postgresql", "postgresql-existing", "postgresql-pools", "mysql"} {
-		page, err := os.ReadFile(filepath.Join("../docs/previews", name+".md"))
+		page, err := os.ReadFile(filepath.Join("../docs/databases", name+".md"))
 		w.Must(err)
 		pages = append(pages, page...)
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // TestDatabaseManaged uses what a provider such as RDS hands out: a master user that is no superuser, a generated
-// password, and a bundle of authorities. Then psql connects as docs/previews/database-logins.md describes.
+// password, and a bundle of authorities. Then psql connects as docs/databases/database-logins.md describes.
 func TestDatabaseManaged(t *testing.T) {
 	t.Parallel()
 	harness.NeedPrograms(t, "psql")

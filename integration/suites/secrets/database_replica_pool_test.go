@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// TestDatabasePoolOnAReplica follows "Use a read replica" in docs/previews/postgresql-pools.md with SQLAlchemy.
+// TestDatabasePoolOnAReplica follows "Use a read replica" in docs/databases/postgresql-pools.md with SQLAlchemy.
 // The script fails if the pool that follows the advice loses a query.
 func TestDatabasePoolOnAReplica(t *testing.T) {
 	harness.Slow(t)

@@ -1,4 +1,4 @@
-<!-- The JDBC drivers of docs/previews/database-logins.md, for integration/tools/install. -->
+<!-- The JDBC drivers of docs/databases/database-logins.md, for integration/tools/install. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>test</groupId>

@@ -6,7 +6,7 @@ import (
 )
 
 const useOneGroup = "use one group with --act-as-group for both the application and its migrations. " +
-	`"Use one group" in docs/previews/postgresql.md has the steps and the risks`
+	`"Use one group" in docs/databases/postgresql.md has the steps and the risks`
 
 // usesLargeObjects reports whether the database has large objects, and the group's logins appear to write them: they
 // or the group own one, or may fill a column of the type that refers to one. A group for reports thus does not count.

@@ -66,7 +66,7 @@ func (p *postgres) adviseOnTables(ctx context.Context) (*Advice, error) {
 		Problem: fmt.Sprintf("the role %s cannot use any of the database's tables, such as %q, and neither can its "+
 			"logins", pgQuote(p.target.Group), example[0]),
 		Remedy: "grant that role the privileges that the application needs. If the tables belong to the " +
-			"application's old account, follow docs/previews/postgresql-existing.md",
+			"application's old account, follow docs/databases/postgresql-existing.md",
 	}, err
 }
 
@@ -159,7 +159,7 @@ func (p *postgres) adviseOnMigrations(ctx context.Context) (*Advice, error) {
 		Problem: fmt.Sprintf("the role %s can create objects, but a new object first belongs to the temporary login "+
 			"that created it. That can break later migrations and the restore of dumps", pgQuote(p.target.Group)),
 		Remedy: "use --act-as-group for migrations, and give the application a separate role that cannot create " +
-			"objects. docs/previews/postgresql.md#use-one-group has the steps and the risks",
+			"objects. docs/databases/postgresql.md#use-one-group has the steps and the risks",
 	}
 	usesLargeObjects, err := p.usesLargeObjects(ctx)
 	if usesLargeObjects {
