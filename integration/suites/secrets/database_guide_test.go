@@ -52,6 +52,23 @@ func guideBlock(w *harness.DBWorld, words string) string {
 	return ""
 }
 
+const examplesDir = "../examples/postgresql"
+
+// guideSQL returns a file of SQL that the guide links to.
+func guideSQL(w *harness.DBWorld, name string) string {
+	if link := "(../" + examplesDir + "/" + name + ")"; !strings.Contains(string(guidePages(w)), link) {
+		w.T.Fatalf("the guide has no link %s, want one", link)
+	}
+	return harness.TextOf(w.T, filepath.Join(examplesDir, name))
+}
+
+// runGuidePsql runs the guide's psql command that has these words, among the files of SQL.
+func runGuidePsql(b *harness.Broker, w *harness.DBWorld, user, words string) {
+	dir, err := filepath.Abs(examplesDir)
+	w.Must(err)
+	b.Sh("cd %s && PGHOST=127.0.0.1 PGPORT=%s PGUSER=%s PGPASSWORD=p %s", dir, w.Db.Port(), user, guideBlock(w, words))
+}
+
 func before16(db *harness.SQLServer) bool {
 	return db.Root("SELECT current_setting('server_version_num')::int < 160000") == "t"
 }
@@ -152,11 +169,11 @@ func (g *guide) setUp() (replica *harness.SQLServer) {
 	db.Root("CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'p'; ALTER DATABASE shop OWNER TO admin")
 	db.Root("CREATE DATABASE fixed OWNER admin")
 	db.Root("REVOKE CONNECT ON DATABASE shop FROM PUBLIC")
-	roles := guideBlock(g.DBWorld, "CREATE ROLE shop_owner")
-	db.Ask(db.Session("admin", "p", "shop"), roles)
+	runGuidePsql(g.shell, g.DBWorld, "admin", "-f owner-group.sql\n")
+	roles := guideSQL(g.DBWorld, "app-group.sql") + guideSQL(g.DBWorld, "owner-group.sql")
 	db.Ask(db.Session("admin", "p", "fixed"),
 		strings.NewReplacer("shop", "fixed", "countersign", "unused", "NOLOGIN", "LOGIN PASSWORD 'p'").Replace(roles))
-	db.Ask(db.Session("root", "", "shop"), guideBlock(g.DBWorld, "CREATE ROLE pgbouncer"))
+	db.Ask(db.Session("root", "", "shop"), guideSQL(g.DBWorld, "pgbouncer.sql"))
 	for _, user := range []string{"countersign", "countersign_owner", "pgbouncer"} {
 		db.Root("ALTER ROLE " + user + " PASSWORD 'p'")
 	}

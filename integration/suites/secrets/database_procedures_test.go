@@ -97,7 +97,7 @@ func (p *procedures) session(name string) harness.SQLSession {
 	return session
 }
 
-func (p *procedures) runBlock(words string) { p.Db.Ask(p.root, guideBlock(p.DBWorld, words)) }
+func (p *procedures) runFile(name string) { p.Db.Ask(p.root, guideSQL(p.DBWorld, name)) }
 
 // job returns the command line that runs one of the server's own clients with a new login.
 func (p *procedures) job(name, command string) string {
@@ -106,16 +106,16 @@ func (p *procedures) job(name, command string) string {
 }
 
 func (p *procedures) moveToTwoGroups() {
-	_, ownerSetUp, _ := strings.Cut(guideBlock(p.DBWorld, "CREATE ROLE shop_owner"), "\n\n")
-	p.Db.Ask(p.root, ownerSetUp+"ALTER ROLE countersign_owner PASSWORD $$"+harness.BrokerPassword+"$$")
+	p.runFile("owner-group.sql")
+	p.Db.Ask(p.root, "ALTER ROLE countersign_owner PASSWORD $$"+harness.BrokerPassword+"$$")
 	p.MustAdmin(p.Db.Add("shop-owner", "--user", "countersign_owner", "--group", "shop_owner", "--act-as-group",
 		"--ca-file", "", "--no-tls")...)
 	p.shell.Allow("database/shop-owner", "read")
-	p.runBlock("REASSIGN OWNED BY shop_app")
+	p.runFile("move.sql")
 }
 
 func (p *procedures) moveToOneGroup() {
-	p.runBlock("REASSIGN OWNED BY shop_owner")
+	p.runFile("one-group.sql")
 	p.MustAdmin("database", "update", "shop", "--act-as-group")
 	p.MustAdmin("database", "delete", "shop-owner", "--confirm", "shop-owner")
 	p.Shows(false, "shop-owner", "database", "list")
@@ -144,14 +144,14 @@ func TestDatabaseProcedures(t *testing.T) {
 		schema, err := os.ReadFile("testdata/migrations/owned.sql")
 		w.Must(err)
 		db.Ask(p.root, string(schema))
-		query := strings.TrimSuffix(guideBlock(w, "restrictive policy on"), ";\n")
+		query := strings.TrimSuffix(guideSQL(w, "review.sql"), ";\n")
 		const want = "SECURITY DEFINER routine count_tenants(mood), large objects, materialized view totals, " +
 			"restrictive policy on notes, row security on notes, row security on orders"
 		if got := db.Ask(p.root, "SELECT array_to_string(ARRAY("+query+"), ', ')"); got != want {
 			w.T.Errorf("the guide's query finds %q, want %q", got, want)
 		}
 		p.compare("rotating the password", func() { w.MustAdmin("database", "rotate", "shop") })
-		p.compare("setting up PgBouncer", func() { p.runBlock("CREATE ROLE pgbouncer") })
+		p.compare("setting up PgBouncer", func() { p.runFile("pgbouncer.sql") })
 		p.compare("acting as the group", func() { w.MustAdmin("database", "update", "shop", "--act-as-group") },
 			`\+.*current_user`)
 		w.MustAdmin("database", "update", "shop", "--act-as-group=false")
@@ -174,7 +174,7 @@ func TestDatabaseProcedures(t *testing.T) {
 		p.compare("the move to one group", p.moveToOneGroup, append(gained, `\+TRUNCATE on later`)...)
 		p.compare("forcing row security", func() { db.Ask(p.root, "ALTER TABLE orders FORCE ROW LEVEL SECURITY") },
 			"-.* orders", `\+.* orders: 0`)
-		p.runBlock("REASSIGN OWNED BY shop_app") // the first move has left nothing that is in the way
+		p.runFile("move.sql") // the first move has left nothing that is in the way
 	})
 }
 
@@ -191,7 +191,8 @@ func TestDatabaseOfAnOldAccount(t *testing.T) {
 		statements := []string{"SELECT count(*) FROM orders", "ALTER TABLE orders ADD note text", "CREATE TABLE t ()"}
 		before := privilegesOf(w, old, statements...)
 
-		p.runBlock("CREATE ROLE shop_owner")
+		p.runFile("app-group.sql")
+		p.runFile("owner-group.sql")
 		db.Root("ALTER ROLE countersign PASSWORD $$" + harness.BrokerPassword + "$$")
 		const problem = "cannot use any of the database's tables"
 		w.Refuses(problem, db.Add("shop", "--user", "countersign", "--group", "shop_app", "--strict")...)
@@ -199,15 +200,15 @@ func TestDatabaseOfAnOldAccount(t *testing.T) {
 		w.Finds(problem)
 
 		db.Root("ALTER ROLE shop NOINHERIT")
-		_, err := p.root(guideBlock(w, "REASSIGN OWNED BY shop TO"))
+		_, err := p.root(guideSQL(w, "account.sql"))
 		if err == nil || !strings.Contains(err.Error(), "ALTER ROLE shop INHERIT") {
 			w.T.Fatalf("moving the tables of an account with NOINHERIT: %v, want a refusal with the cure", err)
 		}
 		db.Root("ALTER ROLE shop INHERIT")
 
 		move := func() {
-			p.runBlock("REASSIGN OWNED BY shop TO")
-			p.runBlock("REASSIGN OWNED BY shop_app")
+			p.runFile("account.sql")
+			p.runFile("move.sql")
 		}
 		move()
 		wantDifferences(w, "the move", before, privilegesOf(w, db.Session("shop", "p", "shop"), statements...))
@@ -225,6 +226,23 @@ func TestDatabaseOfAnOldAccount(t *testing.T) {
 	})
 }
 
+func TestDatabaseMovesInOneTransaction(t *testing.T) {
+	harness.Slow(t)
+	b, w := newJobWorld(t, dbcreds.PostgreSQL)
+	w.Db.Root("CREATE ROLE shop LOGIN PASSWORD 'p'; ALTER DATABASE shop OWNER TO shop")
+	old := w.Db.Session("shop", "p", "shop")
+	w.Db.Ask(old, "CREATE TABLE orders (id serial)")
+
+	runGuidePsql(b, w, "root", "-f move.sql")
+	w.Db.Root("ALTER ROLE countersign PASSWORD $$" + harness.BrokerPassword + "$$")
+	addShop(w, "--user", "countersign", "--group", "shop_app")
+	_, login := newLogin(b, w, "shop")
+	for _, session := range []harness.SQLSession{old, login} {
+		w.Db.Ask(session, "INSERT INTO orders DEFAULT VALUES")
+	}
+	denied(w, login, "CREATE TABLE mine ()")
+}
+
 // TestDatabaseOfTheFirstSuperuser has tables that REASSIGN OWNED cannot move.
 func TestDatabaseOfTheFirstSuperuser(t *testing.T) {
 	harness.Slow(t)
@@ -234,9 +252,9 @@ func TestDatabaseOfTheFirstSuperuser(t *testing.T) {
 		db.Ask(p.root, `ALTER DATABASE shop OWNER TO root; REVOKE ALL ON DATABASE shop FROM PUBLIC;
 			CREATE TABLE orders (id serial)`)
 
-		appSetUp, _, _ := strings.Cut(guideBlock(w, "CREATE ROLE shop_owner"), "\n\n")
-		db.Root(appSetUp + "ALTER ROLE countersign PASSWORD $$" + harness.BrokerPassword + "$$")
-		p.runBlock("ON ALL TABLES IN SCHEMA")
+		p.runFile("app-group.sql")
+		db.Root("ALTER ROLE countersign PASSWORD $$" + harness.BrokerPassword + "$$")
+		p.runFile("grants.sql")
 		addShop(w, "--user", "countersign", "--group", "shop_app")
 
 		db.Ask(p.root, "CREATE TABLE later (id serial)")
