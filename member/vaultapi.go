@@ -44,6 +44,7 @@ func (m *member) connectVaultPort() (err error) {
 		Service: service, Transit: service.transit, Leases: leases, Renewals: vaultRenewals{leases, m.store, writer},
 		Revocations: vaultRevocations{service, m.store, writer}, Authorities: m.store.Authorities,
 		Seal: m.sealForAll, Open: m.openUndropped, Ready: m.server.Ready, Now: m.hooks.now, Log: m.log,
+		NoteUnserved: service.noteUnserved,
 	})
 	return err
 }
@@ -164,6 +165,17 @@ func (v vaultSecrets) List(ctx context.Context, c vaultapi.Caller, prefix, after
 func (v vaultSecrets) Note(c vaultapi.Caller, id string, err error) {
 	v.count(err)
 	v.secrets.NoteLogin(secrets.WithRequest(context.Background(), c.Request, whoIs(c)), id, c.Until, err)
+}
+
+func (v vaultSecrets) noteUnserved(ctx context.Context, c vaultapi.Caller, directory string) error {
+	ctx, p, err := v.principal(ctx, c)
+	if err != nil {
+		return err
+	}
+
+	v.count(identity.ErrDenied)
+	v.secrets.NoteUnserved(ctx, p, directory)
+	return nil
 }
 
 func (v vaultSecrets) transit(ctx context.Context, c vaultapi.Caller, u vaultapi.KeyUse) (vaultapi.KeyResult, error) {

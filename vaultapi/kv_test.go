@@ -1,8 +1,11 @@
 package vaultapi
 
 import (
+	"context"
 	"encoding/json"
 	"net/http/httptest"
+	"slices"
+	"strings"
 	"testing"
 )
 
@@ -53,7 +56,7 @@ func TestSeveralMounts(t *testing.T) {
 	w.expect(200, `["orders"]`, "LIST kv/metadata/database/", token)
 	w.expect(200, `"path":"team/infra/"`, "GET sys/internal/ui/mounts/team/infra/db", token)
 	w.expect(400, "unsupported path", "GET kv/config", token)
-	w.expect(404, "kv/, logins/, team/infra/", "GET secret/data/db", token)
+	w.expect(403, "kv/, logins/, team/infra/", "GET secret/data/db", token)
 	for _, line := range []string{
 		"GET kv/data", "GET kv/data/", "GET kv/data/../db", "GET logins/data/orders", "LIST logins/metadata",
 	} {
@@ -63,5 +66,42 @@ func TestSeveralMounts(t *testing.T) {
 	w.cfg.KVMount = "secret"
 	if _, err := New(w.cfg); err == nil {
 		t.Error("KVMount was accepted beside KVMounts")
+	}
+}
+
+func TestUnservedMount(t *testing.T) {
+	w := newWorld(t)
+	var noted []string
+	w.cfg.NoteUnserved = func(ctx context.Context, c Caller, directory string) error {
+		_, err := w.Identify(ctx, c)
+		if err == nil {
+			noted = append(noted, directory)
+		}
+		return err
+	}
+	token := w.login("kubernetes", w.pod)
+
+	for _, line := range []string{
+		"GET infra/data/dns", "LIST infra/metadata", "GET secrets/data/shop/db", "PUT auth/other/lookup/" + token,
+	} {
+		if body := w.expect(403, "permission denied: no mount", line, token); strings.Contains(body, "invalid token") {
+			t.Errorf("%.30s: the answer %s makes Vault Agent log in again", line, body)
+		}
+	}
+
+	// Clients go on after these, and only after a 404.
+	for _, line := range []string{
+		"GET secret/data/shop/absent", "GET secret/data/shop,prod", "LIST secret/metadata/absent", "GET secret/shop/db",
+	} {
+		w.expect(404, "", line, token)
+	}
+
+	// Only a caller that still has an identity learns the mounts.
+	w.expect(403, `["permission denied"]`, "GET infra/data/dns")
+	w.pod = ""
+	w.expect(403, "invalid token", "GET infra/data/dns", token)
+
+	if want := []string{"infra/", "infra/", "secrets/", "auth/"}; !slices.Equal(noted, want) {
+		t.Errorf("the noted directories are %q, want %q", noted, want)
 	}
 }

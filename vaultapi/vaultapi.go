@@ -115,6 +115,9 @@ type Config struct {
 	Revocations Revocations
 	Renewals    Renewals      // nil: a renewal answers with the time that is left
 	TokenMaxTTL time.Duration // the age up to which a token is renewed; 0: TokenTTL
+	// NoteUnserved records a request for a path outside all mounts, by the path's first directory. Like the Service, it
+	// returns an error for a caller whose credential no longer counts. It may be nil.
+	NoteUnserved func(ctx context.Context, c Caller, directory string) error
 }
 
 // Handler serves Vault's HTTP API. Its port must request client certificates, and need not verify them.
@@ -284,7 +287,23 @@ func (h *Handler) route(r *request) (any, error) {
 		}
 		return h.token(r, rest)
 	}
-	return nil, refusal{http.StatusNotFound, "no handler for route: the mounts here are " +
+	return nil, h.denyUnserved(r)
+}
+
+// denyUnserved answers a request for a mount that is not served, as Vault answers a token without a policy for it.
+//
+// The status must not be 404. Vault's Go client reports that as a secret that does not exist, so a mount that was left
+// out of the settings could make External Secrets delete its Kubernetes Secrets. The text must not have the words
+// "invalid token", on which Vault Agent would log in again and again.
+func (h *Handler) denyUnserved(r *request) error {
+	if h.cfg.NoteUnserved != nil {
+		first, _, _ := strings.Cut(r.path, "/") // the rest may hold a token
+		if err := h.cfg.NoteUnserved(r.Context(), r.caller, first+"/"); err != nil {
+			return err
+		}
+	}
+
+	return refusal{http.StatusForbidden, "permission denied: no mount is served at this path. The mounts here are " +
 		strings.Join(slices.Sorted(maps.Keys(h.mounts())), ", ")}
 }
 

@@ -65,6 +65,13 @@ func (s *Service) NoteLease(ctx context.Context, p Principal, action audit.Actio
 	s.cfg.Audit.Note(kind, e)
 }
 
+// NoteUnserved records a Vault client's request for a mount that the port does not serve, as a denied read of the
+// path's first directory. No secret has such a name, because it ends in a slash.
+func (s *Service) NoteUnserved(ctx context.Context, p Principal, directory string) {
+	s.recordRefusal(ctx, &p, audit.ReadSecret, directory, fmt.Errorf("%w: the path is in no mount of the port for "+
+		"Vault clients (see the setting vault_api.kv_mounts)", identity.ErrDenied))
+}
+
 // VaultPrincipal finds the identities of a token at the port for Vault's clients. The caller limits the rate, and
 // records a refusal.
 func (s *Service) VaultPrincipal(ctx context.Context, token string, settings vaultlogin.Settings) (Principal, error) {

@@ -98,13 +98,20 @@ func TestVaultAPILikeVault(t *testing.T) {
 	for _, s := range []vaultServer{vault, ours} {
 		s.call(200, vaultPassword, "kv/data/shop/db", "")
 		s.call(404, `{"errors":[]}`, "kv/data/shop/absent", "")
-		s.call(404, "no handler for route", "kvx/data/shop/db", "")
 		s.call(200, `"path":"kv/"`, "sys/internal/ui/mounts/kv/shop/db", "")
 		s.call(200, `"path":"team/db/"`, "sys/internal/ui/mounts/team/db/creds/shop", "")
 		s.useKeys()
 		s.useLease(w)
 		s.token = "dead"
 		s.call(403, `["2 errors occurred:\n\t* permission denied\n\t* invalid token\n\n"]`, "kv/data/shop/db", "")
+	}
+
+	// Vault answers 404 for a mount that it lacks only if a policy covers the path, as that of its root token does.
+	workload := vault
+	workload.token = "workload"
+	vault.call(200, "", "auth/token/create", `{"id":"workload","policies":["default"]}`)
+	for _, s := range []vaultServer{workload, ours} {
+		s.call(403, "permission denied", "kvx/data/shop/db", "")
 	}
 
 	w.Shows(false, "cs_", "database", "leases")

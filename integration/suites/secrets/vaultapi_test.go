@@ -148,3 +148,46 @@ func TestVaultAPIClients(t *testing.T) {
 		harness.LogsLack(t, v.Dir, leak)
 	}
 }
+
+// TestVaultAPIUnservedMount shows that a mount which the settings lack is denied, and that an admin can find out why.
+func TestVaultAPIUnservedMount(t *testing.T) {
+	t.Parallel()
+	v := newVaultPort(t)
+	call := v.client()
+	pod := call(200, "POST", "auth/kubernetes/login", "", `{"jwt":"`+v.Token("web", "node-1")+`"}`).Auth.Token
+	call(404, "GET", "secret/data/shop/absent", v.jwt, "")
+
+	const requests = 100 // twice what the audit log records of one caller in a minute
+	began := time.Now()
+	for range requests {
+		call(403, "GET", "infra/data/private-name", pod, "")
+	}
+	flooded := time.Since(began) < time.Minute
+
+	call(403, "GET", "team/data/private-name", v.jwt, "")
+	var records string
+	v.Eventually("the last request is on record", func() error {
+		records = v.MustAdmin("audit", "query", "--action", "secret.read", "--outcome", "refused", "-o", "json")
+		if !strings.Contains(records, `"team/"`) {
+			return fmt.Errorf("the records are %s", records)
+		}
+		return nil
+	})
+	if n := strings.Count(records, `"infra/"`); n == 0 || (flooded && n >= requests) {
+		t.Errorf("%d requests left %d records, want some but not all", requests, n)
+	}
+	if strings.Contains(records, "private-name") {
+		t.Errorf("the records have the whole path:\n%s", records)
+	}
+
+	v.Eventually("check names the mount and the setting", func() error {
+		call(403, "GET", "infra/data/private-name", pod, "")
+		out, _ := v.Admin(v.Ctx, "check", "-o", "json")
+		for _, want := range []string{`\"infra/\"`, "vault_api.kv_mounts", "/ns/shop/sa/web", "fix the cause"} {
+			if !strings.Contains(strings.ToLower(out), want) {
+				return fmt.Errorf("the output lacks %s: %s", want, out)
+			}
+		}
+		return nil
+	})
+}

@@ -177,6 +177,8 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 
 	remedy := "check that a policy allows the ID that the workload has now to read this secret"
 	switch {
+	case !valid: // no policy could help, as with a Vault mount that is not served
+		remedy = "fix the cause of the error"
 	case r.missing && r.blocked:
 		remedy = "a policy allows the workload to read this name. If it is the right name, put the secret. If not, " +
 			"correct it in the workload's settings"
