@@ -150,7 +150,7 @@ func (p *parser) add(n *yaml.Node, name string, value []byte, expires time.Time)
 	case len(value) == 0:
 		p.skip(n, name, "it is empty")
 	case len(value) > secret.MaxValueBytes:
-		p.bad(n, "%s is too large (%d bytes, the limit is %d). Remove it from the file",
+		p.bad(n, "%s is too large (%d bytes, the limit is %d). Split it, or remove it from its source",
 			name, len(value), secret.MaxValueBytes)
 	case len(p.Secrets) == secret.MaxSecrets:
 		p.bad(n, "the file has more than %d secrets", secret.MaxSecrets)
