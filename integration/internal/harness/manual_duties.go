@@ -55,6 +55,7 @@ func ManualDuties() []Duty {
 		of("TestApplyManual", "docs/admin/apply.md", "", "countersign"),
 		of("TestMigrateFromSPIRE", "docs/migrate/from-spire.md", "", "countersign", "spire-server", "mkdir", "rm"),
 		of("TestMoveFromVault", "docs/migrate/from-vault.md", "", ""),
+		of("TestMoveFromAppRole", "docs/migrate/from-approle.md", "", ""),
 		of("TestProviderManual", "docs/identities/ci-jobs.md", "", "countersign"),
 		of("TestACMEClients", "docs/identities/acme.md", "", "countersign"),
 		of("TestKMS", "docs/secrets/kubernetes.md", "/run/countersign-kms/kms.sock",

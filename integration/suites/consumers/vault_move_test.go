@@ -183,32 +183,55 @@ func (m *vaultMove) follow(headings ...string) {
 	}
 }
 
+// podAgent is the Vault Agent of one pod.
+type podAgent struct {
+	*cluster.Process
+	log     *harness.Lines
+	renders func(want string)
+}
+
+// agentSettings are further lines for the blocks vault and template_config.
+type agentSettings struct{ vault, templates string }
+
 // startAgent starts a Vault Agent with a pod's default token.
-func (m *vaultMove) startAgent(pod string) *cluster.Process {
-	harness.WriteFile(m.T, m.file("token"), []byte(m.kube.Token(m.kube.Pod("shop", pod, "web", "node-1"), "")))
-	harness.WriteFile(m.T, m.file("agent.hcl"), fmt.Appendf(nil, `
-		vault { address = "https://%s", ca_cert = %q }
+func (m *vaultMove) startAgent(pod string, more agentSettings) podAgent {
+	token, config, rendered := m.file(pod+".token"), m.file(pod+".hcl"), m.file(pod+".rendered")
+	harness.WriteFile(m.T, token, []byte(m.kube.Token(m.kube.Pod("shop", pod, "web", "node-1"), "")))
+	harness.WriteFile(m.T, config, fmt.Appendf(nil, `
+		vault {
+			address = "https://%s"
+			ca_cert = %q
+			%s
+		}
 		auto_auth {
 			method "kubernetes" { mount_path = "auth/kubernetes/prod", config = { role = "web", token_path = %q } }
 		}
-		template_config { static_secret_render_interval = "1s" }
+		template_config {
+			static_secret_render_interval = "1s"
+			%s
+		}
 		template {
 			destination = %q
 			contents = "{{ with secret \"secret/shop/db\" }}{{ .Data.data.password }}{{ end }}"
-		}`, m.host.Addr(), m.vault.caFile, m.file("token"), m.file("rendered")))
-	agent, err := m.Start("vault-agent", nil, nil, "env", "-i", "HOME="+m.shell.Dir,
-		cluster.Tool("vault/bin/vault"), "agent", "-config", m.file("agent.hcl"))
+		}`, m.host.Addr(), m.vault.caFile, more.vault, token, more.templates, rendered))
+
+	log := harness.NewLines()
+	agent, err := m.Start("vault-agent", nil, log, "env", "-i", "HOME="+m.shell.Dir,
+		cluster.Tool("vault/bin/vault"), "agent", "-config", config)
 	if err != nil {
 		m.T.Fatal(err)
 	}
-	return agent
+	return podAgent{agent, log, func(want string) {
+		m.T.Helper()
+		awaitFile(m.World, rendered, want)
+	}}
 }
 
-func (m *vaultMove) agentRenders(want string) {
-	m.T.Helper()
-	m.Eventually("Vault Agent renders "+want, func() error {
-		if got, err := os.ReadFile(m.file("rendered")); string(got) != want {
-			return fmt.Errorf("the file has %q (%v)", got, err)
+func awaitFile(w *harness.World, path, want string) {
+	w.T.Helper()
+	w.Eventually("Vault Agent renders "+want, func() error {
+		if got, err := os.ReadFile(path); string(got) != want {
+			return fmt.Errorf("%s has %q (%v)", filepath.Base(path), got, err)
 		}
 		return nil
 	})
@@ -249,8 +272,8 @@ func TestMoveFromVault(t *testing.T) {
 		m.externalSecret(account, "database/", `map[database/orders:{"password":"orders","port":"5432"}]`)
 		m.externalSecret(account, "bank/db", forbiddenByVault)
 	}
-	agent := m.startAgent("web-1")
-	m.agentRenders("first")
+	agent := m.startAgent("web-1", agentSettings{})
+	agent.renders("first")
 	operatorReads()
 
 	script := harness.TextOf(t, m.file("export-access.sh"))
@@ -274,15 +297,14 @@ func TestMoveFromVault(t *testing.T) {
 		_, _, err := m.shell.Run("countersign secret uses vault/secret/shop/db | grep sa/web")
 		return err
 	})
-	m.agentRenders("first")
+	agent.renders("first")
 	m.shell.OK(`printf '{"password": "second"}' | countersign secret put vault/secret/shop/db`)
-	m.agentRenders("second")
+	agent.renders("second")
 
 	m.follow("Go back")
 	m.host.pointAt(m.vault.address)
 	agent.Kill()
-	m.startAgent("web-2")
-	m.agentRenders("first")
+	m.startAgent("web-2", agentSettings{}).renders("first")
 	operatorReads()
 
 	// Tighten the audience.
