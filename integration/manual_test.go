@@ -1,6 +1,7 @@
 package integration
 
 import (
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -53,6 +54,30 @@ func TestManualIsRun(t *testing.T) {
 		}
 	}
 	t.Logf("%d lines, of which plans type %d", len(lines), len(typed))
+}
+
+// TestManualExcerpts fails if the lines that a page shows of a file in examples differ from that file.
+func TestManualExcerpts(t *testing.T) {
+	root, excerpts := os.DirFS(".."), 0
+	err := fs.WalkDir(root, "docs", func(page string, _ fs.DirEntry, err error) error {
+		if err != nil || filepath.Ext(page) != ".md" {
+			return err
+		}
+
+		whole, err := manual.Page(root, page)
+		if err != nil {
+			t.Errorf("checking the excerpts: %v", err)
+		}
+		const mark = "Excerpt from examples/"
+		if strings.Contains(whole, mark) {
+			t.Errorf("%s has %q elsewhere than in the first line of a fenced block, so nothing checks it", page, mark)
+		}
+		excerpts += strings.Count(harness.TextOf(t, "../"+page), mark)
+		return nil
+	})
+	if err != nil || excerpts == 0 {
+		t.Errorf("found %d excerpts (%v), want many", excerpts, err)
+	}
 }
 
 // TestManualFirstSteps types the README's first steps, which need no root.

@@ -122,7 +122,11 @@ func find(lines []manual.Line, page, words string) (found string) {
 func (r *release) block(quotation string, values ...string) string {
 	r.t.Helper()
 	page, words := r.locate(quotation)
-	for i, text := range strings.Split(r.page(page), "```") {
+	whole, err := manual.Page(os.DirFS(r.source), "docs/"+page+".md")
+	if err != nil {
+		r.t.Fatalf("reading the manual: %v", err)
+	}
+	for i, text := range strings.Split(whole, "```") {
 		if i%2 == 1 && strings.Contains(text, words) {
 			_, body, _ := strings.Cut(text, "\n")
 			return r.fill(body, values)

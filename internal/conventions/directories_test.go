@@ -56,7 +56,7 @@ var directories = map[string]struct {
 	"secret":      {libraries, "the names, policies and encryption of secrets"},
 	"identity":    {foundation, "the values that all layers share, such as entries, selectors and bundles"},
 	"docs":        {unlinked, "the manual, and the design pages in docs/dev"},
-	"examples":    {unlinked, "a sample application"},
+	"examples":    {unlinked, "the programs and manifests that the manual links to"},
 	"integration": {unlinked, "tests of real processes, the simulation, benchmarks and the demo"},
 	"internal":    {unlinked, "what several areas share, grouped by subject"},
 

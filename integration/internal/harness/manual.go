@@ -43,6 +43,16 @@ func ManualLines(t *testing.T) []manual.Line {
 	return lines
 }
 
+// ManualPage returns a page below docs, with the whole file from examples in the place of each excerpt.
+func ManualPage(t *testing.T, page string) string {
+	t.Helper()
+	text, err := manual.Page(os.DirFS(".."), "docs/"+page)
+	if err != nil {
+		t.Fatalf("reading the manual: %v", err)
+	}
+	return text
+}
+
 // ExpandPlan returns a plan as plain Bash, and the lines that it types.
 func ExpandPlan(t *testing.T, file string, lines []manual.Line) (script string, typed []manual.Line) {
 	t.Helper()

@@ -313,7 +313,7 @@ func (p languageRecipe) start(r *consumerRecipes, env []string, javaOptions ...s
 		lock, err := os.ReadFile("testdata/languages/Cargo.lock")
 		w.Must(err)
 		r.write("/srv/web/Cargo.lock", string(lock))
-		r.write("/srv/web/Cargo.toml", r.block(p.heading, "toml"))
+		r.write("/srv/web/Cargo.toml", harness.TextOf(w.T, "../examples/languages/rust/Cargo.toml"))
 		w.Must(os.Mkdir(r.here("/srv/web/src"), 0o755))
 	}
 	r.write("/srv/web/"+map[string]string{

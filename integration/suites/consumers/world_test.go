@@ -11,7 +11,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -268,12 +267,10 @@ type consumerRecipes struct {
 // replaced. Call it again for a second copy of a program.
 func (w *consumerWorld) recipes(page string, places ...string) *consumerRecipes {
 	w.T.Helper()
-	text, err := os.ReadFile(filepath.Join("../docs/consumers", page))
-	w.Must(err)
 	root, err := os.MkdirTemp(w.Dir, "r")
 	w.Must(err)
 	w.Must(os.Chmod(root, 0o755))
-	r := &consumerRecipes{w, page, string(text), map[string]string{
+	r := &consumerRecipes{w, page, harness.ManualPage(w.T, "consumers/"+page), map[string]string{
 		pageDomain: w.TrustDomain, pagePartnerDomain: partnerDomain, "/run/countersign/agent.sock": w.Node.Socket,
 		"k8s:cluster:main": "k8s:cluster:test",
 	}}

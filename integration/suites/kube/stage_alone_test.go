@@ -4,7 +4,6 @@ package kube
 
 import (
 	"fmt"
-	"os"
 	"strings"
 	"testing"
 
@@ -130,14 +129,8 @@ func TestStageExamples(t *testing.T) {
 	p := onStage(t)
 	withBundle(p)
 	p.Account("default")
-	page, err := os.ReadFile("../docs/identities/pods.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	example := func(heading string) string {
-		_, text, _ := strings.Cut(string(page), "\n## "+heading+"\n")
-		_, text, _ = strings.Cut(text, "```yaml\n")
-		text, _, _ = strings.Cut(text, "```")
+		text := documentedYAML(t, podsGuide, "\n## "+heading)
 		return strings.NewReplacer(
 			"example.org", harness.KubeDomain, "metadata: {", "metadata: {namespace: "+p.NS+", ",
 			"image: countersign-agent", "image: "+harness.AgentImage,

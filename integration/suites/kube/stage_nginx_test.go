@@ -4,7 +4,6 @@ package kube
 
 import (
 	"fmt"
-	"os"
 	"strings"
 	"testing"
 
@@ -19,13 +18,7 @@ func TestStageNginx(t *testing.T) {
 	if err := p.N.Build(p.Ctx, harness.NginxImage(t)); err != nil {
 		t.Fatal(err)
 	}
-	raw, err := os.ReadFile("../docs/identities/pods.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, recipe, _ := strings.Cut(string(raw), "### A server that reads files: nginx")
-	_, recipe, _ = strings.Cut(recipe, "```yaml\n")
-	recipe, _, _ = strings.Cut(recipe, "```")
+	recipe := documentedYAML(t, podsGuide, "### A server that reads files: nginx")
 	p.Account("default")
 	p.Account("frontend")
 	p.Apply(strings.NewReplacer("{name: web}\n", "{name: web, namespace: "+p.NS+"}\n", "image: countersign-agent",

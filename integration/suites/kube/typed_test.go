@@ -3,7 +3,6 @@
 package kube
 
 import (
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -23,7 +22,7 @@ const (
 // manualPage returns a page of docs/.
 func manualPage(t *testing.T, page string) string {
 	t.Helper()
-	return harness.TextOf(t, filepath.Join("../docs", page))
+	return harness.ManualPage(t, page)
 }
 
 // documented returns the only code line with this prefix in a page of docs/, so that a test runs exactly the documented

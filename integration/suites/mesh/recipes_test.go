@@ -60,7 +60,7 @@ type recipe struct {
 
 // recipe opens a page. places has pairs of the page's words and the test's.
 func (p *meshPlay) recipe(page string, places ...string) *recipe {
-	return &recipe{p, harness.TextOf(p.T, "../docs/"+page), strings.NewReplacer(places...)}
+	return &recipe{p, harness.ManualPage(p.T, page), strings.NewReplacer(places...)}
 }
 
 // line returns the only command that contains the words.
