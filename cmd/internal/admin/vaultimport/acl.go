@@ -53,6 +53,19 @@ func (p pattern) wildcardIn(directory string) bool {
 	return (p.glob && depth >= len(p.segments)-1) || p.segments[depth] == "+"
 }
 
+// prefixIn returns how the names begin that a pattern can match in a directory that it reaches, or that lead to a
+// match. The only other such name is a secret that namesIn returns.
+func (p pattern) prefixIn(directory string) string {
+	rest := p.segments[min(strings.Count(directory, "/"), len(p.segments)):]
+	switch {
+	case len(rest) == 1 && p.glob:
+		return rest[0]
+	case len(rest) == 0 || rest[0] == "+":
+		return ""
+	}
+	return rest[0] + "/"
+}
+
 // namesIn returns the secrets and subdirectories that a pattern spells out in a directory that it reaches.
 //
 // The pattern app* spells out both app and app/. Clients such as Spring Cloud Vault ask for those even if they do not

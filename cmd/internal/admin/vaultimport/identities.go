@@ -2,6 +2,7 @@ package vaultimport
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -17,6 +18,16 @@ const anyName = "*"
 type account struct{ cluster, namespace, name string }
 
 func (a account) String() string { return a.namespace + "/" + a.name }
+
+// enclosing returns the smallest set with all the accounts that a role's wildcards, such as team-*, can match.
+func (a account) enclosing() account {
+	for _, field := range []*string{&a.namespace, &a.name} {
+		if strings.Contains(*field, anyName) {
+			*field = anyName
+		}
+	}
+	return a
+}
 
 // fields returns the account's fields by the names of their selectors.
 func (a *account) fields() map[string]*string {
@@ -56,11 +67,14 @@ type source struct {
 type identities struct {
 	domain   spiffeid.TrustDomain
 	clusters map[string]*identity.KubeCluster
-	sources  []source
+	sources  byAccount[source]
+
+	byStart map[string][]int // the positions of the sources, by the text before the first placeholder of their ID
+	starts  []string         // the keys of byStart, sorted
 }
 
 func newIdentities(domain spiffeid.TrustDomain, records []any) *identities {
-	x := &identities{domain: domain, clusters: map[string]*identity.KubeCluster{}}
+	x := &identities{domain: domain, clusters: map[string]*identity.KubeCluster{}, byStart: map[string][]int{}}
 	for _, record := range records {
 		switch r := record.(type) {
 		case *identity.KubeCluster:
@@ -81,6 +95,8 @@ func newIdentities(domain spiffeid.TrustDomain, records []any) *identities {
 			x.add(source{description: "the ACME account " + r.Name, template: r.SPIFFEID})
 		}
 	}
+
+	x.starts = slices.Sorted(maps.Keys(x.byStart))
 	return x
 }
 
@@ -93,12 +109,15 @@ func (x *identities) add(s source) {
 			*field = selector.Value()
 		}
 	}
-	x.sources = append(x.sources, s)
+
+	start, _, _ := strings.Cut(s.template, "{")
+	x.byStart[start] = append(x.byStart[start], len(x.sources.values))
+	x.sources.add(s.accounts, s)
 }
 
 // of returns the IDs that pods of these accounts get and nobody else can get. It explains the IDs that it omits.
 func (x *identities) of(a account) (ids []identity.Pattern, problems []string) {
-	for _, s := range x.sources {
+	for _, s := range x.sources.overlapping(a) {
 		common, overlap := a.intersect(s.accounts)
 		if !s.pods || !overlap || (s.additional && x.clusters[a.cluster].DefaultID != "") {
 			continue
@@ -140,16 +159,27 @@ func (x *identities) otherHolder(id identity.Pattern, a account) *source {
 		a.cluster = anyName
 	}
 
-	fixed := strings.TrimSuffix(string(id), "*")
-	for i := range x.sources {
-		s := &x.sources[i]
-		start, _, _ := strings.Cut(s.template, "{")
-		related := strings.HasPrefix(start, fixed) || strings.HasPrefix(fixed, start) // far quicker than MayGive
-		if related && identity.MayGive(s.template, s.selectors, id) && !(s.pods && a.contains(s.holders(id))) {
+	for _, i := range x.related(id) {
+		s := &x.sources.values[i]
+		if identity.MayGive(s.template, s.selectors, id) && !(s.pods && a.contains(s.holders(id))) {
 			return s
 		}
 	}
 	return nil
+}
+
+// related returns the positions of the sources whose IDs begin like the pattern, as far as both are fixed.
+func (x *identities) related(id identity.Pattern) (positions []int) {
+	fixed := strings.TrimSuffix(string(id), "*")
+	for end := range len(fixed) {
+		positions = append(positions, x.byStart[fixed[:end]]...)
+	}
+	for _, start := range withPrefix(x.starts, fixed) {
+		positions = append(positions, x.byStart[start]...)
+	}
+
+	slices.Sort(positions)
+	return positions
 }
 
 // holders returns the accounts to which the source can give the ID. A segment with two placeholders proves nothing,

@@ -1,7 +1,6 @@
 package vaultimport
 
 import (
-	"maps"
 	"slices"
 	"strings"
 
@@ -15,18 +14,28 @@ type mount struct {
 	names  tree
 }
 
-// tree maps each directory to the names and directories in it. All are relative to the mount, whose own name is empty.
-type tree map[string]map[string]bool
+// tree maps each directory to the sorted names and directories in it. All are relative to the mount, whose own name is
+// empty.
+type tree map[string][]string
 
-func (t tree) add(name string) {
-	for name != "" {
-		parent := name[:strings.LastIndex(strings.TrimSuffix(name, "/"), "/")+1]
-		if t[parent] == nil {
-			t[parent] = map[string]bool{}
+func newTree(names []string) tree {
+	t := tree{}
+	for _, name := range names {
+		for name != "" {
+			parent := parentOf(name)
+			t[parent], name = append(t[parent], name), parent
 		}
-		t[parent][name] = true
-		name = parent
 	}
+
+	for directory, children := range t {
+		slices.Sort(children)
+		t[directory] = slices.Compact(children)
+	}
+	return t
+}
+
+func parentOf(name string) string {
+	return name[:strings.LastIndex(strings.TrimSuffix(name, "/"), "/")+1]
 }
 
 // usable reports whether a policy may be written for a name or directory. A policy under a reserved prefix would give
@@ -36,13 +45,13 @@ func (m *mount) usable(name string) bool {
 	return prefix != secret.Root && secret.CheckPrefix(prefix) == nil && !secret.Reserved(prefix)
 }
 
-// children returns what a directory contains, and what the rules name in it, although that may not exist yet.
-func (m *mount) children(base, directory string, deciding acl) []string {
-	children := slices.Collect(maps.Keys(m.names[directory]))
+// children returns what the rules might allow in a directory. That includes what they name, even if it does not exist.
+func (m *mount) children(base, directory string, deciding acl) (children []string) {
 	for _, v := range deciding {
 		if !v.allowed {
 			continue
 		}
+		children = append(children, withPrefix(m.names[directory], directory+v.prefixIn(base+directory))...)
 		for _, name := range v.namesIn(base + directory) {
 			children = append(children, directory+name)
 		}

@@ -42,8 +42,8 @@ func conditionsOf(fields map[string]any) (conditions []string) {
 // method is a Kubernetes auth method.
 type method struct {
 	cluster, accessor string
-	known             []account // the accounts that have logged in
-	restricted        []restriction
+	known             byAccount[account] // the accounts that have logged in
+	restricted        byAccount[restriction]
 }
 
 // restriction has the rules that Vault adds to an account's tokens because of its entity.
@@ -75,12 +75,12 @@ func (t *translation) addMethod(path, cluster string, e engine) {
 				cmp.Or(alias.Metadata["service_account_name"], name),
 			}
 			if kubeName.MatchString(a.namespace) && kubeName.MatchString(a.name) {
-				m.known = append(m.known, a)
+				m.known.add(a, a)
 			} else { // an admin has created the alias from a UID, which could be any account's
 				a.namespace, a.name = anyName, anyName
 			}
 			if rules := t.entityRules(id, a); len(rules) > 0 {
-				m.restricted = append(m.restricted, restriction{a, rules})
+				m.restricted.add(a, restriction{a, rules})
 			}
 		}
 	}
@@ -191,7 +191,7 @@ func (t *translation) addBinding(m *method, subject string, bound account, rules
 	}
 
 	// A single account can get more than its whole set, for example by a template.
-	for _, a := range m.known {
+	for _, a := range m.known.overlapping(bound.enclosing()) {
 		if matchesGlob(bound.namespace, a.namespace) && matchesGlob(bound.name, a.name) {
 			t.addAccount(m, subject, a, rules)
 		}
@@ -218,10 +218,8 @@ func (t *translation) addAccount(m *method, subject string, a account, all []rul
 			rules = append(rules, r)
 		}
 	}
-	for _, other := range m.restricted {
-		if _, overlap := a.intersect(other.account); overlap {
-			uncertain = append(uncertain, other.rules...)
-		}
+	for _, other := range m.restricted.overlapping(a) {
+		uncertain = append(uncertain, other.rules...)
 	}
 
 	granted := t.accessOf(rules, uncertain)

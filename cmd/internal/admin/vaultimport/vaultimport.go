@@ -83,7 +83,7 @@ func Policies(file string, data []byte, o Options) ([]*secret.Policy, *importer.
 		return nil, nil, badExport(x.err)
 	}
 
-	for _, s := range t.identities.sources {
+	for _, s := range t.identities.sources.values {
 		if !strings.HasPrefix(s.template, o.TrustDomain.IDString()+"/") {
 			return nil, nil, importer.Invalid("--existing has the ID %.200q, which is not in --trust-domain %s",
 				s.template, o.TrustDomain)
@@ -154,7 +154,7 @@ func (t *translation) addMount(path, prefix string) error {
 			"vault/kv/, outside %s and %s", prefix, path, secret.DatabasePrefix, secret.TransitPrefix)
 	}
 
-	m := &mount{path: path, prefix: strings.TrimPrefix(prefix, secret.Root), names: tree{}}
+	m := &mount{path: path, prefix: strings.TrimPrefix(prefix, secret.Root)}
 	for _, other := range t.mounts {
 		if strings.HasPrefix(m.prefix, other.prefix) || strings.HasPrefix(other.prefix, m.prefix) {
 			return importer.Invalid("--mount: the prefixes of %s and %s overlap. Give each mount its own",
@@ -162,13 +162,15 @@ func (t *translation) addMount(path, prefix string) error {
 		}
 	}
 
+	var usable []string
 	for _, name := range t.export.names(path + "metadata/") {
 		if m.usable(name) {
-			m.names.add(name)
+			usable = append(usable, name)
 		} else {
 			t.report.Leave("secret "+path+name, "the name %q is invalid or reserved in Countersign", m.prefix+name)
 		}
 	}
+	m.names = newTree(usable)
 	t.mounts = append(t.mounts, m)
 	return nil
 }
