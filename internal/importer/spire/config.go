@@ -53,6 +53,7 @@ func (c *settings) translate(data []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+	block.DropNulls() // SPIRE's chart writes "plugin_data": null
 	top := importer.NewSection(block)
 	isServer := top.Has("server")
 	if isServer == top.Has("agent") || !top.Has("plugins") {
@@ -178,7 +179,8 @@ func hostPort(host, port string) string { return net.JoinHostPort(strings.Trim(h
 // plugins calls translate for each enabled plugin, with a name such as nodeattestor.x509pop and its plugin_data.
 // translate returns false for a plugin without a counterpart.
 func (c *settings) plugins(all importer.Section, translate func(name string, data importer.Section) bool) {
-	for _, kind := range all.Keys() {
+	// The node attestors come first, because they show whether the members run in Kubernetes.
+	for _, kind := range append([]string{"nodeattestor"}, all.Keys()...) {
 		for _, group := range all.Sections(kind) {
 			for _, name := range group.Keys() {
 				for _, p := range group.Sections(name) {
@@ -233,7 +235,8 @@ func (c *settings) server(s importer.Section) {
 	c.set("x509_hashed_subject", true)
 	c.report.Note("x509_hashed_subject", "enabled, because SPIRE's SVIDs always have a subject, and some programs "+
 		"need one. The subject differs from SPIRE's (docs/consumers/overview.md#common-names-and-ip-addresses)")
-	c.set("oidc.issuer", s.Text("jwt_issuer"))
+	c.jwt(s)
+	c.rateLimits(s.Section("ratelimit"))
 	caKey := s.Text("ca_key_type")
 	if caKey != "" && caKey != "ec-p256" {
 		c.report.Note(s.Name("ca_key_type"), "the CA certificates that members create have P-256 keys")
@@ -255,6 +258,39 @@ func (c *settings) server(s importer.Section) {
 	}
 	c.federation(s.Section("federation"))
 	c.rest(experimental)
+}
+
+func (c *settings) jwt(s importer.Section) {
+	// An issuer that members reject stays in the result, so that they do not start with another "iss" unnoticed.
+	issuer := s.Text("jwt_issuer")
+	c.set("oidc.issuer", issuer)
+	if issuer != "" && identity.CheckIssuer(issuer) != nil {
+		c.report.Note(s.Name("jwt_issuer"), "the JWT issuer must be an https URL without a final slash, so the claim "+
+			"\"iss\" will change. Make the services that check it accept both values, and set oidc.issuer to "+
+			"the new one")
+	}
+
+	const disable, always = "disable_jwt_svids", "members always issue JWT-SVIDs"
+	if written := s.Has(disable); s.Bool(disable) {
+		c.report.Leave(s.Name(disable), always)
+	} else if written {
+		c.report.Note(s.Name(disable), always)
+	}
+}
+
+// rateLimits accepts the limits that are on, as they are by default. Ours cannot be turned off.
+func (c *settings) rateLimits(s importer.Section) {
+	for _, key := range []string{"attestation", "signing"} {
+		if !s.Has(key) {
+			continue
+		}
+		if s.Bool(key) {
+			c.report.Note(s.Name(key), "members have their own rate limits (docs/reference/limits.md)")
+		} else {
+			c.report.Leave(s.Name(key), "the members' rate limits cannot be turned off (docs/reference/limits.md)")
+		}
+	}
+	c.rest(s)
 }
 
 func (c *settings) federation(f importer.Section) {
@@ -342,6 +378,8 @@ func (c *settings) agent(s importer.Section) {
 	c.set("bundle_file", "/etc/countersign/bundle.pem")
 	c.unneeded(s, "not kept, because the agent must verify Countersign's members, not SPIRE", "trust_bundle_path",
 		"trust_bundle_url", "trust_bundle_format", "trust_bundle_unix_socket", "insecure_bootstrap")
+	c.unneeded(s, "not kept, because the agent retries by itself, and reads bundle_file again at each first contact",
+		"rebootstrap_mode", "rebootstrap_delay", "retry_bootstrap")
 	c.unneeded(s, "SPIRE's join tokens do not work with Countersign", "join_token", "join_token_file")
 	c.rest(s.Section("experimental"))
 }

@@ -43,7 +43,7 @@ func TestServerConfig(t *testing.T) {
 	}
 	text, leftOut = translated(t, data, Options{KeepUpstream: true})
 	want := []string{
-		"server.admin_ids", "server.federation.federates_with.partner.org", "server.ratelimit",
+		"server.ratelimit.attestation", "server.admin_ids", "server.federation.federates_with.partner.org",
 		"plugins.upstreamauthority.vault.token_auth.token",
 	}
 	c, err := config.ParseServer("f", text)
@@ -91,6 +91,69 @@ func TestKubeClusterConfig(t *testing.T) {
 		if k, leftOut := translate(clusters, ""); k.Cluster != "" || len(leftOut) != 2 {
 			t.Errorf("%s: %+v, left out %q", clusters, k, leftOut)
 		}
+	}
+}
+
+// chartServer and chartAgent have the settings for which the defaults of SPIRE's Helm chart need special care.
+const (
+	chartServer = `{"server": {"trust_domain": "example.org", "jwt_issuer": "https://oidc.example.org",
+		"disable_jwt_svids": false, "ratelimit": {"attestation": true, "signing": true}},
+	"plugins": {
+		"BundlePublisher": [{"k8s_configmap": {"plugin_data": {"clusters": [{"here":
+			{"namespace": "spire", "configmap_name": "bundle", "configmap_key": "roots", "format": "spiffe"}}]}}}],
+		"Notifier": [{"k8sbundle": {"plugin_data": {"namespace": "spire"}}}],
+		"NodeAttestor": [{"k8s_psat": {"plugin_data": {"clusters": [{"east":
+			{"service_account_allow_list": ["spire:agent"]}}]}}}]}}`
+	chartAgent = `{"agent": {"trust_domain": "example.org", "server_address": "spire", "log_level": "info",
+		"rebootstrap_mode": "always", "rebootstrap_delay": "10m", "retry_bootstrap": true},
+	"plugins": {"KeyManager": [{"memory": {"plugin_data": null}}],
+		"NodeAttestor": [{"k8s_psat": {"plugin_data": {"cluster": "east"}}}]}}`
+)
+
+func TestTheChartsDefaultsAreOnlyNotes(t *testing.T) {
+	for _, c := range []struct{ file, old, changed, note, leftOut string }{
+		{file: chartAgent, note: "agent.rebootstrap_mode and 2 more"},
+		{file: chartServer, note: "countersign-bundle instead"},
+		{chartServer, `svids": false`, `svids": true`, "", "server.disable_jwt_svids: members always"},
+		{chartServer, `"signing": true`, `"signing": false`, "", "server.ratelimit.signing: "},
+		{chartServer, `"signing"`, `"other"`, "", "server.ratelimit.other: "},
+		{chartServer, `"format"`, `"kubeconfig_path"`, "", "plugins.bundlepublisher.k8s_configmap: "},
+		{chartServer, `{"here":`, `{"there": {}}, {"here":`, "", "plugins.bundlepublisher.k8s_configmap: "},
+		{chartServer, `"spire"}`, `"spire", "webhook_label": "a"}`, "", "webhook_label: Countersign keeps no caBundle"},
+		{chartServer, `"spire"}`, `"spire", "api_service_label": "a"}`, "", "_label: Countersign keeps no caBundle"},
+		{chartServer, "https://oidc.example.org", "spire", "must be an https URL", "edit before use: "},
+	} {
+		_, report, err := Config("f", []byte(strings.Replace(c.file, c.old, c.changed, 1)), Options{})
+		if err != nil {
+			t.Fatalf("with %s: %v", c.changed, err)
+		}
+
+		notes, leftOut := strings.Join(report.Notes(), "\n"), strings.Join(report.LeftOut, "\n")
+		if !strings.Contains(notes, c.note) || (c.changed != "spire" && strings.Contains(notes, "https URL")) {
+			t.Errorf("with %s, the notes are %q, want %q", c.changed, notes, c.note)
+		}
+		if !strings.Contains(leftOut, c.leftOut) || len(report.LeftOut) != min(len(c.leftOut), 1) {
+			t.Errorf("with %s, it leaves out %q, want %q", c.changed, leftOut, c.leftOut)
+		}
+	}
+}
+
+func TestNullIsUnset(t *testing.T) {
+	without := strings.Replace(chartServer, `"jwt_issuer": "https://oidc.example.org",`, "", 1)
+	with := strings.NewReplacer(
+		`"trust_domain"`,
+		`"jwt_issuer": null, "federation": null, "unknown": null, "admin_ids": [null], "trust_domain"`,
+		`"service_account_allow_list"`, `"kube_config_file": null, "service_account_allow_list"`,
+	).Replace(without)
+
+	want, _ := translated(t, []byte(without), Options{})
+	if got, leftOut := translated(t, []byte(with), Options{}); string(got) != string(want) || leftOut != nil {
+		t.Errorf("with nulls, it leaves out %q and gives\n%s\nwant\n%s", leftOut, got, want)
+	}
+
+	quoted := strings.Replace(with, `"unknown": null`, `"unknown": "<nil>"`, 1)
+	if _, leftOut := translated(t, []byte(quoted), Options{}); !slices.Equal(leftOut, []string{"server.unknown"}) {
+		t.Errorf("with a text instead of null, it leaves out %q, want server.unknown", leftOut)
 	}
 }
 

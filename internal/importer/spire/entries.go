@@ -241,6 +241,9 @@ func (t *translation) fields(e *entry) (ours identity.Entry, notes []string, err
 		if ours.Selectors = append(ours.Selectors, s); setting != "" {
 			notes = append(notes, "agents need the setting "+setting)
 		}
+		if onComposeLabel(s) {
+			notes = append(notes, composeNote)
+		}
 	}
 	if e.selects("k8s:") {
 		notes = append(notes, "unlike SPIRE, Countersign gives a default ID to pods without an entry. To turn that "+

@@ -59,6 +59,10 @@ func (s selector) String() string { return s.Type + ":" + s.Value }
 type id struct{ spiffeid.ID }
 
 func (i *id) UnmarshalJSON(raw []byte) (err error) {
+	if string(raw) == "null" {
+		return nil
+	}
+
 	var text string
 	if json.Unmarshal(raw, &text) != nil {
 		var parts struct {

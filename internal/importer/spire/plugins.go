@@ -52,19 +52,55 @@ func (c *settings) serverPlugin(name string, data importer.Section) bool {
 	case "upstreamauthority.spire":
 		c.report.Leave(data.Path, "SPIRE cannot be the upstream CA, but another Countersign cluster can "+
 			"(docs/previews/downstream-clusters.md)")
-	case "notifier.k8sbundle", "bundlepublisher.k8s_configmap":
-		data.Skip("namespace", "config_map", "config_map_key")
-		if name == "notifier.k8sbundle" && c.out["kubernetes"] != nil && len(data.Keys()) == 0 {
-			c.report.Note(data.Path, "members in Kubernetes publish the ConfigMap countersign-bundle instead. Update "+
-				"the pods that mount SPIRE's ConfigMap (docs/migrate/from-spire.md)")
-		} else {
-			c.report.Leave(data.Path, "to have members in Kubernetes publish the bundle as a ConfigMap, set "+
-				"kubernetes.bundle")
-		}
+	case "notifier.k8sbundle":
+		c.bundleNotifier(data)
+	case "bundlepublisher.k8s_configmap":
+		c.bundlePublisher(data)
 	default:
 		return false
 	}
 	return true
+}
+
+func (c *settings) bundleNotifier(data importer.Section) {
+	for _, key := range []string{"webhook_label", "api_service_label"} {
+		if data.Text(key) != "" {
+			c.report.Leave(data.Name(key), "Countersign keeps no caBundle of your webhooks or API services current, "+
+				"so calls to them will fail once their SVIDs have a root that it lacks. Update each caBundle yourself "+
+				"(docs/migrate/from-spire.md#webhooks-that-serve-an-svid)")
+		}
+	}
+
+	data.Skip("namespace", "config_map", "config_map_key")
+	c.bundleConfigMap(data, len(data.Keys()) == 0)
+}
+
+func (c *settings) bundlePublisher(data importer.Section) {
+	var targets []importer.Section
+	for _, clusters := range data.Sections("clusters") {
+		for _, name := range clusters.Keys() {
+			targets = append(targets, clusters.Sections(name)...)
+		}
+	}
+
+	local := len(targets) == 1 && len(data.Keys()) == 0
+	for _, target := range targets {
+		target.Skip("namespace", "configmap_name", "configmap_key", "format")
+		local = local && len(target.Keys()) == 0 // such as kubeconfig_path
+	}
+	c.bundleConfigMap(data, local)
+}
+
+// bundleConfigMap reports a plugin that publishes the bundle. It is local if it writes only one ConfigMap, in the
+// Kubernetes cluster in which SPIRE's server runs.
+func (c *settings) bundleConfigMap(data importer.Section, local bool) {
+	if local && c.out["kubernetes"] != nil {
+		c.report.Note(data.Path, "members in Kubernetes publish the ConfigMap countersign-bundle instead. Update "+
+			"the pods that mount SPIRE's ConfigMap (docs/migrate/from-spire.md)")
+	} else {
+		c.report.Leave(data.Path, "to have members in Kubernetes publish the bundle as a ConfigMap, set "+
+			"kubernetes.bundle")
+	}
 }
 
 const upstreamNote = "use this configuration only after SPIRE's last CA certificate has expired. The upstream CA " +

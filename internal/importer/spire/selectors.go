@@ -48,6 +48,20 @@ func workloadSelector(s selector) (ours identity.Selector, setting string, err e
 	return "", "", fmt.Errorf("selector %.200q is not supported", redact(s.String()))
 }
 
+// onComposeLabel reports whether a selector is on a label that Docker Compose sets both on a container and on the
+// images that it builds. The agent ignores a label that the image has too, because its author could choose an identity.
+func onComposeLabel(s identity.Selector) bool {
+	key, _, _ := strings.Cut(s.Value(), ":")
+	return s.Name() == "docker:label" && slices.Contains([]string{
+		"com.docker.compose.project", "com.docker.compose.service", "com.docker.compose.version",
+	}, key)
+}
+
+const composeNote = "a service whose image Compose builds will get no identity, because Compose writes the selected " +
+	"label into the image, and the agent ignores a label that the image has too. Give the service a label of " +
+	"your own under \"labels\" (not \"build.labels\"), and select that instead " +
+	"(docs/identities/containers.md)"
+
 // ofPods reports whether a pod can have one of the selectors that workloadSelector returns.
 func ofPods(s identity.Selector) bool {
 	return strings.HasPrefix(string(s), "k8s:") ||

@@ -23,6 +23,36 @@ type Block map[string]any
 // Word is a value without quotes, such as a number.
 type Word string
 
+// null is the value of JSON's null.
+const null = Word("<nil>")
+
+// DropNulls removes JSON's nulls at every depth, for a file in which a null means that a setting is not set.
+func (b Block) DropNulls() {
+	for key, v := range b {
+		if v == null {
+			delete(b, key)
+		} else {
+			b[key] = withoutNulls(v)
+		}
+	}
+}
+
+func withoutNulls(v any) any {
+	switch v := v.(type) {
+	case Block:
+		v.DropNulls()
+	case []any:
+		var list []any
+		for _, element := range v {
+			if element != null {
+				list = append(list, withoutNulls(element))
+			}
+		}
+		return list
+	}
+	return v
+}
+
 const maxHCLDepth = 12
 
 // Parse reads a file that textfile.Decode has returned. Keys become lower case. Of a repeated value, the last counts.
@@ -222,6 +252,9 @@ func (r *reader) jsonValueOf(dec *json.Decoder) any {
 		}
 		_, _ = dec.Token()
 		return list
+	}
+	if t == nil {
+		return null
 	}
 	if text, ok := t.(string); ok {
 		return text
