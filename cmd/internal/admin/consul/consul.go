@@ -46,6 +46,8 @@ type translation struct {
 
 	namespaced bool // a file names a namespace of this cluster other than the default one
 
+	declaredIn map[service]string // the Kubernetes namespace of each destination's resource
+
 	rules   []*rule
 	byCalls map[calls]*rule
 	below   map[service][]service // the known names, by their parent
@@ -62,7 +64,7 @@ func Intentions(files []File, o Options) ([]*identity.Intention, *importer.Repor
 	t := &translation{
 		Options: o, report: &importer.Report{}, peers: map[string]string{}, ids: map[service]string{},
 		byCalls: map[calls]*rule{}, below: map[service][]service{}, known: map[service]bool{},
-		written: map[string]bool{},
+		written: map[string]bool{}, declaredIn: map[service]string{},
 	}
 	t.Partition = cmp.Or(o.Partition, "default")
 	if err := t.readFlags(); err != nil {
@@ -105,6 +107,7 @@ func Intentions(files []File, o Options) ([]*identity.Intention, *importer.Repor
 	if t.resolve(); t.err != nil {
 		return nil, nil, t.err
 	}
+	t.noteIDs()
 	return t.out, t.report, nil
 }
 
@@ -207,7 +210,7 @@ func (t *translation) add(e *entry, destinations map[service]string) error {
 		return fmt.Errorf("%s has a config entry for the same destination service, and Consul keeps only one. Import "+
 			"only the current entry", file)
 	}
-	destinations[to] = e.file
+	destinations[to], t.declaredIn[to] = e.file, e.kubeNamespace
 
 	var unsure []service // sources that Consul may refuse, in any trust domain
 	for _, src := range e.sources {
@@ -338,9 +341,12 @@ func (t *translation) checkIDs() error {
 	}) {
 		for _, pattern := range identity.PatternsOf(t.ids[s]) {
 			if other, ok := owners[pattern]; ok && !other.covers(s) {
-				return importer.Invalid("--service %s: the SPIFFE ID %s is already covered by the intentions for %s. "+
-					"Give the service an ID of its own",
-					s, t.ids[s], other)
+				remedy := "Give the service an ID of its own"
+				if t.Mirror && other.namespace != s.namespace {
+					remedy += ". If Consul does not mirror namespaces, " + withoutMirror
+				}
+				return importer.Invalid("--service %s: the SPIFFE ID %s is already covered by the intentions for "+
+					"%s. %s", s, t.ids[s], other, remedy)
 			}
 		}
 		owners[identity.Pattern(t.ids[s])] = s
