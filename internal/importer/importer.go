@@ -19,6 +19,8 @@ import (
 type Report struct {
 	// LeftOut has a line for each thing that the result lacks, wholly or in part, with the reason.
 	LeftOut []string
+	// Losses has a line for each loss of a workload's access, with the next step. LeftOut has the causes.
+	Losses []string
 
 	notes []*note
 	known map[string]*note
@@ -40,6 +42,9 @@ func (r *Report) Leave(subject, format string, args ...any) {
 		r.left[line], r.LeftOut = true, append(r.LeftOut, line)
 	}
 }
+
+// Lose records that workloads will lose access.
+func (r *Report) Lose(line string) { r.Losses = append(r.Losses, identity.Printable(line)) }
 
 // Note records something that the operator should know. Subjects with the same text share a line.
 func (r *Report) Note(subject, text string) {

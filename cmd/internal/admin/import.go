@@ -206,6 +206,9 @@ func printImported[T any](cmd *cobra.Command, records []*T, report *importer.Rep
 // printImportReport fails if anything was left out.
 func printImportReport(cmd *cobra.Command, report *importer.Report) error {
 	w := bufio.NewWriter(cmd.ErrOrStderr())
+	for _, line := range report.Losses {
+		cli.Messagef(w, "loses access: %s", line)
+	}
 	for _, line := range report.Notes() {
 		cli.Messagef(w, "note: %s", line)
 	}

@@ -53,10 +53,15 @@ func (p pattern) wildcardIn(directory string) bool {
 	return (p.glob && depth >= len(p.segments)-1) || p.segments[depth] == "+"
 }
 
+// segmentsBelow returns what remains of a pattern in a directory that it reaches.
+func (p pattern) segmentsBelow(directory string) []string {
+	return p.segments[min(strings.Count(directory, "/"), len(p.segments)):]
+}
+
 // prefixIn returns how the names begin that a pattern can match in a directory that it reaches, or that lead to a
 // match. The only other such name is a secret that namesIn returns.
 func (p pattern) prefixIn(directory string) string {
-	rest := p.segments[min(strings.Count(directory, "/"), len(p.segments)):]
+	rest := p.segmentsBelow(directory)
 	switch {
 	case len(rest) == 1 && p.glob:
 		return rest[0]
@@ -71,7 +76,7 @@ func (p pattern) prefixIn(directory string) string {
 // The pattern app* spells out both app and app/. Clients such as Spring Cloud Vault ask for those even if they do not
 // exist, and may fail if the answer is "permission denied" instead of "not found".
 func (p pattern) namesIn(directory string) []string {
-	rest := p.segments[min(strings.Count(directory, "/"), len(p.segments)):]
+	rest := p.segmentsBelow(directory)
 	switch {
 	case len(rest) == 0 || rest[0] == "" || rest[0] == "+":
 		return nil

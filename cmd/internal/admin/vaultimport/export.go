@@ -24,6 +24,8 @@ type engine struct {
 	Options        struct{ Version string }
 }
 
+func (e engine) versioned() bool { return e.Type == "kv" && e.Options.Version == "2" }
+
 // entity is Vault's record of a client. Vault creates one at a service account's first login.
 type entity struct {
 	Disabled bool

@@ -2,6 +2,7 @@ package vaultimport
 
 import (
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -18,6 +19,11 @@ const anyName = "*"
 type account struct{ cluster, namespace, name string }
 
 func (a account) String() string { return a.namespace + "/" + a.name }
+
+// isSingle reports whether a role's namespace and name stand for exactly one account.
+func (a account) isSingle() bool {
+	return kubeName.MatchString(a.namespace) && kubeName.MatchString(a.name)
+}
 
 // enclosing returns the smallest set with all the accounts that a role's wildcards, such as team-*, can match.
 func (a account) enclosing() account {
@@ -115,14 +121,39 @@ func (x *identities) add(s source) {
 	x.sources.add(s.accounts, s)
 }
 
+// serving yields the sources from which pods of these accounts get an ID, each with the accounts that it serves.
+func (x *identities) serving(a account) iter.Seq2[source, account] {
+	return func(yield func(source, account) bool) {
+		for _, s := range x.sources.overlapping(a) {
+			common, overlap := a.intersect(s.accounts)
+			if !s.pods || !overlap || (s.additional && x.clusters[a.cluster].DefaultID != "") {
+				continue
+			}
+			if !yield(s, common) {
+				return
+			}
+		}
+	}
+}
+
+// all returns the IDs that pods of these accounts get, whoever else gets them too. It returns none if one is unknown.
+func (x *identities) all(a account) (ids []identity.Pattern) {
+	if x.clusters[a.cluster] == nil {
+		return nil
+	}
+	for s, common := range x.serving(a) {
+		id, err := s.idOf(common)
+		if err != nil {
+			return nil
+		}
+		ids = append(ids, id)
+	}
+	return ids
+}
+
 // of returns the IDs that pods of these accounts get and nobody else can get. It explains the IDs that it omits.
 func (x *identities) of(a account) (ids []identity.Pattern, problems []string) {
-	for _, s := range x.sources.overlapping(a) {
-		common, overlap := a.intersect(s.accounts)
-		if !s.pods || !overlap || (s.additional && x.clusters[a.cluster].DefaultID != "") {
-			continue
-		}
-
+	for s, common := range x.serving(a) {
 		id, err := s.idOf(common)
 		if err != nil || string(id) == x.domain.IDString()+"/*" {
 			problems = append(problems, fmt.Sprintf("no ID or prefix of %s stands for only these pods", s.template))

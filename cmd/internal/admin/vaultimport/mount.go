@@ -12,6 +12,8 @@ type mount struct {
 	path   string // in Vault, with its final slash
 	prefix string // of the secrets' names in Countersign; empty if they have none
 	names  tree
+
+	unusable []string // the sorted names of the secrets that cannot be imported
 }
 
 // tree maps each directory to the sorted names and directories in it. All are relative to the mount, whose own name is
@@ -66,6 +68,24 @@ type access struct {
 	read, list []string // prefixes and names in Countersign
 	expanded   []string // the paths of rules that were expanded over the exported names
 	unlisted   []string // directories in Vault that the token may list, and its workload no longer can
+	unnamed    []string // secrets in Vault that the token may read, and whose names cannot be imported
+}
+
+// addUnnamed finds the secrets with unusable names that Vault allows reading.
+func (to *access) addUnnamed(m *mount, a acl) {
+	base := m.path + "data/"
+	deciding, _ := a.below(base)
+	for _, v := range deciding {
+		if !v.allowed {
+			continue
+		}
+		literal, _, _ := strings.Cut(strings.Join(v.segmentsBelow(base), "/"), "+")
+		for _, name := range withPrefix(m.unusable, literal) {
+			if decided, _ := deciding.decide(base + name); decided.text == v.text {
+				to.unnamed = append(to.unnamed, m.path+name)
+			}
+		}
+	}
 }
 
 // addReads finds the widest prefixes at or below a directory in which Vault allows reading every name, including

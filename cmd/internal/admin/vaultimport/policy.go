@@ -22,6 +22,7 @@ type rule struct {
 	path         string
 	capabilities []string
 	condition    string // a setting that restricts the requests, such as required_parameters
+	policy       string // the name of the policy that has it
 }
 
 // denies reports whether the rule overrides all others for the same path. We cannot enforce a condition, so a rule
@@ -32,6 +33,22 @@ func (r rule) allows(capability string) bool {
 	return !r.denies() && slices.Contains(r.capabilities, capability)
 }
 
+// writes returns the rule's capabilities other than read and list.
+func (r rule) writes() []string {
+	return slices.DeleteFunc(slices.Clone(r.capabilities), func(c string) bool { return c == "read" || c == "list" })
+}
+
+// needsImport reports whether the rule allows something other than what Vault gives every token for its own upkeep.
+func (r rule) needsImport() bool {
+	ownToken := strings.HasPrefix(r.path, "auth/token/") && strings.HasSuffix(r.path, "-self")
+	return !ownToken && !(shipped(r.policy) && builtIn(r.path)) && !slices.Contains(r.capabilities, "deny")
+}
+
+// shipped reports whether every Vault has a policy of this name.
+func shipped(name string) bool {
+	return name == "default" || name == "default-ceiling" || name == "root"
+}
+
 // shorthands are the capabilities for which the older setting "policy" stands.
 var shorthands = map[string][]string{
 	"deny":  {"deny"},
@@ -40,7 +57,7 @@ var shorthands = map[string][]string{
 	"sudo":  {"read", "list", "create", "update", "delete", "sudo"},
 }
 
-func parsePolicy(text string) (rules []rule, _ error) {
+func parsePolicy(name, text string) (rules []rule, _ error) {
 	if text == "" {
 		return nil, errors.New("it has no text")
 	}
@@ -53,7 +70,7 @@ func parsePolicy(text string) (rules []rule, _ error) {
 	for _, paths := range top.Sections("path") {
 		for _, path := range paths.Keys() {
 			for _, s := range paths.Sections(path) {
-				rules = append(rules, parseRule(path, s))
+				rules = append(rules, parseRule(name, path, s))
 			}
 		}
 	}
@@ -65,8 +82,8 @@ func parsePolicy(text string) (rules []rule, _ error) {
 	return rules, top.Err()
 }
 
-func parseRule(path string, s importer.Section) rule {
-	r := rule{path: strings.TrimPrefix(path, "/"), capabilities: s.Texts("capabilities")}
+func parseRule(policy, path string, s importer.Section) rule {
+	r := rule{path: strings.TrimPrefix(path, "/"), capabilities: s.Texts("capabilities"), policy: policy}
 	r.capabilities = append(r.capabilities, shorthands[s.Text("policy")]...)
 	if strings.Contains(path, "+*") {
 		s.Fail("", "+* is not a valid wildcard")

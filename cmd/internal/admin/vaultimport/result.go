@@ -6,6 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/importer"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 )
 
@@ -82,6 +83,12 @@ func (t *translation) result(o Options) (policies []*secret.Policy, _ error) {
 		return nil, importer.Invalid("the result would exceed the limit of %d secret policies. Replace wildcards and "+
 			"exceptions in Vault's policies with rules for whole directories", secret.MaxPolicies)
 	}
+
+	for _, p := range policies {
+		existing.Put(p)
+	}
+	t.compare(existing)
+	t.reportLosses()
 	return policies, nil
 }
 
@@ -93,26 +100,30 @@ func builtIn(path string) bool {
 
 // reportPolicies names what Vault's policies allow beyond reading and listing the imported mounts.
 func (t *translation) reportPolicies() {
+	var unused []string
 	for name, p := range sorted(t.policies) {
-		shipped := name == "default" || name == "default-ceiling" || name == "root"
 		if !p.used {
-			if !shipped {
-				t.report.Leave("policy "+name, "no imported role has it")
+			if !shipped(name) {
+				unused = append(unused, name)
 			}
 			continue
 		}
 
 		for _, r := range p.rules {
-			ownToken := strings.HasPrefix(r.path, "auth/token/") && strings.HasSuffix(r.path, "-self")
-			if !ownToken && !(shipped && builtIn(r.path)) && !slices.Contains(r.capabilities, "deny") {
+			if r.needsImport() {
 				t.reportRule("policy "+name, r)
 			}
 		}
 	}
+
+	if len(unused) > 0 {
+		t.report.Leave(prose.Plural(len(unused), "policy ", "policies ")+strings.Join(unused, ", "),
+			"no imported role has %s", prose.Plural(len(unused), "it", "them"))
+	}
 }
 
 func (t *translation) reportRule(subject string, r rule) {
-	others := slices.DeleteFunc(slices.Clone(r.capabilities), func(c string) bool { return c == "read" || c == "list" })
+	others := r.writes()
 	switch {
 	case !t.reachesMount(r, ""):
 		t.report.Leave(subject, "the rule for %q, which is outside the imported mounts", r.path)

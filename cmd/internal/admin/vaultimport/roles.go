@@ -21,6 +21,14 @@ type role struct {
 	NoDefaultPolicy bool     `json:"token_no_default_policy"`
 }
 
+// policies returns the names of the policies that the role's tokens have.
+func (r role) policies() []string {
+	if r.NoDefaultPolicy {
+		return r.Policies
+	}
+	return append(slices.Clip(r.Policies), "default")
+}
+
 // knownFields are the fields of a role that addRole examines, or that do not restrict who may read what. Any other
 // field with a value is a condition that we cannot enforce, such as token_bound_cidrs.
 var knownFields = []string{
@@ -41,28 +49,32 @@ func conditionsOf(fields map[string]any) (conditions []string) {
 
 // method is a Kubernetes auth method.
 type method struct {
-	cluster, accessor string
-	known             byAccount[account] // the accounts that have logged in
-	restricted        byAccount[restriction]
+	path, accessor string
+	cluster        string             // empty if no flag names it
+	known          byAccount[account] // the accounts that have logged in
+	restricted     byAccount[restriction]
 }
 
 // restriction has the rules that Vault adds to an account's tokens because of its entity.
 type restriction struct {
 	account
-	rules []rule
+	rules    []rule
+	disabled bool
+	obstacle string
 }
 
 var kubeName = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]*$`)
 
 func (t *translation) addMethod(path, cluster string, e engine) {
+	m := &method{path: path, cluster: cluster, accessor: e.Accessor}
 	for name, mfa := range sorted(t.enforcements) {
 		if slices.Contains(mfa.Accessors, e.Accessor) || slices.Contains(mfa.Types, e.Type) {
 			t.report.Leave("auth/"+path, "its logins need a second factor (enforcement %s)", name)
+			t.expectMethod(m, secondFactor)
 			return
 		}
 	}
 
-	m := &method{cluster: cluster, accessor: e.Accessor}
 	for id, client := range sorted(t.entities) {
 		for _, alias := range client.Aliases {
 			if alias.Accessor != m.accessor {
@@ -74,13 +86,13 @@ func (t *translation) addMethod(path, cluster string, e engine) {
 				cluster, cmp.Or(alias.Metadata["service_account_namespace"], namespace),
 				cmp.Or(alias.Metadata["service_account_name"], name),
 			}
-			if kubeName.MatchString(a.namespace) && kubeName.MatchString(a.name) {
+			if a.isSingle() {
 				m.known.add(a, a)
 			} else { // an admin has created the alias from a UID, which could be any account's
 				a.namespace, a.name = anyName, anyName
 			}
-			if rules := t.entityRules(id, a); len(rules) > 0 {
-				m.restricted.add(a, restriction{a, rules})
+			if rules, obstacle := t.entityRules(id, a); len(rules) > 0 {
+				m.restricted.add(a, restriction{a, rules, client.Disabled, obstacle})
 			}
 		}
 	}
@@ -92,7 +104,7 @@ func (t *translation) addMethod(path, cluster string, e engine) {
 
 // entityRules returns the rules of an entity and its groups. They are used only to take access away, because the
 // entity may be that of an earlier service account with the same name.
-func (t *translation) entityRules(id string, a account) []rule {
+func (t *translation) entityRules(id string, a account) (_ []rule, obstacle string) {
 	client, subject := t.entities[id], fmt.Sprintf("entity %s of the service account %s", id, a)
 	names := slices.Clone(client.Policies)
 	for _, id := range client.GroupIDs {
@@ -110,13 +122,13 @@ func (t *translation) entityRules(id string, a account) []rule {
 		t.report.Leave(subject, "it is disabled or needs a second factor, so no policy may include that account")
 	}
 	if locked || !readable {
-		return []rule{{path: "*"}}
+		return []rule{{path: "*"}}, lockedEntity
 	}
 	if len(rules) > 0 {
 		t.report.Leave(subject, "what its policies (%s) allow, and whatever they might deny. Move those policies to "+
 			"the role", strings.Join(names, ", "))
 	}
-	return rules
+	return rules, entityPolicies
 }
 
 // rulesOf fails if one of the policies cannot be read, because that policy may have a deny.
@@ -144,25 +156,28 @@ func (t *translation) addRole(m *method, path string) {
 	}
 	if conditions := conditionsOf(answer[map[string]any](t.export, path)); len(conditions) > 0 {
 		t.report.Leave(path, "Countersign cannot enforce %s", strings.Join(conditions, ", "))
+		t.expectRole(m, path, r, roleConditions(path, conditions))
 		return
 	}
 	if r.Audience != "" && !t.ignoreAudiences {
 		t.report.Leave(path, "it requires the audience %.200q, but a policy applies to tokens for every audience that "+
 			"Countersign accepts from the Kubernetes cluster %s. If that is safe for your roles, add "+
 			"--ignore-audiences", r.Audience, m.cluster)
+		t.expectRole(m, path, r, roleAudience(r.Audience))
 		return
 	}
 
-	if !r.NoDefaultPolicy {
-		r.Policies = append(r.Policies, "default")
-	}
-	rules, ok := t.rulesOf(path, r.Policies)
+	rules, ok := t.rulesOf(path, r.policies())
 	if !ok {
+		t.expectRole(m, path, r, "")
 		return
 	}
 
 	if r.Selector != "" { // Vault admits the named namespaces whatever their labels are
 		t.report.Leave(path, "the namespaces that it selects by label. Add them to bound_service_account_namespaces")
+	}
+	for _, h := range r.selected(m) {
+		t.expect(h, rules, namespaceLabels)
 	}
 	if r.Audience != "" {
 		t.report.Note(path, fmt.Sprintf("vault_api must accept the audience %.200q for the Kubernetes cluster %s. The "+
@@ -180,7 +195,7 @@ func (t *translation) addRole(m *method, path string) {
 func (t *translation) addBinding(m *method, subject string, bound account, rules []rule) {
 	wholeNamespaces := bound.name == anyName && (bound.namespace == anyName || kubeName.MatchString(bound.namespace))
 	switch {
-	case kubeName.MatchString(bound.namespace) && kubeName.MatchString(bound.name):
+	case bound.isSingle():
 		t.addAccount(m, subject, bound, rules)
 		return
 	case wholeNamespaces:
@@ -188,14 +203,20 @@ func (t *translation) addBinding(m *method, subject string, bound account, rules
 	default:
 		t.report.Leave(subject, "the service accounts %s, except those that have logged in to Vault, because no "+
 			"prefix of IDs stands for them", bound)
+		t.expect(holder{m, bound, notLoggedIn}, rules, partialWildcard)
 	}
 
 	// A single account can get more than its whole set, for example by a template.
-	for _, a := range m.known.overlapping(bound.enclosing()) {
-		if matchesGlob(bound.namespace, a.namespace) && matchesGlob(bound.name, a.name) {
-			t.addAccount(m, subject, a, rules)
-		}
+	for _, a := range m.knownIn(bound) {
+		t.addAccount(m, subject, a, rules)
 	}
+}
+
+// knownIn returns the accounts that have logged in, and that a role's namespace and name match.
+func (m *method) knownIn(bound account) []account {
+	return slices.DeleteFunc(m.known.overlapping(bound.enclosing()), func(a account) bool {
+		return !matchesGlob(bound.namespace, a.namespace) || !matchesGlob(bound.name, a.name)
+	})
 }
 
 // matchesGlob knows only the wildcard "*", as Vault's roles do.
@@ -232,11 +253,14 @@ func (t *translation) addAccount(m *method, subject string, a account, all []rul
 	}
 
 	ids, problems := t.identities.of(a)
+	obstacle := ""
 	for _, problem := range problems {
+		obstacle = cmp.Or(obstacle, noOwnID(problem))
 		t.report.Leave(subject, "the service account %s, because %s", a, problem)
 	}
 	for _, id := range ids {
 		t.allow(id, secret.Read, granted.read)
 		t.allow(id, secret.List, granted.list)
 	}
+	t.expect(holder{method: m, account: a}, all, obstacle)
 }

@@ -3,7 +3,7 @@
 // In Vault the most specific rule of a token decides, but here any deny wins, and a deny for one role would take away
 // what another role allows. So the result has only allowances. For each role and service account, the package merges
 // the rules (acl.go), finds the prefixes and names that they allow (mount.go), and gives those to the SPIFFE IDs that
-// no other workload can get (identities.go).
+// no other workload can get (identities.go). It then names the service accounts that lose access (losses.go).
 package vaultimport
 
 import (
@@ -44,7 +44,13 @@ type translation struct {
 	accesses map[string]*access // by their rules, which many accounts share
 	allowed  map[allowance]bool
 	report   importer.Report
+
+	leftOutEngines []leftOutEngine
+	expectations   []expectation
+	losses         []loss
 }
+
+type leftOutEngine struct{ path, obstacle string }
 
 type allowance struct {
 	prefix string
@@ -76,7 +82,7 @@ func Policies(file string, data []byte, o Options) ([]*secret.Policy, *importer.
 		ignoreAudiences: o.IgnoreAudiences,
 	}
 	for name, p := range answersBelow[struct{ Policy string }](x, "sys/policies/acl/") {
-		rules, err := parsePolicy(p.Policy)
+		rules, err := parsePolicy(policyKey(name), p.Policy)
 		t.policies[policyKey(name)] = &policy{rules: rules, err: err}
 	}
 	if x.err != nil {
@@ -131,21 +137,26 @@ func (t *translation) addMounts(engines map[string]engine, flags []string) error
 	}
 
 	for path, e := range sorted(engines) {
-		versioned := e.Type == "kv" && e.Options.Version == "2"
 		switch {
-		case prefixes[path] != "" && !versioned:
+		case prefixes[path] != "" && !e.versioned():
 			return importer.Invalid("--mount: %s is not a KV engine of version 2, so it cannot be imported", path)
 		case prefixes[path] != "":
 			if err := t.addMount(path, prefixes[path]); err != nil {
 				return err
 			}
-		case versioned:
-			t.report.Leave("mount "+path, "it has no prefix. To import it, add --mount %s=PREFIX/", path)
+		case e.versioned():
+			t.leaveEngine(path, e, "has no prefix")
 		case !builtIn(path):
-			t.report.Leave("mount "+path, "it is not a KV engine of version 2")
+			t.leaveEngine(path, e, "is not a KV engine of version 2")
 		}
 	}
 	return nil
+}
+
+func (t *translation) leaveEngine(path string, e engine, problem string) {
+	problem += ". " + engineStep(path, e)
+	t.report.Leave("mount "+path, "it %s", problem)
+	t.leftOutEngines = append(t.leftOutEngines, leftOutEngine{path, "the mount " + path + " " + problem})
 }
 
 func (t *translation) addMount(path, prefix string) error {
@@ -167,10 +178,12 @@ func (t *translation) addMount(path, prefix string) error {
 		if m.usable(name) {
 			usable = append(usable, name)
 		} else {
+			m.unusable = append(m.unusable, name)
 			t.report.Leave("secret "+path+name, "the name %q is invalid or reserved in Countersign", m.prefix+name)
 		}
 	}
 	m.names = newTree(usable)
+	slices.Sort(m.unusable)
 	t.mounts = append(t.mounts, m)
 	return nil
 }
@@ -192,8 +205,10 @@ func (t *translation) addMethods(methods map[string]engine, flags []string) erro
 			t.addMethod(path, cluster, e)
 		case e.Type == "kubernetes":
 			t.report.Leave("auth/"+path, "it has no Kubernetes cluster. To import it, add --auth %s=CLUSTER", path)
+			t.expectMethod(&method{path: path, accessor: e.Accessor}, noCluster(path))
 		case path != "token/":
-			t.report.Leave("auth/"+path, "its type is %s, and only Kubernetes roles are translated", e.Type)
+			t.report.Leave("auth/"+path, "its type is %s, and only Kubernetes roles are translated. %s",
+				e.Type, methodStep(e))
 		}
 	}
 	return nil
@@ -211,6 +226,7 @@ func (t *translation) accessOf(rules, uncertain []rule) *access {
 		for _, m := range t.mounts {
 			granted.addReads(m, read, "")
 			granted.addLists(m, list, "")
+			granted.addUnnamed(m, read)
 		}
 		t.accesses[key] = granted
 	}
