@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -182,6 +183,11 @@ func TestVaultImportDecisions(t *testing.T) {
 	}
 
 	policies, report := importFrom(t, v)
+	lostRead := regexp.MustCompile(`(?m)^loses access: .* read on (parts of )?secret/.*`)
+	if line := lostRead.FindString(report); line != "" {
+		t.Errorf("no account loses an exported secret, but the report says: %s", line)
+	}
+
 	outcomes := map[string]int{}
 	for account, roles := range accounts {
 		compare := func(can secret.Capability, method, base, name string, excused func(role) bool) {
@@ -202,9 +208,10 @@ func TestVaultImportDecisions(t *testing.T) {
 				t.Fatalf("%s lost %s on %q without a report. The rules are:\n%s", account, can, name, roles[by].rules)
 			}
 		}
+		named := regexp.MustCompile(`(?m)^loses access: .*shop/` + account + `\b.*: list on `).MatchString(report)
 		compareList := func(directory string, exists bool) {
 			compare(secret.List, "LIST", "secret/metadata/", directory, func(r role) bool {
-				return !exists || strings.Contains(report, r.name+": listing secret/"+directory+",")
+				return !exists || (named && strings.Contains(report, r.name+": listing secret/"+directory+","))
 			})
 		}
 

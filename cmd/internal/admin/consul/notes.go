@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 )
 
 // withoutMirror corrects --mirror-namespaces. With that flag, a service that is called from another namespace has two
@@ -58,7 +60,8 @@ func (t *translation) explainID(s service) string {
 		return text + "If not, correct the ID in the output, because --service does not apply to peers"
 	}
 
-	if declared := t.declaredIn[s]; declared != "" && declared != s.namespace {
+	declared := t.declaredIn[s]
+	if declared != "" && declared != s.namespace && spiffeid.ValidatePathSegment(declared) == nil {
 		return text + fmt.Sprintf("Its ServiceIntentions resource is in the namespace %.80s, however. If its pods "+
 			"are too, add --service %s=%s", declared, t.flagName(s), service{s.domain, declared, s.name}.pattern())
 	}

@@ -141,8 +141,9 @@ func (t *translation) reportLosses() {
 		if !strings.Contains(names[0], anyName) {
 			kind = prose.Plural(len(names), "service account", kind)
 		}
-		list := strings.Join(names, ", ")
-		lines[sortable{list, fmt.Sprintf("%s %s (%s): %s, because %s", kind, list, l.where, shown[l], l.why)}] = true
+		list := prose.Escape(strings.Join(names, ", "))
+		text := fmt.Sprintf("%s %s (%s): %s, because %s", kind, list, l.where, prose.Escape(shown[l]), l.why)
+		lines[sortable{list, text}] = true
 	}
 	for _, l := range slices.SortedFunc(maps.Keys(lines), func(a, b sortable) int {
 		return cmp.Or(strings.Compare(a.names, b.names), strings.Compare(a.text, b.text))

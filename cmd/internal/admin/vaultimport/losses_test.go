@@ -96,6 +96,9 @@ func TestLosses(t *testing.T) {
 			edit: []string{`"Key"`, `"a key"`, `["db"]`, `["a db"]`},
 			want: []string{web + "read on kv/shop/a key, because...Rename"},
 		},
+		"a name cannot pose as a suggested command": {
+			edit: []string{`"Key"`, "\"run: `x`\""}, want: []string{web + `read on kv/shop/run: \x60x\x60, because`},
+		},
 		"unknown template": {
 			setup: setup{policy: rules("data/{{identity.entity.name}}=read")},
 			want:  []string{web + "read on kv/data/{{identity.entity.name}}...Replace the template"},
