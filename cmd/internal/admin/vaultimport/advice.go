@@ -84,7 +84,7 @@ func engineStep(path string, e engine) string {
 	case e.Type == "pki":
 		return "Give its clients SVIDs, or certificates by ACME (docs/identities/acme.md)"
 	case e.Type == "database":
-		return "Set up database logins, which are a preview (docs/previews/database-logins.md)"
+		return "Set up database logins (docs/databases/database-logins.md)"
 	case e.Type == "transit":
 		return "Decrypt its ciphertexts with Vault, and encrypt them with a new key (docs/secrets/transit.md)"
 	}
