@@ -15,7 +15,7 @@ const (
 	writePolicy = "write a policy (docs/secrets/secrets.md#allow)"
 	keepVault   = "Keep Vault under a second host name for these clients (docs/migrate/from-vault.md#what-cannot-move)"
 
-	onlyReads = "Countersign's port for Vault's clients does not write. Use \"countersign secret put\" instead"
+	onlyReads = "Countersign's port for Vault's clients does not write. Use \"countersign secret put NAME\" instead"
 
 	vaultsOwnAPI = "Countersign does not serve that path. Make the client use only the supported paths " +
 		"(docs/secrets/vault-api.md#supported-paths)"

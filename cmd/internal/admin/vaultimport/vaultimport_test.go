@@ -107,6 +107,7 @@ func TestRules(t *testing.T) {
 	setup{byDefault: rules("data/shop/*=deny")}.check(t, "", "")
 	setup{byDefault: rules("data/shop/*=deny"), role: `"token_no_default_policy": true,`}.check(t, shopForWeb, "")
 	setup{byDefault: `path "kv/data/shop/*" { min_wrapping_ttl = 1 }`}.check(t, "", "cannot enforce min_wrapping_ttl")
+	setup{byDefault: `{"path": {"kv/data/shop/*": {"allowed_parameters": null}}}`}.check(t, "", "cannot enforce")
 	setup{byDefault: `path "kv/data/shop/*" {`}.check(t, "", "cannot be read")
 	setup{byDefault: rules("data/shop/K{{identity.entity.name}}=deny")}.check(t, dbOnly, "template is unknown")
 }
