@@ -114,7 +114,7 @@ func warnOfIgnoredRules(cmd *cobra.Command, asked, stored *adminv1.ACMEAccount) 
 
 func (a *admin) acmeCreate() *cobra.Command {
 	x := &adminv1.ACMEAccount{}
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "create NAME", Short: "Create an account, and print its external account binding (EAB) key",
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		Long: `Create an account whose clients get certificates with one SPIFFE ID and the given names.
@@ -124,7 +124,7 @@ The output has the key for external account binding, and the whole set-up for co
 once, and works until --clients clients have joined. Anyone who has the key can get certificates for the SPIFFE ID.`,
 		Example: `  countersign acme account create shop --id spiffe://example.org/edge/shop --dns '*.shop.example.org'
   countersign acme account create printer --id spiffe://example.org/printer --dns printer.example.org --challenge none -o json`,
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Created ACME account NAME"})
 	cmd.Flags().StringVar(&x.SpiffeId, "id", "", "the SPIFFE ID in the account's certificates")
 	setRules := acmeRuleFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -149,12 +149,12 @@ once, and works until --clients clients have joined. Anyone who has the key can 
 }
 
 func (a *admin) acmeUpdate() *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "update NAME", Short: "Change an account's names, challenges, lifetime or number of clients",
 		Long:    "Change only the settings whose flags are given. --dns, --ip and --challenge replace the whole list.",
 		Example: "  countersign acme account update shop --dns '*.shop.example.org' --dns shop.example.org",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeACME,
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated ACME account NAME"})
 	setRules := acmeRuleFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		rules := []string{"dns", "ip", "common-name", "challenge", "ttl", "clients"}
@@ -187,7 +187,7 @@ func (a *admin) acmeUpdate() *cobra.Command {
 
 func (a *admin) acmeRekey() *cobra.Command {
 	req := &adminv1.RekeyACMEAccountRequest{}
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "rekey NAME", Short: "Remove an account's clients, and print a new key", Args: cobra.ExactArgs(1),
 		Long: `Replace an account's binding key, and remove its clients. They can no longer renew, and their certificates lose their
 access to secrets. Peers accept those certificates until they expire.
@@ -207,14 +207,14 @@ use "countersign acme client delete NAME".`,
 				return a.printBinding(cmd, res)
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Replaced the binding key of ACME account NAME"})
 	cmd.Flags().BoolVar(&req.KeepClients, "keep-clients", false, "keep the existing clients, and create a key for "+
 		"additional clients")
 	return cmd
 }
 
 func (a *admin) acmeList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the accounts, and count their certificates", Args: cobra.NoArgs,
 		Example: "  countersign acme account list",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -237,7 +237,7 @@ func (a *admin) acmeList() *cobra.Command {
 				})
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true}})
 }
 
 func (a *admin) acmeShow() *cobra.Command {
@@ -259,7 +259,7 @@ func (a *admin) acmeShow() *cobra.Command {
 }
 
 func (a *admin) acmeDelete() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Delete an account, and remove its certificates' access to secrets",
 		Args: cobra.ExactArgs(1),
 		Long: `Delete an account. Its clients can no longer renew, and their certificates lose their secrets and database logins. Peers
@@ -271,7 +271,7 @@ accept those certificates until they expire, unless an intention denies the ID. 
 				return err
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted ACME account NAME"})
 }
 
 func acmeClients(x *adminv1.ACMEAccount) string {

@@ -20,7 +20,9 @@ const exampleACMEClient = "shop_x3dyQ0c1VvQyn1uXr8kqJm5oTb7LwEa2HfZs9PiG4Yc"
 // acmeClientCommand returns the group "acme client".
 func (a *admin) acmeClientCommand() *cobra.Command {
 	cmd := &cobra.Command{Use: "client", Short: "List and remove the clients that have joined accounts"}
-	cmd.AddCommand(a.acmeClientList(), a.acmeClientDelete())
+	list := a.acmeClientList()
+	cmd.AddCommand(list, a.acmeClientDelete(), a.showFromList(list,
+		recordKind{noun: "client", example: "acme client show " + exampleACMEClient, complete: a.completeACMEClient}))
 	return cmd
 }
 
@@ -63,7 +65,7 @@ func acmeClientState(c *adminv1.ACMEAccount_Client) string {
 }
 
 func (a *admin) acmeClientList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list [ACCOUNT]", Short: "List the clients of one account, or of all", Args: cobra.MaximumNArgs(1),
 		Long: `List ACME clients. A client's name is the last part of the account URL that it has stored.
 "countersign acme account show NAME" lists the certificates of each client.
@@ -93,7 +95,7 @@ registers. Deactivated clients do not count towards the account's limit.`,
 				})
 			})
 		},
-	}
+	}, behaviour{filters: &filters{}})
 }
 
 func (a *admin) completeACMEClient(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
@@ -124,7 +126,7 @@ func mayJoinAgain(ctx context.Context, c adminv1.ACMEClient, account string) (wa
 }
 
 func (a *admin) acmeClientDelete() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Delete one client, and remove its certificates' access to secrets",
 		Args: cobra.ExactArgs(1),
 		Long: `Remove a client from its account, which makes room for another. It can no longer renew, and its
@@ -157,5 +159,5 @@ If the binding key still works and the host may have it, first run:
 				return err
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted ACME client NAME"})
 }

@@ -15,12 +15,14 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
+const unknownAgent = "--id matches no registered agent. To see the names and IDs, omit --id. To list the evictions, " +
+	"run: `countersign audit query --action admin.evict_agent,agent.forget`"
+
 func agentCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "agent", Short: "List, evict and ban node agents"}
 	a.flags(cmd)
-	var banFlags, evictFlags changeFlags
 	banned := false
-	list := &cobra.Command{
+	list := a.declare(&cobra.Command{
 		Use: "list", Short: "List the attested agents", Args: cobra.NoArgs, Example: "  countersign agent list",
 		Long: `List the attested agents. An agent's state is connected, away (disconnected) or banned. It is unknown if the agent may
 be connected to a member that does not answer within two seconds. The members know since when an agent is away for one
@@ -45,8 +47,8 @@ The other commands take a name in place of the ID, unless several agents have it
 				return a.printAgents(cmd, all, all.Agents...)
 			})
 		},
-	}
-	show := &cobra.Command{
+	}, behaviour{filters: &filters{bySelector: true, unknown: unknownAgent}})
+	show := a.declare(&cobra.Command{
 		Use: "show SPIFFE-ID", Short: "Show one agent", Args: cobra.ExactArgs(1),
 		Example: "  countersign agent show spiffe://example.org/countersign/agent/kube/prod/node-7 -o yaml\n" +
 			"  countersign agent show kube/prod/node-7",
@@ -59,8 +61,8 @@ The other commands take a name in place of the ID, unless several agents have it
 				return a.printAgents(cmd, res, res)
 			})
 		},
-	}
-	ban := &cobra.Command{
+	}, behaviour{agentName: true, shortNames: agentNames()})
+	ban := a.declare(&cobra.Command{
 		Use: "ban SPIFFE-ID", Short: "Ban an agent, so that it cannot attest again", Args: cobra.ExactArgs(1),
 		Long: `Ban an agent, so that it cannot attest again. The ban also covers other agents of the same machine: those on the same
 Kubernetes node, and those whose certificates have the same common name. A warning lists them. Use --dry-run to see
@@ -74,9 +76,9 @@ Using a new join token admits the machine again. To lift the ban, run:
   countersign agent evict --banned ID`,
 		Example: "  countersign agent ban spiffe://example.org/countersign/agent/kube/prod/node-7",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.change(cmd, banFlags, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				req := &adminv1.NameRequest{Name: args[0]}
-				if *banFlags.dry {
+				if isDryRun(cmd) {
 					out, err := previewed(adminv1.NewPreviewClient(conn).BanAgent(ctx, req))
 					if err == nil { // only before the ban is there time to revoke a token that the machine has
 						*out.warnings = append(*out.warnings, waysBackIn(ctx, conn.ClientConnInterface, req.Name)...)
@@ -91,12 +93,12 @@ Using a new join token admits the machine again. To lift the ban, run:
 				return out, err
 			})
 		},
-	}
-	banFlags.add(ban)
-	evict := &cobra.Command{
+	}, behaviour{agentName: true, dryRun: ownPreview, strict: byCommand, done: "Banned agent NAME"})
+	evict := a.declare(&cobra.Command{
 		Use: "evict SPIFFE-ID...", Short: "Evict agents: each must attest again, or get a new join token",
 		Args:        cobra.MinimumNArgs(1),
 		Annotations: map[string]string{cli.Warns: "true"},
+		Aliases:     []string{"delete"},
 		Long: `Delete an agent's record, so that it must attest again. A banned agent stays banned unless you give --banned.
 If you give several agents, the command checks all of them before it evicts any.
 
@@ -108,18 +110,17 @@ eviction, the workloads keep running.`,
 			"  countersign agent evict web-1 web-2 web-3",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 1 {
-				return a.evictSeveral(cmd, evictFlags, args, banned)
+				return a.evictSeveral(cmd, args, banned)
 			}
-			return a.change(cmd, evictFlags, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				req := &adminv1.NameRequest{Name: args[0], Banned: banned}
-				if *evictFlags.dry {
+				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).EvictAgent(ctx, req))
 				}
 				return nothingReturned(adminv1.NewAdminClient(conn).EvictAgent(ctx, req))
 			})
 		},
-	}
-	evictFlags.add(evict)
+	}, behaviour{agentName: true, dryRun: ownPreview, strict: byCommand, done: "Evicted agent NAME"})
 	evict.Flags().BoolVar(&banned, "banned", false,
 		"evict a banned agent too, which lifts the ban for all agents of its machine")
 	show.ValidArgsFunction, ban.ValidArgsFunction = a.completeAgents, a.completeAgents

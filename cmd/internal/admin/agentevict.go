@@ -17,7 +17,7 @@ import (
 
 // evictSeveral previews every eviction before it makes the first. An unknown name, a ban or a missing role therefore
 // changes nothing. The output has the same form as for one agent.
-func (a *admin) evictSeveral(cmd *cobra.Command, f changeFlags, names []string, banned bool) error {
+func (a *admin) evictSeveral(cmd *cobra.Command, names []string, banned bool) error {
 	requests, err := a.resolveEvictions(cmd, names, banned)
 	if err != nil {
 		return fmt.Errorf("no agent was evicted: %w", err)
@@ -26,19 +26,19 @@ func (a *admin) evictSeveral(cmd *cobra.Command, f changeFlags, names []string, 
 	if err != nil {
 		return fmt.Errorf("no agent was evicted: %w", err)
 	}
-	if *f.dry {
+	if isDryRun(cmd) {
 		out, err := previewed(preview, nil)
-		return a.printChange(cmd, f, out, preview, err)
+		return a.printChange(cmd, out, preview, err)
 	}
-	if n := blocking(preview); n > 0 && *f.strict {
-		return a.printChange(cmd, f, outcome{}, preview, refusedByStrict(n))
+	if n := blocking(preview); n > 0 && callsStrictly(cmd) {
+		return a.printChange(cmd, outcome{}, preview, refusedByStrict(n))
 	}
 
 	effects, evicted := &adminv1.PreviewResponse{}, 0
 	err = a.connectForMany(cmd, func(ctx context.Context, plain *grpc.ClientConn) error {
 		limited, cancel := a.oneCall(ctx)
 		defer cancel()
-		conn, err := client.AskEffects(limited, plain, *f.strict)
+		conn, err := client.AskEffects(limited, plain, callsStrictly(cmd))
 		if err != nil {
 			return err
 		}
@@ -62,7 +62,7 @@ func (a *admin) evictSeveral(cmd *cobra.Command, f changeFlags, names []string, 
 
 	a.confirm("Evicted %s", prose.Count(evicted, "agent", "agents"))
 	out, err := nothingReturned(nil, nil)
-	return a.printChange(cmd, f, out, effects, err)
+	return a.printChange(cmd, out, effects, err)
 }
 
 // resolveEvictions returns one request for each agent. It passes an unknown name on, for the member to reject.

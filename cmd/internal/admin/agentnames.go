@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -19,26 +18,6 @@ import (
 	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/internal/text/prose"
 )
-
-// allowAgentNames lets every command that takes an agent's ID take its whole name too.
-func allowAgentNames(root *cobra.Command, a *admin) {
-	for _, verb := range []string{"show", "ban", "evict"} {
-		cmd := subcommand(root, "agent "+verb)
-		wholeAgentNames(cmd).wrap(cmd, a)
-	}
-	for _, c := range slices.Concat(subcommand(root, "bundle").Commands(), subcommand(root, "authority").Commands()) {
-		if c.Flag("ignore") == nil {
-			continue
-		}
-		run, ignore := c.RunE, c.Flag("ignore").Value.(pflag.SliceValue)
-		c.RunE = func(cmd *cobra.Command, args []string) error {
-			if err := a.resolveIgnored(cmd, ignore); err != nil {
-				return err
-			}
-			return run(cmd, args)
-		}
-	}
-}
 
 // wholeAgentNames are the names that agent list shows, and the IDs without the part that all share.
 func wholeAgentNames(cmd *cobra.Command) nameKind {
@@ -63,7 +42,7 @@ func agentNamesWithEarlier(cmd *cobra.Command, found func(earlier []*adminv1.Age
 			}
 			warn(cmd, fmt.Sprintf("the %s of some agents are unknown, because %s did not answer. "+advice,
 				unknown, strings.Join(silent, " and "), given))
-			if strict, _ := cmd.Flags().GetBool("strict"); strict && len(ids) > 0 { // it may be the wrong one
+			if callsStrictly(cmd) && len(ids) > 0 { // it may be the wrong one
 				return nil, "", refusedByStrict(1)
 			}
 		}
@@ -181,8 +160,8 @@ func noteSuperseded(cmd *cobra.Command, earlier []*adminv1.Agent) {
 var otherWaits = []string{"settling", "publishing", "ca.upstream", "oidc.publish", "new-chain"}
 
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.
-func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) error {
-	k, names := wholeAgentNames(cmd), slices.Clone(ignore.GetSlice())
+func (a *admin) resolveIgnored(cmd *cobra.Command, names []string) error {
+	k := wholeAgentNames(cmd)
 	for i, name := range names {
 		if name == "" || k.whole(name) {
 			continue
@@ -211,5 +190,5 @@ func (a *admin) resolveIgnored(cmd *cobra.Command, ignore pflag.SliceValue) erro
 				"--ignore its ID. To see what a rotation waits for, run: `countersign bundle status`", name)
 		}
 	}
-	return ignore.Replace(names)
+	return nil
 }

@@ -11,7 +11,7 @@ import (
 
 func allowRootCommand(a *admin) *cobra.Command {
 	var req adminv1.AllowRootRequest
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "allow-root PIN", Short: "Let an upstream CA's root return after a compromise", Args: cobra.ExactArgs(1),
 		Long: `Let the upstream CA bring back a root that the cluster has left after a theft. PIN is the root's CA pin,
 which countersign check shows while the upstream has that root.
@@ -41,7 +41,7 @@ follow "Return to an earlier root" in docs/operate/upstream-changes.md.`,
 				return cli.Table{Rows: [][]string{{"CA pin:", res.Pin}}}
 			})
 		},
-	}
+	}, behaviour{strict: byCommand})
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
 	return cmd
 }

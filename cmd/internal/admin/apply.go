@@ -89,7 +89,7 @@ With -o markdown, the output suits a comment on a pull request. docs/admin/apply
 }
 
 func applyCommand(a *admin) *cobra.Command {
-	cmd := a.manifestCommand(false, &cobra.Command{
+	cmd := a.manifestCommand(false, a.declare(&cobra.Command{
 		Use: "apply -f PATH", Short: "Make the configuration match files, in one atomic change",
 		Long: `Make the configuration match files. All changes take effect at once, or none does, so the command is safe to repeat.
 Each change needs the role that its own command needs. Records that the files do not mention stay, unless they belong
@@ -99,8 +99,7 @@ to --owner and you give --prune.
 		Example: `  countersign apply -f conf/ --owner git --prune
   countersign apply -f conf/ --dry-run
   countersign apply -f - < all.yaml`,
-	})
-	dryRun(cmd)
+	}, behaviour{dryRun: ownPreview}))
 	return cmd
 }
 

@@ -15,7 +15,7 @@ func authorityCommand(a *admin) *cobra.Command {
 		Use: "authority", Short: "List and taint the trust domain's signing keys (X.509 and JWT authorities)",
 	}
 	a.flags(cmd)
-	list := &cobra.Command{
+	list := a.declare(&cobra.Command{
 		Use: "list", Short: "List the X.509 and JWT authorities and their states", Args: cobra.NoArgs,
 		Example: "  countersign authority list\n  countersign authority list -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -27,8 +27,9 @@ func authorityCommand(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return authorityTable(res) })
 			})
 		},
-	}
-	cmd.AddCommand(list, taintCommand(a, "authority"))
+	}, behaviour{filters: &filters{}})
+	cmd.AddCommand(list, taintCommand(a, "authority"), a.showFromList(list,
+		recordKind{noun: "authority", example: "authority show $AUTHORITY_ID", complete: a.completeAuthorities}))
 	return cmd
 }
 

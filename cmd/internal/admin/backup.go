@@ -179,7 +179,7 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 
 func backupInspect(a *admin) *cobra.Command {
 	var key, file string
-	inspect := &cobra.Command{
+	inspect := a.declare(&cobra.Command{
 		Use: "inspect FILE", Short: "Show a backup's header or, with its key, verify it and count its contents",
 		Args: cobra.ExactArgs(1),
 		Long: `Show a backup's header and check the file's length. Without the key, the header is not authenticated: only its checksum
@@ -215,7 +215,7 @@ is checked. With the key (--key, or backup.key in the configuration), verify the
 			}
 			return withFileName(args[0], backups.CheckRestorable(r.State.Authorities))
 		},
-	}
+	}, behaviour{files: readsFiles})
 	inspect.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, such as file:/media/key/kek")
 	inspect.Flags().StringVarP(&file, "config", "c", "", "configuration file whose backup.key decrypts the backup")
 	return inspect

@@ -57,7 +57,7 @@ func bundleOf(ctx context.Context, conn *grpc.ClientConn, name string) (b *workl
 func bundleShow(a *admin) *cobra.Command {
 	var format string
 	var withSPIRE bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use:   "show [TRUST-DOMAIN]",
 		Short: "Show the trust bundle and the CA pin that agents need, or a federated bundle",
 		Args:  cobra.MaximumNArgs(1),
@@ -88,7 +88,7 @@ func bundleShow(a *admin) *cobra.Command {
 				return write(cmd.OutOrStdout(), b)
 			})
 		},
-	}
+	}, behaviour{shortNames: federationNames()})
 	cmd.Flags().StringVar(&format, "format", "", "print the bundle as pem (X.509 authorities only), jwks (JWT keys "+
 		"only) or spiffe (SPIFFE bundle format)")
 	cmd.Flags().BoolVar(&withSPIRE, "with-spire", false,
@@ -198,7 +198,7 @@ type bundleRow struct {
 }
 
 func bundleList(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use:     "list",
 		Short:   "List the bundles of this trust domain and of federated trust domains",
 		Args:    cobra.NoArgs,
@@ -239,7 +239,7 @@ func bundleList(a *admin) *cobra.Command {
 				return t
 			})
 		},
-	}
+	}, behaviour{filters: &filters{}})
 }
 
 func bundleCount(a *admin) *cobra.Command {
@@ -267,7 +267,7 @@ func bundleCount(a *admin) *cobra.Command {
 func bundleSet(a *admin) *cobra.Command {
 	var file, format string
 	var dry bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use:   "set TRUST-DOMAIN --file FILE",
 		Short: "Replace the stored bundle of a federated trust domain",
 		Args:  cobra.ExactArgs(1),
@@ -316,7 +316,7 @@ replaced, and the stored JWT keys are kept.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bundleTable(b, "") })
 			})
 		},
-	}
+	}, behaviour{strict: byCommand})
 	cmd.Flags().StringVar(&file, "file", "", "the file with the new bundle; - is standard input")
 	cmd.Flags().StringVar(&format, "format", "spiffe", "the file's format: spiffe or pem")
 	cmd.Flags().BoolVar(&dry, "dry-run", false, "show what would be trusted, and change nothing")

@@ -18,14 +18,6 @@ import (
 
 const strictUsage = "if the change causes a warning, change nothing and exit with 1"
 
-// changeFlags are those of every command that changes an entry, an intention, a secret policy or an agent.
-type changeFlags struct{ dry, strict *bool }
-
-func (f *changeFlags) add(cmd *cobra.Command) {
-	f.dry = dryRun(cmd)
-	f.strict = cmd.Flags().Bool("strict", false, strictUsage)
-}
-
 // outcome is the answer to a change, or to its dry run.
 type outcome struct {
 	value    any              // for -o json; it has a field for the warnings
@@ -60,22 +52,20 @@ type whoChanges struct {
 const olderMember = "this member runs an older version, which cannot report who gains or loses access"
 
 // change connects, has do make or preview one change, and prints the outcome with its effects.
-func (a *admin) change(cmd *cobra.Command, f changeFlags,
-	do func(context.Context, *client.Reporting) (outcome, error)) error {
+func (a *admin) change(cmd *cobra.Command, do func(context.Context, *client.Reporting) (outcome, error)) error {
 	return a.connect(cmd, func(ctx context.Context, plain *grpc.ClientConn) error {
-		conn, err := client.AskEffects(ctx, plain, *f.strict)
+		conn, err := client.AskEffects(ctx, plain, callsStrictly(cmd))
 		if err != nil {
 			return err
 		}
 		out, err := do(ctx, conn)
-		return a.printChange(cmd, f, out, conn.Effects, err)
+		return a.printChange(cmd, out, conn.Effects, err)
 	})
 }
 
 // printChange prints the outcome of a change with its effects, or returns the change's error.
-func (a *admin) printChange(cmd *cobra.Command, f changeFlags, out outcome, effects *adminv1.PreviewResponse,
-	err error) error {
-	if err != nil && blocking(effects) > 0 && *f.strict && !*f.dry { // only a strict refusal has both
+func (a *admin) printChange(cmd *cobra.Command, out outcome, effects *adminv1.PreviewResponse, err error) error {
+	if err != nil && blocking(effects) > 0 && callsStrictly(cmd) && !isDryRun(cmd) { // only a strict refusal has both
 		warn(cmd, effects.Warnings...)
 		return errors.Join(a.printIfJSON(cmd, effects), refusedByStrict(blocking(effects)))
 	} else if err != nil {
@@ -99,7 +89,7 @@ func (a *admin) printChange(cmd *cobra.Command, f changeFlags, out outcome, effe
 	} else {
 		err = a.out.Print(cmd.OutOrStdout(), out.value, out.table)
 	}
-	if n := blocking(effects); err == nil && n > 0 && *f.dry && *f.strict {
+	if n := blocking(effects); err == nil && n > 0 && isDryRun(cmd) && callsStrictly(cmd) {
 		return refusedByStrict(n)
 	}
 	return err

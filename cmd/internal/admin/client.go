@@ -24,6 +24,8 @@ type admin struct {
 	stale   bool
 	out     cli.Output
 
+	behaviours   map[*cobra.Command]behaviour
+	judge        judge  // of the running command, if it got --strict
 	confirmation string // see confirm
 }
 
@@ -65,7 +67,7 @@ func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration,
 		return err
 	}
 	defer l.Close()
-	if ctx, err = withStrict(ctx, cmd, l.Conn); err != nil {
+	if ctx, err = a.judge.ask(ctx, l.Conn); err != nil {
 		return l.Explain(err)
 	}
 	return l.Explain(f(a.allowStale(ctx), l.Conn))

@@ -19,8 +19,9 @@ import (
 func clusterCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "cluster", Short: "Manage the members of the CA cluster"}
 	a.flags(cmd)
-	members := &cobra.Command{
+	members := a.declare(&cobra.Command{
 		Use: "members", Short: "List the members, as seen by the member that you ask", Args: cobra.NoArgs,
+		Aliases: []string{"list"},
 		Example: "  countersign cluster members",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
@@ -37,12 +38,12 @@ func clusterCommand(a *admin) *cobra.Command {
 				})
 			})
 		},
-	}
-	var dry *bool
-	remove := &cobra.Command{
+	}, behaviour{filters: &filters{}})
+	remove := a.declare(&cobra.Command{
 		Use: "remove NAME", Short: "Remove a member permanently", Args: cobra.ExactArgs(1),
 		ValidArgsFunction: a.completeMembers,
 		Annotations:       map[string]string{cli.Warns: "true"},
+		Aliases:           []string{"delete"},
 		Long: `Remove a member permanently. To rejoin, it needs an empty data_dir and a new join token. The command
 fails if fewer than a majority of the remaining members would be up.
 
@@ -50,7 +51,7 @@ Anyone with the removed member's disk and key encryption key can still decrypt t
 see docs/operate/cluster.md.`,
 		Example: "  countersign cluster remove ca-3 --dry-run\n  countersign cluster remove ca-3",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if *dry {
+			if isDryRun(cmd) {
 				return a.preview(cmd,
 					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
 						return c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]})
@@ -61,8 +62,9 @@ see docs/operate/cluster.md.`,
 				return err
 			})
 		},
-	}
-	dry = dryRun(remove)
+	}, behaviour{
+		dryRun: ownPreview, done: "Removed member NAME from the cluster. Stop that member, and empty its data_dir",
+	})
 	transfer := &cobra.Command{
 		Use: "transfer-leader [NAME]", Short: "Transfer leadership to another member", Args: cobra.MaximumNArgs(1),
 		ValidArgsFunction: a.completeMembers,
@@ -78,7 +80,8 @@ stop it.`,
 		},
 	}
 	cmd.AddCommand(clusterStatusCommand(a), members, remove, transfer, finishUpgradeCommand(a), confirmTimeCommand(a),
-		recoverCommand())
+		recoverCommand(a),
+		a.showFromList(members, recordKind{noun: "member", example: "cluster show ca-2", complete: a.completeMembers}))
 	return cmd
 }
 
@@ -122,7 +125,7 @@ The exit code is 0 if the cluster is healthy, 1 if there is a problem, and 5 if 
 }
 
 func finishUpgradeCommand(a *admin) *cobra.Command {
-	cmd := &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "finish-upgrade", Short: "Turn on the new release's features, which rules out a rollback",
 		Args: cobra.NoArgs,
 		Long: `Raise the cluster's feature level to that of the members' release, which turns on its new features.
@@ -146,9 +149,7 @@ too.`,
 				return a.printIfJSON(cmd, res)
 			})
 		},
-	}
-	a.addDryRun(cmd)
-	return cmd
+	}, behaviour{dryRun: memberTries})
 }
 
 func confirmTimeCommand(a *admin) *cobra.Command {

@@ -13,13 +13,15 @@ import (
 )
 
 // contextCommand returns the group "context".
-func contextCommand() *cobra.Command {
+func contextCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "context", Short: "Choose among the clusters that you have logged in to"}
-	cmd.AddCommand(contextList(), &cobra.Command{
+	list := contextList(a)
+	show := a.showFromList(list, recordKind{noun: "context", example: "context show prod", complete: completeContexts})
+	cmd.AddCommand(list, show, a.declare(&cobra.Command{
 		Use: "use NAME", Short: "Send commands to this context's cluster", Args: cobra.ExactArgs(1),
 		Example: "  countersign context use prod", ValidArgsFunction: completeContexts,
 		RunE: func(cmd *cobra.Command, args []string) error { return useContext(cmd, args[0]) },
-	}, &cobra.Command{
+	}, behaviour{done: "Selected context NAME"}), a.declare(&cobra.Command{
 		Use: "unset", Short: "Send commands to the member on this machine again", Args: cobra.NoArgs,
 		Example: "  countersign context unset",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -28,7 +30,7 @@ func contextCommand() *cobra.Command {
 			}
 			return contexts.Unset()
 		},
-	}, &cobra.Command{
+	}, behaviour{done: "Cleared the selected context"}), a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Delete a context and its session from this machine", Args: cobra.ExactArgs(1),
 		Example: "  countersign context delete prod", ValidArgsFunction: completeContexts,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -42,7 +44,7 @@ func contextCommand() *cobra.Command {
 			}
 			return nil
 		},
-	})
+	}, behaviour{done: "Deleted context NAME"}))
 	return cmd
 }
 
@@ -87,9 +89,8 @@ func (c *listedContext) row() []string {
 	return []string{c.Name, mark, strings.Join(c.Members, ","), c.Person, session}
 }
 
-func contextList() *cobra.Command {
-	var out cli.Output
-	cmd := &cobra.Command{
+func contextList(a *admin) *cobra.Command {
+	cmd := a.declare(&cobra.Command{
 		Use: "list", Short: "List your contexts, without asking any cluster", Args: cobra.NoArgs,
 		Example: "  countersign context list",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -112,9 +113,9 @@ func contextList() *cobra.Command {
 				listed := listedContext{name, name == current, c.Members, c.Person, c.Expires().UTC()}
 				all, t.Rows = append(all, listed), append(t.Rows, listed.row())
 			}
-			return out.Print(cmd.OutOrStdout(), map[string]any{"contexts": all}, func() cli.Table { return t })
+			return a.out.Print(cmd.OutOrStdout(), map[string]any{"contexts": all}, func() cli.Table { return t })
 		},
-	}
-	out.Flag(cmd)
+	}, behaviour{filters: &filters{}})
+	a.out.Flag(cmd)
 	return cmd
 }

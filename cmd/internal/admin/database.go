@@ -18,16 +18,18 @@ import (
 // databaseCommand returns the group.
 func databaseCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "database", Short: "Give workloads logins in PostgreSQL, MariaDB and MySQL (preview)",
+		Use: "database", Short: "Give workloads logins in PostgreSQL, MariaDB and MySQL",
 		Long: `Give workloads logins in SQL databases.
 A workload that may read the secret database/NAME gets its own login. Its agent extends the login up to --max-ttl, and
 replaces it in the last third of that time. The login is revoked when it expires, when the policies no longer allow it,
 or when the workload loses its identity.`,
 	}
 	a.flags(cmd)
-	cmd.AddCommand(a.databaseAdd(), a.databaseList(), a.databaseRotate(), a.databaseLeases(), a.databaseResume(),
-		a.databaseUpdate(), a.databaseDelete())
-	return cmd
+	list := a.databaseList()
+	cmd.AddCommand(a.databaseAdd(), list, a.databaseRotate(), a.databaseLeases(), a.databaseResume(),
+		a.databaseUpdate(), a.databaseDelete(), a.showFromList(list,
+			recordKind{noun: "database", example: "database show shop", complete: a.completeDatabases}))
+	return labelPreview(cmd)
 }
 
 type databaseCall func(context.Context, adminv1.DatabasesClient) (*adminv1.Database, error)
@@ -80,7 +82,7 @@ func (a *admin) completeDatabases(cmd *cobra.Command, args []string, _ string) (
 }
 
 func (a *admin) databaseList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the databases", Args: cobra.NoArgs, Example: "  countersign database list",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error {
@@ -91,13 +93,13 @@ func (a *admin) databaseList() *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return databaseTable(all.Databases...) })
 			})
 		},
-	}
+	}, behaviour{filters: &filters{}})
 }
 
 func (a *admin) databaseRotate() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "rotate NAME", Short: "Replace the management account's password", Args: cobra.ExactArgs(1),
-		Annotations: map[string]string{cli.Warns: "true", noDryRun: "true"},
+		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Replace the management account's password with a random one that nobody is shown. The workloads' logins
 stay. If the server refuses the change, the old password stays. If the outcome is unknown, both passwords are kept and
 tried until the next rotation or "database update --password-file". A management account that another database also
@@ -111,12 +113,12 @@ Earlier backups hold the earlier password. After restoring one, set a password i
 				return c.RotateDatabase(ctx, &adminv1.DatabaseRequest{Name: args[0]})
 			})
 		},
-	}
+	}, behaviour{done: "Rotated the management account's password for database NAME"})
 }
 
 func (a *admin) databaseResume() *cobra.Command {
 	var endUnknown bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "resume NAME", Short: "Let a restored cluster use a database again", Args: cobra.ExactArgs(1),
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Let a restored cluster use a database again. Until then it does not create or drop logins there, or
@@ -139,7 +141,7 @@ them. The command can be repeated at any time.`,
 				return d, err
 			})
 		},
-	}
+	}, behaviour{done: "Resumed database NAME"})
 	cmd.Flags().BoolVar(&endUnknown, "end-unknown", false,
 		"revoke the group's logins that this cluster has no lease for, including those of any other cluster")
 	return cmd
@@ -147,20 +149,19 @@ them. The command can be repeated at any time.`,
 
 func (a *admin) databaseDelete() *cobra.Command {
 	var abandon bool
-	var confirm string
-	cmd := &cobra.Command{
+	warnOfLoss := func(cmd *cobra.Command, name string, _ bool) error {
+		if !abandon {
+			a.warnOfDefiners(cmd, name)
+		}
+		return nil
+	}
+	cmd := a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Revoke all logins of a database, and delete its settings",
 		Args: cobra.ExactArgs(1),
 		Long: `Revoke all logins of a database, and then delete its settings and the management account's password.
 "database list" shows it as deleting until its last login is dropped. Its data and the management account are kept.`,
 		Example: "  countersign database delete shop --confirm shop", ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if !abandon {
-				a.warnOfDefiners(cmd, args[0])
-			}
-			if err := confirmed("database", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
-				return err
-			}
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
 				d, err := c.DeleteDatabase(ctx, &adminv1.DeleteDatabaseRequest{Name: args[0], Abandon: abandon})
 				if abandon {
@@ -173,10 +174,12 @@ func (a *admin) databaseDelete() *cobra.Command {
 				return d, err
 			})
 		},
-	}
+	}, behaviour{
+		prompt: &namePrompt{kind: "database", before: warnOfLoss}, dryRun: memberTries,
+		done: "Started deleting database NAME. It stays listed until all its logins are revoked",
+	})
 	cmd.Flags().BoolVar(&abandon, "abandon", false, "delete the settings at once without revoking the logins, for a "+
 		"server that no longer exists")
-	cmd.Flags().StringVar(&confirm, "confirm", "", "the database's `name`, instead of typing it at the prompt")
 	return cmd
 }
 
@@ -208,7 +211,7 @@ func (a *admin) warnOfDefiners(cmd *cobra.Command, name string) {
 }
 
 func (a *admin) databaseLeases() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "leases [NAME]", Short: "List the issued logins, with any errors in revoking them",
 		Args:    cobra.MaximumNArgs(1),
 		Example: "  countersign database leases shop", ValidArgsFunction: a.completeDatabases,
@@ -229,7 +232,7 @@ func (a *admin) databaseLeases() *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return leaseTable(all.Leases) })
 			})
 		},
-	}
+	}, behaviour{shortNames: databaseNames(), filters: &filters{}})
 }
 
 func leaseTable(all []*adminv1.Lease) cli.Table {

@@ -26,8 +26,9 @@ func (a *admin) databaseAdd() *cobra.Command {
 	var actAsGroup bool
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "add NAME", Short: "Test and store the settings of a database", Args: cobra.ExactArgs(1),
+		Aliases: []string{"create"},
 		Long: `Test and store the settings of a database. It needs a group role, whose privileges the issued logins get,
 and a user (the management account) that Countersign connects as to create them.
 The address must be the server's, not a connection pool's. In PostgreSQL:
@@ -99,7 +100,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 				return added, err
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byNewMember, done: "Saved the settings of database NAME"})
 	f := cmd.Flags()
 	f.StringVar(&d.Engine, "engine", dbcreds.PostgreSQL, "postgresql, mariadb or mysql")
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
@@ -148,7 +149,7 @@ func (a *admin) databaseUpdate() *cobra.Command {
 	var actAsGroup bool
 	d := &adminv1.Database{}
 	req := &adminv1.AddDatabaseRequest{Database: d}
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "update NAME", Short: "Change some settings of a database", Args: cobra.ExactArgs(1),
 		Long: `Test and store the settings that you name. The others and the management account's password stay, and
 existing logins keep their expiry and limits. --ttl and --max-ttl apply to their next extension. After a change of
@@ -203,7 +204,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				return c.AddDatabase(ctx, req)
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byNewMember, done: "Updated database NAME"})
 	f := cmd.Flags()
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")

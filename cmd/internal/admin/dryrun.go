@@ -59,47 +59,38 @@ func previewTable(res *adminv1.PreviewResponse) cli.Table {
 // nothingChanged is the last line of a dry run.
 const nothingChanged = "Nothing was changed (--dry-run)"
 
-// dryRun adds the flag to a command that makes its own preview.
-func dryRun(cmd *cobra.Command) *bool {
-	return cmd.Flags().Bool("dry-run", false, "show what the command would do, and change nothing")
-}
+// previewer says who makes a command's dry run.
+type previewer int
+
+const (
+	// memberTries is for a command that makes its change with one call, which is sent to Preview.Try instead.
+	memberTries previewer = iota + 1
+	// ownPreview is for a command that asks isDryRun.
+	ownPreview
+)
 
 func isDryRun(cmd *cobra.Command) bool {
 	dry, _ := cmd.Flags().GetBool("dry-run") // false without the flag
 	return dry
 }
 
-// noDryRun is the annotation of a command whose effect a member cannot tell beforehand.
-const noDryRun = "no-dry-run"
-
-// addDryRun gives --dry-run to a command that changes something with one call. Each function in more may add to the
-// member's preview.
-func (a *admin) addDryRun(cmd *cobra.Command, more ...func(*cobra.Command, []string, *adminv1.PreviewResponse)) {
-	dry, run := dryRun(cmd), cmd.RunE
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if !*dry {
-			return run(cmd, args)
-		}
-		if f := cmd.Flag("confirm"); f != nil && !f.Changed { // there is nothing to confirm
-			if err := f.Value.Set(args[0]); err != nil {
-				return err
-			}
-		}
-		var trial client.Trial
-		ctx := cmd.Context()
-		cmd.SetContext(trial.Begin(ctx))
-		err := run(cmd, args)
-		cmd.SetContext(ctx)
-		if trial.Preview == nil {
-			refusal := warnFirst(cmd, trial.Warnings...) // a real run would have stopped there
-			return cmp.Or(refusal, err)
-		}
-		addWarnings(trial.Preview, trial.Warnings)
-		for _, add := range more {
-			add(cmd, args, trial.Preview)
-		}
-		return a.printPreview(cmd, trial.Preview, nil)
+// try runs a command up to its first change, and prints what the member says that the change would do.
+func (a *admin) try(cmd *cobra.Command, args []string, b behaviour, run func() error) error {
+	var trial client.Trial
+	ctx := cmd.Context()
+	cmd.SetContext(trial.Begin(ctx))
+	err := run()
+	cmd.SetContext(ctx)
+	if trial.Preview == nil {
+		refusal := warnFirst(cmd, trial.Warnings...) // a real run would have stopped there
+		return cmp.Or(refusal, err)
 	}
+
+	addWarnings(trial.Preview, trial.Warnings)
+	if b.addToPreview != nil {
+		b.addToPreview(cmd, args, trial.Preview)
+	}
+	return a.printPreview(cmd, trial.Preview, nil)
 }
 
 // addWarnings adds a command's own warnings to a preview, so that they stop --strict.

@@ -44,12 +44,10 @@ The SPIFFE ID of an entry also names it, if no other entry has that.`,
 type entryFlags struct {
 	e                *adminv1.Entry
 	x509, jwt, after time.Duration
-	change           changeFlags
 }
 
 func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	f.e = &adminv1.Entry{}
-	f.change.add(cmd)
 	p := cmd.Flags()
 	p.StringSliceVarP(&f.e.Selectors, "selector", "s", nil,
 		"type:name:value that the workload must have (repeatable: all must match)")
@@ -110,7 +108,7 @@ func (f *entryFlags) complete() {
 
 func entryCreate(a *admin) *cobra.Command {
 	var f entryFlags
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "create", Short: "Create an entry", Args: cobra.NoArgs,
 		Example: `  countersign entry create -s k8s:cluster:main -s k8s:ns:prod -s k8s:sa:web --id spiffe://example.org/web --dns web.prod.svc
   countersign entry create -s k8s:cluster:edge --id 'spiffe://example.org/edge/{k8s:ns}/{k8s:sa}'
@@ -121,12 +119,12 @@ func entryCreate(a *admin) *cobra.Command {
 			if f.e.AdminRole, err = scopedRole(cmd, "admin-scope", f.e.AdminRole); err != nil {
 				return err
 			}
-			return a.change(cmd, f.change, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				c := adminv1.NewAdminClient(conn)
 				if err := new(api.Levels).CheckEntry(ctx, c, f.e); err != nil {
 					return outcome{}, err
 				}
-				if *f.change.dry {
+				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).CreateEntry(ctx, f.e))
 				}
 				e, err := c.CreateEntry(ctx, f.e)
@@ -134,7 +132,7 @@ func entryCreate(a *admin) *cobra.Command {
 				return entryOutcome(e, err)
 			})
 		},
-	}
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	f.add(a, cmd)
 	return cmd
 }
@@ -149,7 +147,7 @@ func entryOutcome(e *adminv1.Entry, err error) (outcome, error) {
 func entryUpdate(a *admin) *cobra.Command {
 	var f entryFlags
 	var add, remove []string
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "update ENTRY-ID", Short: "Change the named fields of an entry", Args: cobra.ExactArgs(1),
 		Long: `Change the named fields of an entry. A flag that takes a list replaces the whole list: --selector drops every
 selector that you do not repeat, and the entry then matches more workloads. --add-selector and --remove-selector keep
@@ -163,7 +161,7 @@ the other selectors.`,
 				return err
 			}
 			f.complete()
-			return a.change(cmd, f.change, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				c := adminv1.NewAdminClient(conn)
 				e, err := c.GetEntry(ctx, &adminv1.NameRequest{Name: args[0]})
 				if err != nil {
@@ -183,7 +181,7 @@ the other selectors.`,
 				if err := new(api.Levels).CheckEntry(ctx, c, e); err != nil {
 					return outcome{}, err
 				}
-				if *f.change.dry {
+				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).UpdateEntry(ctx, e))
 				}
 				a.confirm("Updated entry %s (%s)", e.Id, e.SpiffeId)
@@ -191,7 +189,7 @@ the other selectors.`,
 				return entryOutcome(c.UpdateEntry(ctx, e))
 			})
 		},
-	}
+	}, behaviour{shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand})
 	f.add(a, cmd)
 	cmd.Flags().StringSliceVar(&add, "add-selector", nil, "a selector to add (repeatable)")
 	cmd.Flags().StringSliceVar(&remove, "remove-selector", nil, "a selector to remove (repeatable)")
@@ -267,7 +265,7 @@ func (f *entryFlags) merge(cmd *cobra.Command, e *adminv1.Entry) {
 }
 
 func entryList(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the entries", Args: cobra.NoArgs, Example: "  countersign entry list -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -285,11 +283,11 @@ func entryList(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return entryTable(all.Entries...) })
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true, bySelector: true}})
 }
 
 func entryShow(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "show ENTRY-ID", Short: "Show one entry", Args: cobra.ExactArgs(1),
 		Example: "  countersign entry show 7C2E4FKQ3M -o yaml\n" +
 			"  countersign entry show spiffe://example.org/web",
@@ -307,20 +305,19 @@ func entryShow(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
 			})
 		},
-	}
+	}, behaviour{shortNames: entryNames()})
 }
 
 func entryDelete(a *admin) *cobra.Command {
-	var f changeFlags
-	cmd := &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "delete ENTRY-ID", Short: "Delete an entry: its workloads lose the identity at once",
 		Args:              cobra.ExactArgs(1),
 		Example:           "  countersign entry delete 7C2E4FKQ3MZA --dry-run\n  countersign entry delete 7C2E4FKQ3MZA",
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.change(cmd, f, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				req := &adminv1.NameRequest{Name: args[0]}
-				if *f.dry {
+				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).DeleteEntry(ctx, req))
 				}
 				c := adminv1.NewAdminClient(conn)
@@ -330,9 +327,7 @@ func entryDelete(a *admin) *cobra.Command {
 				return nothingReturned(c.DeleteEntry(ctx, req))
 			})
 		},
-	}
-	f.add(cmd)
-	return cmd
+	}, behaviour{shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand})
 }
 
 // describeEntry adds the SPIFFE ID to an entry's ID if the member tells it promptly. The change that follows must not

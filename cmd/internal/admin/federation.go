@@ -194,7 +194,9 @@ sides trust.`,
   countersign federation create partner.org --profile https_spiffe --url https://spiffe.partner.org:8443 \
       --endpoint-id spiffe://partner.org/spire/server --bundle-file partner.json`,
 	}
+	done := "Created the federation with NAME"
 	if update {
+		done = "Updated the federation with NAME"
 		cmd.Use, cmd.Short = "update TRUST-DOMAIN", "Change the named parameters of a federation"
 		cmd.Long = `Change the named parameters of a federation. --bundle-file and --invite replace the stored bundle, even with one that
 has a lower sequence number. Use them when the partner has recreated its trust domain.`
@@ -246,7 +248,7 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 		})
 	}
-	return cmd
+	return a.declare(cmd, behaviour{strict: byCommand, done: done})
 }
 
 // mergeFederation fills the unset fields of an update from the stored relationship. It keeps the revision, so that the
@@ -318,7 +320,7 @@ func federationDelete(a *admin, group string) *cobra.Command {
 }
 
 func federationList(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the federated trust domains and their status", Args: cobra.NoArgs,
 		Example: "  countersign federation list\n" +
 			"  countersign federation list -o json | jq '.federations[] | select(.status.last_error)'",
@@ -333,11 +335,11 @@ func federationList(a *admin) *cobra.Command {
 				})
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true}})
 }
 
 func federationShow(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "show TRUST-DOMAIN", Short: "Show the settings and status of a federation", Args: cobra.ExactArgs(1),
 		Example: "  countersign federation show partner.org -o yaml", ValidArgsFunction: a.completeFederations,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -349,11 +351,11 @@ func federationShow(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 			})
 		},
-	}
+	}, behaviour{shortNames: federationNames()})
 }
 
 func federationRefresh(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "refresh TRUST-DOMAIN", Short: "Fetch a partner's bundle now", Args: cobra.ExactArgs(1),
 		Long:    "Fetch a partner's bundle now. If that fails, show the error and keep the last good bundle.",
 		Example: "  countersign federation refresh partner.org", ValidArgsFunction: a.completeFederations,
@@ -369,7 +371,7 @@ func federationRefresh(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return federationTable(res) })
 			})
 		},
-	}
+	}, behaviour{done: "Fetched the bundle of NAME"})
 }
 
 func (a *admin) completeFederations(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {

@@ -24,37 +24,43 @@ type filter struct {
 	pattern   identity.Pattern // of id; empty if that is a name or a template
 }
 
-// addFilters gives a list the filters for which its records have fields.
-func (k recordKind) addFilters(list *cobra.Command) {
-	var f filter
-	flags, run, out := list.Flags(), list.RunE, outputOf(list)
+// filters says which filters a list has beside --id. It has those for which its records have fields.
+type filters struct {
+	byOwner    bool   // its records have the field managed_by
+	bySelector bool   // its records have the field selectors
+	unknown    string // the warning for an --id that matches no record, if the list has one
+	given      filter
+}
+
+func (l *filters) addFlags(list *cobra.Command) {
+	f, flags := &l.given, list.Flags()
 	flags.Var(&onceFlag{&f.id}, "id",
 		"only records that concern this SPIFFE ID or pattern, or whose own ID or name begins with this")
-	if k.owner {
+	if l.byOwner {
 		flags.Var(&onceFlag{&f.owner}, "owner", "only the records of this owner")
 	}
-	if k.selectors {
+	if l.bySelector {
 		flags.StringSliceVarP(&f.selectors, "selector", "s", nil, "only records with this selector (repeatable)")
 		_ = list.RegisterFlagCompletionFunc("selector", completeSelectors)
 	}
-	list.RunE = func(cmd *cobra.Command, args []string) error {
-		if flags.Changed("selector") && len(f.selectors) == 0 { // probably an unset variable
-			return fmt.Errorf("%w: --selector is empty (expected type:name:value)", identity.ErrInvalid)
-		}
-		if err := f.parse(); err != nil {
-			return err
-		}
-		if f.id != "" || f.owner != "" || len(f.selectors) > 0 {
-			out.Select(cli.Selection{Keep: func(all []cli.Record) ([]int, error) {
-				byID := filter{id: f.id, pattern: f.pattern}
-				if k.unknown != "" && f.id != "" && len(byID.keep(all)) == 0 {
-					warn(cmd, k.unknown)
-				}
-				return f.keep(all), nil
-			}})
-		}
-		return run(cmd, args)
+}
+
+// apply makes out print only the records that pass the given filters.
+func (l *filters) apply(cmd *cobra.Command, out *cli.Output) error {
+	f := &l.given
+	if err := f.parse(); err != nil {
+		return err
 	}
+	if f.id != "" || f.owner != "" || len(f.selectors) > 0 {
+		out.Select(cli.Selection{Keep: func(all []cli.Record) ([]int, error) {
+			byID := filter{id: f.id, pattern: f.pattern}
+			if l.unknown != "" && f.id != "" && len(byID.keep(all)) == 0 {
+				warn(cmd, l.unknown)
+			}
+			return f.keep(all), nil
+		}})
+	}
+	return nil
 }
 
 // parse refuses a value that no record can have, because an empty list would read as an answer.

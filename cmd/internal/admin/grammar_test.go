@@ -32,11 +32,11 @@ func TestGrammarOfVerbs(t *testing.T) {
 		if subcommand(c.Parent(), "list") != c {
 			continue
 		}
-		if _, ok := recordKinds[pathOf(c.Parent())]; !ok {
-			t.Errorf("%s: add its group to recordKinds", pathOf(c))
+		if c.Flag("id") == nil {
+			t.Errorf("%s has no --id, want filters in its behaviour", pathOf(c))
 		}
-		if show := subcommand(c.Parent(), "show"); show == nil || strings.HasSuffix(show.Short, " ") {
-			t.Errorf("%s: the group needs a show, or a noun in recordKinds", pathOf(c))
+		if subcommand(c.Parent(), "show") == nil {
+			t.Errorf("%s: the group needs a show, which showFromList can make", pathOf(c))
 		}
 	}
 }
@@ -45,12 +45,16 @@ func TestGrammarOfVerbs(t *testing.T) {
 // commands take the name that it prints.
 func TestGrammarOfLists(t *testing.T) {
 	anyMember(t, "a", "")
-	root, lists := newRoot(), 0
-	for path := range recordKinds {
-		list := subcommand(root, path+" list")
-		if list.Flag("socket") == nil {
-			continue // login.txtar has the contexts
+	showsFromList := []string{
+		"acme client", "authority", "cluster", "database", "kube", "role", "secret policy", "token",
+	}
+	lists := 0
+	for _, list := range clidoc.Leaves(newRoot()) {
+		if subcommand(list.Parent(), "list") != list || list.Flag("socket") == nil { // login.txtar has the contexts
+			continue
 		}
+		path := pathOf(list.Parent())
+		fromList := slices.Contains(showsFromList, path)
 		run := func(verb string, more ...string) (int, string) {
 			code, out, errOut := runAlone(t, append(strings.Fields(path+" "+verb), more...))
 			if code != cli.ExitOK {
@@ -72,10 +76,10 @@ func TestGrammarOfLists(t *testing.T) {
 		}
 		_, names := run("list -o name")
 		name, _, _ := strings.Cut(names, "\n")
-		if code, out := run("show -o name", name); recordKinds[path].noun != "" && (code != 0 || out != name+"\n") {
+		if code, out := run("show -o name", name); fromList && (code != 0 || out != name+"\n") {
 			t.Errorf("%s show %q: got %d: %s", path, name, code, out)
 		}
-		if code, out := run("show b"); recordKinds[path].noun != "" && code != cli.ExitNotFound {
+		if code, out := run("show b"); fromList && code != cli.ExitNotFound {
 			t.Errorf("%s show b: got %d: %s", path, code, out)
 		}
 		lists++

@@ -46,10 +46,10 @@ func (a *admin) providerAdd() *cobra.Command {
 	var jwksFile, caFile string
 	var outlive time.Duration
 	var people loginFlags
-	var dry *bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "add NAME", Short: "Register an identity provider", Args: cobra.ExactArgs(1),
 		ValidArgsFunction: a.completeProviders, // existing names are offered for --replace
+		Aliases:           []string{"create"},
 		Long: `Register an OpenID Connect issuer whose tokens authenticate workloads. docs/identities/ci-jobs.md is the
 guide. A token gets an identity only from an entry with the selector idp:name:NAME; its claims become selectors of the
 form idp:claim:CLAIM:VALUE.
@@ -82,7 +82,7 @@ See docs/admin/login.md.`,
 				}
 			}
 			return a.callProviders(cmd, func(ctx context.Context, c adminv1.ProvidersClient) error {
-				if *dry {
+				if isDryRun(cmd) {
 					res, err := c.PreviewAddProvider(ctx, req)
 					return a.printPreview(cmd, res, err)
 				}
@@ -101,8 +101,7 @@ See docs/admin/login.md.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return providerTable(res) })
 			})
 		},
-	}
-	dry = dryRun(cmd)
+	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Registered identity provider NAME"})
 	f := cmd.Flags()
 	f.StringVar(&p.Preset, "preset", "",
 		"github, gitlab, nomad, aws, gcp or azure (preview): sets the issuer and the claims")
@@ -177,7 +176,7 @@ func (l *loginFlags) apply(cmd *cobra.Command, p *adminv1.Provider) error {
 }
 
 func (a *admin) providerList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the identity providers, and whether the member has their keys", Args: cobra.NoArgs,
 		Example: "  countersign idp list -o yaml",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -189,7 +188,7 @@ func (a *admin) providerList() *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return providerTable(res.Providers...) })
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true}})
 }
 
 func (a *admin) providerShow() *cobra.Command {
@@ -235,8 +234,7 @@ func (a *admin) providerShow() *cobra.Command {
 }
 
 func (a *admin) providerDelete() *cobra.Command {
-	var dry *bool
-	cmd := &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Delete an identity provider, and stop accepting its tokens",
 		Args: cobra.ExactArgs(1),
 		Long: `Remove an identity provider. Its tokens are rejected at once. Its workloads lose their secrets, database
@@ -247,7 +245,7 @@ until they expire. The entries that name the provider stay.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callProviders(cmd, func(ctx context.Context, c adminv1.ProvidersClient) error {
 				req := &adminv1.ProviderRequest{Name: args[0]}
-				if *dry {
+				if isDryRun(cmd) {
 					res, err := c.PreviewDeleteProvider(ctx, req)
 					return a.printPreview(cmd, res, err)
 				}
@@ -256,9 +254,7 @@ until they expire. The entries that name the provider stay.`,
 				return err
 			})
 		},
-	}
-	dry = dryRun(cmd)
-	return cmd
+	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Deleted identity provider NAME"})
 }
 
 func providerTable(all ...*adminv1.Provider) cli.Table {

@@ -66,7 +66,7 @@ func (a *admin) listIntentions(ctx context.Context, conn *grpc.ClientConn,
 
 func intentionList(a *admin) *cobra.Command {
 	req := &adminv1.ListIntentionsRequest{}
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "list", Short: "List the intentions", Args: cobra.NoArgs,
 		Example: `  countersign intention list --to spiffe://example.org/db
   countersign intention list -o yaml > rules.yaml`,
@@ -83,7 +83,7 @@ func intentionList(a *admin) *cobra.Command {
 					func() cli.Table { return intentionTable(all...) })
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true}})
 	a.nameFlags(cmd, &req.From, &req.To, "only intentions whose %s overlaps this SPIFFE ID or pattern")
 	cmd.Flags().StringVar(&req.ManagedBy, "managed-by", "", "only intentions whose owner begins with this text")
 	return cmd
@@ -119,7 +119,7 @@ func (s *intentionStatus) String() string {
 }
 
 func intentionShow(a *admin) *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "show INTENTION-ID", Short: "Show one intention, and how many agents have it", Args: cobra.ExactArgs(1),
 		Example:           "  countersign intention show 7C2E4F -o yaml",
 		ValidArgsFunction: a.completeIntentions,
@@ -147,7 +147,7 @@ func intentionShow(a *admin) *cobra.Command {
 				})
 			})
 		},
-	}
+	}, behaviour{shortNames: intentionNames()})
 }
 
 func (a *admin) printIntention(cmd *cobra.Command, r shownIntention) error {

@@ -25,7 +25,6 @@ type intentionFlags struct {
 	allow, deny, shadow     bool
 	ports, http, headers    []string
 	after                   time.Duration
-	change                  changeFlags
 }
 
 // The words that remove a restriction. An empty value does not, because it usually comes from an unset variable.
@@ -35,7 +34,6 @@ const (
 )
 
 func (f *intentionFlags) add(a *admin, cmd *cobra.Command) {
-	f.change.add(cmd)
 	a.nameFlags(cmd, &f.from, &f.to, "the %s: a SPIFFE ID, a path that ends in /*, or a trust domain")
 	p := cmd.Flags()
 	p.BoolVar(&f.allow, "allow", false, "allow matching calls, unless another intention denies them")
@@ -176,7 +174,7 @@ func parseHeader(text string) (h identity.HeaderMatch, hasValue bool) {
 func intentionCreate(a *admin) *cobra.Command {
 	var f intentionFlags
 	var file *string
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "create", Short: "Create an intention, or apply a file of them", Args: cobra.NoArgs,
 		Long: `Create one intention from the flags, or with -f make the changes that simulate shows for the same file.
 The whole file is checked first. The changes are then made one by one, in an order that never allows a call by accident.
@@ -189,29 +187,29 @@ After a failure, run the same command again to make the remaining changes.
   countersign intention create -f change.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if cmd.Flags().Changed("file") {
-				return a.createFromFile(cmd, *file, f.change)
+				return a.createFromFile(cmd, *file)
 			}
 			var r identity.Intention
 			if err := f.merge(cmd, &r); err != nil {
 				return err
 			}
-			return a.change(cmd, f.change, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				res, err := rulefile.Put(ctx, adminv1.NewIntentionsClient(conn), &r, *f.change.dry)
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+				res, err := rulefile.Put(ctx, adminv1.NewIntentionsClient(conn), &r, isDryRun(cmd))
 				a.confirm("Created intention %s (%s from %s to %s)", res.ID, r.Action, r.From, r.To)
-				return intentionOutcome(&res, conn, f.change), err
+				return intentionOutcome(cmd, &res, conn), err
 			})
 		},
-	}
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	f.add(a, cmd)
 	file = ruleFileFlag(cmd)
 	return cmd
 }
 
 // intentionOutcome shows a rule. A dry run also shows who gains and who loses.
-func intentionOutcome(res *rulefile.Result, conn *client.Reporting, f changeFlags) outcome {
+func intentionOutcome(cmd *cobra.Command, res *rulefile.Result, conn *client.Reporting) outcome {
 	return outcome{value: res, warnings: &res.Warnings, table: func() cli.Table {
 		t := intentionTable(&res.Intention)
-		if *f.dry {
+		if isDryRun(cmd) {
 			for _, line := range slices.Concat(conn.Effects.GetGains(), conn.Effects.GetLosses()) {
 				t.Rows = append(t.Rows, []string{line})
 			}
@@ -223,13 +221,13 @@ func intentionOutcome(res *rulefile.Result, conn *client.Reporting, f changeFlag
 
 func intentionUpdate(a *admin) *cobra.Command {
 	var f intentionFlags
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "update INTENTION-ID", Short: "Change the named fields of an intention", Args: cobra.ExactArgs(1),
 		Example: `  countersign intention update 7C2E4F --shadow=false
   countersign intention update 7C2E4F --port 5432,5433 --expires-in 0`,
 		ValidArgsFunction: a.completeIntentions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.change(cmd, f.change, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				c := adminv1.NewIntentionsClient(conn)
 				old, err := c.GetIntention(ctx, &adminv1.IntentionRequest{Id: args[0]})
 				if err != nil {
@@ -245,35 +243,37 @@ func intentionUpdate(a *admin) *cobra.Command {
 							"Create a separate intention instead",
 						identity.ErrInvalid, r.ID, old.ManagedBy)
 				}
-				res, err := rulefile.Put(ctx, c, &r, *f.change.dry)
-				return intentionOutcome(&res, conn, f.change), err
+				res, err := rulefile.Put(ctx, c, &r, isDryRun(cmd))
+				return intentionOutcome(cmd, &res, conn), err
 			})
 		},
-	}
+	}, behaviour{
+		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, done: "Updated intention NAME",
+	})
 	f.add(a, cmd)
 	return cmd
 }
 
 func intentionDelete(a *admin) *cobra.Command {
-	var f changeFlags
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use:               "delete INTENTION-ID",
 		Short:             "Delete an intention, and close the connections that depended on it",
 		Args:              cobra.ExactArgs(1),
 		Example:           "  countersign intention delete 7C2E4F",
 		ValidArgsFunction: a.completeIntentions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return a.change(cmd, f, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				res, err := rulefile.Delete(ctx, adminv1.NewIntentionsClient(conn), args[0], *f.dry)
-				if err == nil && *f.dry {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+				res, err := rulefile.Delete(ctx, adminv1.NewIntentionsClient(conn), args[0], isDryRun(cmd))
+				if err == nil && isDryRun(cmd) {
 					steps := []rulefile.Step{{Old: &res.Intention}}
 					err = rulefile.Judge(ctx, adminv1.NewPreviewClient(conn), steps)
 					conn.Effects = steps[0].Effects
 				}
-				return intentionOutcome(&res, conn, f), err
+				return intentionOutcome(cmd, &res, conn), err
 			})
 		},
-	}
-	f.add(cmd)
+	}, behaviour{
+		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, done: "Deleted intention NAME",
+	})
 	return cmd
 }

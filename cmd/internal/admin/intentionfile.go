@@ -125,7 +125,7 @@ func (a *admin) withRulePlan(cmd *cobra.Command, path string, replaceAll bool,
 }
 
 // createFromFile is intention create -f.
-func (a *admin) createFromFile(cmd *cobra.Command, path string, flags changeFlags) (err error) {
+func (a *admin) createFromFile(cmd *cobra.Command, path string) (err error) {
 	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Changed && f.Name != "file" && f.Name != "dry-run" && f.Name != "strict" {
 			err = fmt.Errorf("%w: --%s cannot be combined with -f. Put the setting in the file instead",
@@ -136,13 +136,13 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string, flags changeFlag
 		return err
 	}
 	return a.withRulePlan(cmd, path, false, func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
-		dry := *flags.dry
-		if err := a.judgeFile(ctx, cmd, conn, p, *flags.strict); err != nil {
+		dry := isDryRun(cmd)
+		if err := a.judgeFile(ctx, cmd, conn, p, callsStrictly(cmd)); err != nil {
 			return err
 		}
 		var done []*rulefile.Change
 		var err error
-		if *flags.strict && !dry && len(p.steps) > 0 { // judgeFile has found that the cluster's level allows it
+		if callsStrictly(cmd) && !dry && len(p.steps) > 0 { // judgeFile has found that the cluster's level allows it
 			if done, err = a.applyAtOnce(ctx, cmd, conn, p); err != nil {
 				return err
 			}

@@ -25,10 +25,10 @@ func kubeCommand(a *admin, version string) *cobra.Command {
 	var issuers []string
 	var jwksFile, caFile string
 	var untried bool
-	var dryAdd, dryDelete *bool
-	add := &cobra.Command{
-		Use:   "add NAME",
-		Short: "Register a Kubernetes cluster",
+	add := a.declare(&cobra.Command{
+		Use:     "add NAME",
+		Short:   "Register a Kubernetes cluster",
+		Aliases: []string{"create"},
 		Long: `Register a Kubernetes cluster by hand. If the members can reach its API server,
 "countersign kube join NAME" is simpler.
 
@@ -60,7 +60,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 					return err
 				}
 			}
-			if *dryAdd {
+			if isDryRun(cmd) {
 				return a.preview(cmd,
 					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
 						return c.AddKubeCluster(ctx, &k)
@@ -77,8 +77,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(nil, res) })
 			})
 		},
-	}
-	dryAdd = dryRun(add)
+	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Registered Kubernetes cluster NAME"})
 	f := add.Flags()
 	f.StringArrayVar(&issuers, "issuer", nil,
 		"the exact issuer (`iss`) of its service account tokens (repeatable, for a change of issuer)")
@@ -96,7 +95,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 	f.BoolVar(&untried, "untried", false, "register the cluster even if its API server cannot be reached yet")
 	f.BoolVar(&k.Replace, "replace", false, "replace a cluster of the same name")
 	f.BoolVar(&k.KeyReplaced, "key-replaced", false, keyReplacedHelp)
-	list := &cobra.Command{
+	list := a.declare(&cobra.Command{
 		Use: "list", Short: "List the registered Kubernetes clusters and their status", Args: cobra.NoArgs,
 		Long: `List the registered Kubernetes clusters, and whether each member can verify the tokens of their pods. In
 JSON and YAML, those results are in the field statuses.`,
@@ -112,8 +111,8 @@ JSON and YAML, those results are in the field statuses.`,
 				})
 			})
 		},
-	}
-	del := &cobra.Command{
+	}, behaviour{filters: &filters{byOwner: true}})
+	del := a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Unregister a Kubernetes cluster: its pods and agents get no more SVIDs",
 		Long: `Unregister a Kubernetes cluster. Its pods and agents get no more SVIDs, and those that they have are
 revoked. To see where the revocation is enforced, run:
@@ -124,7 +123,7 @@ revoked. To see where the revocation is enforced, run:
 		ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &adminv1.NameRequest{Name: args[0]}
-			if *dryDelete {
+			if isDryRun(cmd) {
 				return a.preview(cmd,
 					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
 						return c.DeleteKubeCluster(ctx, req)
@@ -134,9 +133,10 @@ revoked. To see where the revocation is enforced, run:
 				return deleteKubeCluster(ctx, cmd, conn, req)
 			})
 		},
-	}
-	dryDelete = dryRun(del)
-	cmd.AddCommand(kubeJoin(a, version), kubeLeave(a), add, kubeUpdate(a), list, del, kubeRelay(a))
+	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Unregistered Kubernetes cluster NAME"})
+	cmd.AddCommand(kubeJoin(a, version), kubeLeave(a), add, kubeUpdate(a), list, del, kubeRelay(a),
+		a.showFromList(list,
+			recordKind{noun: "Kubernetes cluster", example: "kube show prod", complete: a.completeKube}))
 	return cmd
 }
 

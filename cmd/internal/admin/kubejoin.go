@@ -25,7 +25,6 @@ import (
 type bothSides struct {
 	cluster                     kubejoin.Cluster
 	membersIn, membersNamespace string
-	dry                         *bool
 }
 
 func (b *bothSides) add(cmd *cobra.Command) {
@@ -35,9 +34,6 @@ func (b *bothSides) add(cmd *cobra.Command) {
 	f.StringVar(&b.membersIn, "members-in", "",
 		"reach the members through kubectl exec in this kubectl `context`, instead of directly")
 	f.StringVar(&b.membersNamespace, "members-namespace", "countersign", "with --members-in: the members' namespace")
-	b.dry = dryRun(cmd)
-	f.Bool("strict", false, strictUsage)
-	cmd.Annotations = map[string]string{judgedBy: string(byMember)}
 }
 
 // run connects to the members, and gives f the CA's pin and the registration of that name, which may be nil.
@@ -109,7 +105,7 @@ func kubeJoin(a *admin, version string) *cobra.Command {
 	var v valueFlags
 	var caFile string
 	var wait time.Duration
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "join NAME", Short: "Install agents in another Kubernetes cluster, and register it",
 		Long: `Give the pods of another Kubernetes cluster their identities. The command installs the agents there with
 kubectl, and an account with which the members watch its pods and follow its token keys. The members keep that
@@ -145,7 +141,7 @@ that you do not give again. That includes an image or its tag, so give the new o
 					return b.join(ctx, a, cmd, conn, o, old, wait)
 				})
 		},
-	}
+	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Joined Kubernetes cluster NAME"})
 	b.add(cmd)
 	f := cmd.Flags()
 	v.add(f)
@@ -268,7 +264,7 @@ func (b *bothSides) stopAtPreview(a *admin, cmd *cobra.Command, preview *adminv1
 		preview.Warnings = append(preview.Warnings, text)
 		preview.NamedWarnings = append(preview.NamedWarnings, &adminv1.Warning{Text: text, Blocks: true})
 	}
-	if *b.dry {
+	if isDryRun(cmd) {
 		return true, a.printPreview(cmd, preview, nil)
 	}
 	if n := blocking(preview); n > 0 && callsStrictly(cmd) {

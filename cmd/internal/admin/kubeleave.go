@@ -21,7 +21,7 @@ import (
 func kubeLeave(a *admin) *cobra.Command {
 	var b bothSides
 	var force bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "leave NAME", Short: "Unregister a joined cluster, and remove what kube join installed there",
 		Long: `Undo kube join. The cluster's pods and agents lose their SVIDs at once, and the members forget their token.
 If the cluster cannot be reached, the command still unregisters it, and says what is left.
@@ -38,7 +38,7 @@ command names them and changes nothing. Delete them first, or add --force. To st
 					return b.leave(ctx, a, cmd, conn, old, force)
 				})
 		},
-	}
+	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Unregistered Kubernetes cluster NAME"})
 	b.add(cmd)
 	cmd.Flags().BoolVar(&force, "force", false,
 		"leave even if pods still mount the CSI volume, or if you lack the permission to remove the agents")
@@ -63,7 +63,7 @@ func (b *bothSides) leave(ctx context.Context, a *admin, cmd *cobra.Command, con
 	one, cancel := a.oneCall(ctx)
 	defer cancel()
 	preview := &adminv1.PreviewResponse{}
-	if old != nil && (*b.dry || callsStrictly(cmd)) {
+	if old != nil && (isDryRun(cmd) || callsStrictly(cmd)) {
 		if preview, err = adminv1.NewPreviewClient(conn).DeleteKubeCluster(one, name); err != nil {
 			return err
 		}

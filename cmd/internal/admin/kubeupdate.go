@@ -16,7 +16,7 @@ import (
 )
 
 func kubeUpdate(a *admin) *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use:   "update NAME",
 		Short: "Change a Kubernetes cluster's agent accounts, audience or default ID",
 		Long: `Change a Kubernetes cluster's agent accounts, audience or default ID. The rest of its registration
@@ -30,8 +30,8 @@ Members of release 0.5.0 or earlier do not detect that.`,
 		Example: `  countersign kube update prod --agent-account old/agent --agent-account new/agent
   countersign kube update edge --no-default-id --dry-run`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
-	}
-	dry, f := dryRun(cmd), cmd.Flags()
+	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Updated Kubernetes cluster NAME"})
+	f := cmd.Flags()
 	accounts := f.StringSlice("agent-account", nil,
 		"NAMESPACE/SERVICEACCOUNT whose pods may be node agents (repeatable)")
 	audience := f.String("audience", "", "the audience that service account tokens must have")
@@ -59,7 +59,7 @@ Members of release 0.5.0 or earlier do not detect that.`,
 			if *defaultID != "" || *noDefaultID {
 				k.DefaultId, k.NoDefaultId = *defaultID, *noDefaultID
 			}
-			return a.replaceKubeCluster(ctx, cmd, conn, k, *dry)
+			return a.replaceKubeCluster(ctx, cmd, conn, k)
 		})
 	}
 	return cmd
@@ -79,12 +79,12 @@ func registeredKubeCluster(ctx context.Context, conn *grpc.ClientConn, name stri
 }
 
 func (a *admin) replaceKubeCluster(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
-	k *adminv1.KubeCluster, dry bool) error {
+	k *adminv1.KubeCluster) error {
 	k.Replace = true
 	if err := warnFirst(cmd, rulefile.ManagedWarning(k.ManagedBy)...); err != nil {
 		return err
 	}
-	if dry {
+	if isDryRun(cmd) {
 		res, err := adminv1.NewPreviewClient(conn).AddKubeCluster(ctx, k)
 		return a.printPreview(cmd, res, err)
 	}

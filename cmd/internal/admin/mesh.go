@@ -26,7 +26,7 @@ func meshCommand(a *admin) *cobra.Command {
 func meshStatus(a *admin) *cobra.Command {
 	var f trafficFlags
 	var cluster string
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "status [NAMESPACE]", Short: "Show the mesh's traffic, and what blocks strict mode",
 		Long: meshstatus.Help, Args: cobra.MaximumNArgs(1), ValidArgsFunction: a.completeNamespaces,
 		Example: `  countersign mesh status
@@ -52,7 +52,7 @@ func meshStatus(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), s, func() cli.Table { return cli.Table{Rows: s.Rows()} })
 			})
 		},
-	}
+	}, behaviour{shortNames: namespaceNames()})
 	a.flags(cmd)
 	f.addSince(cmd)
 	cmd.Flags().StringVar(&cluster, "cluster", "", "only this Kubernetes cluster")

@@ -34,15 +34,17 @@ func migrateCommand(a *admin) *cobra.Command {
 one. docs/migrate/from-spire.md has the steps.`,
 	}
 	spire.AddCommand(migrateStart(a), migrateStatus(a),
-		migrateEnd(a, "finish", "Stop trusting SPIRE, once nothing uses it",
+		a.declare(migrateEnd(a, "finish", "Stop trusting SPIRE, once nothing uses it",
 			`Drop SPIRE's keys from the bundle. This step fails while SPIRE has agents or downstream entries, until its last SVID has expired,
 and while SPIRE cannot be asked.`,
 			"finish although workloads on SPIRE may fail, or SPIRE is gone", adminv1.MigrationsClient.FinishMigration),
-		migrateEnd(a, "abort", "Stop trusting SPIRE, after all nodes have gone back to it",
+			behaviour{done: "Finished the migration from SPIRE"}),
+		a.declare(migrateEnd(a, "abort", "Stop trusting SPIRE, after all nodes have gone back to it",
 			`Drop SPIRE's keys from the bundle, and stop giving it this cluster's. This step fails while this cluster has agents, and while
 sidecars, ACME clients or others may hold its SVIDs. SPIRE cannot remove the keys that it already has: they stay in its bundle until
 they expire.`,
-			"abort although this cluster's workloads may fail", adminv1.MigrationsClient.AbortMigration))
+			"abort although this cluster's workloads may fail", adminv1.MigrationsClient.AbortMigration),
+			behaviour{done: "Aborted the migration from SPIRE"}))
 	cmd := &cobra.Command{Use: "migrate", Short: "Migrate from SPIRE without downtime"}
 	a.flags(cmd)
 	cmd.AddCommand(spire)
@@ -54,7 +56,7 @@ func migrateStart(a *admin) *cobra.Command {
 	var dir string
 	var syncTime, longestTTL time.Duration
 	var wait bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "start", Short: "Start exchanging trust bundle keys with SPIRE", Args: cobra.NoArgs,
 		Long: `Add SPIRE's keys to the bundle that workloads get, and this cluster's keys to SPIRE's bundle. The leader then follows the rotations
 of both sides. SPIRE's keys never authenticate a member, an agent or an admin of this cluster. So the cluster needs a root of its
@@ -82,7 +84,7 @@ Repeat the command to change a setting, or to repair the link.`,
 				return c.StartMigration(ctx, &req)
 			})
 		},
-	}
+	}, behaviour{done: "Started exchanging keys with SPIRE"})
 	f := cmd.Flags()
 	f.StringVar(&req.Address, "address", "", "HOST:PORT of SPIRE's server, which every member must reach")
 	f.StringVar(&dir, "spire-svid", "", "directory with svid.pem, key.pem and bundle.pem from spire-server x509 mint")

@@ -22,7 +22,7 @@ func devCommand(*admin) *cobra.Command        { return cli.NeedsLinux("dev") }
 func initCommand() *cobra.Command             { return cli.NeedsLinux("init") }
 func serverRun() *cobra.Command               { return cli.NeedsLinux("run") }
 func controllerCommand(*admin) *cobra.Command { return cli.NeedsLinux("controller") }
-func recoverCommand() *cobra.Command          { return cli.NeedsLinux("recover") }
+func recoverCommand(*admin) *cobra.Command    { return cli.NeedsLinux("recover") }
 func backupRestore(*admin) *cobra.Command     { return cli.NeedsLinux("restore") }
 func backupRehearse(*admin) *cobra.Command    { return cli.NeedsLinux("rehearse") }
 
@@ -37,7 +37,7 @@ func prompt(*cobra.Command, string) ([]byte, error) {
 	return nil, fmt.Errorf("%w: the prompt for a secret works only on Linux. Use --file or a pipe", identity.ErrInvalid)
 }
 
-func runOfflineAsMember(*cobra.Command) {}
+func (fileUse) asOwner(_ *cobra.Command, run func() error) error { return run() }
 
 func preflight(_ context.Context, r *configcheck.Report) error {
 	r.NotChecked = append(r.NotChecked, "the startup checks, which run only on Linux")

@@ -45,32 +45,30 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 	})
 }
 
-// runOfflineAsMember makes the commands that open a member's files run as the member's user, if root calls them.
-func runOfflineAsMember(root *cobra.Command) {
-	for _, path := range []string{"backup restore", "backup rehearse", "backup inspect", "cluster recover"} {
-		cmd := subcommand(root, path)
-		run := cmd.RunE
-		cmd.RunE = func(cmd *cobra.Command, args []string) error {
-			file := cmd.Flag("config").Value.String()
-			if info, err := os.Stat(file); err != nil || !info.Mode().IsRegular() { // a pipe cannot be read twice
-				return run(cmd, args)
-			}
-			c, err := config.LoadServer(file)
-			if err != nil {
-				return run(cmd, args) // which reports it, if it needs the file
-			}
-			asCaller := sync.OnceValue(func() error { return run(cmd, args) })
-			switch cmd.Name() {
-			case "restore":
-				if err := service.MakeStateDir(cmd.Context(), "countersign", file, c.DataDir); err != nil {
-					return err
-				}
-			case "inspect", "rehearse": // they leave nothing behind, and may need root's files and environment
-				if err := asCaller(); !errors.Is(err, durable.ErrLoose) {
-					return err
-				}
-			}
-			return service.RunAsOwner(cmd.Context(), c.DataDir, asCaller)
+// asOwner runs a command that opens a member's files as the member's user, if root calls it.
+func (use fileUse) asOwner(cmd *cobra.Command, run func() error) error {
+	if use == 0 {
+		return run()
+	}
+	file := cmd.Flag("config").Value.String()
+	if info, err := os.Stat(file); err != nil || !info.Mode().IsRegular() { // a pipe cannot be read twice
+		return run()
+	}
+	c, err := config.LoadServer(file)
+	if err != nil {
+		return run() // which reports it, if it needs the file
+	}
+
+	asCaller := sync.OnceValue(run)
+	switch use {
+	case createsFiles:
+		if err := service.MakeStateDir(cmd.Context(), "countersign", file, c.DataDir); err != nil {
+			return err
+		}
+	case readsFiles: // it leaves nothing behind, and may need root's files and environment
+		if err := asCaller(); !errors.Is(err, durable.ErrLoose) {
+			return err
 		}
 	}
+	return service.RunAsOwner(cmd.Context(), c.DataDir, asCaller)
 }

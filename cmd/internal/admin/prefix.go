@@ -16,25 +16,6 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// allowPrefixes lets an operator shorten a name to a unique prefix in the commands listed here. A command that changes
-// an agent, a member or a cluster is never among them: once the intended one is gone, the prefix could match another.
-func allowPrefixes(root *cobra.Command, a *admin) {
-	for path, k := range map[string]nameKind{
-		"entry show": entryNames(), "entry update": entryNamesToChange(), "entry delete": entryNamesToChange(),
-		"agent show": agentNames(), "intention show": intentionNames(),
-		"intention update": intentionNamesToChange(), "intention delete": intentionNamesToChange(),
-		"federation show": federationNames(), "bundle show": federationNames(),
-		// secret get is left out: a program would be handed the value of another secret.
-		// So is secret uses, which also answers for a secret that was destroyed.
-		"secret show": secretNames(), "secret versions": secretNames(),
-		"transit show": transitKeyNames(), "database leases": databaseNames(), "mesh status": namespaceNames(),
-	} {
-		if cmd := subcommand(root, path); cmd != nil {
-			k.wrap(cmd, a)
-		}
-	}
-}
-
 // nameKind is one kind of named things.
 type nameKind struct {
 	plural string
@@ -51,9 +32,9 @@ type nameKind struct {
 	certain func(given, name string) bool
 }
 
-func (k nameKind) wrap(cmd *cobra.Command, a *admin) {
-	run := cmd.RunE
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+// resolveFor returns a function that calls run with the whole name for which its argument stands.
+func (k nameKind) resolveFor(a *admin, run runFunc) runFunc {
+	return func(cmd *cobra.Command, args []string) error {
 		// An empty name is probably an unset variable. --format makes a file of roots, which must be the right ones.
 		if len(args) != 1 || args[0] == "" || cmd.Flags().Changed("format") || k.whole != nil && k.whole(args[0]) {
 			return run(cmd, args)

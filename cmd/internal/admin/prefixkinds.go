@@ -116,6 +116,8 @@ func federationNames() nameKind {
 	return nameKind{plural: "trust domains", page: page}
 }
 
+// secretNames is not for secret get, which would hand a program the value of another secret. Nor is it for secret uses,
+// which also answers for a secret that was destroyed.
 func secretNames() nameKind {
 	page := func(ctx context.Context, conn *grpc.ClientConn, given, token string) ([]string, string, error) {
 		folder := given[:strings.LastIndex(given, "/")+1]

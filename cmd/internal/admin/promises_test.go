@@ -69,11 +69,6 @@ func TestPromiseOfConfirmations(t *testing.T) {
 			t.Errorf("%s failed, but says %q", path, errOut)
 		}
 	})
-	for path := range confirmations {
-		if subcommand(root, path) == nil {
-			t.Errorf("there is a confirmation for %q, but no such command", path)
-		}
-	}
 }
 
 // withoutDryRun returns the commands that the manual exempts from --dry-run.

@@ -14,9 +14,9 @@ import (
 	"countersign.io/countersign/raft"
 )
 
-func recoverCommand() *cobra.Command {
+func recoverCommand(a *admin) *cobra.Command {
 	var file, confirm string
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "recover -c FILE", Short: "Recover from a permanent loss of quorum, with this member as the only one",
 		Args:        cobra.NoArgs,
 		Annotations: map[string]string{cli.Warns: "true"},
@@ -36,7 +36,7 @@ docs/operate/cluster.md says what to do before and after.`,
 			}
 			return recoverMember(c, confirm, cmd.InOrStdin(), cmd.OutOrStdout())
 		},
-	}
+	}, behaviour{files: changesFiles})
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of the member")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "the member's name, to confirm without a prompt")
 	_ = cmd.MarkFlagRequired("config")

@@ -25,7 +25,7 @@ import (
 
 func backupRestore(a *admin) *cobra.Command {
 	var key, file string
-	restoreCmd := &cobra.Command{
+	restoreCmd := a.declare(&cobra.Command{
 		Use: "restore FILE -c FILE", Short: "Restore a lost cluster from a backup, on this machine",
 		Args:        cobra.ExactArgs(1),
 		Annotations: map[string]string{cli.Warns: "true"},
@@ -73,7 +73,7 @@ cluster, in conflict with the restored one.`,
 			a.confirm("Restored member %s in %s", res.Member, res.DataDir)
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return restoredTable(res) })
 		},
-	}
+	}, behaviour{files: createsFiles})
 	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
 	restoreCmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml",
 		"configuration file of the member to restore")
@@ -94,7 +94,7 @@ func restoredTable(r *datadir.Restored) cli.Table {
 
 func backupRehearse(a *admin) *cobra.Command {
 	var key, file string
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "rehearse [FILE] -c FILE", Short: "Test that a backup can be restored, and show its age",
 		Args: cobra.MaximumNArgs(1),
 		Long: `Test that a backup can be restored. The command restores it into a temporary directory, starts an
@@ -133,7 +133,7 @@ Without FILE, it tests the newest backup in backup.dir, whichever member made it
 			}
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return rehearsalTable(res) })
 		},
-	}
+	}, behaviour{files: readsFiles})
 	cmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of a member")
 	return cmd

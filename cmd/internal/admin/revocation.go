@@ -99,13 +99,13 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 		return a.printRevocation(cmd, made)
 	}
 	// A dry run ends at the first revocation, so the member's preview lacks the others.
-	a.addDryRun(cmd, func(_ *cobra.Command, _ []string, res *adminv1.PreviewResponse) {
+	addEarlier := func(_ *cobra.Command, _ []string, res *adminv1.PreviewResponse) {
 		for _, g := range earlier {
 			loss := "the same would apply to the earlier agent " + g.Id + ", which has the same name"
 			res.Effects, res.Losses = append(res.Effects, loss), append(res.Losses, loss)
 		}
-	})
-	return cmd
+	}
+	return a.declare(cmd, behaviour{dryRun: memberTries, addToPreview: addEarlier, strict: byMember})
 }
 
 // createRevocation repeats a request that a member could not complete, as when the leader failed in the middle of it.
@@ -294,7 +294,7 @@ func (a *admin) completeRevocations(cmd *cobra.Command, args []string, _ string)
 }
 
 func (a *admin) revocationList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the revocations", Args: cobra.NoArgs, Example: "  countersign revocation list",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.download(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -316,11 +316,11 @@ func (a *admin) revocationList() *cobra.Command {
 				})
 			})
 		},
-	}
+	}, behaviour{filters: &filters{}})
 }
 
 func (a *admin) revocationDelete() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Undo a revocation, and lift its block", Args: cobra.ExactArgs(1),
 		Long: `Undo a revocation. The SVIDs that it covered are accepted again, including an attacker's copies.
 You do not need to clean up revocations. Each is deleted automatically when everything that it covers has expired.`,
@@ -337,5 +337,5 @@ You do not need to clean up revocations. Each is deleted automatically when ever
 				})
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted the revocation of NAME"})
 }

@@ -18,7 +18,9 @@ import (
 func roleCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "role", Short: "Give admin roles to the groups of people who log in"}
 	a.flags(cmd)
-	cmd.AddCommand(a.roleBind(), a.roleList(), a.roleUnbind())
+	list := a.roleList()
+	cmd.AddCommand(a.roleBind(), list, a.roleUnbind(), a.showFromList(list,
+		recordKind{noun: "role binding", example: "role show platform", complete: a.completeBindings}))
 	return cmd
 }
 
@@ -41,9 +43,10 @@ func (a *admin) completeBindings(cmd *cobra.Command, args []string, _ string) ([
 func (a *admin) roleBind() *cobra.Command {
 	b := &adminv1.RoleBinding{}
 	req := &adminv1.PutRoleBindingRequest{Binding: b}
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "bind NAME --idp PROVIDER --group GROUP --role ROLE", Short: "Give a role to a group or a person",
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeBindings,
+		Aliases: []string{"create"},
 		Long: `Give a role to everybody who has a group at an identity provider. It applies from their next login, which takes the highest
 role of all their groups, and their role in each scope. Replacing a binding's role also changes the sessions that depend
 on it, and replacing its scope ends them. docs/admin/login.md is the guide.
@@ -72,7 +75,7 @@ For a provider without groups, such as Google, give --domain or --email instead 
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bindingTable(res) })
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Saved role binding NAME"})
 	f := cmd.Flags()
 	f.StringVar(&b.Provider, "idp", "", "the name of the identity provider")
 	f.StringVar(&b.Group, "group", "", "the group, exactly as the provider's ID tokens have it")
@@ -90,7 +93,7 @@ For a provider without groups, such as Google, give --domain or --email instead 
 }
 
 func (a *admin) roleList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the role bindings", Args: cobra.NoArgs, Example: "  countersign role list",
 		Long: `List the role bindings, which give roles to people who log in. Entries can give admin roles too. The
 column PRIVILEGES of "countersign entry list" shows those.`,
@@ -112,13 +115,14 @@ column PRIVILEGES of "countersign entry list" shows those.`,
 				return printWithNotes(cmd, a, res, bindingTable(res.Bindings...), notes)
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true}})
 }
 
 func (a *admin) roleUnbind() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "unbind NAME", Short: "Remove a role binding, and end the sessions that depend on it",
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeBindings, Example: "  countersign role unbind platform",
+		Aliases: []string{"delete"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callRoles(cmd, func(ctx context.Context, c adminv1.RolesClient) error {
 				res, err := c.DeleteRoleBinding(ctx, &adminv1.DeleteRoleBindingRequest{Name: args[0]})
@@ -126,7 +130,7 @@ func (a *admin) roleUnbind() *cobra.Command {
 				return err
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted role binding NAME"})
 }
 
 func bindingTable(all ...*adminv1.RoleBinding) cli.Table {

@@ -3,7 +3,6 @@ package admin
 
 import (
 	"regexp"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -34,7 +33,7 @@ Start here:
 To get your first SVID, run "countersign dev", and then "countersign-agent fetch x509" in another terminal.`,
 		Version: cli.Version(version),
 	}
-	a := &admin{}
+	a := &admin{behaviours: map[*cobra.Command]behaviour{}}
 	group := func(title string, commands ...*cobra.Command) {
 		root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
 		for _, c := range commands {
@@ -47,7 +46,7 @@ To get your first SVID, run "countersign dev", and then "countersign-agent fetch
 		cli.ConfigCommand(root.Name(), config.DefaultServerFile, func(path string) (*configcheck.Report, error) {
 			return configcheck.Either(path, kubesettings.Check)
 		}, preflight))
-	group("Log in", loginCommand(), logoutCommand(), whoamiCommand(a), contextCommand(), roleCommand(a),
+	group("Log in", loginCommand(), logoutCommand(), whoamiCommand(a), contextCommand(a), roleCommand(a),
 		scopeCommand(a))
 	group("Add machines and Kubernetes clusters", tokenCommand(a), agentCommand(a), kubeCommand(a, version))
 	group("Give workloads identities", entryCommand(a), idpCommand(a), acmeCommand(a), identityCommand(a),
@@ -61,13 +60,7 @@ To get your first SVID, run "countersign dev", and then "countersign-agent fetch
 	group("Inspect and troubleshoot", statusCommand(a), checkCommand(a), consoleCommand(a), searchCommand(a),
 		auditCommand(a), debugCommand(a))
 	root.AddCommand(cli.VersionCommand(root.Name(), version))
-	applyGrammar(root, a)
-	addConfirmations(root, a)
-	markPreviews(root)
-	addStrict(root)
-	runOfflineAsMember(root)
-	allowPrefixes(root, a)
-	allowAgentNames(root, a)
+	a.wrap(root)
 	return root
 }
 
@@ -77,19 +70,18 @@ func serverCommand(a *admin) *cobra.Command {
 	return cmd
 }
 
-// markPreviews labels the help of the commands of preview features, and that of their subcommands.
-func markPreviews(c *cobra.Command) {
+// labelPreview labels the help of a preview feature's command, and that of its subcommands.
+func labelPreview(c *cobra.Command) *cobra.Command {
 	const label = " (preview)"
-	for _, sub := range c.Commands() {
-		if strings.HasSuffix(c.Short, label) {
-			sub.Short += label
-		}
-		// --help shows Long instead of Short, so the first sentence of Long needs the label too.
-		if end := sentenceEnd.FindStringIndex(sub.Long); end != nil && strings.HasSuffix(sub.Short, label) {
-			sub.Long = sub.Long[:end[0]] + label + sub.Long[end[0]:]
-		}
-		markPreviews(sub)
+	c.Short += label
+	// --help shows Long instead of Short, so the first sentence of Long needs the label too.
+	if end := sentenceEnd.FindStringIndex(c.Long); end != nil {
+		c.Long = c.Long[:end[0]] + label + c.Long[end[0]:]
 	}
+	for _, sub := range c.Commands() {
+		labelPreview(sub)
+	}
+	return c
 }
 
 var sentenceEnd = regexp.MustCompile(`\.(\s|$)`)

@@ -125,12 +125,12 @@ func addScopeLists(cmd *cobra.Command) (merge func(into *adminv1.Scope)) {
 }
 
 func (a *admin) scopeCreate() *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "create NAME", Short: "Create a scope", Args: cobra.ExactArgs(1),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		Example: `  countersign scope create shop --id 'spiffe://example.org/ns/shop/*' --selector k8s:ns:shop --secrets shop/ --dns '*.shop.example.org'
   countersign scope create edge --id 'spiffe://example.org/edge/*' --selector k8s:cluster:edge`,
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Created scope NAME"})
 	merge := addScopeLists(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.callScopes(cmd, func(ctx context.Context, c adminv1.ScopesClient) error {
@@ -144,12 +144,12 @@ func (a *admin) scopeCreate() *cobra.Command {
 }
 
 func (a *admin) scopeUpdate() *cobra.Command {
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "update NAME", Short: "Replace the named lists of a scope", Args: cobra.ExactArgs(1),
 		Long: `Replace the named lists of a scope. An empty value, as in --dns '', empties a list. The scope's admins gain and lose
 rights at once. Records that they created are kept.`,
 		Example: "  countersign scope update shop --secrets shop/,transit/shop", ValidArgsFunction: a.completeScopes,
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated scope NAME"})
 	merge := addScopeLists(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.callScopes(cmd, func(ctx context.Context, c adminv1.ScopesClient) error {
@@ -167,7 +167,7 @@ rights at once. Records that they created are kept.`,
 }
 
 func (a *admin) scopeList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the scopes", Args: cobra.NoArgs, Example: "  countersign scope list",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.download(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -187,7 +187,7 @@ func (a *admin) scopeList() *cobra.Command {
 				})
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true, bySelector: true}})
 }
 
 func spaced(list []string) string { return orDash(strings.Join(list, " ")) }
@@ -223,7 +223,7 @@ func (a *admin) printScope(cmd *cobra.Command, s *adminv1.Scope, err error) erro
 }
 
 func (a *admin) scopeDelete() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "delete NAME", Short: "Delete a scope, and revoke the roles in it", Args: cobra.ExactArgs(1),
 		Long: `Delete a scope. Every role in it is revoked at once, and does not come back with a new scope of the
 same name. Records that its admins created are kept.`,
@@ -235,5 +235,5 @@ same name. Records that its admins created are kept.`,
 				return err
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted scope NAME"})
 }

@@ -45,8 +45,7 @@ the data keys with its own key encryption key, seal.key. docs/operate/sealing.md
 			})
 		},
 	}
-	var dry *bool
-	rotate := &cobra.Command{
+	rotate := a.declare(&cobra.Command{
 		Use: "rotate", Short: "Create a new data key, and re-encrypt all data with it", Args: cobra.NoArgs,
 		Long: `Create a new data key, distribute it to every member, and re-encrypt all data with it. Issuance continues meanwhile.
 
@@ -58,7 +57,7 @@ Old data keys are kept so that older data can still be decrypted. countersign se
 		Example: "  countersign seal rotate --dry-run\n  countersign seal rotate\n" +
 			"  countersign seal rotate --timeout 10m -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if *dry {
+			if isDryRun(cmd) {
 				return a.preview(cmd,
 					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
 						return c.RotateSeal(ctx, &adminv1.Empty{})
@@ -70,9 +69,8 @@ Old data keys are kept so that older data can still be decrypted. countersign se
 				return c.RotateSeal(ctx, &adminv1.Empty{})
 			})
 		},
-	}
-	dry = dryRun(rotate)
-	rewrap := &cobra.Command{
+	}, behaviour{dryRun: ownPreview, done: "Rotated the data key"})
+	rewrap := a.declare(&cobra.Command{
 		Use: "rewrap", Short: "Rewrap this member's data keys, and re-encrypt data that uses an old one",
 		Args: cobra.NoArgs,
 		Long: `Encrypt one member's data keys again with its current seal.key, for example after you rotated that key in its KMS. The
@@ -88,14 +86,13 @@ keys automatically.`,
 				return c.RewrapSeal(ctx, &adminv1.Empty{})
 			})
 		},
-	}
+	}, behaviour{done: "Rewrapped this member's data keys"})
 	cmd.AddCommand(status, rotate, rewrap, sealDrop(a))
 	return cmd
 }
 
 func sealDrop(a *admin) *cobra.Command {
-	var dry *bool
-	cmd := &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "drop", Short: "Delete the retired data keys, which no longer encrypt anything", Args: cobra.NoArgs,
 		Long: `Permanently delete the retired data keys on every member. All members must be up, because one that is down might need an
 old data key to start. Backups are not affected: each contains the data keys that it needs. If there are more than 100
@@ -105,7 +102,7 @@ A copy of the state in diverged/ under a member's data_dir keeps its own data ke
 countersign check lists such copies.`,
 		Example: "  countersign seal drop --dry-run\n  countersign seal drop",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if *dry {
+			if isDryRun(cmd) {
 				return a.preview(cmd,
 					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
 						return c.DropSeal(ctx, &adminv1.Empty{})
@@ -121,9 +118,7 @@ countersign check lists such copies.`,
 				})
 			})
 		},
-	}
-	dry = dryRun(cmd)
-	return cmd
+	}, behaviour{dryRun: ownPreview})
 }
 
 // sealProgress prints a change's steps as they come: lines, or one JSON or YAML document for each.

@@ -72,7 +72,7 @@ func checkVersion(cmd *cobra.Command, version uint64) error {
 }
 
 func (a *admin) secretList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list [PREFIX]", Short: "List secrets, without their values",
 		Example: "  countersign secret list\n  countersign secret list shop/ -o json",
 		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: a.completeSecrets,
@@ -92,7 +92,7 @@ func (a *admin) secretList() *cobra.Command {
 					func() cli.Table { return secretTable(all...) })
 			})
 		},
-	}
+	}, behaviour{filters: &filters{}})
 }
 
 func secretTable(all ...*adminv1.SecretInfo) cli.Table {
@@ -107,7 +107,7 @@ func secretTable(all ...*adminv1.SecretInfo) cli.Table {
 }
 
 func (a *admin) secretShow() *cobra.Command {
-	return a.namesSecret(&cobra.Command{
+	return a.declare(a.namesSecret(&cobra.Command{
 		Use: "show NAME", Short: "Show a secret and the policies that cover it, without its value",
 		Example: "  countersign secret show shop/db-password",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -130,11 +130,11 @@ func (a *admin) secretShow() *cobra.Command {
 				return a.out.Print(w, nil, func() cli.Table { return policyTable(res.Policies...) })
 			})
 		},
-	})
+	}), behaviour{shortNames: secretNames()})
 }
 
 func (a *admin) secretVersions() *cobra.Command {
-	return a.namesSecret(&cobra.Command{
+	return a.declare(a.namesSecret(&cobra.Command{
 		Use: "versions NAME", Short: "List the versions of a secret that are kept",
 		Example: "  countersign secret versions shop/db-password",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -154,14 +154,27 @@ func (a *admin) secretVersions() *cobra.Command {
 					func() cli.Table { return t })
 			})
 		},
-	})
+	}), behaviour{shortNames: secretNames()})
 }
 
 func (a *admin) secretDestroy() *cobra.Command {
 	var version uint64
-	var confirm string
-	cmd := a.namesSecret(&cobra.Command{
+	what := func(name string) string {
+		if version != 0 {
+			return fmt.Sprintf("version %d of secret %s", version, name)
+		}
+		return "secret " + name + " with all its versions"
+	}
+	warnOfLoss := func(cmd *cobra.Command, name string, asks bool) error {
+		err := checkVersion(cmd, version)
+		if err == nil && asks {
+			fmt.Fprintf(cmd.ErrOrStderr(), "This destroys %s, and cannot be undone.\n", what(name))
+		}
+		return err
+	}
+	cmd := a.declare(a.namesSecret(&cobra.Command{
 		Use: "destroy NAME", Short: "Destroy a secret, or one of its versions",
+		Aliases: []string{"delete"},
 		Long: `Destroy a secret, or one of its versions. It is gone from the state at once, and agents withdraw it from
 their workloads. Raft's log holds it encrypted for about 15 more minutes, and backups until you delete them: see
 docs/secrets/secrets.md. The newest of several versions cannot be destroyed alone: put a new version first.
@@ -169,32 +182,19 @@ The command asks for the secret's name, unless --confirm gives it.`,
 		Example: `  countersign secret destroy shop/db-password
   countersign secret destroy shop/db-password --version 3 --confirm shop/db-password`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := checkVersion(cmd, version); err != nil {
-				return err
-			}
-			what := "secret " + args[0] + " with all its versions"
-			if version != 0 {
-				what = fmt.Sprintf("version %d of secret %s", version, args[0])
-			}
-			if confirm == "" {
-				fmt.Fprintf(cmd.ErrOrStderr(), "This destroys %s, and cannot be undone.\n", what)
-			}
-			if err := confirmed("secret", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
-				return err
-			}
 			return a.callSecrets(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
 				req := &adminv1.DestroySecretRequest{Name: args[0], Version: version}
 				if _, err := c.DestroySecret(ctx, req); err != nil {
 					return err
 				}
-				a.confirm("Destroyed %s", what)
+				a.confirm("Destroyed %s", what(args[0]))
 				return a.printIfJSON(cmd, req)
 			})
 		},
+	}), behaviour{
+		prompt: &namePrompt{kind: "secret", before: warnOfLoss}, dryRun: memberTries, addToPreview: a.addReaders,
 	})
 	cmd.Flags().Uint64Var(&version, "version", 0, "destroy only this version")
-	cmd.Flags().StringVar(&confirm, "confirm", "", "the secret's name, to confirm without a prompt")
-	a.addDryRun(cmd, a.addReaders)
 	return cmd
 }
 

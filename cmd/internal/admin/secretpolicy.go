@@ -22,17 +22,19 @@ const idUsage = "a SPIFFE ID, or a pattern that ends in /*"
 
 func (a *admin) secretPolicy() *cobra.Command {
 	cmd := &cobra.Command{Use: "policy", Short: "Manage which workloads may use which secrets, databases and keys"}
-	cmd.AddCommand(a.policySet(), a.policyList(), a.policyDelete(), a.policyCheck())
+	list := a.policyList()
+	cmd.AddCommand(a.policySet(), list, a.policyDelete(), a.policyCheck(), a.showFromList(list,
+		recordKind{noun: "policy", example: "secret policy show shop/", complete: a.completePrefixes, withID: true}))
 	return cmd
 }
 
 func (a *admin) policySet() *cobra.Command {
 	var p adminv1.SecretPolicy
 	var ids []string
-	var f changeFlags
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "set PREFIX --id PATTERN --can CAPABILITY,...", Short: "Create or replace a policy",
 		Annotations: map[string]string{cli.Warns: "true"},
+		Aliases:     []string{"create"},
 		Long: `Create or replace the policy for a prefix and an ID pattern. A prefix is shop/ for all names below shop,
 an exact name, or / for all secrets. database/NAME stands for the logins of a database, and transit/NAME for a key. A
 deny wins over any allow, and anything that no policy allows is denied. Policies apply to workloads, and roles to
@@ -59,8 +61,8 @@ only the role security can mint or register the identities that the policy names
 			if err != nil {
 				return err
 			}
-			return a.change(cmd, f, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				if *f.dry {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).SetSecretPolicy(ctx, &p))
 				}
 				res, err := adminv1.NewSecretsClient(conn).SetSecretPolicy(ctx, &p)
@@ -68,14 +70,13 @@ only the role security can mint or register the identities that the policy names
 				return policyOutcome(res, func() cli.Table { return policyTable(res.Policy) }, err)
 			})
 		},
-	}
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
 	cmd.Flags().StringSliceVar(&p.Can, "can", nil,
 		"read, write, list; of transit keys: encrypt, decrypt, sign, verify, hmac")
 	cmd.Flags().BoolVar(&p.Deny, "deny", false, "deny the capabilities in --can, or all capabilities if --can is "+
 		"omitted")
 	cmd.Flags().BoolVar(&p.Guarded, "guarded", false, "only the role security may mint or register these identities")
-	f.add(cmd)
 	completeCapabilities(cmd)
 	return cmd
 }
@@ -120,7 +121,7 @@ func (a *admin) completePrefixes(cmd *cobra.Command, args []string, _ string) ([
 }
 
 func (a *admin) policyList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list [PREFIX]", Short: "List all policies, or those that affect a prefix",
 		Example: "  countersign secret policy list\n  countersign secret policy list shop/",
 		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: a.completePrefixes,
@@ -140,14 +141,13 @@ func (a *admin) policyList() *cobra.Command {
 				}
 			})
 		},
-	}
+	}, behaviour{filters: &filters{byOwner: true}})
 }
 
 func (a *admin) policyDelete() *cobra.Command {
 	var p adminv1.SecretPolicy
 	var ids []string
-	var f changeFlags
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "delete PREFIX --id PATTERN", Short: "Delete a policy",
 		Example: "  countersign secret policy delete shop/ --id 'spiffe://example.org/ns/shop/*'",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completePrefixes,
@@ -155,8 +155,8 @@ func (a *admin) policyDelete() *cobra.Command {
 			if p.Prefix, p.Id, err = policyName(args[0], ids); err != nil {
 				return err
 			}
-			return a.change(cmd, f, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				if *f.dry {
+			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
+				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).DeleteSecretPolicy(ctx, &p))
 				}
 				res, err := adminv1.NewSecretsClient(conn).DeleteSecretPolicy(ctx, &p)
@@ -164,9 +164,8 @@ func (a *admin) policyDelete() *cobra.Command {
 				return policyOutcome(res, nil, err)
 			})
 		},
-	}
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
-	f.add(cmd)
 	return cmd
 }
 

@@ -20,7 +20,7 @@ import (
 func (a *admin) secretRollback() *cobra.Command {
 	var version uint64
 	var ttl time.Duration
-	cmd := a.namesSecret(&cobra.Command{
+	cmd := a.declare(a.namesSecret(&cobra.Command{
 		Use: "rollback NAME", Short: "Store the value of an earlier version as a new version",
 		Long: `Store the value of an earlier version as a new version. The command never shows the value, but its reads
 are audited. The new version keeps the earlier one's expiry, unless you give --ttl. An expired or destroyed version
@@ -46,12 +46,11 @@ cannot be restored. If somebody stores another version meanwhile, the command fa
 			})
 			return cli.AdviseMissingSecret(err, "countersign")
 		},
-	})
+	}), behaviour{dryRun: memberTries, strict: byCommand})
 	cmd.Flags().Uint64Var(&version, "version", 0, "the version whose value to restore")
 	_ = cmd.MarkFlagRequired("version") // fails only for an undefined flag
 	cmd.Flags().DurationVar(&ttl, "ttl", 0,
 		"the new version expires after this time; 0: never (default the earlier version's expiry)")
-	a.addDryRun(cmd)
 	return cmd
 }
 

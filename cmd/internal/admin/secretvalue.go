@@ -28,8 +28,9 @@ func (a *admin) secretPut() *cobra.Command {
 	var file string
 	var ttl time.Duration
 	var ifVersion uint64
-	cmd := a.namesSecret(&cobra.Command{
+	cmd := a.declare(a.namesSecret(&cobra.Command{
 		Use: "put NAME", Short: "Store a new version of a secret, from standard input or a file",
+		Aliases: []string{"create"},
 		Long: `Store a new version of a secret, from standard input or a file. On a terminal the command asks for the value
 and does not show it. The bytes are stored as they are, 64 KiB at most. The newest 10 versions are kept.
 Names are not encrypted, so put nothing secret in them.
@@ -76,7 +77,7 @@ The command warns if the value is one line that ends in a newline, or lacks a JS
 				return a.reportPut(cmd, args[0], res, text)
 			})
 		},
-	})
+	}), behaviour{dryRun: memberTries, strict: byCommand})
 	// The usual messages quote what was typed, which may be the value.
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		if len(args) > 1 {

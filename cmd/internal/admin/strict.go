@@ -11,66 +11,34 @@ import (
 )
 
 // judge says who decides whether a change has warnings.
-type judge string
+type judge int
 
 const (
-	byMember judge = "member"
+	byMember judge = iota + 1
 	// byNewMember is for a change that a member of 0.4.0 would make without judging it.
-	byNewMember judge = "new member"
-	// byCommand is for a command that looks ahead itself, and calls warnFirst.
-	byCommand judge = "command"
+	byNewMember
+	// byCommand is for a command that looks ahead itself and calls warnFirst, or that calls change.
+	byCommand
 )
 
-// strictChanges are the commands that get --strict here. Others have it from changeFlags, or of their own.
-var strictChanges = map[judge][]string{
-	byMember: {
-		"acme account create", "acme account update", "acme account delete", "acme account rekey", "acme client delete",
-		"idp add", "idp delete", "kube add", "kube delete", "kube update", "revocation create", "revocation delete",
-		"role bind", "role unbind", "scope create", "scope update", "scope delete",
-	},
-	byNewMember: {"database add", "database update"},
-	byCommand: {
-		"authority taint", "bundle activate", "bundle change", "bundle prepare", "bundle revoke", "bundle rollback",
-		"bundle rotate", "bundle set", "bundle taint", "federation create", "federation update", "bundle allow-root",
-		"secret put", "secret rollback",
-	},
-}
-
-// judgedBy is the annotation of a command in strictChanges.
-const judgedBy = "judged-by"
-
-// addStrict gives --strict to strictChanges.
-func addStrict(root *cobra.Command) {
-	for by, paths := range strictChanges {
-		for _, path := range paths {
-			cmd := subcommand(root, path)
-			if cmd.Annotations == nil {
-				cmd.Annotations = map[string]string{}
-			}
-			cmd.Annotations[judgedBy] = string(by)
-			cmd.Flags().Bool("strict", false, strictUsage)
-		}
-	}
-}
-
-// callsStrictly reports whether a command got the flag of addStrict.
 func callsStrictly(cmd *cobra.Command) bool {
-	return cmd.Annotations[judgedBy] != "" && cmd.Flag("strict").Value.String() == "true"
+	strict, _ := cmd.Flags().GetBool("strict") // false without the flag
+	return strict
 }
 
-// withStrict returns the context for a command's calls.
-func withStrict(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn) (context.Context, error) {
-	switch by := judge(cmd.Annotations[judgedBy]); {
-	case !callsStrictly(cmd), by == byCommand:
-		return ctx, nil
-	case by == byNewMember:
+// ask returns the context for a command's calls, in which a member that judges them refuses a change with a warning.
+func (by judge) ask(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
+	switch by {
+	case byMember:
+		return client.Strictly(ctx, conn)
+	case byNewMember:
 		return client.StrictlyAt(ctx, conn, featurelevel.EffectsOfDatabases)
 	}
-	return client.Strictly(ctx, conn)
+	return ctx, nil
 }
 
 // warnFirst prints the warnings of a change that is still to be made. With --strict, it returns the refusal. In a
-// dry run of addDryRun, it leaves both to the preview, so that -o json has the warnings too.
+// dry run that the member tries, it leaves both to the preview, so that -o json has the warnings too.
 func warnFirst(cmd *cobra.Command, warnings ...string) error {
 	if isDryRun(cmd) {
 		if trial := client.TrialFrom(cmd.Context()); trial != nil {

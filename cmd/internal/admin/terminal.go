@@ -20,6 +20,28 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 )
 
+// namePrompt makes a command that cannot be undone ask for the name in its argument.
+type namePrompt struct {
+	kind string
+	// before runs first, even if nobody is asked. It says what would be lost, or rejects the command line.
+	before func(cmd *cobra.Command, name string, asks bool) error
+	given  string
+}
+
+func (p *namePrompt) addFlag(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&p.given, "confirm", "", "the "+p.kind+"'s name, to confirm without a prompt")
+}
+
+func (p *namePrompt) ask(cmd *cobra.Command, name string) error {
+	if isDryRun(cmd) && !cmd.Flags().Changed("confirm") { // there is nothing to confirm
+		p.given = name
+	}
+	if err := p.before(cmd, name, p.given == ""); err != nil {
+		return err
+	}
+	return confirmed(p.kind, name, p.given, cmd.InOrStdin(), cmd.ErrOrStderr())
+}
+
 // confirmed requires the name of a kind of thing, given by --confirm or typed at the prompt.
 func confirmed(kind, name, given string, in io.Reader, out io.Writer) error {
 	if given == "" {
@@ -85,6 +107,14 @@ func yesNo(b bool) string {
 		return "yes"
 	}
 	return "no"
+}
+
+// subcommand returns the command with a path below c, or nil.
+func subcommand(c *cobra.Command, path string) *cobra.Command {
+	if found, rest, err := c.Find(strings.Fields(path)); err == nil && len(rest) == 0 && found != c {
+		return found
+	}
+	return nil
 }
 
 // flagsFor returns those flags of this command line that another command of the group also has, each after a space. A

@@ -31,7 +31,7 @@ func tokenCommand(a *admin) *cobra.Command {
 	var node, file, name string
 	var labels []string
 	var ttl time.Duration
-	create := &cobra.Command{
+	create := a.declare(&cobra.Command{
 		Use:   "create --server | --agent",
 		Short: "Create a one-time join token for a member or an agent",
 		Long: `Create a one-time token with which one member or agent joins. The setting join_token_file names the file
@@ -109,7 +109,7 @@ A token never replaces an agent. If an agent already has the --name, a note says
 				})
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries})
 	create.Flags().BoolVar(&server, "server", false, "the token admits a member of the CA cluster")
 	create.Flags().BoolVar(&agent, "agent", false, "the token admits a node agent")
 	create.Flags().StringVar(&node, "kube-node", "",
@@ -119,7 +119,9 @@ A token never replaces an agent. If an agent already has the --name, a note says
 	create.Flags().StringVar(&name, "name", "", "a name for the token and its agent, such as the machine's")
 	create.Flags().StringArrayVar(&labels, "label", nil,
 		"`KEY=VALUE` that entries can select as agent:label:KEY:VALUE (repeatable)")
-	cmd.AddCommand(cli.BareValue(create), a.tokenList(), a.tokenRevoke())
+	list, revoke := a.tokenList(), a.tokenRevoke()
+	cmd.AddCommand(cli.BareValue(create), list, revoke, a.showFromList(list,
+		recordKind{noun: "join token", example: "token show web-1", complete: revoke.ValidArgsFunction}))
 	return cmd
 }
 
@@ -157,7 +159,7 @@ func listTokens(ctx context.Context, conn *grpc.ClientConn) (*adminv1.ListJoinTo
 }
 
 func (a *admin) tokenList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the join tokens, without their secrets", Args: cobra.NoArgs,
 		Long: `List the join tokens. A token is unused, used, revoked or expired. It is listed until a day after its
 expiry.`,
@@ -171,12 +173,13 @@ expiry.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return tokenTable(res.Tokens...) })
 			})
 		},
-	}
+	}, behaviour{filters: &filters{}})
 }
 
 func (a *admin) tokenRevoke() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "revoke ID | NAME", Short: "Revoke an unused join token", Args: cobra.ExactArgs(1),
+		Aliases: []string{"delete"},
 		Long: `Revoke an unused join token. Give its ID from countersign token list, or its name. If the token was already
 used, the command fails and names the agent that it admitted.`,
 		Example: "  countersign token revoke web-1",
@@ -206,7 +209,7 @@ used, the command fails and names the agent that it admitted.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return tokenTable(res) })
 			})
 		},
-	}
+	}, behaviour{dryRun: memberTries, done: "Revoked join token NAME"})
 }
 
 func tokenTable(tokens ...*adminv1.JoinToken) cli.Table {

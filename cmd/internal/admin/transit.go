@@ -75,7 +75,7 @@ func keyTable(keys ...*adminv1.TransitKey) cli.Table {
 
 func (a *admin) keyCreate() *cobra.Command {
 	var typ string
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "create NAME", Short: "Create a key",
 		Long: `Create a key. An aes256-gcm key encrypts and decrypts, an ed25519 or ecdsa-p256 key signs and verifies,
 and all of them make HMACs. A private key can never be exported. A policy on transit/NAME lets workloads use the key.`,
@@ -90,7 +90,7 @@ and all of them make HMACs. A private key can never be exported. A policy on tra
 			return printKey(a, cmd, &adminv1.CreateTransitKeyRequest{Name: args[0], Type: typ}, nil,
 				adminv1.TransitClient.CreateTransitKey)
 		},
-	}
+	}, behaviour{dryRun: memberTries, done: "Created transit key NAME"})
 	cmd.Flags().StringVar(&typ, "type", transit.AES256GCM, "one of "+strings.Join(transit.Types(), ", "))
 	_ = cmd.RegisterFlagCompletionFunc("type",
 		cobra.FixedCompletions(transit.Types(), cobra.ShellCompDirectiveNoFileComp))
@@ -98,7 +98,7 @@ and all of them make HMACs. A private key can never be exported. A policy on tra
 }
 
 func (a *admin) keyList() *cobra.Command {
-	return &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "list", Short: "List the keys", Example: "  countersign transit list", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -115,18 +115,18 @@ func (a *admin) keyList() *cobra.Command {
 				}
 			})
 		},
-	}
+	}, behaviour{filters: &filters{}})
 }
 
 func (a *admin) keyShow() *cobra.Command {
-	return a.namesKey(&cobra.Command{
+	return a.declare(a.namesKey(&cobra.Command{
 		Use: "show NAME", Short: "Show a key's versions and their public keys",
 		Example: "  countersign transit show releases",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return printKey(a, cmd, &adminv1.GetTransitKeyRequest{Name: args[0]}, versionRows,
 				adminv1.TransitClient.GetTransitKey)
 		},
-	})
+	}), behaviour{shortNames: transitKeyNames()})
 }
 
 func versionRows(k *adminv1.TransitKey) [][]string {
@@ -170,7 +170,7 @@ func rewrittenFlag(cmd *cobra.Command, value *bool) {
 
 func (a *admin) keyRotate() *cobra.Command {
 	var rewritten bool
-	cmd := a.namesKey(&cobra.Command{
+	cmd := a.declare(a.namesKey(&cobra.Command{
 		Use: "rotate NAME", Short: "Add a version to a key",
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Add a version to a key. The new version is used for all new ciphertexts, signatures and HMACs, and older
@@ -181,7 +181,7 @@ is rejected unless that version is below the minimum.`,
 			return printKey(a, cmd, &adminv1.TransitKeyRequest{Name: args[0], KubernetesRewritten: rewritten},
 				rewriteRows, adminv1.TransitClient.RotateTransitKey)
 		},
-	})
+	}), behaviour{dryRun: memberTries, done: "Rotated transit key NAME"})
 	rewrittenFlag(cmd, &rewritten)
 	return cmd
 }
@@ -189,7 +189,7 @@ is rejected unless that version is below the minimum.`,
 func (a *admin) keyUpdate() *cobra.Command {
 	var minimum uint32
 	var rewritten bool
-	cmd := a.namesKey(&cobra.Command{
+	cmd := a.declare(a.namesKey(&cobra.Command{
 		Use: "update NAME --min-version N", Short: "Set the oldest version of a key that may decrypt and verify",
 		Long: `Reject the ciphertexts, signatures and HMACs that versions below the minimum made. The versions are
 kept, so lowering the minimum undoes it.`,
@@ -201,39 +201,39 @@ kept, so lowering the minimum undoes it.`,
 			req := &adminv1.UpdateTransitKeyRequest{Name: args[0], MinVersion: minimum, KubernetesRewritten: rewritten}
 			return printKey(a, cmd, req, nil, adminv1.TransitClient.UpdateTransitKey)
 		},
-	})
+	}), behaviour{dryRun: memberTries, done: "Updated transit key NAME"})
 	cmd.Flags().Uint32Var(&minimum, "min-version", 0, "the oldest version that decrypts and verifies")
 	rewrittenFlag(cmd, &rewritten)
 	return cmd
 }
 
 func (a *admin) keyDelete() *cobra.Command {
-	var confirm string
+	const lost = "Its ciphertexts can no longer be decrypted, and its HMACs can no longer be verified"
+	warnOfLoss := func(cmd *cobra.Command, name string, asks bool) error {
+		if asks {
+			cli.Linef(cmd.ErrOrStderr(), "This permanently deletes transit key %s. %s.", name, lost)
+		}
+		return nil
+	}
 	var rewritten bool
-	cmd := a.namesKey(&cobra.Command{
+	cmd := a.declare(a.namesKey(&cobra.Command{
 		Use: "delete NAME", Short: "Delete a key, after which its ciphertexts cannot be decrypted",
 		Long: `Delete a key with all its versions. Its ciphertexts are lost: a new key of the same name does not decrypt
 them. The command asks for the key's name, unless --confirm gives it.`,
 		Example: "  countersign transit delete cards",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			const lost = "Its ciphertexts can no longer be decrypted, and its HMACs can no longer be verified"
-			if confirm == "" {
-				cli.Linef(cmd.ErrOrStderr(), "This permanently deletes transit key %s. %s.", args[0], lost)
-			}
-			if err := confirmed("key", args[0], confirm, cmd.InOrStdin(), cmd.ErrOrStderr()); err != nil {
-				return err
-			}
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				req := &adminv1.TransitKeyRequest{Name: args[0], KubernetesRewritten: rewritten}
 				if _, err := adminv1.NewTransitClient(conn).DeleteTransitKey(ctx, req); err != nil {
 					return err
 				}
-				a.confirm("Deleted transit key %s. %s", args[0], lost)
 				return a.printIfJSON(cmd, req)
 			})
 		},
+	}), behaviour{
+		prompt: &namePrompt{kind: "key", before: warnOfLoss}, dryRun: memberTries,
+		done: "Deleted transit key NAME. " + lost,
 	})
-	cmd.Flags().StringVar(&confirm, "confirm", "", "the key's name, to confirm without a prompt")
 	rewrittenFlag(cmd, &rewritten)
 	return cmd
 }

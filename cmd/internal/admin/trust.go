@@ -60,7 +60,7 @@ func rotateCommand(a *admin) *cobra.Command {
 	var req adminv1.RotateRequest
 	var ack, use time.Duration
 	var watch bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "rotate", Short: "Replace the X.509 or JWT authority without downtime", Args: cobra.NoArgs,
 		Long: `Replace the X.509 or JWT authority without downtime. docs/operate/rotation.md is the guide.
 A rotation has three phases:
@@ -89,7 +89,7 @@ give --use-deadline.`,
 				durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			return a.rotate(cmd, &req, watch)
 		},
-	}
+	}, behaviour{ignore: &req.Ignore, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().DurationVar(&ack, "ack-deadline", 24*time.Hour,
 		"how long to wait for agents to acknowledge the new authority before continuing without them (0: no limit)")
@@ -193,7 +193,7 @@ func runningKind(all *adminv1.RotationList) (string, error) {
 func rotationChangeCommand(a *admin) *cobra.Command {
 	var req adminv1.ChangeRotationRequest
 	var ack, use time.Duration
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "change", Short: "Change a running rotation's deadlines, or stop it waiting for an agent or member",
 		Args: cobra.NoArgs,
 		Example: `  countersign bundle change --ignore spiffe://example.org/countersign/agent/kube/prod/node-7
@@ -219,7 +219,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 			a.confirm("Updated the rotation of %s authority %s", res.Kind, res.OldAuthority)
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
-	}
+	}, behaviour{ignore: &req.Ignore, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
 		"do not wait for this agent, member or downstream cluster (repeatable)")
@@ -232,7 +232,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 
 func rollbackCommand(a *admin) *cobra.Command {
 	var req adminv1.RollbackRequest
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "rollback", Short: "Undo a running rotation", Args: cobra.NoArgs,
 		Long: `Undo a running rotation. If the new authority has not started signing, it is dropped. Otherwise the old authority signs
 again, and the new one is revoked once no valid SVID depends on it. A revoked authority cannot be brought back.`,
@@ -255,7 +255,7 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 			}
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
-	}
+	}, behaviour{strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&req.Force, "force", false, "roll back even if the old authority is tainted")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
@@ -283,7 +283,7 @@ func stepCommand(a *admin, name, short, arg string, do func(adminv1.TrustClient)
 	if arg == "" {
 		args = cobra.NoArgs
 	}
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: strings.TrimSpace(name + " " + arg), Short: short, Args: args,
 		Long: short + `.
 
@@ -298,7 +298,7 @@ authority qualifies.`,
 			}
 			return a.step(cmd, &req, do)
 		},
-	}
+	}, behaviour{ignore: &req.Ignore, strict: byCommand})
 	if arg != "" {
 		cmd.ValidArgsFunction = a.completeAuthorities
 		cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
@@ -343,7 +343,7 @@ func taintCommand(a *admin, group string) *cobra.Command {
 	var req adminv1.AuthorityRequest
 	var use, ack time.Duration
 	var now, watch bool
-	cmd := &cobra.Command{
+	cmd := a.declare(&cobra.Command{
 		Use: "taint [ID]", Short: "Force the renewal of all SVIDs that an old or compromised authority signed",
 		Args: cobra.MaximumNArgs(1),
 		Long: `Mark an authority that no longer signs as tainted. Agents then renew all SVIDs that it signed, spread over a short time,
@@ -390,7 +390,7 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 				UseDeadline: durationIfSet(cmd, "use-deadline", use),
 			}, watch)
 		},
-	}
+	}, behaviour{ignore: &req.Ignore, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&now, "now", false,
 		"the authority is compromised: revoke it and all earlier ones, and replace it if it is active")

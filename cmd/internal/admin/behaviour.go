@@ -1,0 +1,141 @@
+package admin
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/cli"
+)
+
+// behaviour is what a command declares instead of implementing it. The fields are in the order in which they take
+// effect. Before any of them does, package cli has rejected empty values.
+type behaviour struct {
+	// agentName lets the argument be an agent's name instead of its ID.
+	agentName bool
+	// shortNames lets the argument be a unique prefix. A command that changes an agent, a member or a cluster must not
+	// have it: once the intended one is gone, the prefix could match another.
+	shortNames nameKind
+	// ignore is the value of --ignore, in which the names of agents are replaced by their IDs.
+	ignore *[]string
+
+	// prompt adds --confirm. Without that flag, the caller must type the argument again.
+	prompt *namePrompt
+
+	// dryRun adds --dry-run.
+	dryRun previewer
+	// addToPreview completes the answer to a dry run that the member has tried.
+	addToPreview func(cmd *cobra.Command, args []string, preview *adminv1.PreviewResponse)
+
+	// strict adds --strict.
+	strict judge
+
+	// filters adds the flags that narrow a list.
+	filters *filters
+	// files says that the command opens a member's files, and so may have to run as the member's user.
+	files fileUse
+
+	// done is printed after a success, with NAME for the argument. A command that needs more than its argument to say
+	// what it has changed calls confirm instead.
+	done string
+}
+
+// fileUse says what a command does with a member's files.
+type fileUse int
+
+const (
+	readsFiles fileUse = iota + 1
+	changesFiles
+	createsFiles
+)
+
+// declare gives a command a behaviour, and the flags that belong to it.
+func (a *admin) declare(cmd *cobra.Command, b behaviour) *cobra.Command {
+	a.behaviours[cmd] = b
+	if b.prompt != nil {
+		b.prompt.addFlag(cmd)
+	}
+	if b.dryRun != 0 {
+		cmd.Flags().Bool("dry-run", false, "show what the command would do, and change nothing")
+	}
+	if b.strict != 0 {
+		cmd.Flags().Bool("strict", false, strictUsage)
+	}
+	if b.filters != nil {
+		b.filters.addFlags(cmd)
+	}
+	return cmd
+}
+
+type runFunc = func(cmd *cobra.Command, args []string) error
+
+// wrap makes c and every command below it follow its behaviour.
+func (a *admin) wrap(c *cobra.Command) {
+	for _, sub := range c.Commands() {
+		a.wrap(sub)
+	}
+	if c.RunE == nil {
+		return
+	}
+
+	// Each step calls the next one, so the last is named first.
+	b, own := a.behaviours[c], c.RunE
+	run := func(cmd *cobra.Command, args []string) error { return a.carryOut(cmd, args, b, own) }
+	if b.shortNames.page != nil {
+		run = b.shortNames.resolveFor(a, run)
+	}
+	if b.agentName {
+		run = wholeAgentNames(c).resolveFor(a, run)
+	}
+	c.RunE = run
+}
+
+// carryOut runs a command whose argument is a whole name.
+func (a *admin) carryOut(cmd *cobra.Command, args []string, b behaviour, own runFunc) error {
+	if b.ignore != nil {
+		if err := a.resolveIgnored(cmd, *b.ignore); err != nil {
+			return err
+		}
+	}
+	if b.prompt != nil {
+		if err := b.prompt.ask(cmd, args[0]); err != nil {
+			return err
+		}
+	}
+
+	call := func() error {
+		if callsStrictly(cmd) {
+			a.judge = b.strict
+		}
+		if b.filters != nil {
+			if err := b.filters.apply(cmd, &a.out); err != nil {
+				return err
+			}
+		}
+		return b.files.asOwner(cmd, func() error { return own(cmd, args) })
+	}
+	if b.dryRun == memberTries && isDryRun(cmd) {
+		return a.try(cmd, args, b, call)
+	}
+	if err := call(); err != nil {
+		return err
+	}
+
+	// This goes to standard error, because standard output may carry a value for a script.
+	text := cmp.Or(a.confirmation, strings.ReplaceAll(b.done, "NAME", strings.Join(args, " ")))
+	if text != "" && a.confirms(cmd) {
+		cli.Messagef(cmd.ErrOrStderr(), "%s", text)
+	}
+	return nil
+}
+
+// confirm sets the running command's confirmation, which is printed only if the command then succeeds.
+func (a *admin) confirm(format string, args ...any) { a.confirmation = fmt.Sprintf(format, args...) }
+
+// confirms is false for a dry run, and if the output is for a program.
+func (a *admin) confirms(cmd *cobra.Command) bool {
+	return !isDryRun(cmd) && !a.out.JSON() && !a.out.Names()
+}
