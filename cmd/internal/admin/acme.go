@@ -77,6 +77,7 @@ func acmeRuleFlags(cmd *cobra.Command) func(*adminv1.ACMEAccount) error {
 	ttl := f.Duration("ttl", 0, "lifetime of the account's certificates, up to 168h (24h for a new account)")
 	clients := f.Uint32("clients", 0, "how many clients may register with the binding key, up to 100 (1 for a new "+
 		"account)")
+	cli.AllowEmpty(cmd, "dns", "ip", "common-name")
 	return func(x *adminv1.ACMEAccount) error {
 		if f.Changed("ttl") && *ttl == 0 || f.Changed("clients") && *clients == 0 {
 			return fmt.Errorf("%w: the value 0 is not allowed. --ttl and --clients must be above 0",
@@ -156,6 +157,7 @@ func (a *admin) acmeUpdate() *cobra.Command {
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeACME,
 	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated ACME account NAME"})
 	setRules := acmeRuleFlags(cmd)
+	cli.AllowClearing(cmd, "challenge")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		rules := []string{"dns", "ip", "common-name", "challenge", "ttl", "clients"}
 		if !slices.ContainsFunc(rules, cmd.Flags().Changed) {

@@ -94,6 +94,7 @@ func bundleShow(a *admin) *cobra.Command {
 	cmd.Flags().BoolVar(&withSPIRE, "with-spire", false,
 		"include SPIRE's keys during a migration (for workloads and federated trust domains, never for an agent's "+
 			"bundle_file)")
+	cli.AllowEmpty(cmd, "format")
 	_ = cmd.RegisterFlagCompletionFunc("format",
 		cobra.FixedCompletions([]string{"pem", "jwks", "spiffe"}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
@@ -320,6 +321,7 @@ replaced, and the stored JWT keys are kept.`,
 	cmd.Flags().StringVar(&file, "file", "", "the file with the new bundle; - is standard input")
 	cmd.Flags().StringVar(&format, "format", "spiffe", "the file's format: spiffe or pem")
 	cmd.Flags().BoolVar(&dry, "dry-run", false, "show what would be trusted, and change nothing")
+	cli.AllowEmpty(cmd, "file", "format")
 	return cmd
 }
 

@@ -77,6 +77,8 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	p.BoolVar(&f.e.Downstream, "downstream", false,
 		"the identity is a downstream CA cluster, which may request an intermediate CA certificate (preview)")
 	p.DurationVar(&f.after, "expires-in", 0, "the entry expires after this time")
+	cli.AllowEmpty(cmd, "dns", "common-name", "ip", "hint", "federates-with", "keep-default", "admin-role")
+	cli.AllowClearing(cmd, "jwt-claim")
 	_ = cmd.RegisterFlagCompletionFunc("admin-role",
 		cobra.FixedCompletions([]string{"reader", "on-call", "operator", "security"},
 			cobra.ShellCompDirectiveNoFileComp))
@@ -193,6 +195,8 @@ the other selectors.`,
 	f.add(a, cmd)
 	cmd.Flags().StringSliceVar(&add, "add-selector", nil, "a selector to add (repeatable)")
 	cmd.Flags().StringSliceVar(&remove, "remove-selector", nil, "a selector to remove (repeatable)")
+	cli.AllowEmpty(cmd, "remove-selector")
+	cli.AllowClearing(cmd, "selector")
 	_ = cmd.RegisterFlagCompletionFunc("add-selector", completeSelectors)
 	_ = cmd.RegisterFlagCompletionFunc("remove-selector", completeSelectors)
 	return cmd

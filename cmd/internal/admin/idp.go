@@ -123,6 +123,7 @@ See docs/admin/login.md.`,
 			"docs/previews/instances-and-tpms.md (preview)")
 	f.BoolVar(&req.Replace, "replace", false, "replace a provider of the same name; repeat all its flags")
 	f.BoolVar(&req.KeyReplaced, "key-replaced", false, keyReplacedHelp)
+	cli.AllowEmpty(cmd, "preset", "issuer", "audience", "claim", "jwks-file", "jwks-url", "ca-file")
 	people.add(cmd)
 	return cmd
 }
@@ -152,6 +153,8 @@ func (l *loginFlags) add(cmd *cobra.Command) {
 	f.BoolVar(&l.settings.AllowNoNonce, "allow-no-nonce", false,
 		"with --client-id: accept logins without a nonce (login --device), even if the issuer also issues tokens to "+
 			"CI jobs")
+	cli.AllowEmpty(cmd, "client-id", "groups-claim", "name-claim", "client-secret")
+	cli.AllowClearing(cmd, "scope")
 	cmd.MarkFlagsMutuallyExclusive("client-id", "audience")
 	cmd.MarkFlagsMutuallyExclusive("client-id", "outlive")
 }

@@ -50,6 +50,7 @@ func (f *intentionFlags) add(a *admin, cmd *cobra.Command) {
 	p.DurationVar(&f.after, "expires-in", 0, "the intention expires after this time; 0: never")
 	p.StringVar(&f.manager, "managed-by", "", "the tool that manages the intention; anyone who changes it manually "+
 		"gets a warning")
+	cli.AllowEmpty(cmd, "note", "managed-by")
 }
 
 // merge copies the flags that were given.
@@ -251,6 +252,7 @@ func intentionUpdate(a *admin) *cobra.Command {
 		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, done: "Updated intention NAME",
 	})
 	f.add(a, cmd)
+	cli.AllowClearing(cmd, "port")
 	return cmd
 }
 

@@ -98,6 +98,7 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 	f.BoolVar(&replace, "overwrite", false, "add a version to secrets that exist with another value")
 	f.BoolVar(&strict, "strict", false, strictUsage)
 	f.BoolVar(&dry, "dry-run", false, "show what the command would do, and change nothing")
+	cli.AllowEmpty(cmd, "prefix", "namespace", "name")
 	return cmd
 }
 

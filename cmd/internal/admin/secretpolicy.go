@@ -20,6 +20,9 @@ import (
 
 const idUsage = "a SPIFFE ID, or a pattern that ends in /*"
 
+// onePrefix rejects an empty argument, which could be read as the prefix of all secrets.
+var onePrefix = cobra.MatchAll(cobra.ExactArgs(1), cli.NoEmptyArgument)
+
 func (a *admin) secretPolicy() *cobra.Command {
 	cmd := &cobra.Command{Use: "policy", Short: "Manage which workloads may use which secrets, databases and keys"}
 	list := a.policyList()
@@ -46,7 +49,7 @@ only the role security can mint or register the identities that the policy names
 		Example: `  countersign secret policy set shop/ --id 'spiffe://example.org/ns/shop/*' --can read
   countersign secret policy set shop/payments/ --id spiffe://example.org/ns/shop/sa/web --deny
   countersign secret policy set transit/cards --id spiffe://example.org/pay --can encrypt,decrypt --guarded`,
-		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completePrefixes,
+		Args: onePrefix, ValidArgsFunction: a.completePrefixes,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if p.Prefix, p.Id, err = policyName(args[0], ids); err != nil {
 				return err
@@ -150,7 +153,7 @@ func (a *admin) policyDelete() *cobra.Command {
 	cmd := a.declare(&cobra.Command{
 		Use: "delete PREFIX --id PATTERN", Short: "Delete a policy",
 		Example: "  countersign secret policy delete shop/ --id 'spiffe://example.org/ns/shop/*'",
-		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completePrefixes,
+		Args:    onePrefix, ValidArgsFunction: a.completePrefixes,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if p.Prefix, p.Id, err = policyName(args[0], ids); err != nil {
 				return err
@@ -203,6 +206,7 @@ The exit code is 0 if it may, and 6 if it may not.`,
 	cmd.PreRunE = nil // the capability list is about a prefix, which is no name
 	cmd.Flags().StringArrayVar(&req.Ids, "id", nil, "the workload's SPIFFE ID (repeatable, if it has several)")
 	cmd.Flags().StringVar(&req.Capability, "can", "read", "the capability to check")
+	cli.AllowEmpty(cmd, "can")
 	completeCapabilities(cmd)
 	return cmd
 }

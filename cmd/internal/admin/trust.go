@@ -101,6 +101,7 @@ give --use-deadline.`,
 		"do not wait for this agent, member or downstream cluster (repeatable)")
 	cmd.Flags().BoolVar(&watch, "watch", false, "show progress until the rotation ends")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
+	cli.AllowEmpty(cmd, "ignore")
 	return cmd
 }
 
@@ -227,6 +228,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 		"how long to wait for acknowledgements, from the start of the activate phase (0: no limit)")
 	cmd.Flags().DurationVar(&use, "use-deadline", 0,
 		"how long to wait for old SVIDs to be replaced, from the start of the revoke phase (0: no limit)")
+	cli.AllowEmpty(cmd, "ignore")
 	return cmd
 }
 
@@ -305,6 +307,7 @@ authority qualifies.`,
 			"do not wait for this agent, member or downstream cluster (repeatable)")
 		cmd.Flags().BoolVar(&req.Force, "force", false,
 			"take the step even if agents, members or downstream clusters are not ready")
+		cli.AllowEmpty(cmd, "ignore")
 	}
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false,
@@ -402,6 +405,7 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 		"do not wait for this agent, member or downstream cluster (repeatable)")
 	cmd.Flags().BoolVar(&watch, "watch", false, "with --now: show progress until the rotation ends")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
+	cli.AllowEmpty(cmd, "ignore")
 	return cmd
 }
 

@@ -9,52 +9,74 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// gotEmpty is the annotation of a list flag whose parser has dropped an empty value.
-const gotEmpty = "got-empty"
+// The annotations by which flags and commands keep what was declared or parsed.
+const (
+	allowsEmpty    = "allows-empty"
+	allowsClearing = "allows-clearing"
+	gotEmpty       = "got-empty" // a list's parser has dropped an empty value
+)
 
-// grantingLists are the list flags for which an item less never grants or selects more.
-var grantingLists = []string{
-	"admin-id", "agent-account", "audience", "claim", "dns", "federates-with", "ignore", "ip", "member",
-	"metrics-reader", "remove-selector", "secrets", "server", "servers", "subjects",
+// AllowEmpty lets flags have an empty value. All others reject one, because it usually comes from an unset variable,
+// and a missing filter or selector makes a command show, change or grant more.
+func AllowEmpty(cmd *cobra.Command, flags ...string) {
+	for _, name := range flags {
+		mark(cmd.Flag(name), allowsEmpty)
+	}
 }
 
-// narrowingFlags are the operator's flags with one value whose absence grants or selects more. So does that of any
-// flag whose help begins with "only".
-var narrowingFlags = []string{
-	"admin-scope", "agent", "email", "from", "id", "kind", "outcome", "person", "pod",
-	"request", "scope", "serial", "since", "to", "until", "who",
+// AllowClearing lets list flags have an empty value as their only one, which then stands for the empty list.
+func AllowClearing(cmd *cobra.Command, flags ...string) {
+	for _, name := range flags {
+		mark(cmd.Flag(name), allowsClearing)
+	}
 }
 
-// refuseEmpty fails for an empty value, as of an unset variable, that would widen what a command does.
+// AllowEmptyArguments is for a command that passes its arguments on to another program.
+func AllowEmptyArguments(cmd *cobra.Command) { annotate(cmd, allowsEmpty, "true") }
+
+// NoEmptyArgument rejects an empty argument even if it is required.
+func NoEmptyArgument(_ *cobra.Command, args []string) error {
+	if i := slices.Index(args, ""); i >= 0 {
+		return fmt.Errorf("argument %d is empty. Give it a value", i+1)
+	}
+	return nil
+}
+
+func mark(f *pflag.Flag, annotation string) {
+	if f.Annotations == nil {
+		f.Annotations = map[string][]string{}
+	}
+	f.Annotations[annotation] = []string{"true"}
+}
+
+// refuseEmpty fails for an empty flag or optional argument. An empty name that is required is looked up instead, and
+// is not found.
 func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) (err error) {
-	passesOn := strings.Contains(cmd.Use, "-- COMMAND") // the arguments are another program's
-	if i := slices.Index(args, ""); i >= 0 && !passesOn {
-		// An empty name that is required is looked up, and is not found.
-		optional := check(cmd, slices.Delete(slices.Clone(args), i, i+1)) == nil
-		if optional || strings.Contains(cmd.Use, "PREFIX") {
-			return fmt.Errorf("argument %d is empty. Give it a value", i+1)
+	if i := slices.Index(args, ""); i >= 0 && cmd.Annotations[allowsEmpty] == "" {
+		if optional := check(cmd, slices.Delete(slices.Clone(args), i, i+1)) == nil; optional {
+			return NoEmptyArgument(cmd, args)
 		}
 	}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
-		if widens(cmd, f) {
+		if f.Annotations[allowsEmpty] == nil && isEmpty(f) {
 			err = fmt.Errorf("--%s is empty. Give it a value, or omit the flag", f.Name)
 		}
 	})
 	return err
 }
 
-func widens(cmd *cobra.Command, f *pflag.Flag) bool {
+func isEmpty(f *pflag.Flag) bool {
+	blank := func(value string) bool { return strings.TrimSpace(value) == "" }
 	list, isList := f.Value.(pflag.SliceValue)
 	if !isList {
-		filters := strings.HasPrefix(f.Usage, "only ")
-		narrows := cmd.Root().Name() == "countersign" && slices.Contains(narrowingFlags, f.Name)
-		return (filters || narrows) && f.Value.Type() == "string" && strings.TrimSpace(f.Value.String()) == ""
+		return blank(f.Value.String())
 	}
+
+	values, mayClear := list.GetSlice(), f.Annotations[allowsClearing] != nil
 	if f.Value.Type() == "stringArray" {
-		values := list.GetSlice()
-		clears := f.Name == "jwt-claim" && len(values) == 1
-		return !clears && slices.ContainsFunc(values, func(v string) bool { return strings.TrimSpace(v) == "" })
+		clears := mayClear && len(values) == 1
+		return !clears && slices.ContainsFunc(values, blank)
 	}
-	clears := (cmd.Name() == "update" || cmd.Name() == "add") && len(list.GetSlice()) == 0 && f.Name != "add-selector"
-	return f.Annotations[gotEmpty] != nil && !clears && !slices.Contains(grantingLists, f.Name)
+	clears := mayClear && len(values) == 0
+	return !clears && f.Annotations[gotEmpty] != nil
 }

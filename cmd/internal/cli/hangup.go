@@ -19,18 +19,11 @@ const (
 
 // Service makes SIGHUP harmless to a command, from before its flags and files are read. Hooks send that signal after a
 // renewal or a log rotation, and systemd would not restart the service. The command must make a Logger, which logs it.
-func Service(cmd *cobra.Command) { markService(cmd, serviceAlways) }
+func Service(cmd *cobra.Command) { annotate(cmd, serviceAnnotation, serviceAlways) }
 
 // ServiceUnlessAtTerminal is Service for a command that acts with a person's credentials. At a terminal, SIGHUP means
 // that the person has left, so it ends the command.
-func ServiceUnlessAtTerminal(cmd *cobra.Command) { markService(cmd, serviceDetached) }
-
-func markService(cmd *cobra.Command, when string) {
-	if cmd.Annotations == nil {
-		cmd.Annotations = map[string]string{}
-	}
-	cmd.Annotations[serviceAnnotation] = when
-}
+func ServiceUnlessAtTerminal(cmd *cobra.Command) { annotate(cmd, serviceAnnotation, serviceDetached) }
 
 // catchHangups does nothing unless the arguments name a Service, and this is the program's own standard error.
 func (s *errorStream) catchHangups(root *cobra.Command, args []string) {

@@ -37,10 +37,7 @@ type wholeList struct {
 
 func (l *wholeList) Set(text string) error {
 	if text == "" {
-		if l.flag.Annotations == nil {
-			l.flag.Annotations = map[string][]string{}
-		}
-		l.flag.Annotations[gotEmpty] = []string{"true"}
+		mark(l.flag, gotEmpty)
 		return l.Value.Set(text)
 	}
 	r := csv.NewReader(strings.NewReader(text))

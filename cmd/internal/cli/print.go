@@ -42,11 +42,15 @@ const bareValue = "bare-value"
 // BareValue marks a command whose plain output is a value that scripts pass on, such as a token or a secret. It ignores
 // the default format: a variable in somebody's profile must not turn a password into a JSON document.
 func BareValue(cmd *cobra.Command) *cobra.Command {
+	annotate(cmd, bareValue, "true")
+	return cmd
+}
+
+func annotate(cmd *cobra.Command, key, value string) {
 	if cmd.Annotations == nil {
 		cmd.Annotations = map[string]string{}
 	}
-	cmd.Annotations[bareValue] = "true"
-	return cmd
+	cmd.Annotations[key] = value
 }
 
 // Output is the -o flag: parsing refuses an unknown format, before any work is done.
