@@ -37,6 +37,24 @@ func TestManualBucket(t *testing.T) {
 		"LISTEN="+harness.FreeAddress(t), "HEALTH="+harness.FreeAddress(t))
 }
 
+// TestLoadBalancer puts a real HAProxy in front of the members.
+func TestLoadBalancer(t *testing.T) {
+	harness.Slow(t, "proxies")
+	harness.NeedRoot(t)
+	harness.RunPlan(t, filepath.Join(harness.Plans, "load-balancer.bash"),
+		"unshare", "--net", "--pid", "--mount-proc", "--kill-child",
+		"env", "HAPROXY="+cluster.Tool("proxies/usr/sbin/haproxy"))
+}
+
+// TestDeviceCSR submits a device's certificate request with a real lego.
+func TestDeviceCSR(t *testing.T) {
+	harness.Slow(t, "acmeclients")
+	harness.NeedRoot(t)
+	harness.RunPlan(t, filepath.Join(harness.Plans, "device-csr.bash"),
+		"unshare", "--net", "--pid", "--mount-proc", "--kill-child",
+		"env", "LEGO="+cluster.Tool("acmeclients/usr/bin/lego"))
+}
+
 // TestMoveFromStepCA moves a real certbot from another ACME server.
 func TestMoveFromStepCA(t *testing.T) {
 	harness.Slow(t, "acmeclients")
