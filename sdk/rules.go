@@ -10,7 +10,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
@@ -22,10 +24,16 @@ import (
 // rules stands between the agent and the proxy, so that the program's own list can never replace the agent's word.
 type rules struct {
 	*proxy.Proxy
-	fromAgent chan struct{} // closed once an agent has set or withdrawn rules
+	fromAgent  chan struct{} // closed once an agent has set or withdrawn rules
+	onIdentity func()        // called when the agent has sent or withdrawn the SVID
 
 	mu     sync.Mutex
 	spoken bool // fromAgent is closed
+}
+
+func (r *rules) SetIdentity(svid *x509svid.SVID, bundles *x509bundle.Set) {
+	r.onIdentity()
+	r.Proxy.SetIdentity(svid, bundles)
 }
 
 func (r *rules) SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Time) {

@@ -3,7 +3,8 @@
 // [Connect] gets the identity from any SPIFFE agent, and keeps it fresh. [Workload.Serve] and [Workload.GRPCOptions]
 // add mutual TLS to a server and apply Countersign's intentions to each connection and request, with the code of
 // Countersign's proxy. [Workload.Middleware] does so for a program that places the middleware itself. [PeerID] tells a
-// handler who is calling. [Workload.ClientTLS] is for clients.
+// handler who is calling. [Workload.ClientTLS] is for clients, and [Workload.AdminConn] for a program that
+// administers the cluster.
 //
 // Nothing here accepts everybody. An agent of another make has no intentions, so there the program must say whom it
 // accepts: see [Config].
@@ -52,8 +53,9 @@ type Config struct {
 //
 // While the agent is away, the last SVID and intentions count until they end. After that, everything is refused.
 type Workload struct {
-	proxy *proxy.Proxy
-	stop  func()
+	proxy  *proxy.Proxy
+	admins *adminConns
+	stop   func()
 }
 
 // Connect waits until the agent has given the process its identity and its intentions, or until ctx ends. The Workload
@@ -68,7 +70,8 @@ func Connect(ctx context.Context, c Config) (*Workload, error) {
 		return nil, fmt.Errorf("sdk: %w", err)
 	}
 	p.AwaitRevoked()
-	rules := &rules{Proxy: p, fromAgent: make(chan struct{})}
+	admins := &adminConns{log: c.Log}
+	rules := &rules{Proxy: p, fromAgent: make(chan struct{}), onIdentity: admins.renew}
 	log := slog.New(reworded{c.Log.Handler()})
 	endpoint := func() (string, error) { return c.Socket, nil }
 	agent, err := feed.New(endpoint, id, completePlane(rules), !c.ClientOnly, log)
@@ -76,7 +79,9 @@ func Connect(ctx context.Context, c Config) (*Workload, error) {
 		p.Close()
 		return nil, fmt.Errorf("sdk: creating the Workload API client: %w", err)
 	}
-	w := &Workload{proxy: p, stop: start(agent, rules, log)}
+	admins.agent = agent
+	admins.life, admins.end = context.WithCancel(context.Background())
+	w := &Workload{proxy: p, admins: admins, stop: start(agent, rules, log)}
 	if err := rules.await(ctx, agent, &c); err != nil {
 		w.Close()
 		return nil, fmt.Errorf("sdk: agent at %s: %w", c.Socket, err)
@@ -137,9 +142,10 @@ func start(agent *feed.Client, r *rules, log *slog.Logger) (stop func()) {
 	})
 }
 
-// Close resets the connections of Serve and GRPCOptions, reports the last decisions, and gives up the identity. Shut
-// the servers down first.
+// Close resets the connections of Serve and GRPCOptions, closes those of AdminConn, reports the last decisions, and
+// gives up the identity. Shut the servers down first.
 func (w *Workload) Close() error {
+	w.admins.close()
 	w.stop()
 	return nil
 }
