@@ -309,6 +309,19 @@ func (c *Cluster) Leader(ctx context.Context) *Member {
 
 // StartAgent starts an agent that attests by a join token for kubeNode ("cluster/node", or empty), with extra flags.
 func (c *Cluster) StartAgent(ctx context.Context, kubeNode string, flags ...string) (*Agent, error) {
+	args := append([]string{"token", "create", "--agent"}, c.AgentTokenFlags...)
+	if kubeNode != "" {
+		args = append(args, "--kube-node", kubeNode)
+	}
+	token, err := c.Admin(ctx, args...)
+	if err != nil {
+		return nil, err
+	}
+	return c.StartAgentWith(ctx, token, flags...)
+}
+
+// StartAgentWith is StartAgent with a join token that the caller has.
+func (c *Cluster) StartAgentWith(ctx context.Context, token string, flags ...string) (*Agent, error) {
 	name := fmt.Sprintf("agent-%d", len(c.Agents)+1)
 	a := &Agent{Name: name, Dir: filepath.Join(c.Dir, name)}
 	a.Socket = filepath.Join(a.Dir, "agent.sock")
@@ -320,14 +333,6 @@ func (c *Cluster) StartAgent(ctx context.Context, kubeNode string, flags ...stri
 		if err := c.PrepareAgent(a); err != nil {
 			return nil, err
 		}
-	}
-	args := append([]string{"token", "create", "--agent"}, c.AgentTokenFlags...)
-	if kubeNode != "" {
-		args = append(args, "--kube-node", kubeNode)
-	}
-	token, err := c.Admin(ctx, args...)
-	if err != nil {
-		return nil, err
 	}
 	if err := os.MkdirAll(a.Dir, 0o755); err != nil {
 		return nil, fmt.Errorf("making the agent's folder: %w", err)

@@ -52,6 +52,8 @@ func ManualDuties() []Duty {
 		of("TestTPM", "docs/previews/instances-and-tpms.md", "", "#TPM"),
 		of("TestPodman", "docs/identities/containers.md", "", "#Set it up"),
 		of("TestCompose", "docs/start/develop.md", "", "#Use Compose"),
+		of("TestEnrol", "docs/admin/automate.md", "ca-1.example.org:8443,ca-2.example.org:8443,ca-3.example.org:8443 "+
+			"example.org unix:user:enrol /run/countersign/agent.sock bin/enrol AGENT-ID web-1 2m 120", ""),
 		of("TestApplyManual", "docs/admin/apply.md", "", "countersign"),
 		of("TestMigrateFromSPIRE", "docs/migrate/from-spire.md", "", "countersign", "spire-server", "mkdir", "rm"),
 		of("TestMoveFromVault", "docs/migrate/from-vault.md", "", ""),
