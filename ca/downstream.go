@@ -13,6 +13,7 @@ import (
 	"go.step.sm/crypto/x509util"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // The default and the maximum lifetime of a downstream cluster's authority.
@@ -105,7 +106,15 @@ func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.T
 	if c.cfg.NameConstraint {
 		addConstraint(tmpl, td)
 	}
-	var err error
+
+	chain, err := nameconstraint.ChainOf(above.record)
+	if err != nil {
+		return nil, fmt.Errorf("parsing the chain of authority %s: %w", above.id, err)
+	}
+	if nameconstraint.ExcludesCommonName(chain, tmpl) {
+		tmpl.Subject.CommonName = nameconstraint.AuthorityName(td.Name())
+	}
+
 	if tmpl.SubjectKeyId, err = x509util.GenerateSubjectKeyID(pub); err != nil {
 		return nil, fmt.Errorf("%w: computing the subject key ID: %v", identity.ErrInvalid, err)
 	}

@@ -16,6 +16,7 @@ import (
 	kmsapi "go.step.sm/crypto/kms/apiv1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // issuer is this member's intermediate. Only long ever changes. Its key is in memory alone, and is left to the garbage
@@ -97,8 +98,8 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority, ttl time.Duration)
 // chain.
 func (c *CA) signIssuer(now time.Time, ttl time.Duration, parent *x509.Certificate, end time.Time,
 	signer crypto.Signer) (*x509.Certificate, *ecdsa.PrivateKey, error) {
-	tmpl := caTemplate(c.cfg.TrustDomain, c.cfg.MemberName, later(now.Add(-backdate), parent.NotBefore),
-		earlier(now.Add(ttl), end))
+	tmpl := caTemplate(c.cfg.TrustDomain, nameconstraint.IssuerName(c.cfg.MemberName),
+		later(now.Add(-backdate), parent.NotBefore), earlier(now.Add(ttl), end))
 	tmpl.MaxPathLenZero = true
 	if c.cfg.NameConstraint {
 		addConstraint(tmpl, c.cfg.TrustDomain)

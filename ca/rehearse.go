@@ -3,11 +3,10 @@ package ca
 import (
 	"cmp"
 	"crypto/x509"
-	"regexp"
 	"slices"
-	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // Rehearse continues the trial of NewX509AuthorityUnder with the names of real certificates. That trial has covered
@@ -75,50 +74,18 @@ func (r *rehearsal) examples(names identity.Issuance) [][]identity.Issuance {
 	all := [][]identity.Issuance{{{IPAddresses: names.IPAddresses}}}
 	for _, template := range names.DNSNames {
 		var requests []identity.Issuance
-		for _, name := range r.values(template) {
+		for _, name := range nameconstraint.Examples(template, r.domains) {
 			requests = append(requests, identity.Issuance{DNSNames: []string{name}})
 		}
 		all = append(all, requests)
 	}
 
 	var requests []identity.Issuance
-	for _, name := range r.values(names.CommonName) {
+	for _, name := range nameconstraint.Examples(names.CommonName, r.domains) {
 		if readsAsHost(name, false) && !readsAsHost(name, len(names.DNSNames) > 0) {
 			name = "" // the certificate's DNS names exempt it
 		}
 		requests = append(requests, identity.Issuance{CommonName: name})
 	}
 	return append(all, requests)
-}
-
-var placeholder = regexp.MustCompile(`\{[^{}]*\}`)
-
-// values returns a template's value outside of all domains, and its value inside each domain that it can reach.
-func (r *rehearsal) values(template string) []string {
-	const hole, filler = "\x00", "any"
-	pattern := placeholder.ReplaceAllString(template, hole)
-	if pattern == template {
-		return []string{template}
-	}
-
-	values := []string{strings.ReplaceAll(pattern, hole, filler)}
-	for _, domain := range r.domains {
-		labels, wanted := strings.Split(pattern, "."), strings.Split(strings.TrimPrefix(domain, "."), ".")
-		for i := len(labels) - 1; i >= 0 && len(wanted) > 0; i-- {
-			last := len(wanted) - 1
-			before, after, open := strings.Cut(labels[i], hole)
-			after = after[strings.LastIndex(after, hole)+1:]
-			switch {
-			case open && i == 0 && after == "": // a placeholder can hold dots, as a host's name does
-				labels[i] += "." + strings.Join(wanted, ".")
-			case open && strings.HasPrefix(wanted[last], before) && strings.HasSuffix(wanted[last], after):
-				labels[i] = wanted[last]
-			}
-			wanted = wanted[:last]
-		}
-		if value := strings.ReplaceAll(strings.Join(labels, "."), hole, filler); !slices.Contains(values, value) {
-			values = append(values, value)
-		}
-	}
-	return values
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // The limits of an upstream's response. Every SVID carries the chain.
@@ -46,6 +47,9 @@ type Upstream interface {
 // authority. The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8. Its Roots
 // begin with the one that its chain ends at, and its NotAfter is the earliest of the chain.
 //
+// The authority's common name is the name of the trust domain. If the chain's DNS constraints exclude that, the
+// upstream is asked a second time, for a name that cannot be a host's.
+//
 // Errors name the upstream. They wrap identity.ErrInvalid where its answer is at fault, ErrUnavailable where the dates
 // are.
 func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, ttl time.Duration,
@@ -53,12 +57,35 @@ func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upst
 	if err := checkAuthorityTTL(td, ttl); err != nil {
 		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
+	a, pkcs8, err = newAuthorityNamed(ctx, td, td.Name(), up, ttl, now)
+	if err != nil || !hasExcludedName(&a) {
+		return a, pkcs8, err
+	}
+
+	// The upstream's policy may allow only the usual name. The first authority works for all verifiers but Java, so
+	// it is better than none, and the trial of its chain reports the name.
+	renamed, renamedKey, err := newAuthorityNamed(ctx, td, nameconstraint.AuthorityName(td.Name()), up, ttl, now)
+	if err != nil {
+		return a, pkcs8, nil
+	}
+	clear(pkcs8)
+	return renamed, renamedKey, nil
+}
+
+// hasExcludedName reports whether the DNS constraints in an authority's chain exclude its common name.
+func hasExcludedName(a *identity.Authority) bool {
+	chain, err := nameconstraint.ChainOf(a)
+	return err == nil && nameconstraint.ExcludesCommonName(chain[:len(chain)-1], chain[len(chain)-1])
+}
+
+func newAuthorityNamed(ctx context.Context, td spiffeid.TrustDomain, name string, up Upstream, ttl time.Duration,
+	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
 	defer clearKey(key)
-	req, err := newRequest(td, key)
+	req, err := newRequest(td, name, key)
 	if err != nil {
 		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
@@ -75,8 +102,8 @@ func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upst
 }
 
 // newRequest is a PKCS #10 request with the subject and the names of an authority.
-func newRequest(td spiffeid.TrustDomain, key *ecdsa.PrivateKey) (*x509.CertificateRequest, error) {
-	tmpl := caTemplate(td, td.Name(), time.Time{}, time.Time{})
+func newRequest(td spiffeid.TrustDomain, name string, key *ecdsa.PrivateKey) (*x509.CertificateRequest, error) {
+	tmpl := caTemplate(td, name, time.Time{}, time.Time{})
 	der, err := x509.CreateCertificateRequest(rand.Reader,
 		&x509.CertificateRequest{Subject: tmpl.Subject, URIs: []*url.URL{td.ID().URL()}}, key)
 	if err != nil {

@@ -595,7 +595,7 @@ func FuzzUpstreamAnswer(f *testing.F) {
 	td, key := testTD(), newP256(f)
 	now := time.Date(2026, 7, 1, 12, 0, 0, 0, time.UTC)
 	u := newAbove(f, func() time.Time { return now })
-	req, err := newRequest(td, key)
+	req, err := newRequest(td, td.Name(), key)
 	if err != nil {
 		f.Fatal(err)
 	}

@@ -212,6 +212,7 @@ func raftError(err error) error {
 func (m *member) info() []byte {
 	i := peers.MemberInfo{
 		Version: m.version, Level: m.highestLevel, StartedAt: m.started.UTC(), Issuing: true, KEK: m.c.Seal.Key,
+		IssuerRenamed: true,
 	}
 	if err := m.ready(); err != nil {
 		i.Issuing, i.NotIssuingBecause = false, err.Error()

@@ -344,7 +344,7 @@ func (s *Server) makeServices() (err error) {
 			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.holders,
 		}),
 		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating, RootSettle: c.Authority.RootSettle,
-		Probes: c.Probes.Monitor, Names: c.Authority.Names,
+		Probes: c.Probes.Monitor, Names: c.Authority.Names, Health: cluster.Health,
 	})
 	return err
 }

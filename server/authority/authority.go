@@ -43,6 +43,8 @@ type Config struct {
 	// Probes has the state of this member's outside dependencies. It may be nil.
 	Probes *probe.Monitor
 	Names  Names
+	// Health is that of peers.Cluster. It tells which members a new chain must allow for; nil: all run this release.
+	Health func(ctx context.Context) ([]peers.MemberHealth, error)
 }
 
 // Names holds the settings whose names a new chain must allow.
@@ -151,14 +153,16 @@ func New(cfg Config) (*Service, error) {
 		return nil, err
 	}
 	n := resolve(cfg)
-	return &Service{
+	s := &Service{
 		trial: &chaintrial.Trial{Settings: n.Names, TrustDomain: n.TrustDomain.Name(), State: n.State, Now: n.Now},
 		cfg:   n, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
 		rotations: rotations{
 			wake: retry.NewSignal(), problem: map[identity.AuthorityKind]string{},
 			waits: map[identity.AuthorityKind]string{}, waiting: map[identity.AuthorityKind]int{},
 		},
-	}, nil
+	}
+	s.trial.OutdatedIssuers = s.outdatedIssuers
+	return s, nil
 }
 
 // Stop ends the streams of operators and downstream clusters. Call it once.

@@ -13,8 +13,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/keys/nameconstraint"
 	"countersign.io/countersign/server/authority/internal/chaintrial"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
 )
 
 // This file keeps a prepared authority from signing while its chain would break something that works today.
@@ -43,7 +45,7 @@ func (s *Service) chainGate(ctx context.Context, fresh *identity.Authority, r *i
 	}
 
 	var reasons []string
-	broken, err := s.trial.Try(ctx, active, fresh)
+	broken, err := s.trial.TryHolds(ctx, active, fresh)
 	for _, b := range broken {
 		reasons = append(reasons, b.String())
 	}
@@ -108,43 +110,78 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 				Remedy:   "fix any other findings, and run this check again",
 			})
 		}
-		return broken
-	}
-
-	var coming []chaintrial.Breakage
-	if fresh, ok := s.findAuthority(active.Kind, "", identity.AuthorityPrepared); ok {
-		discard, force := "countersign bundle revoke "+fresh.ID, "countersign bundle activate --ignore "+newChain
-		if s.activatedByRotation() && s.busy(active.Kind) {
-			discard, force = "countersign bundle rollback", "countersign bundle change --ignore "+newChain
-		}
-		coming = try(active, fresh)
-		for _, b := range coming {
-			x.Put(finding.Finding{
-				Severity: checkup.Warning,
-				Subject:  place.Authority(fresh.Kind, fresh.ID),
-				Problem: fmt.Sprintf("under this prepared authority's chain, %s. This delays the activation until %s "+
-					"at the latest", b, scheduledActivation(active).UTC().Format(time.RFC3339)),
-				Remedy: fmt.Sprintf("%s. If you change the upstream CA, discard this authority afterwards with %q. "+
-					"To accept the failure instead, use %q", b.Remedy, discard, force),
-			})
-		}
-	}
-
-	for _, b := range try(s.predecessorOf(active), active) {
-		if slices.Contains(coming, b) {
-			continue
-		}
-		severity := checkup.Warning
-		if b.Partly {
-			severity = checkup.Notice
-		}
-		x.Put(finding.Finding{
-			Severity: severity,
-			Subject:  place.Authority(active.Kind, active.ID),
-			Problem:  "under this authority's chain, " + b.String(),
-			Remedy:   b.Remedy + ". After a change of the upstream CA, run: `countersign bundle rotate`",
+		// The setting has a finding of its own, which says that rustls rejects every SVID.
+		return slices.DeleteFunc(broken, func(b chaintrial.Breakage) bool {
+			return s.cfg.Keys.NameConstraint && slices.Equal(b.Verifiers, []string{nameconstraint.Rustls})
 		})
 	}
+	has := func(list []chaintrial.Breakage, b chaintrial.Breakage) bool {
+		return slices.ContainsFunc(list, func(other chaintrial.Breakage) bool { return other.String() == b.String() })
+	}
+
+	today := try(s.predecessorOf(active), active)
+	var held []chaintrial.Breakage
+	if fresh, ok := s.findAuthority(active.Kind, "", identity.AuthorityPrepared); ok {
+		for _, b := range try(active, fresh) {
+			switch {
+			case b.Holds:
+				held = append(held, b)
+				x.Put(s.holdFinding(active, fresh, b))
+			case !has(today, b):
+				x.Put(chainFinding(fresh, "this prepared authority's", b))
+			}
+		}
+	}
+	for _, b := range today {
+		if !has(held, b) {
+			x.Put(chainFinding(active, "this authority's", b))
+		}
+	}
+}
+
+// holdFinding describes a failure for which the prepared authority waits.
+func (s *Service) holdFinding(active, fresh *identity.Authority, b chaintrial.Breakage) finding.Finding {
+	discard, force := "countersign bundle revoke "+fresh.ID, "countersign bundle activate --ignore "+newChain
+	if s.activatedByRotation() && s.busy(active.Kind) {
+		discard, force = "countersign bundle rollback", "countersign bundle change --ignore "+newChain
+	}
+	return finding.Finding{
+		Severity: checkup.Warning,
+		Subject:  place.Authority(fresh.Kind, fresh.ID),
+		Problem: fmt.Sprintf("under this prepared authority's chain, %s. This delays the activation until %s "+
+			"at the latest", b, scheduledActivation(active).UTC().Format(time.RFC3339)),
+		Remedy: fmt.Sprintf("%s. If you change the upstream CA, discard this authority afterwards with %q. "+
+			"To accept the failure instead, use %q", b.Remedy, discard, force),
+	}
+}
+
+// chainFinding describes a failure that delays nothing.
+func chainFinding(a *identity.Authority, whose string, b chaintrial.Breakage) finding.Finding {
+	severity := checkup.Warning
+	if b.Minor() {
+		severity = checkup.Notice
+	}
+	return finding.Finding{
+		Severity: severity,
+		Subject:  place.Authority(a.Kind, a.ID),
+		Problem:  "under " + whose + " chain, " + b.String(),
+		Remedy:   b.Remedy + ". After a change of the upstream CA, run: `countersign bundle rotate`",
+	}
+}
+
+// outdatedIssuers returns the members that still name their issuers as release 0.9.0 does. It leaves out a member that
+// does not answer, because an activation waits for that member anyway.
+func (s *Service) outdatedIssuers(ctx context.Context) (members []string) {
+	if s.cfg.Health == nil {
+		return nil
+	}
+	health, _ := s.cfg.Health(ctx) // an error only means fewer answers
+	for id, info := range peers.InfosOf(health) {
+		if !info.IssuerRenamed {
+			members = append(members, id)
+		}
+	}
+	return members
 }
 
 // predecessorOf returns the authority that signed before the active one, or else the active one itself.

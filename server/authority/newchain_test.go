@@ -2,6 +2,8 @@ package authority
 
 import (
 	"context"
+	"crypto/rand"
+	"crypto/x509"
 	"strings"
 	"testing"
 	"time"
@@ -11,6 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -170,4 +173,62 @@ func TestNewChainMustAllowTheACMEPort(t *testing.T) {
 			s.wantHeld("the ACME port")
 		}
 	}
+}
+
+// intermediate makes the upstream sign with a new intermediate below its root.
+type intermediate struct {
+	*servertest.Upstream
+	root *x509.Certificate
+}
+
+func (u intermediate) Sign(ctx context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+	cert, _, signer, err := u.Upstream.Sign(ctx, req, ttl)
+	return cert, signer, [][]byte{u.root.Raw}, err
+}
+
+// renewBelow prepares an authority below a new intermediate with the template's name constraints.
+func (s *site) renewBelow(template x509.Certificate) {
+	key, _ := servertest.NewKey(s.T)
+	template.Subject.CommonName, template.NotBefore, template.NotAfter = "Corp CA", s.root.NotBefore, s.root.NotAfter
+	template.KeyUsage, template.BasicConstraintsValid, template.IsCA = x509.KeyUsageCertSign, true, true
+	der, err := x509.CreateCertificate(rand.Reader, &template, s.root, key.Public(), s.up.Key)
+	s.State.Must(err)
+
+	signer := servertest.NewUpstream(s.T)
+	signer.Key, signer.Now = key, s.up.Now
+	signer.Root, err = x509.ParseCertificate(der)
+	s.State.Must(err)
+	s.loop.up = intermediate{signer, s.root}
+	s.State.Must(s.loop.renew(s.T.Context(), s.x509By(identity.AuthorityActive), false))
+}
+
+func TestDNSConstraintWaitsForMembersOfTheLastRelease(t *testing.T) {
+	s, _ := newCompany(t)
+	s.Other("m2", nil)
+	upgraded := false
+	s.srv.cfg.Health = func(context.Context) ([]peers.MemberHealth, error) {
+		info := servertest.Info(func(i *peers.MemberInfo) { i.IssuerRenamed = upgraded })
+		return []peers.MemberHealth{{MemberStatus: peers.MemberStatus{ID: "m2"}, Reachable: true, Info: info}}, nil
+	}
+	s.renewBelow(x509.Certificate{PermittedDNSDomains: []string{"example.org"}})
+
+	s.wantHeld("from member m2 is rejected by Java")
+	s.wantFinding("from member m2 is rejected by Java", checkup.Warning)
+	upgraded = true
+	waitsFor(t, s.srv.chainGate(t.Context(), s.x509By(identity.AuthorityPrepared), &identity.Rotation{}))
+	s.wantFinding("authority's chain", "")
+}
+
+func TestUnsupportedConstraintIsOnlyANotice(t *testing.T) {
+	s, _ := newCompany(t)
+	s.renewBelow(x509.Certificate{PermittedURIDomains: []string{".org"}})
+	fresh := s.x509By(identity.AuthorityPrepared)
+	waitsFor(t, s.srv.chainGate(t.Context(), fresh, &identity.Rotation{}))
+	s.wantFinding("prepared authority's chain, every X.509-SVID is rejected by rustls", checkup.Notice)
+
+	s.State.Must(s.srv.activate(t.Context(), fresh, false))
+	s.wantFinding("this authority's chain, every X.509-SVID is rejected by rustls", checkup.Notice)
+	s.srv.cfg.Keys.NameConstraint = true
+	s.wantFinding("authority's chain", "")
 }

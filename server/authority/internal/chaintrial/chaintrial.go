@@ -45,6 +45,8 @@ type Trial struct {
 	TrustDomain string
 	State       State
 	Now         func() time.Time
+	// OutdatedIssuers returns the members whose issuers have the member's name as their common name; nil: none do.
+	OutdatedIssuers func(context.Context) []string
 
 	prepared, active nameTrial
 }
@@ -62,20 +64,64 @@ var errTrialUnfinished = errors.New("not all entries have been tried yet")
 // Breakage is one thing that fails under a chain.
 type Breakage struct {
 	who, what string
+	Verifiers []string // those that reject the certificate, if that is the failure
 	Remedy    string
-	Partly    bool // only some values of a placeholder fail
+	// Holds says that the thing works under the old chain, so that the new one should not sign yet.
+	Holds       bool
+	Partly      bool // only some values of a placeholder fail
+	Unsupported bool // a verifier rejects a whole type of constraint, which never holds a chain
 }
 
 func (b Breakage) String() string { return b.who + " " + b.what }
 
-// Try returns what works under old and fails under next. Once next signs, it returns everything that fails. The
-// error says what the list lacks.
+// Minor reports whether the failure deserves only a notice.
+func (b Breakage) Minor() bool { return b.Partly || b.Unsupported }
+
+func holds(b Breakage) bool { return b.Holds }
+
+// Try returns what fails under next, the gravest first. The error says what the list lacks.
 func (t *Trial) Try(ctx context.Context, old, next *identity.Authority) ([]Breakage, error) {
-	names, err := t.tryNames(ctx, old, next)
-	all := slices.Concat(t.trySubjects(old, next), t.tryPartners(old, next), names)
+	return shorten(t.tryAll(ctx, old, next))
+}
+
+// TryHolds is Try for only those things that work under old.
+func (t *Trial) TryHolds(ctx context.Context, old, next *identity.Authority) ([]Breakage, error) {
+	all, err := t.tryAll(ctx, old, next)
+	return shorten(slices.DeleteFunc(all, func(b Breakage) bool { return !b.Holds }), err)
+}
+
+func shorten(all []Breakage, err error) ([]Breakage, error) {
 	if more := len(all) - maxBreakages; more > 0 {
 		return all[:maxBreakages], cmp.Or(err, fmt.Errorf("the list of failures leaves out %d more", more))
 	}
+	return all, err
+}
+
+func (t *Trial) tryAll(ctx context.Context, old, next *identity.Authority) (_ []Breakage, err error) {
+	var chains change
+	if chains.next, err = t.readChain(next); err != nil {
+		return nil, err
+	}
+	if chains.old, err = t.readChain(old); err != nil {
+		return nil, err
+	}
+
+	names, err := t.tryNames(ctx, old, next, chains)
+	all := slices.Concat(t.trySubjects(ctx, chains), t.tryPartners(old, next), names)
+	for i := range all {
+		all[i].Holds = all[i].Holds && next.State != identity.AuthorityActive
+	}
+
+	rank := func(b Breakage) int {
+		switch {
+		case b.Holds:
+			return 0
+		case b.Minor():
+			return 2
+		}
+		return 1
+	}
+	slices.SortStableFunc(all, func(a, b Breakage) int { return rank(a) - rank(b) })
 	return all, err
 }
 
@@ -102,6 +148,7 @@ func (t *Trial) tryPartners(old, next *identity.Authority) (broken []Breakage) {
 				who:    "federated trust domain " + f.TrustDomain,
 				what:   "rejects our bundle and the SVIDs under any new root, because one of our roots is also theirs",
 				Remedy: "give each trust domain its own root, even with ca.name_constraint",
+				Holds:  true,
 			})
 		}
 	}
@@ -110,16 +157,20 @@ func (t *Trial) tryPartners(old, next *identity.Authority) (broken []Breakage) {
 
 // nameTrial remembers the verdicts on one pair of authorities, because each name costs a signature and a verification.
 type nameTrial struct {
-	mu       sync.Mutex
-	pair     [2]string
-	try      func(identity.Issuance) (lost, refused error)
-	verdicts map[string]Breakage // by the names; empty: they work
-	broken   []Breakage
-	revision uint64 // of the state, when broken was complete
+	mu        sync.Mutex
+	pair      [2]string
+	chains    change
+	old, next rehearsal
+	verdicts  map[string][]Breakage // by the names; empty: they work
+	broken    []Breakage
+	revision  uint64 // of the state, when broken was complete
 }
 
 // tryNames tries the names of the cluster's own ports, and of all entries and ACME accounts.
-func (t *Trial) tryNames(ctx context.Context, old, next *identity.Authority) ([]Breakage, error) {
+func (t *Trial) tryNames(ctx context.Context, old, next *identity.Authority, chains change) ([]Breakage, error) {
+	if !chains.next.constrains {
+		return nil, nil
+	}
 	memo, signs := &t.prepared, next.State == identity.AuthorityActive
 	if signs {
 		memo = &t.active
@@ -130,59 +181,73 @@ func (t *Trial) tryNames(ctx context.Context, old, next *identity.Authority) ([]
 	defer memo.mu.Unlock()
 
 	if pair := [2]string{old.ID, next.ID}; memo.pair != pair {
-		try, err := ca.Rehearse(old, next)
-		if err != nil {
+		underNext, nextErr := ca.Rehearse(old, next)
+		underOld, oldErr := ca.Rehearse(old, old)
+		if err := cmp.Or(nextErr, oldErr); err != nil {
 			return nil, fmt.Errorf("the name constraints cannot be read: %w", err)
 		}
-		memo.pair, memo.try, memo.verdicts, memo.broken, memo.revision = pair, try, map[string]Breakage{}, nil, 0
+		memo.pair, memo.chains, memo.old, memo.next = pair, chains, underOld, underNext
+		memo.verdicts, memo.broken, memo.revision = map[string][]Breakage{}, nil, 0
 	}
 	revision := t.State.Revision()
-	if memo.try == nil || memo.revision == revision {
+	if memo.revision == revision {
 		return memo.broken, nil
 	}
 
 	var broken []Breakage
-	current := map[string]Breakage{}
+	current := map[string][]Breakage{}
 	for who, names := range t.certifiedNames() {
 		key := fmt.Sprint(names.DNSNames, names.IPAddresses, names.CommonName)
-		b, known := memo.verdicts[key]
+		verdict, known := memo.verdicts[key]
 		if !known {
 			if ctx.Err() != nil {
 				return broken, errTrialUnfinished
 			}
-			b = memo.judge(names, signs)
+			verdict = slices.Concat(memo.judge(names, signs), memo.tryVerifiers(names))
 		}
-		memo.verdicts[key], current[key] = b, b
-		if b.what != "" {
+		memo.verdicts[key], current[key] = verdict, verdict
+		for _, b := range verdict {
 			b.who = who
+			if len(b.Verifiers) > 0 {
+				b.who = "the certificate of " + who
+			}
 			broken = append(broken, b)
 		}
 	}
 
+	// An ACME account has one order for each name, and they may all fail for its common name.
+	broken = slices.CompactFunc(broken, func(a, b Breakage) bool {
+		return a.who == b.who && a.what == b.what && a.Holds == b.Holds
+	})
 	slices.SortStableFunc(broken, func(a, b Breakage) int { return cmp.Compare(a.who, b.who) })
 	memo.verdicts, memo.broken, memo.revision = current, broken, revision
 	return broken, nil
 }
 
-// judge words the verdict on one certificate's names.
-func (t *nameTrial) judge(names identity.Issuance, signs bool) Breakage {
-	lost, refused := t.try(names)
+// judge words the verdict of package ca on one certificate's names.
+func (t *nameTrial) judge(names identity.Issuance, signs bool) []Breakage {
+	if t.next == nil {
+		return nil
+	}
+	lost, refused := t.next(names)
 	if lost == nil && (refused == nil || !signs) {
-		return Breakage{}
+		return nil
 	}
 
-	b := Breakage{what: "gets no certificate", Remedy: "change the names, or the upstream CA's name constraints"}
+	b := Breakage{
+		what: "gets no certificate", Remedy: "change the names, or the upstream CA's name constraints", Holds: true,
+	}
 	if refused == nil {
 		b.what, b.Partly = "gets no certificate for some of its possible names", true
 	}
 	b.what += ", because " + strings.TrimPrefix(cmp.Or(refused, lost).Error(), identity.ErrInvalid.Error()+": ")
-	return b
+	return []Breakage{b}
 }
 
 // certifiedNames yields the names that must fit into one certificate, with the record that asks for them.
 func (t *Trial) certifiedNames() iter.Seq2[string, identity.Issuance] {
 	return func(yield func(string, identity.Issuance) bool) {
-		// The other ports have certificates from elsewhere, or only a SPIFFE ID, which package ca has tried.
+		// The other ports have certificates from elsewhere, or only a SPIFFE ID, which trySubjects tries.
 		if t.ACMEHost != "" && !yield("the ACME port (acme_server.url)", namesOfHost(t.ACMEHost)) {
 			return
 		}

@@ -1,156 +1,142 @@
 package chaintrial
 
 import (
-	"bytes"
+	"context"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"encoding/asn1"
-	"fmt"
+	"net/url"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
-// A name constraint on directory names limits the subjects of all certificates below it (RFC 5280 section 4.2.1.10).
-// Package x509 rejects a critical one and ignores any other, but OpenSSL enforces both. This file only predicts
-// OpenSSL's verdict, and never makes a certificate trusted.
+// This file tries the cluster's certificates against other verifiers than Go's, which package ca has already asked.
 
-// subjectRule is one certificate's constraint on directory names.
-type subjectRule struct {
-	owner               string
-	permitted, excluded []pkix.RDNSequence
+const withoutSubject = "every X.509-SVID without a subject"
+
+const changeConstraints = "have the upstream CA's certificates issued with constraints that all verifiers accept " +
+	"(docs/operate/offline-root.md#name-constraints)"
+
+// chain is an authority's chain, as other verifiers see it.
+type chain struct {
+	*nameconstraint.Chain
+	authority  *x509.Certificate
+	constrains bool                       // it has name constraints
+	domains    []string                   // all that its DNS constraints permit or exclude
+	everySVID  []nameconstraint.Rejection // these do not depend on an SVID's issuer, subject or further names
 }
 
-// parseSubjectRule reads the value of a name constraints extension.
-func parseSubjectRule(der []byte) (rule subjectRule, err error) {
-	var constraints struct {
-		Permitted []subtree `asn1:"optional,tag:0"`
-		Excluded  []subtree `asn1:"optional,tag:1"`
-	}
-	if _, err := asn1.Unmarshal(der, &constraints); err != nil {
-		return rule, err
-	}
-	if rule.permitted, err = directoryNames(constraints.Permitted); err != nil {
-		return rule, err
-	}
-	rule.excluded, err = directoryNames(constraints.Excluded)
-	return rule, err
-}
-
-type subtree struct{ Base asn1.RawValue }
-
-const tagDirectoryName = 4
-
-func directoryNames(subtrees []subtree) (names []pkix.RDNSequence, _ error) {
-	for _, s := range subtrees {
-		if s.Base.Class != asn1.ClassContextSpecific || s.Base.Tag != tagDirectoryName {
-			continue
-		}
-		var name pkix.RDNSequence
-		if _, err := asn1.Unmarshal(s.Base.Bytes, &name); err != nil {
-			return nil, err
-		}
-		names = append(names, name)
-	}
-	return names, nil
-}
-
-// allows reports whether a subject begins with one of the permitted names, and with none of the excluded ones.
-func (r subjectRule) allows(subject pkix.RDNSequence) bool {
-	begins := func(base pkix.RDNSequence) bool {
-		return len(base) <= len(subject) && slices.EqualFunc(base, subject[:len(base)], sameAttributes)
-	}
-	permitted := len(r.permitted) == 0 || slices.ContainsFunc(r.permitted, begins)
-	return len(subject) == 0 || (permitted && !slices.ContainsFunc(r.excluded, begins))
-}
-
-// sameAttributes ignores the type of a string, its case and its extra spaces.
-func sameAttributes(a, b pkix.RelativeDistinguishedNameSET) bool {
-	return slices.EqualFunc(a, b, func(a, b pkix.AttributeTypeAndValue) bool {
-		x, y := strings.Fields(fmt.Sprint(a.Value)), strings.Fields(fmt.Sprint(b.Value))
-		return a.Type.Equal(b.Type) && slices.EqualFunc(x, y, strings.EqualFold)
-	})
-}
-
-// subjectRules are the rules of a whole chain.
-type subjectRules []subjectRule
-
-func (rules subjectRules) check(subject pkix.RDNSequence) error {
-	for _, r := range rules {
-		if !r.allows(subject) {
-			return fmt.Errorf("the constraint on directory names in %q does not allow the subject %q", r.owner, subject)
-		}
-	}
-	return nil
-}
-
-// readSubjectRules returns the rules for all that an authority signs, or an error if the chain violates them itself.
-func readSubjectRules(a *identity.Authority) (rules subjectRules, _ error) {
-	chain, err := x509.ParseCertificates(slices.Concat(a.Cert, slices.Concat(a.Chain...), a.Anchor()))
+func (t *Trial) readChain(a *identity.Authority) (*chain, error) {
+	certs, err := nameconstraint.ChainOf(a)
 	if err != nil {
 		return nil, err
 	}
 
-	for _, c := range slices.Backward(chain) {
-		if len(rules) > 0 && !bytes.Equal(c.RawSubject, c.RawIssuer) { // a self-issued certificate is exempt
-			var subject pkix.RDNSequence
-			if _, err := asn1.Unmarshal(c.RawSubject, &subject); err != nil {
-				return nil, fmt.Errorf("the subject %q cannot be read: %w", c.Subject, err)
-			}
-			if err := rules.check(subject); err != nil {
-				return nil, err
-			}
-		}
-
-		for _, e := range c.Extensions {
-			if !e.Id.Equal(oidNameConstraints) {
-				continue
-			}
-			rule, err := parseSubjectRule(e.Value)
-			if err != nil {
-				return nil, fmt.Errorf("the name constraints of %q cannot be read: %w", c.Subject, err)
-			}
-			if len(rule.permitted)+len(rule.excluded) > 0 {
-				rule.owner = c.Subject.String()
-				rules = append(rules, rule)
-			}
-		}
+	c := &chain{Chain: nameconstraint.Read(certs), authority: certs[len(certs)-1]}
+	for _, cert := range certs {
+		c.constrains = c.constrains || nameconstraint.In(cert)
+		c.domains = slices.Concat(c.domains, cert.PermittedDNSDomains, cert.ExcludedDNSDomains)
 	}
-	return rules, nil
+	svid := &x509.Certificate{URIs: []*url.URL{{Scheme: "spiffe", Host: t.TrustDomain}}}
+	c.everySVID = slices.Concat(c.Rejections, c.Check(svid))
+	return c, nil
 }
 
-var oidNameConstraints = asn1.ObjectIdentifier{2, 5, 29, 30}
+// change is a move from one chain to another.
+type change struct{ old, next *chain }
 
-// trySubjects tries the subjects of the chain, of the members' issuers, and of the SVIDs that have one.
-func (t *Trial) trySubjects(old, next *identity.Authority) (broken []Breakage) {
-	before, oldErr := readSubjectRules(old)
-	after, nextErr := readSubjectRules(next)
-	report := func(who string, today, then error) {
-		if then != nil && (next.State == identity.AuthorityActive || (oldErr == nil && today == nil)) {
-			broken = append(broken, Breakage{
-				who: who, what: "is rejected by programs that use OpenSSL, because " + then.Error(),
-				Remedy: "have the upstream CA's certificate issued without a constraint on directory names",
-			})
+// accepted reports whether a verifier accepts a certificate under the old chain. nil stands for any SVID.
+func (c change) accepted(verifier string, cert *x509.Certificate) bool {
+	rejections := c.old.everySVID
+	if cert != nil {
+		rejections = slices.Concat(rejections, c.old.Check(cert))
+	}
+	return !slices.ContainsFunc(rejections, func(r nameconstraint.Rejection) bool { return r.Verifier == verifier })
+}
+
+// breakages returns one Breakage for each reason among the rejections of a certificate.
+func (c change) breakages(who string, cert *x509.Certificate, rejections []nameconstraint.Rejection) (all []Breakage) {
+	var reasons []string
+	for _, r := range rejections {
+		i := slices.Index(reasons, r.Reason)
+		if i < 0 {
+			i, reasons = len(all), append(reasons, r.Reason)
+			all = append(all, Breakage{who: who, Remedy: c.remedy(cert, r), Unsupported: r.Unsupported})
 		}
+
+		b := &all[i]
+		if !slices.Contains(b.Verifiers, r.Verifier) {
+			b.Verifiers = append(b.Verifiers, r.Verifier)
+		}
+		b.Holds = b.Holds || (!r.Unsupported && c.accepted(r.Verifier, cert))
+		b.what = "is rejected by " + listOf(b.Verifiers) + ", because " + r.Reason
 	}
-	report("every X.509-SVID", nil, nextErr)
-	if len(after) == 0 {
-		return broken
+	return all
+}
+
+func (c change) remedy(cert *x509.Certificate, r nameconstraint.Rejection) string {
+	switch {
+	case r.Unsupported:
+		return "if any of your programs use such a library, " + changeConstraints
+	case r.CommonNameOf == nil:
+		return changeConstraints
+	case r.CommonNameOf == c.next.authority:
+		return "replace this authority, so that the cluster requests a common name with a space. The upstream CA " +
+			"must allow that name, and an upstream Countersign cluster needs a later release than 0.9.0"
+	case cert == nil:
+		return "have that CA's certificate issued with a space in its common name, so that it is no host name"
+	case cert.IsCA:
+		return "upgrade that member, because its issuer then gets a common name that is no host name"
+	}
+	return "give the certificate a DNS name that the chain permits, or change its common name"
+}
+
+// listOf names verifiers in a sentence.
+func listOf(verifiers []string) string {
+	list := strings.Join(verifiers, ", ")
+	if i := strings.LastIndex(list, ", "); i >= 0 {
+		return list[:i] + " and " + list[i+len(", "):]
+	}
+	return list
+}
+
+// trySubjects tries the chain itself, the members' issuers, and the subject that x509_hashed_subject adds.
+func (t *Trial) trySubjects(ctx context.Context, c change) []Breakage {
+	try := func(who string, cert *x509.Certificate) []Breakage {
+		return c.breakages(who, cert, c.next.Check(cert))
+	}
+	broken := slices.Concat(c.breakages("every X.509-SVID", nil, c.next.everySVID),
+		c.breakages(withoutSubject, nil, c.next.WithoutSubject))
+
+	// Up to release 0.9.0, an issuer's common name is the member's name. Asking the members takes time, so it is done
+	// only if that name makes a difference.
+	members := t.State.Members()
+	var outdated []string
+	if t.OutdatedIssuers != nil && slices.ContainsFunc(members, func(m identity.Member) bool {
+		return !slices.Equal(c.next.Check(issuer(m.ID)), c.next.Check(issuer(nameconstraint.IssuerName(m.ID))))
+	}) {
+		outdated = t.OutdatedIssuers(ctx)
+	}
+	for _, m := range members {
+		name := nameconstraint.IssuerName(m.ID)
+		if slices.Contains(outdated, m.ID) {
+			name = m.ID
+		}
+		broken = append(broken, try("every X.509-SVID from member "+m.ID, issuer(name))...)
 	}
 
-	try := func(who string, name pkix.Name) {
-		report(who, before.check(name.ToRDNSequence()), after.check(name.ToRDNSequence()))
-	}
-	ours := []string{identity.Organization}
-	for _, m := range t.State.Members() {
-		try("every X.509-SVID from member "+m.ID, pkix.Name{Organization: ours, CommonName: m.ID})
-	}
 	if t.HashedSubject {
-		try("every X.509-SVID with a subject from x509_hashed_subject", pkix.Name{SerialNumber: "HASH"})
+		hashed := &x509.Certificate{Subject: pkix.Name{SerialNumber: "HASH"}}
+		broken = append(broken, try("every X.509-SVID with a subject from x509_hashed_subject", hashed)...)
 	}
-	for who, names := range t.certifiedNames() {
-		try("the certificate of "+who, pkix.Name{CommonName: names.CommonName})
+	return broken
+}
+
+// issuer returns the template of a member's issuer. It lacks the random serial number at the end of the subject.
+func issuer(commonName string) *x509.Certificate {
+	return &x509.Certificate{
+		IsCA: true, Subject: pkix.Name{Organization: []string{identity.Organization}, CommonName: commonName},
 	}
-	return slices.Compact(broken) // an ACME account has one order for each name
 }

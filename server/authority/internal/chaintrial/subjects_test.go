@@ -1,118 +1,190 @@
 package chaintrial
 
 import (
-	"crypto/rand"
+	"context"
 	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/asn1"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
-	"countersign.io/countersign/internal/testing/roottest"
-	"countersign.io/countersign/server/servertest"
 )
 
-// constraint encodes a rule that permits the organizations, and excludes those that follow a minus. A common name may
-// follow a slash. It also has a rule for email addresses, which must be ignored.
-func constraint(t testing.TB, names string) []byte {
-	marshal := func(v any) []byte {
-		der, err := asn1.Marshal(v)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return der
+// rejecting returns the sorted verifiers that some failure names.
+func rejecting(broken []Breakage) (verifiers []string) {
+	for _, b := range broken {
+		verifiers = append(verifiers, b.Verifiers...)
 	}
-	var c struct {
-		Permitted []subtree `asn1:"optional,tag:0"`
-		Excluded  []subtree `asn1:"optional,tag:1"`
-	}
-	c.Permitted = []subtree{{asn1.RawValue{Class: asn1.ClassContextSpecific, Tag: 1, Bytes: []byte("example.org")}}}
-
-	for _, name := range strings.Fields(names) {
-		list := &c.Permitted
-		if rest, excluded := strings.CutPrefix(name, "-"); excluded {
-			list, name = &c.Excluded, rest
-		}
-		organization, common, _ := strings.Cut(name, "/")
-		*list = append(*list, subtree{asn1.RawValue{
-			Class: asn1.ClassContextSpecific, Tag: tagDirectoryName, IsCompound: true,
-			Bytes: marshal(pkix.Name{Organization: []string{organization}, CommonName: common}.ToRDNSequence()),
-		}})
-	}
-	return marshal(c)
+	slices.Sort(verifiers)
+	return slices.Compact(verifiers)
 }
 
-// below returns a prepared authority under an intermediate with that constraint.
-func below(t *testing.T, names string) *identity.Authority {
-	root := roottest.New(t)
-	sign := func(template *x509.Certificate) []byte {
-		der, err := x509.CreateCertificate(rand.Reader, template, root.Certificate, root.PublicKey, root.Key)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return der
+func clusterUnder(t *testing.T, up ca.Upstream) *cluster {
+	t.Helper()
+	c, err := newCluster(t, ca.Config{}, up)
+	if err != nil {
+		t.Fatalf("got the error %v, want the chain to be accepted", err)
 	}
-	middle := sign(&x509.Certificate{
-		Subject:         pkix.Name{CommonName: "issuing"},
-		ExtraExtensions: []pkix.Extension{{Id: oidNameConstraints, Value: constraint(t, names)}},
-	})
-	subject := pkix.Name{Organization: []string{identity.Organization}, CommonName: "example.org"}
-	return &identity.Authority{
-		ID: rand.Text(), State: identity.AuthorityPrepared, Cert: sign(&x509.Certificate{Subject: subject}),
-		Chain: [][]byte{middle}, Roots: [][]byte{root.Raw},
-	}
+	return c
 }
 
-func TestConstraintsOnDirectoryNames(t *testing.T) {
-	for _, c := range []struct {
-		old, next, commonName string
-		hashed, signs         bool
-		want                  string // who fails
+func (c *cluster) prepared() *identity.Authority {
+	a := c.authority
+	a.State = identity.AuthorityPrepared
+	return &a
+}
+
+// TestPredictions has a row for each rule that TestRealVerifiers confirms. See newCompany for the notation.
+func TestPredictions(t *testing.T) {
+	for _, row := range []struct {
+		chain, names string
+		want, words  string // the verifiers that reject, and a part of the report
 	}{
-		{commonName: "web", hashed: true},
-		{next: "Corp", want: "every X.509-SVID is"},
-		{next: "Corp COUNTERSIGN"},
-		{next: "-Corp", commonName: "web"},
-		{next: "-Countersign", want: "every X.509-SVID is"},
-		{next: "Countersign/example.org", want: "member m1"},
-		{next: "Countersign", commonName: "web", want: "entry web"},
-		{next: "Countersign", hashed: true, want: "x509_hashed_subject"},
-		{old: "Corp", next: "Corp"},
-		{old: "Corp", next: "Corp", signs: true, want: "every X.509-SVID is"},
-		{old: "Countersign", next: "Countersign", commonName: "web"},
-	} {
-		m := newest.Member(t)
-		m.State.Must(servertest.ErrOf(m.State.CreateEntry(t.Context(), m.Now, identity.Entry{
-			ID: "web", SPIFFEID: "spiffe://example.org/web", CommonName: c.commonName,
-			Selectors: []identity.Selector{"k8s:cluster:c1", "k8s:ns:shop"},
-		})))
-		trial := &Trial{Settings: Settings{HashedSubject: c.hashed}, State: m.State, Now: m.Self.Now}
-		next := below(t, c.next)
-		if c.signs {
-			next.State = identity.AuthorityActive
-		}
+		{chain: "| +DNS:example.org +IP:10.0.0.0/8 +email:example.org", names: "CN=web web.example.org 10.1.2.3"},
+		{chain: "| +DNS:.prod.example.org", names: "*.prod.example.org"},
+		{chain: "| +DNS:example.com"},
+		{chain: "| -DNS:example.org", names: "CN=shop_web"},
+		{chain: "+DNS:example.org | CN=issuing-ca"},
+		{chain: "| +DNS:example.org CN=issuing-ca"},
+		{chain: "| +DNS:example.org | CN=ca.example.org"},
+		{
+			"| +DNS:example.org | CN=issuing-ca", "", "Java",
+			`every X.509-SVID is rejected by Java, because the name constraint "permitted;DNS:example.org" of ` +
+				`"Corp CA" does not allow the common name "issuing-ca"`,
+		},
+		{"+DNS:example.org |", "CN=shop_web", "GnuTLS NSS", `entry web () is rejected by GnuTLS and NSS`},
+		{"| +DNS:example.org", "CN=app_{k8s:ns}", "GnuTLS NSS", `"app_any"`},
+		{"| +DNS:example.org", "CN=10.1.2.3", "GnuTLS NSS OpenSSL", `the common name "10.1.2.3"`},
+		{"| +DNS:", "web.example.org", "Java", "cannot compare"},
 
-		got, err := trial.Try(t.Context(), below(t, c.old), next)
-		if err != nil || (len(got) == 0) != (c.want == "") || !strings.Contains(fmt.Sprint(got), c.want) {
-			t.Errorf("got the failures %v and the error %v, want %+v", got, err, c)
+		{"| +URI:prod.example.org", "", "rustls", "unsupported type"},
+		{"| +URI:example.org", "", "Java NSS OpenSSL rustls", `does not allow the URIs of "prod.example.org"`},
+		{"+URI:example.org |", "", "NSS OpenSSL rustls", `"permitted;URI:example.org"`},
+		{"| -URI:example.com", "", "GnuTLS rustls", `"excluded;URI:example.com"`},
+		{"| +URI:prod.example.org +URI:spiffe://prod.example.org", "", "Java rustls", "cannot read"},
+		{"| +email:example.org | email=pki@example.com", "", "Java NSS OpenSSL", `"pki@example.com" of "Corp CA"`},
+		{"| +RID: lax", "", "GnuTLS", "unsupported type"},
+		{chain: "| +UPN:example.org lax"},
+
+		{"| +dir:Corp lax", "", "Java NSS OpenSSL rustls", "CN=prod.example.org,O=Countersign"},
+		{"| +dir:Corp +dir:COUNTERSIGN lax", "", "rustls", "unsupported type"},
+		{"| +dir:Countersign lax", "CN=web", "Java NSS OpenSSL rustls", `the subject "CN=web"`},
+		{"| +dir:Countersign/prod.example.org lax", "", "Java NSS OpenSSL rustls", `"CN=ca-1 issuer,O=Countersign"`},
+		{"| -dir:Other lax", "", "GnuTLS NSS rustls", "without a subject is rejected by NSS"},
+
+		{chain: "| +DNS:example.com +DNS:example.org | +DNS:prod.example.org", names: "web.prod.example.org"},
+		{"| +DNS:example.org +DNS:example.com | +DNS:prod.example.org", "", "Java", "cannot merge"},
+		{"| +DNS:example.org | +DNS:a.example.org +DNS:b.example.org", "web.{k8s:ns}.example.org", "Java", "drops"},
+	} {
+		c := clusterUnder(t, newCompany(row.chain))
+		broken, err := c.trial(row.names).Try(t.Context(), &c.authority, &c.authority)
+		got := strings.Join(rejecting(broken), " ")
+		if err != nil || got != row.want || !strings.Contains(fmt.Sprint(broken), row.words) {
+			t.Errorf("got the failures %v and the error %v, want %+v", broken, err, row)
 		}
 	}
 }
 
-func FuzzSubjectRule(f *testing.F) {
-	f.Add(constraint(f, "Corp Countersign/m1 -Corp/test"))
-	f.Fuzz(func(t *testing.T, der []byte) {
-		rule, err := parseSubjectRule(der)
-		if err != nil {
-			return
+func TestOnlyALossHoldsAChain(t *testing.T) {
+	for _, row := range []struct {
+		old, next, names string
+		hashed           bool
+		holds            string // a part of the reason; empty: the chain is not held
+		reported, minor  bool   // about a chain that is not held
+	}{
+		{old: "|", next: "| +DNS:example.org", names: "web.example.org"},
+		{old: "|", next: "| +URI:example.org", holds: "every X.509-SVID is"},
+		{old: "| +URI:example.org", next: "| +URI:example.org", reported: true},
+		{old: "+URI:example.org |", next: "| +URI:example.org", holds: "Java"},
+		{old: "|", next: "| +URI:prod.example.org", reported: true, minor: true},
+		{old: "|", next: "| -dir:Other lax", reported: true, minor: true},
+
+		{old: "|", next: "| +DNS:example.org", names: "CN=shop_web", holds: "entry web"},
+		{old: "| +DNS:example.com", next: "| +DNS:example.org", names: "CN=shop_web", reported: true},
+		{old: "| +DNS:example.com", next: "| +DNS:", names: "web.example.org", reported: true},
+		{old: "| +DNS:example.org", next: "| +DNS:", names: "web.example.org", holds: "Java"},
+
+		{old: "|", next: "| +dir:Corp lax", holds: "every X.509-SVID is"},
+		{old: "|", next: "| -dir:Countersign lax", holds: "every X.509-SVID is"},
+		{old: "|", next: "| +dir:Countersign/prod.example.org lax", holds: "member ca-1"},
+		{old: "|", next: "| +dir:Countersign lax", names: "CN=web", holds: "entry web"},
+		{old: "|", next: "| +dir:Countersign lax", hashed: true, holds: "x509_hashed_subject"},
+		{old: "| +dir:Corp lax", next: "| +dir:Corp lax", reported: true},
+		{old: "| +dir:Countersign lax", next: "| +dir:Countersign lax", names: "CN=web", reported: true},
+	} {
+		old, next := clusterUnder(t, newCompany(row.old)), clusterUnder(t, newCompany(row.next))
+		trial := next.trial(row.names)
+		trial.HashedSubject = row.hashed
+
+		held, err := trial.TryHolds(t.Context(), &old.authority, next.prepared())
+		if err != nil || (len(held) > 0) != (row.holds != "") || !strings.Contains(fmt.Sprint(held), row.holds) {
+			t.Errorf("got the holds %v and the error %v, want %+v", held, err, row)
 		}
-		for _, name := range rule.excluded {
-			if len(name) > 0 && rule.allows(name) {
-				t.Errorf("the excluded name %q is allowed, want it rejected", name)
+		all, _ := trial.Try(t.Context(), &old.authority, next.prepared())
+		reported := len(all) > 0
+		if row.holds == "" && (reported != row.reported || (reported && all[0].Minor()) != row.minor) {
+			t.Errorf("got the failures %v, want %+v", all, row)
+		}
+	}
+}
+
+func TestMemberOfAnEarlierRelease(t *testing.T) {
+	for chain, want := range map[string]bool{"| +DNS:example.org": true, "| -DNS:example.com": false, "|": false} {
+		old, next := clusterUnder(t, newCompany("|")), clusterUnder(t, newCompany(chain))
+		trial, asked := next.trial(""), false
+		trial.OutdatedIssuers = func(context.Context) []string {
+			asked = true
+			return []string{"ca-1"}
+		}
+
+		held, err := trial.TryHolds(t.Context(), &old.authority, next.prepared())
+		got := len(held) == 1 && strings.Contains(held[0].Remedy, "upgrade that member")
+		if err != nil || got != want || asked != want {
+			t.Errorf("%s: got the holds %v, the error %v and asked = %t; want %t", chain, held, err, asked, want)
+		}
+	}
+}
+
+func TestIssuerHasThePredictedSubject(t *testing.T) {
+	got := must(x509.ParseCertificate(must(clusterUnder(t, newCompany("|")).issue(""))[1])).Subject
+	got.SerialNumber, got.Names = "", nil
+	if want := issuer("ca-1 issuer").Subject; got.String() != want.String() {
+		t.Errorf("got the issuer %q, want %q", got, want)
+	}
+}
+
+func TestAuthorityIsRenamedOnlyIfExcluded(t *testing.T) {
+	const renamed = trustDomain + " authority"
+	for _, row := range []struct{ chain, onlyName, want string }{
+		{chain: "|", want: trustDomain},
+		{chain: "| +DNS:example.org", want: trustDomain},
+		{chain: "| +DNS:.example.org", want: trustDomain},
+		{chain: "| +dir:Corp lax", want: trustDomain},
+		{chain: "+DNS:example.com |", want: trustDomain}, // Java ignores a root's constraints
+		{chain: "| +DNS:.prod.example.org", want: renamed},
+		{chain: "| -DNS:example.org |", want: renamed},
+		{chain: "| +DNS:example.com", onlyName: trustDomain, want: trustDomain},
+	} {
+		up := newCompany(row.chain)
+		up.onlyName = row.onlyName
+		c := clusterUnder(t, up)
+		got := must(x509.ParseCertificate(c.authority.Cert)).Subject
+		if got.CommonName != row.want || !slices.Equal(got.Organization, []string{identity.Organization}) {
+			t.Errorf("got the subject %q, want %+v", got, row)
+		}
+
+		if row.onlyName != "" {
+			broken, _ := c.trial("").Try(t.Context(), &c.authority, &c.authority)
+			if len(broken) != 1 || !strings.Contains(broken[0].Remedy, "replace this authority") {
+				t.Errorf("got the failures %+v, want one about the name that the upstream insists on", broken)
 			}
+			continue
 		}
-	})
+		got = must(x509.ParseCertificate(clusterUnder(t, c).authority.Cert)).Subject
+		if got.CommonName != row.want || !slices.Equal(got.OrganizationalUnit, []string{identity.BelowMark(c.id())}) {
+			t.Errorf("got the subject %q for a downstream cluster, want its mark and %+v", got, row)
+		}
+	}
 }
