@@ -66,6 +66,7 @@ func TestStepsAndShards(t *testing.T) {
 		".ci/slow": {unwanted: "-count 1 ./member", want: []string{
 			"SLOW=1 RACE= newsuite ^(TestNew)", "SLOW=1 RACE=1 process ^(TestNew)", "-run '^(TestAged)",
 			"./newpackage RACE=1", "isolate make mutate", "-fuzztime 10000x ./newpackage",
+			"install verifiers rustls", "-run TestRealVerifiers ./server/",
 		}},
 		"SHARD=upgrade .ci/slow": {want: []string{"upgrade ^(TestA|TestB)"}, unwanted: "TestNew"},
 		"SHARD=typo .ci/slow":    {fails: true, want: []string{`no shard "typo"`}, unwanted: "download"},

@@ -15,7 +15,7 @@ public class Verify {
       try {
         verify(args[i], args[i + 1]);
         System.out.println("ok");
-      } catch (CertificateException e) {
+      } catch (CertificateException | RuntimeException e) {
         System.out.println(e.toString().replace('\n', ' '));
       }
     }
