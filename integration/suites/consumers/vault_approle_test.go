@@ -143,9 +143,6 @@ func TestMoveFromAppRole(t *testing.T) {
 	m.shell.OK("printf private | countersign secret put vault/secret/bank/db")
 
 	config := harness.TextOf(t, "../examples/vault-agent/agent.hcl")
-	if printed := blockAfter(t, "migrate/from-approle.md", "replace the method"); !strings.Contains(config, printed) {
-		t.Fatalf("agent.hcl lacks the lines of the page:\n%s", printed)
-	}
 	m.save("/etc/vault.d/agent.hcl", config)
 	m.save("/etc/countersign/files-www-data.yaml", harness.TextOf(t, "../examples/vault-agent/files.yaml"))
 

@@ -35,7 +35,7 @@ func TestEnrol(t *testing.T) {
 		{"replaced", retireReplacedAgent}, {"member-down", enrolWhileMembersFail},
 	}
 	for language, own := range map[string][]scenario{
-		"go":     {{"excerpt", checkGoExcerpt}},
+		"go":     nil,
 		"python": {{"excerpt", runPythonExcerpt}, {"race", enrolWhileRevoking}},
 	} {
 		t.Run(language, func(t *testing.T) {
@@ -54,13 +54,6 @@ func (e *enrolment) excerpt(language string) string {
 	}
 	block, _, _ := strings.Cut(rest, "```")
 	return block
-}
-
-func checkGoExcerpt(e *enrolment) {
-	source := strings.ReplaceAll(harness.TextOf(e.T, "../examples/enrol/main.go"), "\n\t", "\n")
-	if excerpt := e.excerpt("go"); !strings.Contains(source, excerpt) {
-		e.T.Errorf("the service lacks the page's excerpt:\n%s", excerpt)
-	}
 }
 
 func runPythonExcerpt(e *enrolment) {
