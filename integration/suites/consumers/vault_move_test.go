@@ -307,16 +307,26 @@ func TestMoveFromVault(t *testing.T) {
 	m.startAgent("web-2", agentSettings{}).renders("first")
 	operatorReads()
 
-	// Tighten the audience.
-	member := m.Members[0]
-	member.Kill()
-	harness.Change(t, filepath.Join(member.Dir, "server.yaml"), func(settings []byte) []byte {
-		return []byte(strings.Replace(string(settings), "- "+harness.KubeIssuer, "", 1))
-	})
-	if err := m.RestartMember(m.Ctx, member); err != nil {
-		t.Fatal(err)
+	removeSetting := func(text string) {
+		member := m.Members[0]
+		member.Kill()
+		harness.Change(t, filepath.Join(member.Dir, "server.yaml"), func(settings []byte) []byte {
+			return []byte(strings.Replace(string(settings), text, "", 1))
+		})
+		if err := m.RestartMember(m.Ctx, member); err != nil {
+			t.Fatal(err)
+		}
+		m.host.pointAt(m.port)
 	}
-	m.host.pointAt(m.port)
-	m.externalSecret(`{"name": "sync", "audiences": ["vault"]}`, "database/orders", orders)
+
+	// Tighten the audience.
+	const tightened = `{"name": "sync", "audiences": ["vault"]}`
+	removeSetting("- " + harness.KubeIssuer)
+	m.externalSecret(tightened, "database/orders", orders)
 	m.externalSecret(account, "database/orders", forbiddenByVault)
+
+	// External Secrets must not take the secrets of a forgotten mount for deleted.
+	removeSetting("infra: vault/infra/")
+	m.externalSecret(tightened, "database/orders", forbiddenByVault)
+	m.externalSecret(tightened, "database/", forbiddenByVault)
 }
