@@ -89,7 +89,7 @@ With -o markdown, the output suits a comment on a pull request. docs/admin/apply
 }
 
 func applyCommand(a *admin) *cobra.Command {
-	cmd := a.manifestCommand(false, a.declare(&cobra.Command{
+	return a.manifestCommand(false, a.declare(&cobra.Command{
 		Use: "apply -f PATH", Short: "Make the configuration match files, in one atomic change",
 		Long: `Make the configuration match files. All changes take effect at once, or none does, so the command is safe to repeat.
 Each change needs the role that its own command needs. Records that the files do not mention stay, unless they belong
@@ -100,7 +100,6 @@ to --owner and you give --prune.
   countersign apply -f conf/ --dry-run
   countersign apply -f - < all.yaml`,
 	}, behaviour{dryRun: ownPreview}))
-	return cmd
 }
 
 // manifestCommand completes diff or apply.
@@ -131,8 +130,6 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 			return manifest.CheckOwner(o.Owner)
 		case scope != "":
 			o.Owner += "@" + scope
-		case f.Changed("scope"):
-			return fmt.Errorf("%w: --scope is empty. Give the name of a scope, or omit the flag", identity.ErrInvalid)
 		}
 		in, err := readFiles(cmd, paths, o.AllowEmpty)
 		if err != nil {

@@ -19,7 +19,7 @@ type behaviour struct {
 	// shortNames lets the argument be a unique prefix. A command that changes an agent, a member or a cluster must not
 	// have it: once the intended one is gone, the prefix could match another.
 	shortNames nameKind
-	// ignore is the value of --ignore, in which the names of agents are replaced by their IDs.
+	// ignore adds --ignore, and receives its values with the names of agents replaced by their IDs.
 	ignore *[]string
 
 	// prompt adds --confirm. Without that flag, the caller must type the argument again.
@@ -55,6 +55,11 @@ const (
 // declare gives a command a behaviour, and the flags that belong to it.
 func (a *admin) declare(cmd *cobra.Command, b behaviour) *cobra.Command {
 	a.behaviours[cmd] = b
+	if b.ignore != nil {
+		cmd.Flags().StringSliceVar(b.ignore, "ignore", nil,
+			"do not wait for this agent, member or downstream cluster (repeatable)")
+		cli.AllowEmpty(cmd, "ignore")
+	}
 	if b.prompt != nil {
 		b.prompt.addFlag(cmd)
 	}

@@ -52,10 +52,7 @@ see docs/operate/cluster.md.`,
 		Example: "  countersign cluster remove ca-3 --dry-run\n  countersign cluster remove ca-3",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if isDryRun(cmd) {
-				return a.preview(cmd,
-					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]})
-					})
+				return askPreview(a, cmd, adminv1.PreviewClient.RemoveMember, &adminv1.NameRequest{Name: args[0]})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				_, err := c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]})

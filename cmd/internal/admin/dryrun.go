@@ -14,18 +14,16 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 )
 
-// preview asks what a change would do, and prints it.
-func (a *admin) preview(cmd *cobra.Command,
-	f func(context.Context, adminv1.PreviewClient) (*adminv1.PreviewResponse, error)) error {
-	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-		return a.previewOn(ctx, cmd, conn, f)
-	})
-}
+// previewCall is a method of the Preview service.
+type previewCall[Req any] = func(adminv1.PreviewClient, context.Context, Req,
+	...grpc.CallOption) (*adminv1.PreviewResponse, error)
 
-func (a *admin) previewOn(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
-	f func(context.Context, adminv1.PreviewClient) (*adminv1.PreviewResponse, error)) error {
-	res, err := f(ctx, adminv1.NewPreviewClient(conn))
-	return a.printPreview(cmd, res, err)
+// askPreview asks what a change would do, and prints it.
+func askPreview[Req any](a *admin, cmd *cobra.Command, call previewCall[Req], req Req) error {
+	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		res, err := call(adminv1.NewPreviewClient(conn), ctx, req)
+		return a.printPreview(cmd, res, err)
+	})
 }
 
 func (a *admin) printPreview(cmd *cobra.Command, res *adminv1.PreviewResponse, err error) error {

@@ -116,11 +116,9 @@ func entryCreate(a *admin) *cobra.Command {
   countersign entry create -s k8s:cluster:edge --id 'spiffe://example.org/edge/{k8s:ns}/{k8s:sa}'
   countersign entry create -s k8s:cluster:main -s k8s:ns:ops -s k8s:sa:deployer --id spiffe://example.org/deployer --admin-role operator
   countersign entry create -s unix:user:postgres -s agent:label:role:db --id spiffe://example.org/db --x509-ttl 30m`,
-		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.complete()
-			if f.e.AdminRole, err = scopedRole(cmd, "admin-scope", f.e.AdminRole); err != nil {
-				return err
-			}
+			f.e.AdminRole = scopedRole(cmd, "admin-scope", f.e.AdminRole)
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				c := adminv1.NewAdminClient(conn)
 				if err := new(api.Levels).CheckEntry(ctx, c, f.e); err != nil {
@@ -174,9 +172,7 @@ the other selectors.`,
 				if role, own := identity.AdminRole(e.AdminRole).Split(); role != "" && own == "" {
 					e.AdminRole = string(role.In(scope)) // another role stays in the scope
 				}
-				if e.AdminRole, err = scopedRole(cmd, "admin-scope", e.AdminRole); err != nil {
-					return outcome{}, err
-				}
+				e.AdminRole = scopedRole(cmd, "admin-scope", e.AdminRole)
 				if err := editSelectors(e, add, remove); err != nil {
 					return outcome{}, err
 				}

@@ -14,6 +14,14 @@ import (
 
 func pathOf(c *cobra.Command) string { return strings.TrimPrefix(c.CommandPath(), "countersign ") }
 
+// subcommand returns the command with a path below c, or nil.
+func subcommand(c *cobra.Command, path string) *cobra.Command {
+	if found, rest, err := c.Find(strings.Fields(path)); err == nil && len(rest) == 0 && found != c {
+		return found
+	}
+	return nil
+}
+
 // TestGrammarOfVerbs checks that whatever can be listed can be shown, and is made by create and removed by delete.
 func TestGrammarOfVerbs(t *testing.T) {
 	aliases := map[string]string{

@@ -62,9 +62,6 @@ member without data, which is stopped and disabled. That also happens if the com
 			if cmd.Flags().Changed("wait") && !a.Start {
 				return fmt.Errorf("%w: --wait requires --start", identity.ErrInvalid)
 			}
-			if cmd.Flags().Changed("shared-file") && a.SharedFile == "" {
-				return fmt.Errorf("%w: --shared-file is empty. Give the file's path", identity.ErrInvalid)
-			}
 			if cmd.Flags().Changed("backup-key-file") && !a.Production {
 				return fmt.Errorf("%w: --backup-key-file requires --production", identity.ErrInvalid)
 			}
@@ -102,8 +99,7 @@ member without data, which is stopped and disabled. That also happens if the com
 	f.BoolVar(&a.ReplaceToken, "replace-token", false, "give an agent a new token, even if it has joined or is banned")
 	f.BoolVar(&a.Start, "start", false, "enable and start the systemd service, and wait until it is ready")
 	f.DurationVar(&a.Wait, "wait", time.Minute, "how long --start waits")
-	cli.AllowEmpty(cmd, "trust-domain", "advertise", "name", "shared-file", "token-file", "data-dir", "dir",
-		"backup-key-file")
+	cli.AllowEmpty(cmd, "trust-domain", "advertise", "name", "token-file", "data-dir", "dir", "backup-key-file")
 	out.Flag(cmd)
 	return cmd
 }

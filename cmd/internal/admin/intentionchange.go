@@ -93,9 +93,6 @@ func (f *intentionFlags) mergePorts(r *identity.Intention) error {
 	if r.Ports = nil; slices.Equal(f.ports, []string{allPorts}) {
 		return nil
 	}
-	if len(f.ports) == 0 {
-		return errors.New("--port is empty (expected a port number, or \"all\")")
-	}
 	for _, text := range f.ports {
 		port, err := parsePort(text)
 		if err != nil {
@@ -252,7 +249,6 @@ func intentionUpdate(a *admin) *cobra.Command {
 		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, done: "Updated intention NAME",
 	})
 	f.add(a, cmd)
-	cli.AllowClearing(cmd, "port")
 	return cmd
 }
 

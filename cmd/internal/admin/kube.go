@@ -61,10 +61,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 				}
 			}
 			if isDryRun(cmd) {
-				return a.preview(cmd,
-					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.AddKubeCluster(ctx, &k)
-					})
+				return askPreview(a, cmd, adminv1.PreviewClient.AddKubeCluster, &k)
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				res, err := c.AddKubeCluster(ctx, &k)
@@ -125,10 +122,7 @@ revoked. To see where the revocation is enforced, run:
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &adminv1.NameRequest{Name: args[0]}
 			if isDryRun(cmd) {
-				return a.preview(cmd,
-					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.DeleteKubeCluster(ctx, req)
-					})
+				return askPreview(a, cmd, adminv1.PreviewClient.DeleteKubeCluster, req)
 			}
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				return deleteKubeCluster(ctx, cmd, conn, req)

@@ -55,9 +55,6 @@ Service: give the import another name with --as.`,
     --id spiffe://example.org/ns/shop/sa/db --as db-east.shop | kubectl apply -f -`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if cmd.Flags().Changed("as") && f.As == "" { // an unset variable must not aim at the local Service
-				return fmt.Errorf("%w: --as needs a value", identity.ErrInvalid)
-			}
 			data, err := export.ImportManifest(args[0], f)
 			return printManifest(cmd, data, err)
 		},
@@ -70,7 +67,6 @@ Service: give the import another name with --as.`,
 	p.StringSliceVar(&f.IDs, "id", nil, "a SPIFFE ID that the Service's pods have (repeatable; not with --from)")
 	p.StringSliceVar(&f.Ports, "port", nil, "a port of the Service (repeatable; not with --from)")
 	p.StringVar(&f.As, "as", "", "NAME.NAMESPACE in this cluster (default: the same as in the other)")
-	cli.AllowEmpty(cmd, "as")
 	completeNothing(cmd, "from", "gateway", "id", "port", "as")
 	return cmd
 }

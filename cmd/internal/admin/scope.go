@@ -2,7 +2,6 @@ package admin
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -68,19 +67,14 @@ func (a *admin) scopeFlag(cmd *cobra.Command, name, usage string) {
 		})
 }
 
-// scopedRole returns the role in its form on the wire, limited by the named flag if that was given. An empty value may
-// come from an unset variable, and would give the role in the whole trust domain, so it is refused.
-func scopedRole(cmd *cobra.Command, flag, role string) (string, error) {
+// scopedRole returns the role in its form on the wire, limited by the named flag if that was given. That flag must not
+// allow an empty value, which would give the role in the whole trust domain.
+func scopedRole(cmd *cobra.Command, flag, role string) string {
 	if !cmd.Flags().Changed(flag) {
-		return role, nil
-	}
-	name := cmd.Flags().Lookup(flag).Value.String()
-	if name == "" {
-		return "", fmt.Errorf("%w: --%s is empty. Give the name of a scope, or omit the flag for a role in the whole "+
-			"trust domain", identity.ErrInvalid, flag)
+		return role
 	}
 	whole, _ := identity.AdminRole(role).Split()
-	return string(whole.In(name)), nil
+	return string(whole.In(cmd.Flag(flag).Value.String()))
 }
 
 // scopeList is one of a scope's lists, with its flag.

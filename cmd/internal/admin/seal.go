@@ -58,10 +58,7 @@ Old data keys are kept so that older data can still be decrypted. countersign se
 			"  countersign seal rotate --timeout 10m -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if isDryRun(cmd) {
-				return a.preview(cmd,
-					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.RotateSeal(ctx, &adminv1.Empty{})
-					})
+				return askPreview(a, cmd, adminv1.PreviewClient.RotateSeal, &adminv1.Empty{})
 			}
 			return sealProgress(cmd, a, func(
 				ctx context.Context, c adminv1.AdminClient,
@@ -103,10 +100,7 @@ countersign check lists such copies.`,
 		Example: "  countersign seal drop --dry-run\n  countersign seal drop",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if isDryRun(cmd) {
-				return a.preview(cmd,
-					func(ctx context.Context, c adminv1.PreviewClient) (*adminv1.PreviewResponse, error) {
-						return c.DropSeal(ctx, &adminv1.Empty{})
-					})
+				return askPreview(a, cmd, adminv1.PreviewClient.DropSeal, &adminv1.Empty{})
 			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				res, err := c.DropSeal(ctx, &adminv1.Empty{})

@@ -30,7 +30,7 @@ func callsStrictly(cmd *cobra.Command) bool {
 func (by judge) ask(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
 	switch by {
 	case byMember:
-		return client.Strictly(ctx, conn)
+		return client.StrictlyAt(ctx, conn, featurelevel.EffectsOfAllKinds)
 	case byNewMember:
 		return client.StrictlyAt(ctx, conn, featurelevel.EffectsOfDatabases)
 	}

@@ -110,18 +110,10 @@ func yesNo(b bool) string {
 	return "no"
 }
 
-// subcommand returns the command with a path below c, or nil.
-func subcommand(c *cobra.Command, path string) *cobra.Command {
-	if found, rest, err := c.Find(strings.Fields(path)); err == nil && len(rest) == 0 && found != c {
-		return found
-	}
-	return nil
-}
-
 // flagsFor returns those flags of this command line that another command of the group also has, each after a space. A
 // suggested command needs them to reach the same cluster and to mean the same thing.
 func flagsFor(cmd *cobra.Command, sibling string, except ...string) string {
-	other := subcommand(cmd.Parent(), sibling)
+	other, _, _ := cmd.Parent().Find([]string{sibling})
 	var line strings.Builder
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		if other.Flag(f.Name) == nil || f.Name == "output" || slices.Contains(except, f.Name) {

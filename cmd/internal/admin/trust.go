@@ -97,11 +97,8 @@ give --use-deadline.`,
 		"how long to wait for old SVIDs to be replaced before revoking the old authority anyway (0: no limit)")
 	cmd.Flags().BoolVar(&req.Taint, "taint", false,
 		"renew the old authority's SVIDs immediately, instead of at half of their lifetime")
-	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
-		"do not wait for this agent, member or downstream cluster (repeatable)")
 	cmd.Flags().BoolVar(&watch, "watch", false, "show progress until the rotation ends")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
-	cli.AllowEmpty(cmd, "ignore")
 	return cmd
 }
 
@@ -222,13 +219,10 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 		},
 	}, behaviour{ignore: &req.Ignore, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
-	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
-		"do not wait for this agent, member or downstream cluster (repeatable)")
 	cmd.Flags().DurationVar(&ack, "ack-deadline", 0,
 		"how long to wait for acknowledgements, from the start of the activate phase (0: no limit)")
 	cmd.Flags().DurationVar(&use, "use-deadline", 0,
 		"how long to wait for old SVIDs to be replaced, from the start of the revoke phase (0: no limit)")
-	cli.AllowEmpty(cmd, "ignore")
 	return cmd
 }
 
@@ -281,9 +275,9 @@ type step = func(context.Context, *adminv1.AuthorityRequest, ...grpc.CallOption)
 
 func stepCommand(a *admin, name, short, arg string, do func(adminv1.TrustClient) step) *cobra.Command {
 	var req adminv1.AuthorityRequest
-	args := cobra.MaximumNArgs(1)
+	args, ignore := cobra.MaximumNArgs(1), &req.Ignore
 	if arg == "" {
-		args = cobra.NoArgs
+		args, ignore = cobra.NoArgs, nil
 	}
 	cmd := a.declare(&cobra.Command{
 		Use: strings.TrimSpace(name + " " + arg), Short: short, Args: args,
@@ -300,14 +294,11 @@ authority qualifies.`,
 			}
 			return a.step(cmd, &req, do)
 		},
-	}, behaviour{ignore: &req.Ignore, strict: byCommand})
+	}, behaviour{ignore: ignore, strict: byCommand})
 	if arg != "" {
 		cmd.ValidArgsFunction = a.completeAuthorities
-		cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
-			"do not wait for this agent, member or downstream cluster (repeatable)")
 		cmd.Flags().BoolVar(&req.Force, "force", false,
 			"take the step even if agents, members or downstream clusters are not ready")
-		cli.AllowEmpty(cmd, "ignore")
 	}
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false,
@@ -401,11 +392,8 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 		"with --now: how long to wait for agents to acknowledge the new authority")
 	cmd.Flags().DurationVar(&use, "use-deadline", time.Hour,
 		"with --now: how long to wait for renewals before revoking the compromised authority anyway")
-	cmd.Flags().StringSliceVar(&req.Ignore, "ignore", nil,
-		"do not wait for this agent, member or downstream cluster (repeatable)")
 	cmd.Flags().BoolVar(&watch, "watch", false, "with --now: show progress until the rotation ends")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
-	cli.AllowEmpty(cmd, "ignore")
 	return cmd
 }
 

@@ -34,12 +34,8 @@ func AskEffects(ctx context.Context, conn grpc.ClientConnInterface, strict bool)
 	return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}, nil
 }
 
-// Strictly returns a context in which the member refuses any change that has a warning.
-func Strictly(ctx context.Context, conn grpc.ClientConnInterface) (context.Context, error) {
-	return StrictlyAt(ctx, conn, featurelevel.EffectsOfAllKinds)
-}
-
-// StrictlyAt is Strictly for a change that members judge only from a later level on.
+// StrictlyAt returns a context in which the member refuses any change that has a warning. level is the feature level
+// from which members judge that kind of change.
 func StrictlyAt(ctx context.Context, conn grpc.ClientConnInterface, level uint32) (context.Context, error) {
 	err := needStrict(ctx, conn, level)
 	return metadata.AppendToOutgoingContext(ctx, api.EffectsKey, api.EffectsStrict), err
