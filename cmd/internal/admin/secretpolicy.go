@@ -21,7 +21,7 @@ import (
 const idUsage = "a SPIFFE ID, or a pattern that ends in /*"
 
 // onePrefix rejects an empty argument, which could be read as the prefix of all secrets.
-var onePrefix = cobra.MatchAll(cobra.ExactArgs(1), cli.NoEmptyArgument)
+func onePrefix() cobra.PositionalArgs { return cobra.MatchAll(cobra.ExactArgs(1), cli.NoEmptyArgument) }
 
 func (a *admin) secretPolicy() *cobra.Command {
 	cmd := &cobra.Command{Use: "policy", Short: "Manage which workloads may use which secrets, databases and keys"}
@@ -49,7 +49,7 @@ only the role security can mint or register the identities that the policy names
 		Example: `  countersign secret policy set shop/ --id 'spiffe://example.org/ns/shop/*' --can read
   countersign secret policy set shop/payments/ --id spiffe://example.org/ns/shop/sa/web --deny
   countersign secret policy set transit/cards --id spiffe://example.org/pay --can encrypt,decrypt --guarded`,
-		Args: onePrefix, ValidArgsFunction: a.completePrefixes,
+		Args: onePrefix(), ValidArgsFunction: a.completePrefixes,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if p.Prefix, p.Id, err = policyName(args[0], ids); err != nil {
 				return err
@@ -153,7 +153,7 @@ func (a *admin) policyDelete() *cobra.Command {
 	cmd := a.declare(&cobra.Command{
 		Use: "delete PREFIX --id PATTERN", Short: "Delete a policy",
 		Example: "  countersign secret policy delete shop/ --id 'spiffe://example.org/ns/shop/*'",
-		Args:    onePrefix, ValidArgsFunction: a.completePrefixes,
+		Args:    onePrefix(), ValidArgsFunction: a.completePrefixes,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if p.Prefix, p.Id, err = policyName(args[0], ids); err != nil {
 				return err
