@@ -310,5 +310,10 @@ func (v vaultRenewals) RenewLease(ctx context.Context, c vaultapi.Caller, databa
 		v.note(c, p, "database.lookup", database, id, err) // the released action of a refused renewal
 		return vaultapi.Version{}, err
 	}
-	return vaultapi.Version{Created: l.CreatedAt, Expires: l.ExpiresAt}, err
+
+	lease := vaultapi.Version{Created: l.CreatedAt, Expires: l.ExpiresAt}
+	if err == nil { // a refusal must not repeat what the last extension said
+		lease.Warning = v.databases.Renewals().Warning(l)
+	}
+	return lease, err
 }

@@ -77,6 +77,9 @@ func (h *Handler) renewLease(r *request, database, id string) (_ Version, warnin
 		warnings = h.renewToken(r)
 	}
 	l, err := h.cfg.Renewals.RenewLease(r.Context(), r.caller, database, id)
+	if l.Warning != "" {
+		warnings = append(warnings, l.Warning)
+	}
 	if err != nil && !l.Expires.IsZero() {
 		return l, append(warnings, "the lease was not extended: "+identity.Printable(err.Error())), nil
 	}

@@ -16,6 +16,7 @@ const (
 
 // sharedRenewals stands for the replicated state. Its lease ends with the caller's token.
 type sharedRenewals struct {
+	warning string
 	Leases
 	until  map[string]int64
 	writes int
@@ -35,7 +36,7 @@ func (s *sharedRenewals) RenewedUntil(_ string, t secret.Token) (int64, error) {
 }
 
 func (s *sharedRenewals) RenewLease(_ context.Context, c Caller, _, _ string) (Version, error) {
-	return Version{Expires: c.Until}, s.fault
+	return Version{Expires: c.Until, Warning: s.warning}, s.fault
 }
 
 func newRenewingWorld(t *testing.T, maxTTL time.Duration) (*world, *sharedRenewals) {
@@ -75,6 +76,15 @@ func TestFailedRenewalGivesTheTimeThatIsLeft(t *testing.T) {
 	}
 	shared.fault = nil
 	w.expect(200, `"lease_duration":900,`, renewLease, token)
+}
+
+func TestRenewalPassesOnAWarning(t *testing.T) {
+	w, shared := newRenewingWorld(t, time.Hour)
+	token := w.login("jwt", w.goodJWT())
+	w.expect(200, `"warnings":null`, renewLease, token)
+
+	shared.warning = "open sessions keep the old settings"
+	w.expect(200, `"warnings":["open sessions keep the old settings"]`, renewLease, token)
 }
 
 func TestRevocationLastsForTheRenewableLife(t *testing.T) {

@@ -64,6 +64,7 @@ type Caller struct {
 type Version struct {
 	Number           uint64
 	Created, Expires time.Time // a zero Expires means never
+	Warning          string    // for the client; only Renewals.RenewLease sets it
 }
 
 // Secret is one value of a secret, or a database login.

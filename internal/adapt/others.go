@@ -178,7 +178,9 @@ type Session interface {
 	Retire(ctx context.Context, id string, keepRights bool) (string, error)
 	HandOver(ctx context.Context) (bool, error)
 	ActAsGroup() error
-	IsCurrent(ctx context.Context, id string) (bool, error)
+	Compare(ctx context.Context, id string) (dblogin.Difference, error)
+	CopySettings(ctx context.Context, id string) (remains dblogin.Difference, copiedAt time.Time, err error)
+	OldestSessions(ctx context.Context) (map[string]time.Time, error)
 	Owners(ctx context.Context) ([]string, error)
 	Missing(ctx context.Context, ids []string) ([]string, error)
 	EndOrphanedSessions(ctx context.Context) (busy bool, err error)
@@ -305,13 +307,31 @@ func (o older) ActAsGroup() error {
 	return errors.ErrUnsupported
 }
 
-func (o older) IsCurrent(ctx context.Context, id string) (bool, error) {
+func (o older) Compare(ctx context.Context, id string) (dblogin.Difference, error) {
 	if has, ok := o.given.(interface {
-		IsCurrent(ctx context.Context, id string) (bool, error)
+		Compare(ctx context.Context, id string) (dblogin.Difference, error)
 	}); ok {
-		return has.IsCurrent(ctx, id)
+		return has.Compare(ctx, id)
 	}
-	return true, nil
+	return dblogin.NoDifference, nil
+}
+
+func (o older) CopySettings(ctx context.Context, id string) (dblogin.Difference, time.Time, error) {
+	if has, ok := o.given.(interface {
+		CopySettings(ctx context.Context, id string) (dblogin.Difference, time.Time, error)
+	}); ok {
+		return has.CopySettings(ctx, id)
+	}
+	return dblogin.OtherSettings, time.Time{}, errors.ErrUnsupported
+}
+
+func (o older) OldestSessions(ctx context.Context) (map[string]time.Time, error) {
+	if has, ok := o.given.(interface {
+		OldestSessions(ctx context.Context) (map[string]time.Time, error)
+	}); ok {
+		return has.OldestSessions(ctx)
+	}
+	return nil, nil
 }
 
 func (o older) Owners(ctx context.Context) ([]string, error) {

@@ -123,10 +123,12 @@ func New(cfg Config) *Service {
 			return driver{session}, err
 		}
 	}
-	return &Service{
+	s := &Service{
 		cfg: resolve(cfg), wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
-		nextPhase: map[string]int{}, renewals: renewals.New(cfg.State, cfg.Now),
+		nextPhase: map[string]int{},
 	}
+	s.renewals = renewals.New(cfg.State, cfg.Now, s.oldestSessions)
+	return s
 }
 
 // driver is a Session that also has the methods that package dbcreds does not export.

@@ -30,8 +30,33 @@ const (
 var errAtLimit = errors.New("the database lease cannot be extended further. It is limited by its max_ttl and the " +
 	"expiry of the caller's token. Renew the lease with a newer token, or request a new login before the lease expires")
 
-var errOutdated = errors.New("the database's settings have changed since this login was created. Request a new login " +
-	"before this one expires")
+var errOutdated = errors.New("the login is out of date")
+
+// otherTarget is the difference that the stamp shows.
+const otherTarget dblogin.Difference = "the database's settings in Countersign have changed since it was created"
+
+// outdatedError is an errOutdated that says what differs.
+type outdatedError struct{ difference dblogin.Difference }
+
+func (e outdatedError) Error() string {
+	return fmt.Sprintf("%v, because %s. Request a new login before this one expires", errOutdated, e.difference)
+}
+
+func (outdatedError) Unwrap() error { return errOutdated }
+
+func refuseOutdated(difference dblogin.Difference) error {
+	return fmt.Errorf("%w: %w", identity.ErrPrecondition, outdatedError{difference})
+}
+
+// settingsPolicy says what happens to a login that differs from a new one only in its role's settings.
+type settingsPolicy int
+
+const (
+	// replaceLogin is for agents, because only a new login makes all of a program's sessions get the new settings.
+	replaceLogin settingsPolicy = iota
+	// copySettings is for Vault clients, because many of them cannot switch logins, and would lose the database.
+	copySettings
+)
 
 // newID returns the ID for a database's next lease: its phase, 70 random bits, and the stamp of the settings.
 func (s *Service) newID(database string, c *settings) string {
@@ -117,7 +142,7 @@ func (s *Service) keep(ctx context.Context, g secrets.Grant, l *secret.Lease) (*
 	if !extend {
 		return nil, nil
 	}
-	extended, err := s.extend(ctx, g, l)
+	extended, err := s.extend(ctx, g, l, replaceLogin)
 	if errors.Is(err, errOutdated) && g.OneOff {
 		return nil, nil
 	}
@@ -128,7 +153,8 @@ func (s *Service) keep(ctx context.Context, g secrets.Grant, l *secret.Lease) (*
 }
 
 // Extend gives a lease of the workload another TTL, within the database's maximum age and the workload's credential.
-// It refuses as Held does. A lease that stands but cannot be extended is returned together with the reason.
+// It refuses as Held does. A lease that stands but cannot be extended is returned together with the reason. If only the
+// settings of a PostgreSQL login differ from the group's, the login gets the group's.
 func (s *Service) Extend(ctx context.Context, g secrets.Grant, id string) (*secret.Lease, error) {
 	if _, err := s.Held(g.Principal, databaseOf(g), id); err != nil {
 		return nil, err
@@ -137,15 +163,19 @@ func (s *Service) Extend(ctx context.Context, g secrets.Grant, id string) (*secr
 	if l == nil {
 		return nil, fmt.Errorf("%w: the lease has expired", identity.ErrNotFound)
 	}
-	extended, err := s.extend(ctx, g, l)
+	extended, err := s.extend(ctx, g, l, copySettings)
 	s.recordOutcome(l.Database, l, err)
+	if outdated, ok := errors.AsType[outdatedError](err); ok {
+		s.renewals.RecordRefusal(l, string(outdated.difference))
+	}
 	if err == nil || errors.Is(err, identity.ErrDenied) || errors.Is(err, identity.ErrUnauthenticated) {
 		return extended, err
 	}
 	return s.current(g, id), err
 }
 
-func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) (*secret.Lease, error) {
+func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
+	policy settingsPolicy) (*secret.Lease, error) {
 	_, c, err := s.usable(l.Database)
 	if err != nil {
 		return nil, err
@@ -155,10 +185,10 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 	next.ExpiresAt = withinCredential(g, earlier(now.Add(c.TTL), limit))
 	term, gain := next.ExpiresAt.Sub(now), next.ExpiresAt.Sub(l.ExpiresAt)
 	switch {
-	case c.outdates(l):
-		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errOutdated)
-	case gain <= 0:
+	case gain <= 0: // this comes first, because check must not blame a change for an expiry that was due anyway
 		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errAtLimit)
+	case c.outdates(l):
+		return nil, refuseOutdated(otherTarget)
 	case s.cfg.State.Level() < featurelevel.LeaseExtensions:
 		return nil, errLevel("extending a lease", featurelevel.LeaseExtensions)
 	case gain < term/10 && now.Before(l.RefreshAt()): // a client in a loop must not cause a write each time
@@ -177,7 +207,8 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 	}
 	defer session.Close()
 
-	current, compareErr := session.IsCurrent(ctx, l.ID)
+	difference, compareErr := session.Compare(ctx, l.ID)
+	copies := difference == dblogin.OtherSettings && policy == copySettings
 	switch {
 	case errors.Is(compareErr, dblogin.ErrPartlyCompared): // that is no reason to stop a program
 		session.Close()
@@ -187,8 +218,8 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 		defer session.Close()
 	case compareErr != nil:
 		return nil, failed(l.Database, compareErr)
-	case !current:
-		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errOutdated)
+	case difference != dblogin.NoDifference && !copies:
+		return nil, refuseOutdated(difference)
 	}
 
 	// 1. Record it, which also checks that the holder is still allowed.
@@ -197,16 +228,39 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease) 
 		audit.Detail{Key: "until", Value: next.ExpiresAt.Format(time.RFC3339)}); err != nil {
 		return nil, err
 	}
-	// 2. Extend the login. After a crash here, the leader still ends it at the old expiry.
+	// 2. Copy the settings. After a crash here, the next renewal finds no difference, and extends the login.
+	if copies {
+		if err := s.copyGroupSettings(ctx, session, l); err != nil {
+			return nil, err
+		}
+	}
+	// 3. Extend the login. After a crash here, the leader still ends it at the old expiry.
 	if err := session.Extend(ctx, l.ID, term); err != nil {
 		return nil, failed(l.Database, err)
 	}
-	// 3. Commit the lease. That fails if the leader has marked it meanwhile.
+	// 4. Commit the lease. That fails if the leader has marked it meanwhile.
 	if next, err = s.cfg.State.PutLease(ctx, next); err != nil {
 		return nil, failed(l.Database, fmt.Errorf("extending the lease: %w", err))
 	}
 	s.renewals.RecordComparison(&next, compareErr)
 	return &next, nil
+}
+
+func (s *Service) copyGroupSettings(ctx context.Context, session fullSession, l *secret.Lease) error {
+	remains, copiedAt, err := session.CopySettings(ctx, l.ID)
+	switch {
+	case err != nil:
+		return failed(l.Database, err)
+	case remains != dblogin.NoDifference:
+		return refuseOutdated(remains)
+	case copiedAt.IsZero(): // another member has just copied them
+		return nil
+	}
+
+	s.renewals.RecordCopy(l, copiedAt)
+	s.cfg.Log.Warn("copied the group's settings to a Vault client's database login; open sessions keep the old ones",
+		"database", l.Database, "username", dbcreds.Username(l.ID), "id", l.Identity)
+	return nil
 }
 
 func errLevel(what string, level uint32) error {

@@ -143,7 +143,9 @@ func TestChangedGroupReplacesItsLogins(t *testing.T) {
 		g := grant("shop")
 		g.Extend = true
 		for _, changed := range []bool{false, true} {
-			w.servers["a:1"].groupChanged = changed
+			if changed {
+				w.setDifference(dblogin.OtherSettings)
+			}
 			if age := w.follow(g); (age < time.Hour) != changed || age < 40*time.Minute {
 				t.Errorf("the login is replaced after %v, want that late in its first hour: %v", age, changed)
 			}

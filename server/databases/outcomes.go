@@ -1,8 +1,11 @@
 package databases
 
 import (
+	"context"
 	"errors"
+	"time"
 
+	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/renewals"
@@ -15,10 +18,28 @@ func (s *Service) Renewals() *renewals.Tracker { return s.renewals }
 // workload's lease before the request, or nil.
 func (s *Service) recordOutcome(database string, held *secret.Lease, err error) {
 	switch {
-	case errors.Is(err, errAtLimit), errors.Is(err, errOutdated):
+	case errors.Is(err, errAtLimit):
+	case errors.Is(err, errOutdated): // an agent replaces the login, and Extend records it for a Vault client
 	case errors.Is(err, identity.ErrDenied), errors.Is(err, identity.ErrUnauthenticated):
 	case errors.Is(err, identity.ErrExhausted) && held == nil: // a limit is not meant to stop a running workload
 	default:
 		s.renewals.Record(database, held, err)
 	}
+}
+
+// oldestSessions is the renewals.Sessions.
+func (s *Service) oldestSessions(ctx context.Context, name string) (oldest map[string]time.Time, _ error) {
+	_, c, err := s.usable(name)
+	if err != nil {
+		return nil, err
+	}
+	if s.passwordRejected(name) {
+		return nil, dbcreds.ErrPassword
+	}
+
+	err = s.ask(ctx, name, c, func(session fullSession) (err error) {
+		oldest, err = session.OldestSessions(ctx)
+		return err
+	})
+	return oldest, err
 }

@@ -138,8 +138,6 @@ func TestIntendedRefusalsAreNotReported(t *testing.T) {
 		w.must(w.setMaxTTL(24 * time.Hour))
 		w.failStep("record", identity.ErrDenied)
 		w.failTwice(renew)
-		w.servers["a:1"].groupChanged = true
-		w.failTwice(renew)
 		w.wantAlert(false)
 	})
 }

@@ -65,11 +65,15 @@ type server struct {
 	handedOver bool
 	readOnly   bool
 
-	busy, searched     bool // for orphaned sessions
-	full, groupChanged bool
-	madeAsGroup        bool // the last login
-	compareErr         error
-	advice             []dblogin.Advice
+	busy, searched bool // for orphaned sessions
+	full           bool
+	madeAsGroup    bool // the last login
+	compareErr     error
+	advice         []dblogin.Advice
+
+	difference     dblogin.Difference // of every login
+	uncopyable     bool
+	oldestSessions map[string]time.Time
 }
 
 type decider struct {
@@ -316,9 +320,25 @@ func (s *session) ActAsGroup() error {
 	return nil
 }
 
-func (s *session) IsCurrent(context.Context, string) (bool, error) {
+func (s *session) Compare(context.Context, string) (dblogin.Difference, error) {
 	defer s.w.lock()()
-	return !s.groupChanged, s.compareErr
+	return s.difference, s.compareErr
+}
+
+func (s *session) CopySettings(context.Context, string) (remains dblogin.Difference, copiedAt time.Time, err error) {
+	err = s.do("copy settings", func() {
+		if s.uncopyable {
+			remains = dblogin.OtherProtectedSettings
+		} else {
+			s.difference, copiedAt = dblogin.NoDifference, time.Now()
+		}
+	})
+	return remains, copiedAt, err
+}
+
+func (s *session) OldestSessions(context.Context) (map[string]time.Time, error) {
+	defer s.w.lock()()
+	return maps.Clone(s.oldestSessions), nil
 }
 
 func (s *session) Owners(context.Context) ([]string, error) {

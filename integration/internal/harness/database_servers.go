@@ -19,7 +19,8 @@ import (
 )
 
 const (
-	// PostgreSQL18 selects that version for NewSQLServer. dbcreds.PostgreSQL is Debian's.
+	// These select a version for NewSQLServer. dbcreds.PostgreSQL is Debian's.
+	PostgreSQL16   = "postgresql16"
 	PostgreSQL18   = "postgresql18"
 	BrokerPassword = `first 'password" of the \broker`
 	// The group's name needs quoting in every engine.
@@ -50,12 +51,13 @@ func NewSQLServer(w *DBWorld, engine string) *SQLServer {
 		s.run("", "sh", "-ec", `mkdir lib share; cp -a "$0"/lib/postgresql lib; cp -a "$0"/share/postgresql share
 			ln -s lib/postgresql/*/bin bin`, cluster.Tool("servers/usr"))
 		s.setUpPostgres()
-	case PostgreSQL18:
-		NeedCondaProgram(w.T, cluster.Tool("postgresql/bin/postgres"))
+	case PostgreSQL16, PostgreSQL18:
+		tool := cluster.Tool(strings.TrimSuffix(engine, "18"))
+		NeedCondaProgram(w.T, tool+"/bin/postgres")
 		// Its programs hold the path of their installation, so a plain copy would not run.
 		s.run("", "sh", "-ec", `micromamba env export --explicit -p "$0" >packages.txt
 			micromamba create -qy -p "$PWD/env" --override-channels -c conda-forge -f packages.txt
-			ln -s env/bin bin`, cluster.Tool("postgresql"))
+			ln -s env/bin bin`, tool)
 		s.Engine = dbcreds.PostgreSQL
 		s.setUpPostgres()
 	case dbcreds.MySQL:

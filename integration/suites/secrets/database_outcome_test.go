@@ -171,9 +171,12 @@ func extendsNoExtraRights(w *harness.DBWorld) {
 	for _, right := range []string{"extra", privilege} {
 		for _, change := range []string{"GRANT " + right + " TO ", "REVOKE " + right + " FROM "} {
 			w.Db.Root(change + l.Username)
-			want := strings.HasPrefix(change, "REVOKE")
-			if got, err := s.IsCurrent(w.Ctx, l.ID); err != nil || got != want {
-				w.T.Errorf("after %sthe login, it is current: %v (%v), want %v", change, got, err, want)
+			want := dblogin.OtherRights
+			if strings.HasPrefix(change, "REVOKE") {
+				want = dblogin.NoDifference
+			}
+			if got, err := s.Compare(w.Ctx, l.ID); err != nil || got != want {
+				w.T.Errorf("after %sthe login, its difference is %q (%v), want %q", change, got, err, want)
 			}
 		}
 	}

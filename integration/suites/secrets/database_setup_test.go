@@ -87,8 +87,8 @@ func seesAGrantInAnotherDatabase(w *harness.DBWorld) {
 
 	other := w.Db.Session("root", "", "postgres")
 	w.Db.Ask(other, "GRANT CREATE ON SCHEMA public TO "+dblogin.Username(id))
-	if current, err := s.IsCurrent(w.Ctx, id); err != nil || current {
-		w.T.Errorf("after a grant in another database, the login is current: %v (%v), want false", current, err)
+	if got, err := s.Compare(w.Ctx, id); err != nil || got != dblogin.OtherRights {
+		w.T.Errorf("after a grant in another database, the difference is %q (%v), want other rights", got, err)
 	}
 
 	w.Db.Ask(other, "REVOKE CREATE ON SCHEMA public FROM "+dblogin.Username(id))
@@ -108,8 +108,8 @@ func comparesLoginsWithNewOnes(w *harness.DBWorld) {
 		w.Must(s.Claim(w.Ctx, id))
 		w.Must(s.Create(w.Ctx, dblogin.Login{Password: dblogin.NewPassword(), Life: time.Hour, Connections: 1}))
 		w.Db.Ask(root, strings.ReplaceAll(change, "$login", dblogin.Username(id)))
-		if got, err := s.IsCurrent(w.Ctx, id); err != nil || got != want {
-			w.T.Errorf("after %s, the login is current: %v (%v), want %v", change, got, err, want)
+		if got, err := s.Compare(w.Ctx, id); err != nil || (got == dblogin.NoDifference) != want {
+			w.T.Errorf("after %s, the difference is %q (%v), want none: %v", change, got, err, want)
 		}
 		w.Must(s.Extend(w.Ctx, id, time.Hour))
 		if strings.Contains(change, "EVENT TRIGGER") { // it would prevent the login's drop

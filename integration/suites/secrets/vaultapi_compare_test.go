@@ -31,6 +31,7 @@ type vaultReply struct {
 	LeaseID       string `json:"lease_id"`
 	LeaseDuration int    `json:"lease_duration"`
 	Data          map[string]any
+	Warnings      []string
 }
 
 // call sends a PUT, or without a body a GET, and requires the status and a part of the answer.

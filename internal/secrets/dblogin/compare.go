@@ -18,24 +18,41 @@ const compareTime = 3 * time.Second
 // been closed.
 var ErrPartlyCompared = errors.New("its settings and default privileges could not be compared with the group's")
 
-// IsCurrent reports whether a login equals one that would be created now. A login that differs must be replaced and
-// not corrected, because its open sessions would keep their settings.
-func (s *Session) IsCurrent(ctx context.Context, id string) (current bool, err error) {
-	err = s.stepOn(ctx, "examining", id, func(ctx context.Context, user string) (err error) {
-		current, err = s.engine.hasCurrentRights(ctx, user)
+// Difference says how a login differs from one that would be created now. Its text is for people.
+type Difference string
+
+// The differences. Only OtherSettings can be corrected, and Compare returns it only if nothing else differs.
+const (
+	NoDifference           Difference = ""
+	OtherSettings          Difference = "its settings differ from the group's"
+	OtherProtectedSettings Difference = "one of its settings differs, and that setting affects privileges or the " +
+		"management account may not change it"
+	OtherDefaultPrivileges Difference = "its default privileges differ from the group's"
+	OtherRights            Difference = "its roles, attributes or grants differ from those of a new login"
+)
+
+// Compare compares a login with one that would be created now.
+func (s *Session) Compare(ctx context.Context, id string) (Difference, error) {
+	var sameRights bool
+	err := s.stepOn(ctx, "examining", id, func(ctx context.Context, user string) (err error) {
+		sameRights, err = s.engine.hasCurrentRights(ctx, user)
 		return err
 	})
+	if err != nil || !sameRights {
+		return OtherRights, err
+	}
 	p, hasDefaults := s.engine.(*postgres)
-	if err != nil || !current || !hasDefaults {
-		return current, err
+	if !hasDefaults {
+		return NoDifference, nil
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, compareTime)
 	defer cancel()
-	if current, err = p.hasCurrentDefaults(ctx, Username(id)); err != nil {
-		return false, fmt.Errorf("%w: %s", ErrPartlyCompared, s.reason(err))
+	difference, _, err := p.compareDefaults(ctx, Username(id))
+	if err != nil {
+		return NoDifference, fmt.Errorf("%w: %s", ErrPartlyCompared, s.reason(err))
 	}
-	return current, nil
+	return difference, nil
 }
 
 // hasCurrentRights must agree with creation. A membership is read as JSON, because PostgreSQL 15 lacks two of its
@@ -63,39 +80,76 @@ func (p *postgres) hasCurrentRights(ctx context.Context, user string) (bool, err
 		user, p.target.Group, gets("CREATEDB"), gets("BYPASSRLS"), strconv.FormatBool(p.asGroup))
 }
 
-// hasCurrentDefaults gives a trial role the settings and default privileges of a new login, and compares the two. Only
-// the server knows which of them it would accept, and in which form it would store them.
-func (p *postgres) hasCurrentDefaults(ctx context.Context, user string) (bool, error) {
+// privilegeSettings are the settings that change what a session may do. An open session keeps its settings, so a login
+// with other values of these may have more privileges than a new one, even after they have been corrected.
+const privilegeSettings = `('role', 'session_authorization', 'session_replication_role', 'lo_compat_privileges',
+	'allow_system_table_mods')`
+
+// digest has hashes of a role's defaults. A login chooses its own defaults, so it could make their text too long for
+// the connection, and would then be extended without a comparison.
+type digest struct{ defaultPrivileges, privilegeSettings, settings string }
+
+func (p *postgres) digestOf(ctx context.Context, role string) (digest, error) {
+	const settings = `SELECT jsonb_agg(DISTINCT jsonb_build_array(setdatabase, c))::text
+		FROM pg_db_role_setting, unnest(setconfig) c WHERE setrole = r.oid`
+	hashes, err := p.column(ctx, `SELECT sha256(convert_to(part, 'UTF8')) FROM pg_roles r, unnest(ARRAY[
+			regexp_replace(`+defaultsOfRole+`, `+settingLines+`, ''),
+			(`+settings+` AND lower(split_part(c, '=', 1)) IN `+privilegeSettings+`),
+			(`+settings+`)
+		]) WITH ORDINALITY parts(part, n) WHERE rolname = $2 ORDER BY n`, p.target.Group, role)
+	if err != nil {
+		return digest{}, err
+	}
+	if len(hashes) != 3 {
+		return digest{}, fmt.Errorf("the role %s does not exist", pgQuote(role))
+	}
+	return digest{hashes[0], hashes[1], hashes[2]}, nil
+}
+
+// compareDefaults gives a trial role the settings and default privileges of a new login, and compares the two. Only
+// the server knows which of them it would accept, and in which form it would store them. want describes the trial role.
+func (p *postgres) compareDefaults(ctx context.Context, user string) (_ Difference, want digest, _ error) {
 	// A new login would get the changes that this one has made to its own defaults.
 	if err := p.handOverDefaults(ctx, user, quickly); raisedByTrigger(err) {
-		return false, nil
+		return OtherDefaultPrivileges, digest{}, nil
 	} else if err != nil {
-		return false, err
+		return NoDifference, digest{}, err
 	}
 
 	model := Username(NewID())
 	statements, _, err := p.defaults(ctx, model)
 	if err != nil {
-		return false, err
+		return NoDifference, digest{}, err
 	}
 	shares, err := p.needsSharing(ctx)
 	if err != nil {
-		return false, err
+		return NoDifference, digest{}, err
+	}
+
+	err = p.beginTrial(ctx, model, statements)
+	if err == nil {
+		want, err = p.digestOf(ctx, model)
+	}
+	if err := errors.Join(err, p.exec(ctx, "ROLLBACK")); err != nil {
+		return NoDifference, digest{}, err
+	}
+	have, err := p.digestOf(ctx, user)
+	if err != nil {
+		return NoDifference, digest{}, err
 	}
 
 	// Default privileges have no effect if the group cannot create objects. Release 0.5.0 copied them even then, so
 	// comparing them would make an upgrade replace its logins.
-	compareDefaultPrivileges := strconv.FormatBool(shares || p.asGroup)
-	var descriptions []string
-	err = p.beginTrial(ctx, model, statements)
-	if err == nil {
-		descriptions, err = p.column(ctx, `SELECT sha256(convert_to(json_build_array(
-			CASE WHEN $4::boolean THEN `+defaultsOfRole+` END,
-			(SELECT jsonb_agg(DISTINCT jsonb_build_array(setdatabase, c)) FROM pg_db_role_setting, unnest(setconfig) c
-				WHERE setrole = r.oid))::text, 'UTF8'))
-			FROM pg_roles r WHERE rolname IN ($2, $3)`, p.target.Group, user, model, compareDefaultPrivileges)
+	defaultPrivilegesMatter := shares || p.asGroup
+	switch {
+	case defaultPrivilegesMatter && have.defaultPrivileges != want.defaultPrivileges:
+		return OtherDefaultPrivileges, want, nil
+	case have.privilegeSettings != want.privilegeSettings:
+		return OtherProtectedSettings, want, nil
+	case have.settings != want.settings:
+		return OtherSettings, want, nil
 	}
-	return len(descriptions) == 2 && descriptions[0] == descriptions[1], errors.Join(err, p.exec(ctx, "ROLLBACK"))
+	return NoDifference, want, nil
 }
 
 // beginTrial creates a role and runs the statements, in a transaction that the caller must roll back. The role does not
@@ -110,17 +164,27 @@ var mariaOwnGrant = regexp.MustCompile(`^GRANT (USAGE ON|EXECUTE, ALTER ROUTINE 
 
 // hasCurrentRights leaves MariaDB's privileges within databases to extend, which makes them follow the group.
 func (m *maria) hasCurrentRights(ctx context.Context, user string) (bool, error) {
-	query := "SELECT Role FROM mysql.roles_mapping WHERE User = ? AND (Role <> ? OR Admin_option = 'Y')"
+	// A login has the group's privileges only if the group is both granted to it and its default role. MySQL forgets
+	// the default when the role is revoked or dropped, and granting the role again does not bring that back.
+	queries := []string{
+		"SELECT IF(Admin_option = 'Y', '', Role) FROM mysql.roles_mapping WHERE User = ?",
+		"SELECT COALESCE(JSON_VALUE(Priv, '$.default_role'), '') FROM mysql.global_priv WHERE User = ?",
+	}
 	if m.isMySQL {
-		query = "SELECT FROM_USER FROM mysql.role_edges " +
-			"WHERE TO_USER = ? AND (FROM_USER <> ? OR WITH_ADMIN_OPTION = 'Y')"
+		queries = []string{
+			"SELECT IF(WITH_ADMIN_OPTION = 'Y' OR FROM_HOST <> '%', '', FROM_USER) FROM mysql.role_edges " +
+				"WHERE TO_USER = ?",
+			"SELECT DEFAULT_ROLE_USER FROM mysql.default_roles WHERE USER = ?",
+		}
 	}
-	otherRoles, err := m.column(ctx, query, user, m.target.Group)
-	if mariaDenied(err) { // early releases did not ask for SELECT ON mysql.*, and Inspect reports its absence
-		return true, nil
-	}
-	if err != nil || len(otherRoles) > 0 {
-		return false, err
+	for _, query := range queries {
+		roles, err := m.column(ctx, query, user)
+		if mariaDenied(err) { // early releases did not ask for SELECT ON mysql.*, and Inspect reports its absence
+			continue
+		}
+		if err != nil || !slices.Equal(roles, []string{m.target.Group}) {
+			return false, err
+		}
 	}
 
 	grants, err := m.column(ctx, "SHOW GRANTS FOR "+account(user))

@@ -3,6 +3,7 @@ package dblogin
 import (
 	"context"
 	"strings"
+	"time"
 )
 
 // Advice is something that the operator should know about how a database is set up.
@@ -37,6 +38,8 @@ type advisor interface {
 	dependents(ctx context.Context) (map[string]string, error)
 	// missing is Session.Missing. It MUST NOT take an incomplete answer for the absence of a login.
 	missing(ctx context.Context, users []string) ([]string, error)
+	// oldestSessions is Session.OldestSessions, by user.
+	oldestSessions(ctx context.Context) (map[string]time.Time, error)
 }
 
 // Inspect looks for a set-up in which logins cannot be ended, or in which migrations will fail.

@@ -37,12 +37,15 @@ type State interface {
 
 // Tracker is safe for concurrent use.
 type Tracker struct {
-	state State
-	now   func() time.Time
+	state    State
+	now      func() time.Time
+	sessions Sessions
 
 	mu         sync.Mutex                    // guards what follows
 	failures   map[string]map[string]failure // by database and lease ID; requests without a lease share the empty ID
 	uncompared map[string]uncompared         // by database
+	refusals   map[string]refusal            // by the lease's key
+	copies     map[string]settingsCopy       // by the lease's key
 	prunedAt   time.Time
 }
 
@@ -60,9 +63,11 @@ type uncompared struct {
 }
 
 // New starts nothing.
-func New(state State, now func() time.Time) *Tracker {
+func New(state State, now func() time.Time, sessions Sessions) *Tracker {
 	return &Tracker{
-		state: state, now: now, failures: map[string]map[string]failure{}, uncompared: map[string]uncompared{},
+		state: state, now: now, sessions: sessions,
+		failures: map[string]map[string]failure{}, uncompared: map[string]uncompared{},
+		refusals: map[string]refusal{}, copies: map[string]settingsCopy{},
 	}
 }
 
@@ -121,6 +126,7 @@ func (t *Tracker) prune(now time.Time) {
 		l, ok := t.state.Lease(database, u.lease.ID)
 		return !ok || l.Revision > u.lease.Revision
 	})
+	t.pruneOutdated(now)
 }
 
 func (t *Tracker) pruneFailures(database string, now time.Time) {
@@ -199,29 +205,43 @@ func earliest(a, b time.Time) time.Time {
 	return a
 }
 
-// CountFailing returns the number of databases in which requests keep failing.
-func (t *Tracker) CountFailing() (n int) {
+// CountFailing returns the number of databases in which requests keep failing, or in which a Vault client is about to
+// lose a login that is out of date.
+func (t *Tracker) CountFailing() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := t.now()
 	t.prune(now)
 
+	databases := map[string]bool{}
 	for database := range t.failures {
 		if _, failing := t.lasting(database, now); failing {
-			n++
+			databases[database] = true
 		}
 	}
-	return n
+	for _, r := range t.standingRefusals() {
+		if !r.replaced && r.isOverdue(now) {
+			databases[r.lease.Database] = true
+		}
+	}
+	return len(databases)
 }
 
-// Examine warns of those databases, and of logins that were extended without a complete comparison.
+// Examine warns of those databases, of logins that were extended without a complete comparison, and of sessions that
+// lack their group's settings.
 func (t *Tracker) Examine(ctx context.Context, x *checkup.Report) {
+	t.examineFailures(ctx, x)
+	t.examineOutdated(ctx, x)
+}
+
+func subject(database string) any { return checks.Secret(secret.DatabasePrefix + database) }
+
+func (t *Tracker) examineFailures(ctx context.Context, x *checkup.Report) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := t.now()
 	t.prune(now)
 
-	subject := func(database string) any { return checks.Secret(secret.DatabasePrefix + database) }
 	for database := range checks.Each(ctx, x, slices.Sorted(maps.Keys(t.failures)), subject) {
 		if sum, failing := t.lasting(database, now); failing {
 			x.Put(finding.Finding{
