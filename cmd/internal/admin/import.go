@@ -205,17 +205,18 @@ func printImported[T any](cmd *cobra.Command, records []*T, report *importer.Rep
 	return printImportReport(cmd, report)
 }
 
-// printImportReport fails if anything was left out.
+// printImportReport fails if anything was left out. The lines have names from the imported files, so no part of them is
+// laid out as a command to copy.
 func printImportReport(cmd *cobra.Command, report *importer.Report) error {
 	w := bufio.NewWriter(cmd.ErrOrStderr())
 	for _, line := range report.Losses {
-		cli.Messagef(w, "loses access: %s", line)
+		cli.Linef(w, "loses access: %s", line)
 	}
 	for _, line := range report.Notes() {
-		cli.Messagef(w, "note: %s", line)
+		cli.Linef(w, "note: %s", line)
 	}
 	for _, line := range report.LeftOut {
-		cli.Messagef(w, "left out: %s", line)
+		cli.Linef(w, "left out: %s", line)
 	}
 	if err := w.Flush(); err != nil || len(report.LeftOut) == 0 {
 		return err

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/text/shellword"
 )
 
 // An obstacle says why a service account loses access, and what to do about it. It follows the word "because".
@@ -23,16 +24,22 @@ const (
 
 	widerListing = "a policy for it could show names that Vault does not. If the client lists there, and may see all " +
 		"names below it, " + writePolicy
-	unknownTemplate = "a rule has a template whose value is unknown. Replace the template with its value, and " +
-		"import again"
+	metadataNeedsRead = "only a workload that may read a secret can see its metadata. If the client needs the " +
+		"metadata, and may see the values too, " + writePolicy
+
+	// Vault still serves its clients during the move, so these steps only add roles. To edit a role or policy that
+	// other accounts share could give them more, or lock them out.
+	unknownTemplate  = "a rule has a template whose value is unknown. For each account's own path, " + writePolicy
 	accountsTemplate = "a rule has a template, which can be filled in only for a known account. " + nameAccounts
 	partialWildcard  = "no prefix of IDs stands for these accounts. " + nameAccounts
-	nameAccounts     = "Name the accounts in the role, and import again"
+	nameAccounts     = "Add a copy of the role that names the accounts, and import again"
 	namespaceLabels  = "a policy cannot select namespaces by label. Add them to the role's " +
 		"bound_service_account_namespaces, and import again"
 
-	entityPolicies = "the policies of its entity or groups in Vault are not imported. Move them to the role, and " +
-		"import again"
+	entityPolicies = "the policies of its entity or groups in Vault are not imported. Add a role for only this " +
+		"account, with those policies and its role's, and import again"
+	earlierEntity = "it has several entities in Vault, and the import applies the restrictions of all. Delete those " +
+		"that belong to earlier accounts of the same name, and import again"
 	lockedEntity = "its entity in Vault needs a second factor, or has a policy that cannot be read. If the account " +
 		"should have this access anyway, " + writePolicy
 	otherEntity  = "an entity in Vault restricts an account that may be among these. " + nameAccounts
@@ -66,8 +73,10 @@ func roleAudience(audience string) string {
 }
 
 func noCluster(path string) string {
-	return fmt.Sprintf("its auth mount has no Kubernetes cluster. Add --auth %s=CLUSTER", path)
+	return fmt.Sprintf("its auth mount has no Kubernetes cluster. Add %s", authFlag(path))
 }
+
+func authFlag(path string) string { return "--auth " + shellword.Quote(path) + "=CLUSTER" }
 
 func noOwnID(problem string) string {
 	return problem + ". Give these pods an ID that no other workload can get (docs/migrate/import.md#vaults-policies)" +
@@ -78,7 +87,7 @@ func noOwnID(problem string) string {
 func engineStep(path string, e engine) string {
 	switch {
 	case e.versioned():
-		return fmt.Sprintf("To import it, add --mount %s=PREFIX/", path)
+		return fmt.Sprintf("To import it, add --mount %s=PREFIX/", shellword.Quote(path))
 	case e.Type == "kv" || e.Type == "generic":
 		return "Upgrade the mount, its policies and its clients to version 2, and import again"
 	case e.Type == "pki":
@@ -99,7 +108,8 @@ func methodStep(e engine) string {
 			"(docs/migrate/from-approle.md)"
 	case "jwt", "oidc":
 		return "For the roles of CI jobs, register the CI system, create entries and policies for the jobs, and add " +
-			"the provider to vault_api.providers (docs/identities/ci-jobs.md). People need a second host name for Vault"
+			"the provider to vault_api.providers (docs/identities/ci-jobs.md). For pods, add the role's audience to " +
+			"vault_api.kube_audiences, and " + writePolicy + ". People need a second host name for Vault"
 	}
 	return keepVault
 }
@@ -108,6 +118,7 @@ func methodStep(e engine) string {
 const maxShown = 5
 
 // reportLosses writes a line for each obstacle of a service account. Accounts that lose the same share their line.
+// The export does not name the clients of other auth methods, so each of those methods gets a line.
 func (t *translation) reportLosses() {
 	type cause struct {
 		holder
@@ -141,14 +152,18 @@ func (t *translation) reportLosses() {
 		if !strings.Contains(names[0], anyName) {
 			kind = prose.Plural(len(names), "service account", kind)
 		}
-		list := prose.Escape(strings.Join(names, ", "))
-		text := fmt.Sprintf("%s %s (%s): %s, because %s", kind, list, l.where, prose.Escape(shown[l]), l.why)
+		list := strings.Join(names, ", ")
+		text := fmt.Sprintf("%s %s (%s): %s, because %s", kind, list, l.where, shown[l], l.why)
 		lines[sortable{list, text}] = true
 	}
 	for _, l := range slices.SortedFunc(maps.Keys(lines), func(a, b sortable) int {
 		return cmp.Or(strings.Compare(a.names, b.names), strings.Compare(a.text, b.text))
 	}) {
 		t.report.Lose(l.text)
+	}
+
+	for _, m := range t.leftOutMethods {
+		t.report.Lose(fmt.Sprintf("every client of %s: all that it is allowed, because %s", m.path, m.obstacle))
 	}
 }
 

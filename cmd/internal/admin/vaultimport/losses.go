@@ -3,6 +3,7 @@ package vaultimport
 import (
 	"cmp"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -90,20 +91,39 @@ func (r role) selected(m *method) (holders []holder) {
 	return holders
 }
 
-// expect records what a role's rules give the holder in Vault.
+// expect records what a role's rules give the holder in Vault, together with the rules of its entity.
 func (t *translation) expect(h holder, rules []rule, obstacle string) {
-	single := h.isSingle()
+	var own []restriction
 	for _, other := range h.method.restricted.overlapping(h.enclosing()) {
-		switch {
-		case !single || other.account != h.account:
+		if h.isSingle() && other.account == h.account {
+			own = append(own, other)
+		} else {
 			obstacle = cmp.Or(obstacle, otherEntity)
-		case other.disabled:
-			return // Vault gives it nothing either
-		default:
-			rules, obstacle = slices.Concat(rules, other.rules), cmp.Or(obstacle, other.obstacle)
 		}
 	}
+	if len(own) == 0 {
+		t.expectToken(h, rules, obstacle)
+		return
+	}
 
+	// An account that was deleted and created again has several entities. The import applies the restrictions of all,
+	// but Vault only those of the current one, which the export does not show.
+	entities := len(h.method.known.overlapping(h.account))
+	if entities > 1 {
+		obstacle = cmp.Or(obstacle, earlierEntity)
+	}
+	if entities > len(own) {
+		t.expectToken(h, rules, obstacle)
+	}
+	for _, e := range own {
+		if !e.disabled {
+			t.expectToken(h, slices.Concat(rules, e.rules), cmp.Or(obstacle, e.obstacle))
+		}
+	}
+}
+
+// expectToken records what a token with these rules may do in Vault.
+func (t *translation) expectToken(h holder, rules []rule, obstacle string) {
 	denied := map[string]bool{}
 	for _, r := range rules {
 		denied[r.path] = denied[r.path] || slices.Contains(r.capabilities, "deny")
@@ -112,7 +132,7 @@ func (t *translation) expect(h holder, rules []rule, obstacle string) {
 	var known []rule
 	for _, written := range rules {
 		r := written.filledIn(h.method.accessor, h.enclosing())
-		if !denied[written.path] && written.needsImport() && len(written.capabilities) > 0 {
+		if !denied[written.path] && written.needsImport() && len(written.capabilities) > 0 && h.method.canFill(r) {
 			t.expectRule(h, written, r.hasTemplate())
 		}
 
@@ -120,6 +140,9 @@ func (t *translation) expect(h holder, rules []rule, obstacle string) {
 		case !t.reachesMount(r, ""):
 		case r.hasTemplate():
 			obstacle = cmp.Or(obstacle, unknownTemplate)
+		case r.condition != "": // the import counts it as a deny, but Vault allows the requests that meet it
+			obstacle, r.condition = cmp.Or(obstacle, ruleCondition(r.condition)), ""
+			known = append(known, r)
 		default:
 			known = append(known, r)
 		}
@@ -130,6 +153,16 @@ func (t *translation) expect(h holder, rules []rule, obstacle string) {
 		t.lose(h, "read on "+path, invalidName)
 	}
 	t.expectations = append(t.expectations, expectation{h, wanted, obstacle})
+}
+
+var aliasTemplate = regexp.MustCompile(`\{\{\s*identity\.entity\.aliases\.([\w-]+)\.`)
+
+// canFill reports whether Vault might fill in the rule's templates for a login at this method. It ignores any other
+// rule, such as those for the other Kubernetes clusters in a policy that they share.
+func (m *method) canFill(r rule) bool {
+	return !slices.ContainsFunc(aliasTemplate.FindAllStringSubmatch(r.path, -1), func(match []string) bool {
+		return match[1] != m.accessor && !m.linked[match[1]]
+	})
 }
 
 // expectRule records what a rule allows that no import can give, whatever else the holder has.
@@ -150,8 +183,6 @@ func (t *translation) expectRule(h holder, r rule, template bool) {
 	writes := r.writes()
 	switch {
 	case !t.reachesMount(r, ""):
-	case r.condition != "":
-		t.lose(h, on(r.capabilities), ruleCondition(r.condition))
 	case template && !h.isSingle() && !r.filledIn(h.method.accessor, account{}).hasTemplate():
 		h.except = cmp.Or(h.except, notLoggedIn)
 		t.lose(h, on(r.capabilities), accountsTemplate)
@@ -164,15 +195,17 @@ func (t *translation) expectRule(h holder, r rule, template bool) {
 
 // servedByPort reports whether one of Vault's own paths works at our port without a policy.
 func servedByPort(path string) bool {
-	return strings.HasPrefix(path, "sys/leases/") || strings.HasPrefix(path, "sys/internal/ui/mounts")
+	login := strings.HasPrefix(path, "auth/") && strings.HasSuffix(path, "/login")
+	return login || strings.HasPrefix(path, "sys/leases/") || strings.HasPrefix(path, "sys/internal/ui/mounts")
 }
 
 func (t *translation) lose(h holder, what, why string) {
 	t.losses = append(t.losses, loss{h, what, why})
 }
 
-// compare adds a loss for each expectation that the policies do not meet once the imported ones are applied.
-func (t *translation) compare(policies *secret.Policies) {
+// compare adds a loss for each expectation that the policies do not meet once the imported ones are applied. The
+// restrictions are the denies and guarded policies among them.
+func (t *translation) compare(policies *secret.Policies, restrictions []*secret.Policy) {
 	partly := map[allowance]bool{} // the directories below which the import allows something
 	for a := range t.allowed {
 		for a.prefix = parentOf(a.prefix); a.prefix != ""; a.prefix = parentOf(a.prefix) {
@@ -182,23 +215,26 @@ func (t *translation) compare(policies *secret.Policies) {
 
 	for _, e := range t.expectations {
 		ids := t.identities.all(e.enclosing())
-		for can, prefixes := range map[secret.Capability][]string{secret.Read: e.read, secret.List: e.list} {
+		check := func(action string, can secret.Capability, prefixes []string, obstacle string) {
 			for _, prefix := range prefixes {
+				whole, part := action+" on "+t.pathInVault(prefix), action+" on parts of "+t.pathInVault(prefix)
 				id, d := firstDenied(policies, ids, prefix, can)
-				if d.Allowed {
-					continue
-				}
+				hasPart := func(id identity.Pattern) bool { return partly[allowance{prefix, id, can}] }
 
-				what := t.pathInVault(prefix)
-				if slices.ContainsFunc(identity.PatternsOf(id), func(id identity.Pattern) bool {
-					return partly[allowance{prefix, id, can}]
-				}) {
-					what = "parts of " + what
+				switch {
+				case d.Allowed && deniedWithin(policies, restrictions, ids, prefix, can):
+					t.lose(e.holder, part, existingDeny)
+				case d.Allowed:
+				case slices.ContainsFunc(identity.PatternsOf(id), hasPart):
+					t.lose(e.holder, part, cmp.Or(obstacleIn(d), obstacle))
+				default:
+					t.lose(e.holder, whole, cmp.Or(obstacleIn(d), obstacle))
 				}
-				why := cmp.Or(obstacleIn(d), e.obstacle, existingPolicy)
-				t.lose(e.holder, fmt.Sprintf("%s on %s", can, what), why)
 			}
 		}
+		check("read", secret.Read, e.read, cmp.Or(e.obstacle, existingPolicy))
+		check("list", secret.List, e.list, cmp.Or(e.obstacle, existingPolicy))
+		check("read of metadata", secret.Read, e.onlyMetadata, metadataNeedsRead)
 
 		for _, directory := range e.unlisted {
 			if _, d := firstDenied(policies, ids, cmp.Or(t.nameOf(directory), secret.Root), secret.List); !d.Allowed {
@@ -206,6 +242,36 @@ func (t *translation) compare(policies *secret.Policies) {
 			}
 		}
 	}
+}
+
+// deniedWithin reports whether a restriction takes the capability from only some names below the prefix, or from only
+// some of the IDs that a pattern matches. A decision about the whole prefix and pattern shows neither.
+func deniedWithin(
+	policies *secret.Policies, restrictions []*secret.Policy, ids []identity.Pattern, prefix string,
+	can secret.Capability,
+) bool {
+	for _, p := range restrictions {
+		name := prefix
+		if includes(prefix, p.Prefix) {
+			name = p.Prefix
+		} else if !includes(p.Prefix, prefix) {
+			continue
+		}
+
+		affected := slices.Clone(ids)
+		if slices.ContainsFunc(ids, func(id identity.Pattern) bool { return id.Matches(string(p.ID)) }) {
+			affected = append(affected, p.ID)
+		}
+		if _, d := firstDenied(policies, affected, name, can); !d.Allowed {
+			return true
+		}
+	}
+	return false
+}
+
+// includes reports whether a policy on the prefix applies to a name, or to another prefix.
+func includes(prefix, name string) bool {
+	return prefix == name || prefix == secret.Root || (strings.HasSuffix(prefix, "/") && strings.HasPrefix(name, prefix))
 }
 
 // firstDenied returns an ID that lacks the capability, and the decision. That allows only if there are IDs and all of

@@ -33,6 +33,7 @@ func TestLosses(t *testing.T) {
 		return []string{`"auth/k/role/": ["r"]`, `"auth/k/role/": ["r", "s"], "auth/k/role/s": {"token_policies": ["g"],
 			"bound_service_account_namespaces": ["shop"], "bound_service_account_names": ["` + name + `"]}`}
 	}
+	recreated := []string{`"bank", "service_account_name": "api"`, `"shop", "service_account_name": "web"`}
 	pki := []string{`"sys/": {`, `"pki/": {"type": "pki"}, "sys/": {`}
 
 	for name, c := range map[string]struct {
@@ -76,8 +77,16 @@ func TestLosses(t *testing.T) {
 		"writes that Vault denies": {setup: setup{policy: rules("data/a=create"), byDefault: rules("data/a=deny")}},
 		"a rule's condition": {
 			setup: setup{policy: `path "kv/data/a" { capabilities = ["read"] min_wrapping_ttl = 1 }`},
-			want:  []string{web + "read on kv/data/a, because Countersign cannot enforce min_wrapping_ttl"},
+			want:  []string{web + "read on kv/a, because Countersign cannot enforce min_wrapping_ttl"},
 		},
+		"a condition in another policy": {
+			setup: setup{byDefault: `path "kv/data/shop/*" { max_wrapping_ttl = 90 }`},
+			want:  []string{readsShop + "Countersign cannot enforce max_wrapping_ttl"},
+		},
+		"a policy makes up for a condition": {setup: setup{
+			policy:   `path "kv/data/a" { capabilities = ["read"] min_wrapping_ttl = 1 }`,
+			existing: existing("v/a", secret.Read, false),
+		}},
 		"listing": {
 			setup: setup{policy: rules("metadata/=list"), prefix: "/"},
 			want:  []string{web + "list on kv/, because a policy for it could show"},
@@ -96,17 +105,37 @@ func TestLosses(t *testing.T) {
 			edit: []string{`"Key"`, `"a key"`, `["db"]`, `["a db"]`},
 			want: []string{web + "read on kv/shop/a key, because...Rename"},
 		},
-		"a name cannot pose as a suggested command": {
-			edit: []string{`"Key"`, "\"run: `x`\""}, want: []string{web + `read on kv/shop/run: \x60x\x60, because`},
+		"a mount's name is quoted for the shell": {
+			setup: setup{policy: `path "$(x)/data/a" { capabilities = ["read"] }`},
+			edit:  []string{`"sys/": {`, `"$(x)/": {"type": "kv", "options": {"version": "2"}}, "sys/": {`},
+			want:  []string{web + "read on $(x)/data/a...--mount '$(x)/'=PREFIX/"},
+		},
+		"metadata without the values": {
+			setup: setup{policy: rules("data/shop/*=read metadata/*=read")},
+			want:  []string{web + "read of metadata on parts of kv/, because only a workload that may read"},
+		},
+		"metadata with the values": {setup: setup{policy: rules("data/shop/*=read metadata/shop/db=read")}},
+		"a template for another cluster": {
+			setup: setup{policy: rules("data/" + strings.Replace(ownTemplate, "k1", "k2", 1) + "/*=read")},
+		},
+		"a template for another alias of the entity": {
+			setup: setup{policy: rules("data/" + strings.Replace(ownTemplate, "k1", "k2", 1) + "/*=read")},
+			edit:  []string{`"name": "shop/web"}`, `"name": "shop/web"}, {"mount_accessor": "k2"}`},
+			want:  []string{web + "read on kv/data/{{identity.entity.aliases.k2"},
+		},
+		"the path of the login": {setup: setup{policy: `path "auth/k/login" { capabilities = ["create"] }`}},
+		"another auth method": {
+			edit: []string{`"token/": {`, `"jwt/": {"type": "jwt"}, "token/": {`},
+			want: []string{"every client of auth/jwt/: ...For pods"},
 		},
 		"unknown template": {
 			setup: setup{policy: rules("data/{{identity.entity.name}}=read")},
-			want:  []string{web + "read on kv/data/{{identity.entity.name}}...Replace the template"},
+			want:  []string{web + "read on kv/data/{{identity.entity.name}}...write a policy"},
 		},
 		"known template": {setup: setup{policy: rules("data/" + ownTemplate + "/*=read")}},
 		"template for all accounts": {
 			setup: setup{bound: "*/*", policy: rules("data/" + ownTemplate + "/*=read")},
-			want:  []string{"service accounts */* (cluster main, except those that have logged in...Name the accounts"},
+			want:  []string{"service accounts */* (cluster main, except those that have logged in...Add a copy"},
 		},
 		"template in a role that is left out": {
 			setup: setup{bound: "shop/*", role: audience, policy: rules("data/" + ownTemplate + "/*=read")},
@@ -118,7 +147,7 @@ func TestLosses(t *testing.T) {
 		},
 		"part of a name": {
 			setup: setup{bound: "shop/w*"},
-			want:  []string{"service accounts shop/w* (cluster main, except those...read on kv/shop/...Name the"},
+			want:  []string{"service accounts shop/w* (cluster main, except those...read on kv/shop/...Add a copy"},
 		},
 		"namespaces by label": {
 			setup: setup{role: `"bound_service_account_namespace_selector": "{}",`},
@@ -126,10 +155,18 @@ func TestLosses(t *testing.T) {
 		},
 		"a group's policy": {
 			setup: setup{entity: `"group_ids": ["g"],`, groupPolicy: rules("data/bank/*=read")},
-			want:  []string{web + "read on kv/bank/, because...Move them to the role"},
+			want:  []string{web + "read on kv/bank/, because...Add a role for only this account"},
 		},
 		"a group's deny":    {setup: setup{entity: `"group_ids": ["g"],`, groupPolicy: rules("data/shop/db=deny")}},
 		"a disabled entity": {setup: setup{entity: `"disabled": true,`}},
+		"the disabled entity of an earlier account": {
+			setup: setup{entity: `"disabled": true,`}, edit: recreated,
+			want: []string{readsShop + "it has several entities"},
+		},
+		"the deny of an earlier account's group": {
+			setup: setup{entity: `"group_ids": ["g"],`, groupPolicy: rules("data/shop/*=deny")}, edit: recreated,
+			want: []string{readsShop + "it has several entities"},
+		},
 		"a disabled entity in the namespace": {
 			setup: setup{bound: "shop/*", entity: `"disabled": true,`},
 			want:  []string{"service accounts shop/* (cluster main): read on kv/shop/, because an entity"},
@@ -152,6 +189,16 @@ func TestLosses(t *testing.T) {
 		},
 		"an existing deny": {
 			setup: setup{existing: existing("v/", secret.Read, true)}, want: []string{readsShop + "an existing deny"},
+		},
+		"an existing deny for one secret": {
+			setup: setup{existing: existing("v/shop/db", secret.Read, true)},
+			want:  []string{web + "read on parts of kv/shop/, because an existing deny"},
+		},
+		"an existing deny for another secret": {setup: setup{existing: existing("v/bank/db", secret.Read, true)}},
+		"an existing deny for one account of a namespace": {
+			setup: setup{bound: "shop/*", existing: existing("v/", secret.Read, true)},
+			edit:  []string{`"name": "shop/web"`, `"name": "shop/api"`},
+			want:  []string{"service accounts shop/* (cluster main): read on parts of kv/shop/...an existing deny"},
 		},
 		"an existing policy": {
 			setup: setup{existing: existing("v/shop/", secret.Write, false)},

@@ -69,6 +69,31 @@ type access struct {
 	expanded   []string // the paths of rules that were expanded over the exported names
 	unlisted   []string // directories in Vault that the token may list, and its workload no longer can
 	unnamed    []string // secrets in Vault that the token may read, and whose names cannot be imported
+
+	onlyMetadata []string // prefixes and names in Countersign where the token may read the metadata, but not all values
+}
+
+// addOnlyMetadata must follow addReads for the values.
+func (to *access) addOnlyMetadata(m *mount, a acl) {
+	var metadata access
+	metadata.addReads(m, a, m.path+"metadata/", "")
+	if len(metadata.read) == 0 {
+		return
+	}
+
+	readable := map[string]bool{}
+	for _, prefix := range to.read {
+		readable[prefix] = true
+	}
+	for _, name := range metadata.read {
+		prefix := name
+		for prefix != "" && !readable[prefix] {
+			prefix = parentOf(prefix)
+		}
+		if prefix == "" {
+			to.onlyMetadata = append(to.onlyMetadata, name)
+		}
+	}
 }
 
 // addUnnamed finds the secrets with unusable names that Vault allows reading.
@@ -89,9 +114,8 @@ func (to *access) addUnnamed(m *mount, a acl) {
 }
 
 // addReads finds the widest prefixes at or below a directory in which Vault allows reading every name, including
-// names that do not exist yet. Elsewhere, it adds single secrets.
-func (to *access) addReads(m *mount, a acl, directory string) {
-	base := m.path + "data/"
+// names that do not exist yet. Elsewhere, it adds single secrets. The base is the mount's data/ or metadata/.
+func (to *access) addReads(m *mount, a acl, base, directory string) {
 	deciding, allowsAll := a.below(base + directory)
 	if allowsAll && m.usable(directory) {
 		to.read = append(to.read, m.prefix+directory)
@@ -104,7 +128,7 @@ func (to *access) addReads(m *mount, a acl, directory string) {
 	to.noteExpanded(deciding, base+directory)
 	for _, child := range m.children(base, directory, deciding) {
 		if strings.HasSuffix(child, "/") {
-			to.addReads(m, deciding, child)
+			to.addReads(m, deciding, base, child)
 		} else if v, _ := deciding.decide(base + child); v.allowed {
 			to.read = append(to.read, m.prefix+child)
 		}

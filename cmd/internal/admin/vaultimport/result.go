@@ -41,10 +41,14 @@ func (t *translation) implied(a allowance) bool {
 // lift a deny or a guard, or take a capability away.
 func (t *translation) result(o Options) (policies []*secret.Policy, _ error) {
 	existing := new(secret.Policies)
+	var restrictions []*secret.Policy
 	for _, record := range o.Existing {
 		p, ok := record.(*secret.Policy)
 		if ok && (o.Owner == "" || p.ManagedBy != o.Owner || p.Deny || p.Guarded) {
 			existing.Put(p)
+		}
+		if ok && (p.Deny || p.Guarded) {
+			restrictions = append(restrictions, p)
 		}
 	}
 
@@ -87,7 +91,7 @@ func (t *translation) result(o Options) (policies []*secret.Policy, _ error) {
 	for _, p := range policies {
 		existing.Put(p)
 	}
-	t.compare(existing)
+	t.compare(existing, restrictions)
 	t.reportLosses()
 	return policies, nil
 }

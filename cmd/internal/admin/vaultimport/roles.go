@@ -53,6 +53,7 @@ type method struct {
 	cluster        string             // empty if no flag names it
 	known          byAccount[account] // the accounts that have logged in
 	restricted     byAccount[restriction]
+	linked         map[string]bool // the accessors of all auth methods at which their entities have an alias
 }
 
 // restriction has the rules that Vault adds to an account's tokens because of its entity.
@@ -66,7 +67,7 @@ type restriction struct {
 var kubeName = regexp.MustCompile(`^[a-z0-9][a-z0-9.-]*$`)
 
 func (t *translation) addMethod(path, cluster string, e engine) {
-	m := &method{path: path, cluster: cluster, accessor: e.Accessor}
+	m := &method{path: path, cluster: cluster, accessor: e.Accessor, linked: map[string]bool{}}
 	for name, mfa := range sorted(t.enforcements) {
 		if slices.Contains(mfa.Accessors, e.Accessor) || slices.Contains(mfa.Types, e.Type) {
 			t.report.Leave("auth/"+path, "its logins need a second factor (enforcement %s)", name)
@@ -79,6 +80,9 @@ func (t *translation) addMethod(path, cluster string, e engine) {
 		for _, alias := range client.Aliases {
 			if alias.Accessor != m.accessor {
 				continue
+			}
+			for _, other := range client.Aliases {
+				m.linked[other.Accessor] = true
 			}
 
 			namespace, name, _ := strings.Cut(alias.Name, "/")
@@ -125,8 +129,8 @@ func (t *translation) entityRules(id string, a account) (_ []rule, obstacle stri
 		return []rule{{path: "*"}}, lockedEntity
 	}
 	if len(rules) > 0 {
-		t.report.Leave(subject, "what its policies (%s) allow, and whatever they might deny. Move those policies to "+
-			"the role", strings.Join(names, ", "))
+		t.report.Leave(subject, "what its policies (%s) allow, and whatever they might deny. Add a role for only "+
+			"that account, with those policies and its role's", strings.Join(names, ", "))
 	}
 	return rules, entityPolicies
 }

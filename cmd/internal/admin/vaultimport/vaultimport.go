@@ -45,12 +45,13 @@ type translation struct {
 	allowed  map[allowance]bool
 	report   importer.Report
 
-	leftOutEngines []leftOutEngine
+	leftOutEngines []leftOutMount
+	leftOutMethods []leftOutMount // except those of the type kubernetes, whose accounts are named
 	expectations   []expectation
 	losses         []loss
 }
 
-type leftOutEngine struct{ path, obstacle string }
+type leftOutMount struct{ path, obstacle string }
 
 type allowance struct {
 	prefix string
@@ -156,7 +157,7 @@ func (t *translation) addMounts(engines map[string]engine, flags []string) error
 func (t *translation) leaveEngine(path string, e engine, problem string) {
 	problem += ". " + engineStep(path, e)
 	t.report.Leave("mount "+path, "it %s", problem)
-	t.leftOutEngines = append(t.leftOutEngines, leftOutEngine{path, "the mount " + path + " " + problem})
+	t.leftOutEngines = append(t.leftOutEngines, leftOutMount{path, "the mount " + path + " " + problem})
 }
 
 func (t *translation) addMount(path, prefix string) error {
@@ -204,11 +205,12 @@ func (t *translation) addMethods(methods map[string]engine, flags []string) erro
 		case cluster != "":
 			t.addMethod(path, cluster, e)
 		case e.Type == "kubernetes":
-			t.report.Leave("auth/"+path, "it has no Kubernetes cluster. To import it, add --auth %s=CLUSTER", path)
+			t.report.Leave("auth/"+path, "it has no Kubernetes cluster. To import it, add %s", authFlag(path))
 			t.expectMethod(&method{path: path, accessor: e.Accessor}, noCluster(path))
 		case path != "token/":
-			t.report.Leave("auth/"+path, "its type is %s, and only Kubernetes roles are translated. %s",
-				e.Type, methodStep(e))
+			problem := fmt.Sprintf("its type is %s, and only Kubernetes roles are translated. %s", e.Type, methodStep(e))
+			t.report.Leave("auth/"+path, "%s", problem)
+			t.leftOutMethods = append(t.leftOutMethods, leftOutMount{"auth/" + path, problem})
 		}
 	}
 	return nil
@@ -224,7 +226,8 @@ func (t *translation) accessOf(rules, uncertain []rule) *access {
 	if t.accesses[key] == nil {
 		granted, read, list := new(access), newACL("read", rules, uncertain), newACL("list", rules, uncertain)
 		for _, m := range t.mounts {
-			granted.addReads(m, read, "")
+			granted.addReads(m, read, m.path+"data/", "")
+			granted.addOnlyMetadata(m, read)
 			granted.addLists(m, list, "")
 			granted.addUnnamed(m, read)
 		}
