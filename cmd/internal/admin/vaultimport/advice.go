@@ -27,8 +27,8 @@ const (
 	metadataNeedsRead = "only a workload that may read a secret can see its metadata. If the client needs the " +
 		"metadata, and may see the values too, " + writePolicy
 
-	// Vault still serves its clients during the move, so these steps only add roles. To edit a role or policy that
-	// other accounts share could give them more, or lock them out.
+	// Vault still serves its clients during the move, and other accounts may share a role or a policy. So no step
+	// replaces a wildcard or a template, or adds a policy to a role, which could lock those out or give them more.
 	unknownTemplate  = "a rule has a template whose value is unknown. For each account's own path, " + writePolicy
 	accountsTemplate = "a rule has a template, which can be filled in only for a known account. " + nameAccounts
 	partialWildcard  = "no prefix of IDs stands for these accounts. " + nameAccounts

@@ -75,7 +75,7 @@ type identities struct {
 	clusters map[string]*identity.KubeCluster
 	sources  byAccount[source]
 
-	byStart map[string][]int // the positions of the sources, by the text before the first placeholder of their ID
+	byStart map[string][]int // the positions of the sources, by the text with which all their IDs begin
 	starts  []string         // the keys of byStart, sorted
 }
 
@@ -116,9 +116,22 @@ func (x *identities) add(s source) {
 		}
 	}
 
-	start, _, _ := strings.Cut(s.template, "{")
+	start := s.fixedStart()
 	x.byStart[start] = append(x.byStart[start], len(x.sources.values))
 	x.sources.add(s.accounts, s)
+}
+
+// fixedStart returns the text with which all the source's IDs begin. Like identity.MayGive, it fills in the
+// placeholders that a selector fixes, because many entries can share a template, each for its own namespace.
+func (s *source) fixedStart() string {
+	id := s.template
+	for _, selector := range s.selectors {
+		id = strings.ReplaceAll(id, "{"+selector.Name()+"}", selector.Value())
+	}
+	if end := strings.IndexAny(id, `{*?[\`); end >= 0 {
+		return id[:end]
+	}
+	return id
 }
 
 // serving yields the sources from which pods of these accounts get an ID, each with the accounts that it serves.

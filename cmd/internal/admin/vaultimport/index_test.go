@@ -103,9 +103,16 @@ func TestAnAccountVisitsExactlyTheSetsThatOverlap(t *testing.T) {
 
 func TestAnIDVisitsOnlyTheSourcesThatBeginLikeIt(t *testing.T) {
 	_, o := manyRoles(100) // the cluster's default ID, and then an entry for each role
+	for _, namespace := range []identity.Selector{"k8s:ns:shop", "k8s:ns:bank"} {
+		o.Existing = append(o.Existing, &identity.Entry{
+			SPIFFEID: domain + "/team/{k8s:ns}/{k8s:sa}", Selectors: []identity.Selector{namespace},
+		})
+	}
+
 	x := newIdentities(o.TrustDomain, o.Existing)
 	for id, want := range map[identity.Pattern]int{
-		webID: 1, domain + "/ns/*": 1, domain + "/app00007": 1, domain + "/*": 101,
+		webID: 1, domain + "/ns/*": 1, domain + "/app00007": 1, domain + "/*": 103,
+		domain + "/team/shop/web": 1, domain + "/team/*": 2,
 	} {
 		if got := x.related(id); len(got) != want {
 			t.Errorf("%s visits %d sources, want %d", id, len(got), want)

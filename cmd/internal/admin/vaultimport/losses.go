@@ -271,7 +271,8 @@ func deniedWithin(
 
 // includes reports whether a policy on the prefix applies to a name, or to another prefix.
 func includes(prefix, name string) bool {
-	return prefix == name || prefix == secret.Root || (strings.HasSuffix(prefix, "/") && strings.HasPrefix(name, prefix))
+	below := strings.HasSuffix(prefix, "/") && strings.HasPrefix(name, prefix)
+	return below || prefix == name || prefix == secret.Root
 }
 
 // firstDenied returns an ID that lacks the capability, and the decision. That allows only if there are IDs and all of

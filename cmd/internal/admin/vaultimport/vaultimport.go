@@ -208,7 +208,8 @@ func (t *translation) addMethods(methods map[string]engine, flags []string) erro
 			t.report.Leave("auth/"+path, "it has no Kubernetes cluster. To import it, add %s", authFlag(path))
 			t.expectMethod(&method{path: path, accessor: e.Accessor}, noCluster(path))
 		case path != "token/":
-			problem := fmt.Sprintf("its type is %s, and only Kubernetes roles are translated. %s", e.Type, methodStep(e))
+			problem := fmt.Sprintf("its type is %s, and only Kubernetes roles are translated. %s",
+				e.Type, methodStep(e))
 			t.report.Leave("auth/"+path, "%s", problem)
 			t.leftOutMethods = append(t.leftOutMethods, leftOutMount{"auth/" + path, problem})
 		}
