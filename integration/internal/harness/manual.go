@@ -46,7 +46,7 @@ func ManualLines(t *testing.T) []manual.Line {
 // ManualPage returns a page below docs, with the whole file from examples in the place of each excerpt.
 func ManualPage(t *testing.T, page string) string {
 	t.Helper()
-	text, err := manual.Page(os.DirFS(".."), "docs/"+page)
+	text, err := manual.Page(os.DirFS(".."), filepath.Join("docs", page))
 	if err != nil {
 		t.Fatalf("reading the manual: %v", err)
 	}
