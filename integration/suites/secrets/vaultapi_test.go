@@ -157,7 +157,7 @@ func TestVaultAPIUnservedMount(t *testing.T) {
 	pod := call(200, "POST", "auth/kubernetes/login", "", `{"jwt":"`+v.Token("web", "node-1")+`"}`).Auth.Token
 	call(404, "GET", "secret/data/shop/absent", v.jwt, "")
 
-	const requests = 100 // twice what the audit log records of one caller in a minute
+	const requests = 100 // far more than the audit log records of one address in a minute
 	began := time.Now()
 	for range requests {
 		call(403, "GET", "infra/data/private-name", pod, "")
