@@ -22,14 +22,17 @@ func databaseCommand(a *admin) *cobra.Command {
 		Long: `Give workloads logins in SQL databases.
 A workload that may read the secret database/NAME gets its own login. Its agent extends the login up to --max-ttl, and
 replaces it in the last third of that time. The login is revoked when it expires, when the policies no longer allow it,
-or when the workload loses its identity.`,
+or when the workload loses its identity.
+
+Logins are stable for PostgreSQL 16 and later, and a preview for PostgreSQL 15, MariaDB and MySQL. They have not been
+run on a managed server, such as Amazon RDS.`,
 	}
 	a.flags(cmd)
 	list := a.databaseList()
 	cmd.AddCommand(a.databaseAdd(), list, a.databaseRotate(), a.databaseLeases(), a.databaseResume(),
 		a.databaseUpdate(), a.databaseDelete(), a.showFromList(list,
 			recordKind{noun: "database", example: "database show shop", complete: a.completeDatabases}))
-	return labelPreview(cmd)
+	return cmd
 }
 
 type databaseCall func(context.Context, adminv1.DatabasesClient) (*adminv1.Database, error)

@@ -42,14 +42,14 @@ and a group that owns the tables. Such a login can change the group's settings, 
 the group's privileges after the login is revoked. --replace keeps this choice unless you give the flag.
 docs/databases/database-logins.md has the complete set-up.
 
-In MariaDB:
+In MariaDB (preview):
 
   CREATE ROLE shop_app;  -- and grant it what the workloads need
   GRANT CREATE USER, PROCESS, CONNECTION ADMIN ON *.* TO countersign;
   GRANT SELECT, UPDATE ON mysql.* TO countersign;
   GRANT shop_app TO countersign WITH ADMIN OPTION;
 
-In MySQL, write CONNECTION_ADMIN, and leave out UPDATE.
+In MySQL (preview), write CONNECTION_ADMIN, and leave out UPDATE.
 
 In MariaDB and MySQL, these logins are for applications that create no objects. Run migrations with a permanent account,
 because triggers, views, routines and events run as the account that created them, and fail when it loses its access.

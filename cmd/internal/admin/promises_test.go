@@ -174,7 +174,7 @@ func TestHelpStartsWithFirstCommands(t *testing.T) {
 
 func TestHelpLabelsPreviews(t *testing.T) {
 	for path, want := range map[string]int{
-		"database": 1, "database add": 1, "database show": 1, "scope": 0, "scope create": 0, "kube join": 0,
+		"database": 0, "database add": 2, "database show": 0, "scope": 0, "scope create": 0, "kube join": 0,
 		"kube leave": 0, "kube add": 0, "secret": 0,
 	} {
 		_, out, _ := runAlone(t, strings.Fields(path+" --help"))

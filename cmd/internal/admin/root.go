@@ -2,8 +2,6 @@
 package admin
 
 import (
-	"regexp"
-
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
@@ -69,19 +67,3 @@ func serverCommand(a *admin) *cobra.Command {
 	cmd.AddCommand(serverRun(), logLevelCommand(a))
 	return cmd
 }
-
-// labelPreview labels the help of a preview feature's command, and that of its subcommands.
-func labelPreview(c *cobra.Command) *cobra.Command {
-	const label = " (preview)"
-	c.Short += label
-	// --help shows Long instead of Short, so the first sentence of Long needs the label too.
-	if end := sentenceEnd.FindStringIndex(c.Long); end != nil {
-		c.Long = c.Long[:end[0]] + label + c.Long[end[0]:]
-	}
-	for _, sub := range c.Commands() {
-		labelPreview(sub)
-	}
-	return c
-}
-
-var sentenceEnd = regexp.MustCompile(`\.(\s|$)`)
