@@ -201,7 +201,8 @@ func (r *enrolRequest) output() string {
 
 func (r *enrolRequest) succeeds() {
 	r.e.T.Helper()
-	if out := r.output(); r.command.Code() != 0 {
+	out := r.output()
+	if r.command.Code() != 0 {
 		r.e.T.Fatalf("got exit code %d, want 0: %s", r.command.Code(), out)
 	}
 }
