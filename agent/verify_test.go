@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/relay"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/distrust"
 )
 
@@ -55,7 +56,7 @@ func TestPeerNeedsAChainWithoutACompromisedKey(t *testing.T) {
 		t.Error("no chain: got no error, want a rejection")
 	}
 	a.compromised.Add(distrust.Hash(ca.Issuer.RawSubjectPublicKeyInfo))
-	if err := a.CheckChains(chains); !errors.Is(err, distrust.ErrRevoked) {
-		t.Errorf("a compromised issuer: got the error %v, want %v", err, distrust.ErrRevoked)
+	if err := a.CheckChains(chains); !errors.Is(err, revocation.ErrAuthority) {
+		t.Errorf("a compromised issuer: got the error %v, want %v", err, revocation.ErrAuthority)
 	}
 }

@@ -65,6 +65,10 @@ func KeyOf(id spiffeid.ID) string {
 // ErrRevoked is in the chain of a member's refusal of a revoked SVID.
 var ErrRevoked = errors.New("was revoked")
 
+// ErrAuthority says that a member's certificate depends on an authority that was revoked.
+var ErrAuthority = errors.New("the certificate chain contains the key of a revoked authority. If the cluster was " +
+	"restored from a backup, follow docs/fix/stolen-authority.md#restore-a-backup-from-before-the-theft")
+
 // BlockError refuses a new SVID. The record's reason is for admins, and is left out.
 func (r *Record) BlockError(id spiffeid.ID) error {
 	who := "an admin"

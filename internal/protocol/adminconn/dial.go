@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/network/resolve"
+	"countersign.io/countersign/internal/revocation"
 )
 
 const (
@@ -100,6 +101,9 @@ func (c *Credentials) verifyMember(raw [][]byte) error {
 			return slices.Contains(c.RevokedIDs, hex.EncodeToString(link.SubjectKeyId))
 		})
 	})
+	if len(chains) == 0 {
+		return fmt.Errorf("%w: %w", identity.ErrUnauthenticated, revocation.ErrAuthority)
+	}
 	if c.CheckChains != nil {
 		if err := c.CheckChains(chains); err != nil {
 			return fmt.Errorf("%w: %w", identity.ErrUnauthenticated, err)

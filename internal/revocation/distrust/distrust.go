@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // FileName is the list's name in a member's or an agent's folder, and beside a published bundle.
@@ -242,18 +243,14 @@ func ReadBeside(bundleFile string) ([][]byte, error) {
 	return hashes, nil
 }
 
-// ErrRevoked says that a member's certificate depends on a key of the list.
-var ErrRevoked = errors.New("the certificate chain contains the key of a revoked authority. If the cluster was " +
-	"restored from a backup, follow docs/fix/stolen-authority.md#restore-a-backup-from-before-the-theft")
-
-// CheckChains returns ErrRevoked unless one of a peer's verified chains has no key of the list.
+// CheckChains returns revocation.ErrAuthority unless one of a peer's verified chains has no key of the list.
 func (l *List) CheckChains(chains [][]*x509.Certificate) error {
 	for _, chain := range chains {
 		if !slices.ContainsFunc(chain, l.HasCertificate) {
 			return nil
 		}
 	}
-	return ErrRevoked
+	return revocation.ErrAuthority
 }
 
 // Save adds the list to a file. It leaves a file that it cannot read unchanged, because that may hold other keys. Calls
