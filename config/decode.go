@@ -40,7 +40,7 @@ type decoder struct {
 func Decode(data []byte, into any) error {
 	var errs []error
 	for _, f := range decode(data, into).faults {
-		errs = append(errs, errors.New(f.String()))
+		errs = append(errs, f)
 	}
 	return errors.Join(errs...)
 }

@@ -9,7 +9,6 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // fault is one thing that is wrong with a file.
@@ -23,7 +22,7 @@ type fault struct {
 	empty bool // the file has no settings at all
 }
 
-func (f fault) String() string {
+func (f fault) Error() string {
 	text := f.text
 	if f.line != 0 {
 		text = fmt.Sprintf("line %d: %s", f.line, text)
@@ -33,6 +32,9 @@ func (f fault) String() string {
 	}
 	return text
 }
+
+// Setting returns the path of the setting and the problem with it, for a caller that generated the file.
+func (f fault) Setting() (key, problem string) { return f.key, strings.TrimPrefix(f.text, f.key) }
 
 // faults collects what is wrong, each with the field and what to do.
 type faults struct{ list []fault }
@@ -53,7 +55,7 @@ func (f *faults) value(format string, args ...any) {
 func (f *faults) err() error {
 	var errs []error
 	for _, x := range f.list {
-		errs = append(errs, fmt.Errorf("%w: %s", identity.ErrInvalid, x))
+		errs = append(errs, fmt.Errorf("%w: %w", identity.ErrInvalid, x))
 	}
 	return errors.Join(errs...)
 }
@@ -98,15 +100,10 @@ func (d *decoder) report(name string, checked *faults) error {
 	slices.SortStableFunc(out.list, func(a, b fault) int {
 		return cmp.Or(cmp.Compare(a.file, b.file), cmp.Compare(uint(a.line-1), uint(b.line-1)))
 	})
-	if len(out.list) == 0 {
-		return nil
+	if err := out.err(); err != nil {
+		return fmt.Errorf("configuration %s:\n%w", name, err)
 	}
-
-	err := &yamlfile.SettingsError{Name: name, Err: out.err()}
-	for _, f := range out.list {
-		err.Faults = append(err.Faults, yamlfile.SettingFault{Key: f.key, Text: f.text})
-	}
-	return err
+	return nil
 }
 
 // blameFile replaces the faults of single keys by one, if the file is of a newer release or of the other program.

@@ -134,8 +134,8 @@ func TestDevRestarts(t *testing.T) {
 
 	for _, line := range []string{dev + "--trust-domain other.test -- true", "rm -r ca/data/raft; " + dev + "-- true"} {
 		_, stderr, err := shell.Run(line)
-		if err == nil || !strings.Contains(stderr, "To start over") || strings.Contains(stderr, "member") {
-			t.Errorf("%s: %v: %s, want advice to start over that names no member", line, err, stderr)
+		if err == nil || !strings.Contains(stderr, "To start over") {
+			t.Errorf("%s: %v: %s, want advice to start over", line, err, stderr)
 		}
 	}
 }

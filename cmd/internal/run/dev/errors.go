@@ -5,12 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"strings"
 	"syscall"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
 // A member's errors speak of its configuration file and of the other members. The user of dev has neither.
@@ -25,39 +23,29 @@ func (d *Domain) alreadyRunning() error {
 		d.Dir)
 }
 
-// explainRestart rewrites the error of a member that cannot start on its data. By convention the first sentence states
-// the problem, and the rest is the remedy for a cluster.
+// explainRestart adds the remedy of dev to the error of a member that cannot start on its data.
 func (d *Domain) explainRestart(err error) error {
 	switch {
 	case errors.Is(err, durable.ErrLocked), errors.Is(err, identity.ErrExists), errors.Is(err, syscall.EADDRINUSE):
 		return d.alreadyRunning()
-	case errors.Is(err, fs.ErrPermission), errors.Is(err, syscall.ENOSPC): // the data may be intact
-		return err
+	case errors.Is(err, fs.ErrPermission), errors.Is(err, durable.ErrLoose), errors.Is(err, syscall.ENOSPC):
+		return err // the data may be intact
 	}
-
-	problem, _, _ := strings.Cut(err.Error(), ". ")
-	return rewordedError{cause: err, text: problem + ". " + d.startOver()}
+	return fmt.Errorf("%w\nUnder countersign dev there are no other members to recover from. %s", err, d.startOver())
 }
 
-// rewordedError keeps its cause, which decides the exit code.
-type rewordedError struct {
-	cause error
-	text  string
+// settingError is a fault that package config has found in one setting.
+type settingError interface {
+	error
+	Setting() (key, problem string)
 }
 
-func (e rewordedError) Error() string { return e.text }
-func (e rewordedError) Unwrap() error { return e.cause }
-
-// inTermsOfFlags words the faults of a generated configuration. flags has the flag that each setting comes from.
+// inTermsOfFlags words the first fault of a generated configuration. flags has the flag that each setting comes from.
 func inTermsOfFlags(err error, flags map[string]string) error {
-	invalid, ok := errors.AsType[*yamlfile.SettingsError](err)
+	fault, ok := errors.AsType[settingError](err)
 	if !ok {
 		return err
 	}
-
-	var lines []string
-	for _, f := range invalid.Faults {
-		lines = append(lines, f.Naming(cmp.Or(flags[f.Key], f.Key)))
-	}
-	return fmt.Errorf("%w: %s", identity.ErrInvalid, strings.Join(lines, "\n"))
+	key, problem := fault.Setting()
+	return fmt.Errorf("%w: %s%s", identity.ErrInvalid, cmp.Or(flags[key], key), problem)
 }
