@@ -17,11 +17,14 @@ import (
 
 // evictSeveral previews every eviction before it makes the first. An unknown name, a ban or a missing role therefore
 // changes nothing. The output has the same form as for one agent.
-func (a *admin) evictSeveral(cmd *cobra.Command, names []string, banned bool) error {
-	requests, err := a.resolveEvictions(cmd, names, banned)
-	if err != nil {
-		return fmt.Errorf("no agent was evicted: %w", err)
+func (a *admin) evictSeveral(cmd *cobra.Command, ids []string, banned bool) error {
+	var requests []*adminv1.NameRequest
+	for i, id := range ids {
+		if slices.Index(ids, id) == i { // two names may stand for one agent
+			requests = append(requests, &adminv1.NameRequest{Name: id, Banned: banned})
+		}
 	}
+
 	preview, err := a.previewEvictions(cmd, requests)
 	if err != nil {
 		return fmt.Errorf("no agent was evicted: %w", err)
@@ -63,26 +66,6 @@ func (a *admin) evictSeveral(cmd *cobra.Command, names []string, banned bool) er
 	a.confirm("Evicted %s", prose.Count(evicted, "agent", "agents"))
 	out, err := nothingReturned(nil, nil)
 	return a.printChange(cmd, out, effects, err)
-}
-
-// resolveEvictions returns one request for each agent. It passes an unknown name on, for the member to reject.
-func (a *admin) resolveEvictions(cmd *cobra.Command, names []string, banned bool) ([]*adminv1.NameRequest, error) {
-	var requests []*adminv1.NameRequest
-	for _, name := range names {
-		id, earlier, err := a.agentNamed(cmd, name)
-		if err != nil {
-			return nil, err
-		}
-		if id != name {
-			cli.Linef(cmd.ErrOrStderr(), "Resolved %s to %s", name, id)
-		}
-		noteSuperseded(cmd, earlier)
-
-		if !slices.ContainsFunc(requests, func(r *adminv1.NameRequest) bool { return r.Name == id }) {
-			requests = append(requests, &adminv1.NameRequest{Name: id, Banned: banned})
-		}
-	}
-	return requests, nil
 }
 
 func (a *admin) previewEvictions(cmd *cobra.Command,

@@ -19,39 +19,60 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 )
 
-// wholeAgentNames are the names that agent list shows, and the IDs without the part that all share.
-func wholeAgentNames(cmd *cobra.Command) nameKind {
-	return agentNamesWithEarlier(cmd, func(earlier []*adminv1.Agent) { noteSuperseded(cmd, earlier) })
+// resolveAgent is agentNamed for a command that acts on one agent of the name, and says which.
+func (a *admin) resolveAgent(cmd *cobra.Command, name string) (string, error) {
+	id, earlier, err := a.agentNamed(cmd, name)
+	noteSuperseded(cmd, earlier)
+	if err == nil && id != name {
+		cli.Linef(cmd.ErrOrStderr(), "Resolved %s to %s", name, id)
+	}
+	return id, err
 }
 
-// agentNamesWithEarlier is wholeAgentNames, but passes the superseded agents of a name to found, the latest first.
-func agentNamesWithEarlier(cmd *cobra.Command, found func(earlier []*adminv1.Agent)) nameKind {
-	search := func(ctx context.Context, conn *grpc.ClientConn, given, _ string) ([]string, string, error) {
-		agents, err := listForName(ctx, conn, given, shutsOut(cmd))
-		ids, settled := matchAgents(agents, given)
-		earlier := supersededAgents(agents, given)
-		slices.SortFunc(earlier, func(a, b *adminv1.Agent) int { return cmp.Compare(b.Revision, a.Revision) })
-		found(earlier)
-		if silent := membersWithNames(agents, given); !settled && len(silent) > 0 {
-			unknown, advice := "host names", "If %q is one of those agents, give its ID instead"
-			if len(earlier) > 0 {
-				unknown = "states"
-			}
-			if len(ids) > 0 {
-				advice = "If one of those agents is also named %q, repeat the command with that agent's ID"
-			}
-			warn(cmd, fmt.Sprintf("the %s of some agents are unknown, because %s did not answer. "+advice,
-				unknown, strings.Join(silent, " and "), given))
-			if callsStrictly(cmd) && len(ids) > 0 { // it may be the wrong one
-				return nil, "", refusedByStrict(1)
-			}
+// agentNamed returns the ID of the agent with a name, or else the name. It also returns the agents that this one
+// supersedes, the latest first. A name is one that agent list shows, or an ID without the part that all share.
+func (a *admin) agentNamed(cmd *cobra.Command, name string) (id string, earlier []*adminv1.Agent, _ error) {
+	if name == "" || strings.HasPrefix(name, idScheme) {
+		return name, nil, nil
+	}
+
+	var ids []string
+	err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
+		ids, earlier, err = searchAgents(ctx, cmd, conn, name)
+		return err
+	})
+	switch {
+	case err != nil || len(ids) == 0:
+		return name, nil, err
+	case len(ids) > 1:
+		return "", nil, ambiguous("agents", name, ids, nil)
+	}
+	return ids[0], earlier, nil
+}
+
+// searchAgents returns the agents with a name, and those that they supersede. It warns if there may be others.
+func searchAgents(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
+	given string) (ids []string, earlier []*adminv1.Agent, _ error) {
+	agents, err := listForName(ctx, conn, given, shutsOut(cmd))
+	ids, settled := matchAgents(agents, given)
+	earlier = supersededAgents(agents, given)
+	slices.SortFunc(earlier, func(a, b *adminv1.Agent) int { return cmp.Compare(b.Revision, a.Revision) })
+
+	if silent := membersWithNames(agents, given); !settled && len(silent) > 0 {
+		unknown, advice := "host names", "If %q is one of those agents, give its ID instead"
+		if len(earlier) > 0 {
+			unknown = "states"
 		}
-		return ids, "", err
+		if len(ids) > 0 {
+			advice = "If one of those agents is also named %q, repeat the command with that agent's ID"
+		}
+		warn(cmd, fmt.Sprintf("the %s of some agents are unknown, because %s did not answer. "+advice,
+			unknown, strings.Join(silent, " and "), given))
+		if callsStrictly(cmd) && len(ids) > 0 { // it may be the wrong one
+			return nil, nil, refusedByStrict(1)
+		}
 	}
-	return nameKind{
-		plural: "agents", page: search, certain: func(_, _ string) bool { return true },
-		whole: func(given string) bool { return strings.HasPrefix(given, idScheme) },
-	}
+	return ids, earlier, err
 }
 
 // shutsOut reports whether a command that takes an agent's name takes access away, so that it must not be delayed.
@@ -161,12 +182,10 @@ var otherWaits = []string{"settling", "publishing", "ca.upstream", "oidc.publish
 
 // resolveIgnored replaces the names of agents in --ignore. A member's name stays, even if an agent has it too.
 func (a *admin) resolveIgnored(cmd *cobra.Command, names []string) error {
-	k := wholeAgentNames(cmd)
 	for i, name := range names {
-		if name == "" || k.whole(name) {
+		if name == "" || strings.HasPrefix(name, idScheme) {
 			continue
 		}
-		var ids []string
 		var st *adminv1.StatusResponse
 		err := a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) (err error) {
 			st, err = c.Status(ctx, &adminv1.Empty{})
@@ -175,17 +194,13 @@ func (a *admin) resolveIgnored(cmd *cobra.Command, names []string) error {
 		named := func(m *adminv1.StatusResponse_MemberStatus) bool { return m.Id == name }
 		isMember := slices.ContainsFunc(st.GetMembers(), named)
 		if err == nil && !isMember {
-			ids, err = k.find(cmd, a, name)
+			names[i], err = a.resolveAgent(cmd, name)
 		}
-		switch {
-		case err != nil:
+		if err != nil {
 			return err
-		case len(ids) > 1:
-			return k.ambiguous(name, ids, nil)
-		case len(ids) == 1:
-			cli.Linef(cmd.ErrOrStderr(), "Resolved %s to %s", name, ids[0])
-			names[i] = ids[0]
-		case !isMember && identity.CheckAgentName(name) == nil && !slices.Contains(otherWaits, name):
+		}
+
+		if !isMember && names[i] == name && identity.CheckAgentName(name) == nil && !slices.Contains(otherWaits, name) {
 			cli.Messagef(cmd.ErrOrStderr(), "note: no member or agent is named %q. If you mean an evicted agent, give "+
 				"--ignore its ID. To see what a rotation waits for, run: `countersign bundle status`", name)
 		}

@@ -92,7 +92,7 @@ func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
 			cmd := cobra.Command{Use: c.verb}
 			var said strings.Builder
 			cmd.SetErr(&said)
-			got, _, err := wholeAgentNames(&cmd).page(t.Context(), conn, "web", "")
+			got, _, err := searchAgents(t.Context(), &cmd, conn, "web")
 			if strings.Contains(said.String(), "ca-3 did not answer") != c.warns {
 				t.Errorf("%s: printed %q; want the silent member named: %t", name, &said, c.warns)
 			}
@@ -100,7 +100,7 @@ func TestSilentMemberIsAwaitedOnlyIfItMayKnowTheName(t *testing.T) {
 				t.Errorf("%s: %q, %v after %v; want %q within %v", name, got, err, took, c.want, c.within)
 			}
 			cmd.Flags().Bool("strict", true, "")
-			_, _, err = wholeAgentNames(&cmd).page(t.Context(), conn, "web", "")
+			_, _, err = searchAgents(t.Context(), &cmd, conn, "web")
 			refuses := c.warns && len(c.want) > 0
 			if (err != nil) != refuses {
 				t.Errorf("%s: --strict gives %v; want a refusal: %t", name, err, refuses)

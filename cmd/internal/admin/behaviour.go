@@ -14,11 +14,11 @@ import (
 // behaviour is what a command declares instead of implementing it. The fields are in the order in which they take
 // effect. Before any of them does, package cli has rejected empty values.
 type behaviour struct {
-	// agentName lets the argument be an agent's name instead of its ID.
-	agentName bool
 	// shortNames lets the argument be a unique prefix. A command that changes an agent, a member or a cluster must not
 	// have it: once the intended one is gone, the prefix could match another.
 	shortNames nameKind
+	// agentName lets each argument be an agent's name instead of its ID.
+	agentName bool
 	// ignore adds --ignore, and receives its values with the names of agents replaced by their IDs.
 	ignore *[]string
 
@@ -86,20 +86,22 @@ func (a *admin) wrap(c *cobra.Command) {
 		return
 	}
 
-	// Each step calls the next one, so the last is named first.
 	b, own := a.behaviours[c], c.RunE
-	run := func(cmd *cobra.Command, args []string) error { return a.carryOut(cmd, args, b, own) }
+	c.RunE = func(cmd *cobra.Command, args []string) error { return a.carryOut(cmd, args, b, own) }
 	if b.shortNames.page != nil {
-		run = b.shortNames.resolveFor(a, run)
+		c.RunE = b.shortNames.resolveFor(a, c.RunE)
 	}
-	if b.agentName {
-		run = wholeAgentNames(c).resolveFor(a, run)
-	}
-	c.RunE = run
 }
 
 // carryOut runs a command whose argument is a whole name.
-func (a *admin) carryOut(cmd *cobra.Command, args []string, b behaviour, own runFunc) error {
+func (a *admin) carryOut(cmd *cobra.Command, args []string, b behaviour, own runFunc) (err error) {
+	if b.agentName {
+		for i, name := range args {
+			if args[i], err = a.resolveAgent(cmd, name); err != nil {
+				return err
+			}
+		}
+	}
 	if b.ignore != nil {
 		if err := a.resolveIgnored(cmd, *b.ignore); err != nil {
 			return err

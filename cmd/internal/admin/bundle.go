@@ -267,7 +267,6 @@ func bundleCount(a *admin) *cobra.Command {
 
 func bundleSet(a *admin) *cobra.Command {
 	var file, format string
-	var dry bool
 	cmd := a.declare(&cobra.Command{
 		Use:   "set TRUST-DOMAIN --file FILE",
 		Short: "Replace the stored bundle of a federated trust domain",
@@ -308,7 +307,7 @@ replaced, and the stored JWT keys are kept.`,
 				}
 				res, err := c.UpdateFederation(ctx, &adminv1.PutFederationRequest{
 					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId,
-					Revision: old.Revision, Bundle: b, DryRun: dry,
+					Revision: old.Revision, Bundle: b, DryRun: isDryRun(cmd),
 				})
 				if err != nil {
 					return err
@@ -317,10 +316,9 @@ replaced, and the stored JWT keys are kept.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bundleTable(b, "") })
 			})
 		},
-	}, behaviour{strict: byCommand})
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	cmd.Flags().StringVar(&file, "file", "", "the file with the new bundle; - is standard input")
 	cmd.Flags().StringVar(&format, "format", "spiffe", "the file's format: spiffe or pem")
-	cmd.Flags().BoolVar(&dry, "dry-run", false, "show what would be trusted, and change nothing")
 	cli.AllowEmpty(cmd, "file", "format")
 	return cmd
 }

@@ -191,6 +191,8 @@ the other selectors.`,
 	f.add(a, cmd)
 	cmd.Flags().StringSliceVar(&add, "add-selector", nil, "a selector to add (repeatable)")
 	cmd.Flags().StringSliceVar(&remove, "remove-selector", nil, "a selector to remove (repeatable)")
+	cmd.MarkFlagsMutuallyExclusive("selector", "add-selector")
+	cmd.MarkFlagsMutuallyExclusive("selector", "remove-selector")
 	cli.AllowEmpty(cmd, "remove-selector")
 	cli.AllowClearing(cmd, "selector")
 	_ = cmd.RegisterFlagCompletionFunc("add-selector", completeSelectors)
@@ -206,18 +208,9 @@ func completeSelectors(*cobra.Command, []string, string) ([]string, cobra.ShellC
 	return out, cobra.ShellCompDirectiveNoSpace | cobra.ShellCompDirectiveNoFileComp
 }
 
-// checkSelectorEdits refuses an empty value, which comes from an unset variable. A removal alone would then
-// widen the entry.
 func checkSelectorEdits(cmd *cobra.Command, add, remove []string) error {
-	for flag, values := range map[string][]string{"add-selector": add, "remove-selector": remove} {
-		switch {
-		case !cmd.Flags().Changed(flag):
-		case cmd.Flags().Changed("selector"):
-			return fmt.Errorf("%w: --selector replaces all selectors, so it cannot be combined with --%s",
-				identity.ErrInvalid, flag)
-		case len(values) == 0:
-			return fmt.Errorf("%w: --%s is empty (expected type:name:value)", identity.ErrInvalid, flag)
-		}
+	if cmd.Flags().Changed("remove-selector") && len(remove) == 0 { // it may be empty only beside other values
+		return fmt.Errorf("%w: --remove-selector is empty (expected type:name:value)", identity.ErrInvalid)
 	}
 	if i := slices.IndexFunc(add, func(s string) bool { return slices.Contains(remove, s) }); i >= 0 {
 		return fmt.Errorf("%w: selector %q is both added and removed", identity.ErrInvalid, add[i])

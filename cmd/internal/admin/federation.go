@@ -103,7 +103,7 @@ func ownInvite(ctx context.Context, c adminv1.FederationClient,
 }
 
 func federationAccept(a *admin) *cobra.Command {
-	var replace, dryRun, quiet bool
+	var replace, quiet bool
 	var profile string
 	cmd := &cobra.Command{
 		Use: "accept TOKEN", Short: "Accept another trust domain's invite, and print an invite to send back",
@@ -125,7 +125,7 @@ If TOKEN is "-", it is read from standard input.`,
 			}
 			req := &adminv1.PutFederationRequest{
 				TrustDomain: i.TrustDomain, Url: i.URL, Profile: i.Profile, EndpointId: i.EndpointID,
-				Bundle: api.BundleToWire(i.Bundle), DryRun: dryRun,
+				Bundle: api.BundleToWire(i.Bundle), DryRun: isDryRun(cmd),
 			}
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				var token string
@@ -147,7 +147,7 @@ If TOKEN is "-", it is read from standard input.`,
 				}
 				a.confirm("Accepted the invite. This cluster now trusts %s (bundle sequence %d)",
 					res.TrustDomain, res.Sequence)
-				if token == "" || dryRun {
+				if token == "" || req.DryRun {
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 				}
 				a.confirm("%s. For mutual trust, send the new token to its admin, who runs: "+
@@ -161,10 +161,9 @@ If TOKEN is "-", it is read from standard input.`,
 	}
 	cmd.Flags().BoolVar(&replace, "replace", false,
 		"if the federation already exists, replace its settings and bundle with those of the invite")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be trusted, and change nothing")
 	cmd.Flags().BoolVar(&quiet, "no-token", false, "do not print an invite to send back")
 	profileFlag(cmd, &profile, "bundle endpoint profile in the invite to send back: https_spiffe or https_web")
-	return cli.BareValue(cmd)
+	return a.declare(cli.BareValue(cmd), behaviour{dryRun: ownPreview})
 }
 
 func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
@@ -290,8 +289,7 @@ func mergeFederation(ctx context.Context, cmd *cobra.Command, c adminv1.Federati
 
 // federationDelete returns the delete command, which belongs to both the federation and the bundle group.
 func federationDelete(a *admin, group string) *cobra.Command {
-	var dryRun bool
-	cmd := &cobra.Command{
+	return a.declare(&cobra.Command{
 		Use:   "delete TRUST-DOMAIN",
 		Short: "Stop trusting another trust domain, and remove its bundle from all agents immediately",
 		Args:  cobra.ExactArgs(1),
@@ -301,12 +299,12 @@ func federationDelete(a *admin, group string) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				res, err := c.DeleteFederation(ctx,
-					&adminv1.DeleteFederationRequest{TrustDomain: args[0], DryRun: dryRun})
+					&adminv1.DeleteFederationRequest{TrustDomain: args[0], DryRun: isDryRun(cmd)})
 				if err != nil {
 					return err
 				}
 				affected := prose.Count(res.Entries, "entry federates", "entries federate") + " with it"
-				if dryRun {
+				if isDryRun(cmd) {
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 						return cli.Table{Rows: [][]string{
 							{fmt.Sprintf("%s would no longer be trusted (%s)", args[0], affected)}, {nothingChanged},
@@ -317,9 +315,7 @@ func federationDelete(a *admin, group string) *cobra.Command {
 				return a.printIfJSON(cmd, res)
 			})
 		},
-	}
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show who would be affected, and change nothing")
-	return cmd
+	}, behaviour{dryRun: ownPreview})
 }
 
 func federationList(a *admin) *cobra.Command {

@@ -36,7 +36,6 @@ Comments list the other calls, and say what may be missing. With -o json, the co
 		"the SPIFFE ID of the called service, or a pattern such as 'spiffe://example.org/ns/shop/*'")
 	cmd.Flags().StringVar(&namespace, "kubernetes-namespace", "",
 		"print Intention resources for kubectl, in this namespace, where the called services must run")
-	cli.AllowEmpty(cmd, "kubernetes-namespace")
 	f.addSince(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if f.to == "" {
@@ -46,7 +45,7 @@ Comments list the other calls, and say what may be missing. With -o json, the co
 		if err != nil {
 			return fmt.Errorf("%w: --to: %w", identity.ErrInvalid, err)
 		}
-		if cmd.Flags().Changed("kubernetes-namespace") && !mesh.IsLabel(namespace) {
+		if namespace != "" && !mesh.IsLabel(namespace) {
 			return fmt.Errorf("%w: --kubernetes-namespace: %.80q is not a valid namespace name",
 				identity.ErrInvalid, namespace)
 		}

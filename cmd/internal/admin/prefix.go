@@ -54,7 +54,7 @@ func (k nameKind) resolveFor(a *admin, run runFunc) runFunc {
 		case len(names) == 0 || slices.Contains(names, args[0]):
 			return run(cmd, args)
 		case len(names) > 1:
-			return k.ambiguous(args[0], names, notFound)
+			return ambiguous(k.plural, args[0], names, notFound)
 		case len(args[0]) < k.shortest && !strings.Contains(args[0], "/"):
 			return fmt.Errorf("%w: the ID prefix %q is too short for a command that makes a change. Give at least %d "+
 				"characters of %s",
@@ -92,12 +92,12 @@ func (k nameKind) find(cmd *cobra.Command, a *admin, given string) (all []string
 }
 
 // ambiguous keeps the exit code of notFound, the answer to given as a whole name, if there is one.
-func (k nameKind) ambiguous(given string, names []string, notFound error) error {
+func ambiguous(plural, given string, names []string, notFound error) error {
 	const shown = 5
 	list := strings.Join(names[:min(len(names), shown)], ", ")
 	if len(names) > shown {
 		list += fmt.Sprintf(" and %d more", len(names)-shown)
 	}
 	return fmt.Errorf("%w: %q matches %d %s. Give one of %s",
-		cmp.Or(notFound, identity.ErrInvalid), given, len(names), k.plural, identity.Printable(list))
+		cmp.Or(notFound, identity.ErrInvalid), given, len(names), plural, identity.Printable(list))
 }

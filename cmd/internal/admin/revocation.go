@@ -131,23 +131,6 @@ func (a *admin) createRevocation(cmd *cobra.Command,
 	return nil, fmt.Errorf("%w\nThe revocation may not be in force. It is safe to repeat this command", err)
 }
 
-// agentNamed returns the ID of the agent with a name, or else the name. It also returns the agents that this one
-// supersedes, the latest first.
-func (a *admin) agentNamed(cmd *cobra.Command, name string) (id string, earlier []*adminv1.Agent, _ error) {
-	k := agentNamesWithEarlier(cmd, func(found []*adminv1.Agent) { earlier = found })
-	if name == "" || k.whole(name) {
-		return name, nil, nil
-	}
-	switch ids, err := k.find(cmd, a, name); {
-	case err != nil || len(ids) == 0:
-		return name, nil, err
-	case len(ids) > 1:
-		return "", nil, k.ambiguous(name, ids, nil)
-	default:
-		return ids[0], earlier, nil
-	}
-}
-
 func (a *admin) getRevocation(cmd *cobra.Command, name string) (r *adminv1.Revocation, err error) {
 	err = a.callRevocations(cmd, func(ctx context.Context, c adminv1.RevocationsClient) (err error) {
 		r, err = c.GetRevocation(ctx, &adminv1.RevocationRequest{Name: name})

@@ -21,8 +21,8 @@ func (a *admin) secretImport() *cobra.Command {
 	var files []string
 	var opts secretfile.Options
 	var ttl time.Duration
-	var replace, dry, strict bool
-	cmd := &cobra.Command{
+	var replace bool
+	cmd := a.declare(&cobra.Command{
 		Use: "import -f FILE", Short: "Import Kubernetes Secret manifests, or an export of Vault's KV version 2",
 		Long: `Import Kubernetes Secret manifests, or an export of Vault's KV version 2.
 
@@ -61,7 +61,7 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 				warn(cmd, lostAlerts...)
 				file.Notes = append(file.Notes, lostAlerts...)
 
-				if err == nil && strict {
+				if err == nil && callsStrictly(cmd) {
 					n := len(file.Skipped) + len(file.Notes)
 					if slices.ContainsFunc(steps, isKept) {
 						warn(cmd, keptWarning)
@@ -71,7 +71,7 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 						return refusedByStrict(n)
 					}
 				}
-				if err == nil && dry {
+				if err == nil && isDryRun(cmd) {
 					err = im.Try(ctx, adminv1.NewPreviewClient(conn), steps)
 				} else if err == nil {
 					err = im.Write(ctx, steps)
@@ -85,10 +85,10 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 					cli.Messagef(cmd.ErrOrStderr(), "note: %s", note)
 					file.Notes = append(file.Notes, note)
 				}
-				return a.printImport(cmd, steps, file, dry)
+				return a.printImport(cmd, steps, file, isDryRun(cmd))
 			})
 		},
-	}
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	f := cmd.Flags()
 	f.StringArrayVarP(&files, "file", "f", nil, "the file to import, 64 MiB at most; - is standard input")
 	f.StringVar(&opts.Prefix, "prefix", "", "put all names below this prefix, such as prod/")
@@ -96,8 +96,6 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 	f.StringVar(&opts.Name, "name", "", "the name for a single output of vault kv get, which holds no path")
 	f.DurationVar(&ttl, "ttl", 0, "the new versions expire after this time at the latest (default no limit)")
 	f.BoolVar(&replace, "overwrite", false, "add a version to secrets that exist with another value")
-	f.BoolVar(&strict, "strict", false, strictUsage)
-	f.BoolVar(&dry, "dry-run", false, "show what the command would do, and change nothing")
 	cli.AllowEmpty(cmd, "prefix", "namespace", "name")
 	return cmd
 }

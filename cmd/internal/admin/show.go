@@ -58,5 +58,5 @@ func (k recordKind) named(list *cobra.Command, name string, all []cli.Record, ca
 	case 1:
 		return found, nil
 	}
-	return nil, nameKind{plural: "records"}.ambiguous(name, names, nil)
+	return nil, ambiguous("records", name, names, nil)
 }

@@ -46,12 +46,12 @@ func durationIfSet(cmd *cobra.Command, flag string, d time.Duration) *durationpb
 func trustCommands(a *admin) []*cobra.Command {
 	return []*cobra.Command{rotateCommand(a), rotationStatusCommand(a), rotationChangeCommand(a), rollbackCommand(a),
 		stepCommand(a, "prepare", "Create a new authority and add it to the bundle, without signing with it yet", "",
-			func(c adminv1.TrustClient) step { return c.PrepareAuthority }),
+			"Prepared", adminv1.TrustClient.PrepareAuthority),
 		stepCommand(a, "activate", "Start signing with the prepared authority, once everyone trusts it", "[ID]",
-			func(c adminv1.TrustClient) step { return c.ActivateAuthority }),
+			"Activated", adminv1.TrustClient.ActivateAuthority),
 		taintCommand(a, "bundle"),
 		stepCommand(a, "revoke", "Remove an old authority from the bundle, once no valid SVID depends on it", "[ID]",
-			func(c adminv1.TrustClient) step { return c.RevokeAuthority }),
+			"Revoked", adminv1.TrustClient.RevokeAuthority),
 		allowRootCommand(a),
 	}
 }
@@ -265,15 +265,11 @@ func (a *admin) markDryRun(cmd *cobra.Command) {
 	}
 }
 
-// stepsTaken has the confirmation of each command that takes a step.
-var stepsTaken = map[string]string{
-	"prepare": "Prepared", "activate": "Activated", "taint": "Tainted", "revoke": "Revoked",
-}
-
 // step is one change of an authority.
-type step = func(context.Context, *adminv1.AuthorityRequest, ...grpc.CallOption) (*adminv1.AuthorityResponse, error)
+type step = func(adminv1.TrustClient, context.Context, *adminv1.AuthorityRequest,
+	...grpc.CallOption) (*adminv1.AuthorityResponse, error)
 
-func stepCommand(a *admin, name, short, arg string, do func(adminv1.TrustClient) step) *cobra.Command {
+func stepCommand(a *admin, name, short, arg, done string, do step) *cobra.Command {
 	var req adminv1.AuthorityRequest
 	args, ignore := cobra.MaximumNArgs(1), &req.Ignore
 	if arg == "" {
@@ -292,7 +288,7 @@ authority qualifies.`,
 			if len(args) == 1 {
 				req.Id = args[0]
 			}
-			return a.step(cmd, &req, do)
+			return a.step(cmd, &req, done, do)
 		},
 	}, behaviour{ignore: ignore, strict: byCommand})
 	if arg != "" {
@@ -306,19 +302,19 @@ authority qualifies.`,
 	return cmd
 }
 
-func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, do func(adminv1.TrustClient) step) error {
+func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, done string, do step) error {
 	var res *adminv1.AuthorityResponse
 	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
-		if err := refuseStep(ctx, cmd, do(c), req); err != nil {
+		if err := refuseStep(ctx, cmd, c, do, req); err != nil {
 			return err
 		}
-		res, err = do(c)(ctx, req)
+		res, err = do(c, ctx, req)
 		return err
 	}); err != nil {
 		return err
 	}
 	a.markDryRun(cmd)
-	a.confirm("%s %s authority %s", stepsTaken[cmd.Name()], res.Kind, res.Id)
+	a.confirm("%s %s authority %s", done, res.Kind, res.Id)
 	err := a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 		t := cli.Table{Rows: [][]string{{"Authority:", orDash(res.Id)}, {"Kind:", res.Kind}, {"State:", res.State}}}
 		t.Rows = append(t.Rows, gateRows(res.Gate, nil, time.Now())...)
@@ -372,7 +368,7 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 				if now {
 					req.Compromised, req.UseDeadline = req.Id, durationIfSet(cmd, "use-deadline", use)
 				}
-				err := a.step(cmd, &req, func(c adminv1.TrustClient) step { return c.TaintAuthority })
+				err := a.step(cmd, &req, "Tainted", adminv1.TrustClient.TaintAuthority)
 				if err != nil || !now || req.DryRun {
 					return err
 				}

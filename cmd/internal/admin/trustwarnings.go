@@ -30,13 +30,14 @@ func refuseRotation(ctx context.Context, cmd *cobra.Command, c adminv1.TrustClie
 }
 
 // refuseStep is refuseRotation for one step, which may also be forced.
-func refuseStep(ctx context.Context, cmd *cobra.Command, do step, req *adminv1.AuthorityRequest) error {
+func refuseStep(ctx context.Context, cmd *cobra.Command, c adminv1.TrustClient, do step,
+	req *adminv1.AuthorityRequest) error {
 	if !callsStrictly(cmd) {
 		return nil
 	}
 	dry := proto.CloneOf(req)
 	dry.DryRun = true
-	res, err := do(ctx, dry)
+	res, err := do(c, ctx, dry)
 	if err != nil {
 		return err
 	}
