@@ -160,7 +160,7 @@ func TestDatabaseProcedures(t *testing.T) {
 			"(CREATE|TRIGGER|REFERENCES) on", "ALTER TABLE", "TRUNCATE orders RESTART", "SELECT lo_unlink",
 			"SET LOCAL row_security", ".* notes: 3",
 		}
-		if before16(db) {
+		if db.Root("SELECT current_setting('server_version_num')::int < 170000") == "t" { // there is no MAINTAIN
 			ownersOnly = append(ownersOnly, "REFRESH")
 		}
 		lost, gained := []string{`\+.* notes: 2`}, []string{"-.* notes: 2", `\+.*current_user`}
