@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -66,7 +67,8 @@ type countedLink struct {
 	renew   time.Time // zero: never
 	calls   int       // in flight
 	used    bool
-	retired bool // closes when its last call ends
+	retired bool        // closes when its last call ends
+	failed  atomic.Bool // a stream has ended with an error that calls for another member
 }
 
 // Invoke implements grpc.ClientConnInterface, with the timeout for each call. It logs the ID of a failed request and
@@ -115,11 +117,15 @@ func (l *Renewing) NewStream(ctx context.Context, desc *grpc.StreamDesc, method 
 	}
 	var once sync.Once // a stream that fails to open may or may not report its end
 	release := func(err error) {
+		// gRPC reports the end while it holds the stream's lock, and releasing may close the connection, so that needs
+		// a goroutine. The caller may reopen the stream before the goroutine runs, so the failure is noted at once.
 		another := status.Code(err) == codes.Unavailable || status.Code(err) == codes.Unauthenticated
-		once.Do(func() { l.releaseLink(c, another, another) })
+		if another {
+			c.failed.Store(true)
+		}
+		once.Do(func() { go l.releaseLink(c, another, another) })
 	}
-	// gRPC reports the end while it holds the stream's lock, and releasing may close the connection.
-	s, err := c.Conn.NewStream(ctx, desc, method, append(opts, grpc.OnFinish(func(err error) { go release(err) }))...)
+	s, err := c.Conn.NewStream(ctx, desc, method, append(opts, grpc.OnFinish(release))...)
 	if err != nil {
 		release(err)
 	}
@@ -165,6 +171,11 @@ func (l *Renewing) acquireLink(ctx context.Context) (*countedLink, error) {
 	defer l.mu.Unlock()
 	if err := l.awaitDial(ctx); err != nil {
 		return nil, err
+	}
+
+	if l.cur != nil && l.cur.failed.Load() {
+		_ = l.retireLink()
+		l.first++
 	}
 
 	c := l.cur
