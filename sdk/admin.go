@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
@@ -37,7 +38,8 @@ func errClosed() error { return status.Error(codes.Canceled, "sdk: the Workload 
 //
 // Every error of a call is a gRPC status. A unary call without a deadline gets one of 15 seconds. A call is never
 // repeated: after Unavailable or DeadlineExceeded its change may have been made, and the next call tries another member
-// first. A stream stays with its member, and ends at the latest when the SVID with which it began expires.
+// first. A stream stays with its member, and ends at the latest when the SVID with which it began expires. If the
+// member stops answering, the stream ends with Unavailable after about 30 seconds.
 func (w *Workload) AdminConn(members ...string) (grpc.ClientConnInterface, error) {
 	if len(members) == 0 {
 		return nil, errors.New("sdk: AdminConn needs the address of at least one member")
@@ -111,7 +113,10 @@ func (c *adminConn) connect(ctx context.Context, members []string) (adminconn.Li
 	if err != nil {
 		return adminconn.Link{}, err
 	}
-	conn, err := credentials.Dial(ctx, members, &c.dialer)
+
+	// Without pings, a stream would wait forever for a member that hangs or has lost its power.
+	pings := keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second, PermitWithoutStream: true}
+	conn, err := credentials.Dial(ctx, members, &c.dialer, grpc.WithKeepaliveParams(pings))
 	if err != nil {
 		return adminconn.Link{}, err
 	}

@@ -172,6 +172,37 @@ func TestAdminConnLostAnswer(t *testing.T) {
 	}
 }
 
+// TestAdminConnSilentStream checks that a stream, which has no deadline, does not wait forever for a member that hangs.
+func TestAdminConnSilentStream(t *testing.T) {
+	harness.Slow(t)
+	t.Parallel()
+	w := harness.WorldOf(t, 1, "")
+	agent := w.Agent()
+	w.AdminEntry(agent, programID, "operator")
+
+	var lose atomic.Int32
+	conn := adminConnTo(w, agent, lossyRelay(t, w.Members[0].Address, &lose))
+	w.Eventually("the first write", func() error { return createToken(w.Ctx, conn, "first") })
+
+	ctx, cancel := context.WithTimeout(w.Ctx, time.Minute)
+	defer cancel()
+	stream, err := adminv1.NewAdminClient(conn).QueryAudit(ctx, &adminv1.AuditQuery{Follow: true})
+	if err != nil {
+		t.Fatalf("following the audit log: %v", err)
+	}
+
+	lose.Add(1)
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	if status.Code(err) != codes.Unavailable {
+		t.Errorf("a stream from a silent member: got %v, want Unavailable", err)
+	}
+	if err := createToken(w.Ctx, conn, "second"); err != nil {
+		t.Errorf("the next call: got %v, want an answer", err)
+	}
+}
+
 func lossyRelay(t *testing.T, member string, lose *atomic.Int32) string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
