@@ -32,6 +32,7 @@ const (
 var (
 	machineName = regexp.MustCompile(`^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$`)
 	errInvalid  = errors.New("invalid request")
+	errNoAgent  = errors.New("agent not found")
 )
 
 // An enroller stores nothing. It learns from the cluster what has been done, so every request is safe to repeat.
@@ -58,13 +59,18 @@ func newEnroller(ctx context.Context, conn grpc.ClientConnInterface, deliver str
 	return e, nil
 }
 
-// entriesFor returns the identities that a machine gets. Members sort an entry's selectors, so these are sorted too.
+// entriesFor returns the identities that a machine gets. Retiring the machine deletes them, so each must select only
+// this machine.
 func (e *enroller) entriesFor(machine string) []*adminv1.Entry {
 	base := "spiffe://" + e.trustDomain + "/machines/" + machine
-	return []*adminv1.Entry{
+	entries := []*adminv1.Entry{
 		{SpiffeId: base + "/system", Selectors: []string{selector + machine, "unix:uid:0"}},
 		{SpiffeId: base + "/web", Selectors: []string{selector + machine, "unix:user:www-data"}},
 	}
+	for _, entry := range entries {
+		slices.Sort(entry.Selectors) // as members do, or findEntry would miss the entry
+	}
+	return entries
 }
 
 // enrol gives a machine its entries and an agent, and returns the agent's ID.
@@ -176,15 +182,19 @@ func (e *enroller) settle(ctx context.Context, machine string) (string, error) {
 	}
 
 	agents, err := e.findAgents(ctx, func(a *adminv1.Agent) bool { return machineOf(a) == machine })
-	switch {
-	case err != nil || len(agents) == 0:
+	if err != nil || len(agents) == 0 {
 		return "", err
-	case len(agents) > 1:
-		return "", fmt.Errorf("%s has %d agents. Retire those that it no longer runs", machine, len(agents))
-	case agents[0].Banned: // a new token would readmit the machine
-		return "", fmt.Errorf("the agent %s of %s is banned", agents[0].Id, machine)
 	}
-	return agents[0].Id, nil
+
+	active := slices.DeleteFunc(slices.Clone(agents), (*adminv1.Agent).GetBanned)
+	switch {
+	case len(active) > 1:
+		return "", fmt.Errorf("%s has %d agents. Retire those that it no longer runs", machine, len(active))
+	case len(active) == 0: // a new token would readmit the machine
+		return "", fmt.Errorf("the agent %s of %s is banned. Give the machine that replaces it another name",
+			agents[0].Id, machine)
+	}
+	return active[0].Id, nil
 }
 
 func (e *enroller) revokeTokens(ctx context.Context, machine string) error {
@@ -209,8 +219,11 @@ func (e *enroller) retire(ctx context.Context, id string) error {
 		return fmt.Errorf("%w: %.200q is not the SPIFFE ID of an agent of %s", errInvalid, id, e.trustDomain)
 	}
 	agent, err := e.admin.GetAgent(ctx, &adminv1.NameRequest{Name: id})
+	if status.Code(err) == codes.NotFound { // a success would hide a mistyped ID, whose machine keeps its access
+		return fmt.Errorf("%w: %s. Either the ID is wrong, or the agent is already retired or evicted", errNoAgent, id)
+	}
 	if err != nil {
-		return ignoreNotFound(err)
+		return err
 	}
 	machine := machineOf(agent)
 	if machine == "" {

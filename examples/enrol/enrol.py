@@ -48,12 +48,15 @@ def unless_gone(*args):
 
 
 def entries_for(trust_domain, machine):
-    """Returns the identities that a machine gets. Members sort an entry's selectors, so these are sorted too."""
+    """Returns the identities that a machine gets. Retiring deletes them, so each must select only this machine."""
     base = f"spiffe://{trust_domain}/machines/{machine}"
-    return [
+    entries = [
         {"spiffe_id": base + "/system", "selectors": [SELECTOR + machine, "unix:uid:0"]},
         {"spiffe_id": base + "/web", "selectors": [SELECTOR + machine, "unix:user:www-data"]},
     ]
+    for entry in entries:
+        entry["selectors"].sort()  # as members do, or find_entry would miss the entry
+    return entries
 
 
 def find_entry(like):
@@ -101,11 +104,13 @@ def settle(machine):
     """Revokes the machine's unused tokens, and then returns its agent's ID, or None. No agent can join after that."""
     revoke_tokens(machine)
     agents = agents_of(machine)
-    if len(agents) > 1:
-        raise Failure(f"{machine} has {len(agents)} agents. Retire those that it no longer runs")
-    if agents and agents[0].get("banned"):  # a new token would readmit the machine
-        raise Failure(f"the agent {agents[0]['id']} of {machine} is banned")
-    return agents[0]["id"] if agents else None
+    active = [agent for agent in agents if not agent.get("banned")]
+    if len(active) > 1:
+        raise Failure(f"{machine} has {len(active)} agents. Retire those that it no longer runs")
+    if agents and not active:  # a new token would readmit the machine
+        raise Failure(f"the agent {agents[0]['id']} of {machine} is banned. "
+                      "Give the machine that replaces it another name")
+    return active[0]["id"] if active else None
 
 
 def offer_token(machine, deliver, wait):
@@ -156,8 +161,9 @@ def retire(trust_domain, agent_id):
     if not agent_id.startswith(f"spiffe://{trust_domain}/countersign/agent/"):
         raise Failure(f"{agent_id!r} is not the SPIFFE ID of an agent of {trust_domain}")
     agent = unless_gone("agent", "show", agent_id)
-    if not agent:
-        return
+    if not agent:  # a success would hide a mistyped ID, whose machine keeps its access
+        raise Failure(f"agent not found: {agent_id}. Either the ID is wrong, "
+                      "or the agent is already retired or evicted")
     machine = next((s[len(SELECTOR):] for s in agent["selectors"] if s.startswith(SELECTOR)), None)
     if not machine:
         raise Failure(f"the agent {agent_id} was not enrolled by this program")

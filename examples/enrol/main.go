@@ -104,8 +104,11 @@ func answer(w http.ResponseWriter, result map[string]string, err error) {
 
 	log.Print(err)
 	code := http.StatusInternalServerError
-	if errors.Is(err, errInvalid) {
+	switch {
+	case errors.Is(err, errInvalid):
 		code = http.StatusBadRequest
+	case errors.Is(err, errNoAgent):
+		code = http.StatusNotFound
 	}
 	http.Error(w, err.Error(), code)
 }

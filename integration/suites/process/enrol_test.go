@@ -82,9 +82,13 @@ func enrolAndRetire(e *enrolment) {
 
 	e.retire(e.ownAgent).says("not enrolled by this program")
 	e.retire(e.machine).says("is not the SPIFFE ID of an agent")
-	for range 2 {
-		e.retire(id).says(`"retired"`)
+	mistyped := e.retire(id[:len(id)-1])
+	mistyped.says("agent not found")
+	if mistyped.command.Code() == 0 {
+		e.T.Error("retiring a mistyped ID exited with 0, want a failure")
 	}
+	e.retire(id).says(`"retired"`)
+	e.retire(id).says("agent not found")
 	if agents, entries := e.agents(), e.entries(); len(agents)+len(entries) > 0 {
 		e.T.Errorf("a retired machine has the agents %q and the entries %q, want none", agents, entries)
 	}
@@ -165,6 +169,13 @@ func enrolBannedMachine(e *enrolment) {
 	if got := e.entries(); len(got) > 0 {
 		e.T.Errorf("a banned and retired machine has the entries %q, want none", got)
 	}
+
+	// An admin readmits the machine. The banned agent stays on record, but no longer counts.
+	readmitted := e.join(e.MustAdmin("token", "create", "--agent", "--label", "enrolled-as="+e.machine))
+	if got := e.enrol(patiently).agent(); got == id {
+		e.T.Errorf("got the banned agent %s, want the new one", got)
+	}
+	e.Serves(readmitted)
 }
 
 func retireReplacedAgent(e *enrolment) {
