@@ -110,7 +110,8 @@ func (m *appRoleMachine) read(tokenFile, name string, want int) error {
 	}
 	defer res.Body.Close()
 
-	if body, _ := io.ReadAll(res.Body); res.StatusCode != want {
+	if res.StatusCode != want {
+		body, _ := io.ReadAll(res.Body)
 		return fmt.Errorf("reading %s with %s: status %d %s, want %d", name, tokenFile, res.StatusCode, body, want)
 	}
 	return nil

@@ -271,7 +271,8 @@ func (c *settings) jwt(s importer.Section) {
 	}
 
 	const disable, always = "disable_jwt_svids", "members always issue JWT-SVIDs"
-	if written := s.Has(disable); s.Bool(disable) {
+	written := s.Has(disable)
+	if s.Bool(disable) {
 		c.report.Leave(s.Name(disable), always)
 	} else if written {
 		c.report.Note(s.Name(disable), always)

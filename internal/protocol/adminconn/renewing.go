@@ -256,10 +256,12 @@ func (l *Renewing) releaseLink(c *countedLink, failed, another bool) {
 
 func (l *Renewing) retireLink() error {
 	c := l.cur
-	if l.cur = nil; c == nil {
+	if c == nil {
 		return nil
 	}
-	if c.retired = true; c.calls == 0 {
+
+	l.cur, c.retired = nil, true
+	if c.calls == 0 {
 		return c.Close()
 	}
 	return nil

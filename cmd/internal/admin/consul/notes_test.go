@@ -56,7 +56,7 @@ func TestNotesSayWhichIDEachServiceGot(t *testing.T) {
 		c.change(&o)
 		_, report, err := Intentions([]File{{"f", []byte(c.text)}}, o)
 		if err != nil {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("%s: the import failed: %v", name, err)
 		}
 
 		matches := func(note, want string) bool { return regexp.MustCompile(want).MatchString(note) }
