@@ -115,6 +115,12 @@ func TestLosses(t *testing.T) {
 			want:  []string{web + "read of metadata on parts of kv/, because only a workload that may read"},
 		},
 		"metadata with the values": {setup: setup{policy: rules("data/shop/*=read metadata/shop/db=read")}},
+		"metadata of a directory":  {setup: setup{policy: rules("data/shop/*=read metadata/shop=read")}},
+		"metadata of a secret that is named like a directory": {
+			setup: setup{policy: rules("data/shop/*=read metadata/shop=read")},
+			edit:  []string{`"database/", "shop/"]`, `"database/", "shop", "shop/"]`},
+			want:  []string{web + "read of metadata on kv/shop, because"},
+		},
 		"a template for another cluster": {
 			setup: setup{policy: rules("data/" + strings.Replace(ownTemplate, "k1", "k2", 1) + "/*=read")},
 		},

@@ -47,6 +47,12 @@ func (m *mount) usable(name string) bool {
 	return prefix != secret.Root && secret.CheckPrefix(prefix) == nil && !secret.Reserved(prefix)
 }
 
+// has reports whether the export lists a name.
+func (m *mount) has(name string) bool {
+	_, found := slices.BinarySearch(m.names[parentOf(name)], name)
+	return found
+}
+
 // children returns what the rules might allow in a directory. That includes what they name, even if it does not exist.
 func (m *mount) children(base, directory string, deciding acl) (children []string) {
 	for _, v := range deciding {
@@ -86,6 +92,10 @@ func (to *access) addOnlyMetadata(m *mount, a acl) {
 		readable[prefix] = true
 	}
 	for _, name := range metadata.read {
+		if readable[name+"/"] && !m.has(strings.TrimPrefix(name, m.prefix)) {
+			continue // a rule for listing a directory, written without the final slash, often has read too
+		}
+
 		prefix := name
 		for prefix != "" && !readable[prefix] {
 			prefix = parentOf(prefix)
