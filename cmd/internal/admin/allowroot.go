@@ -11,7 +11,7 @@ import (
 
 func allowRootCommand(a *admin) *cobra.Command {
 	var req adminv1.AllowRootRequest
-	cmd := a.declare(&cobra.Command{
+	return a.declare(&cobra.Command{
 		Use: "allow-root PIN", Short: "Let an upstream CA's root return after a compromise", Args: cobra.ExactArgs(1),
 		Long: `Let the upstream CA bring back a root that the cluster has left after a theft. PIN is the root's CA pin,
 which countersign check shows while the upstream has that root.
@@ -22,7 +22,7 @@ follow "Return to an earlier root" in docs/operate/upstream-changes.md.`,
 			"sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08",
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req.Pin = args[0]
+			req.Pin, req.DryRun = args[0], isDryRun(cmd)
 			const warning = `proxies may still reject this root. Before it signs, follow "Return to an earlier ` +
 				`root" in docs/operate/upstream-changes.md`
 			if err := warnFirst(cmd, warning); err != nil {
@@ -41,7 +41,5 @@ follow "Return to an earlier root" in docs/operate/upstream-changes.md.`,
 				return cli.Table{Rows: [][]string{{"CA pin:", res.Pin}}}
 			})
 		},
-	}, behaviour{strict: byCommand})
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
-	return cmd
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 }

@@ -213,10 +213,9 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 	f.StringVar(&req.EndpointId, "endpoint-id", "", "with https_spiffe: the SPIFFE ID of the bundle endpoint")
 	f.StringVar(&bundleFile, "bundle-file", "",
 		"the partner's current bundle, in SPIFFE format (JWKS); - is standard input")
-	f.BoolVar(&req.DryRun, "dry-run", false, "show what would be trusted, and change nothing")
 	cli.AllowEmpty(cmd, "url", "endpoint-id", "bundle-file")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		req.TrustDomain = args[0]
+		req.TrustDomain, req.DryRun = args[0], isDryRun(cmd)
 		if bundleFile != "" {
 			raw, err := input.Read(bundleFile)
 			if err != nil {
@@ -250,7 +249,7 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
 		})
 	}
-	return a.declare(cmd, behaviour{strict: byCommand, done: done})
+	return a.declare(cmd, behaviour{dryRun: ownPreview, strict: byCommand, done: done})
 }
 
 // mergeFederation fills the unset fields of an update from the stored relationship. It keeps the revision, so that the

@@ -37,7 +37,7 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 		Example: `  countersign inject -f app.yaml | kubectl apply -f -
   helm template shop ./chart | countersign inject -f - --image registry.example/countersign-agent:1.2.0`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if len(files) != 1 || files[0] == "" {
+			if len(files) != 1 {
 				return fmt.Errorf("%w: -f is required exactly once. Give a file, or - for standard input",
 					identity.ErrInvalid)
 			}

@@ -22,9 +22,6 @@ The Service itself is not changed. To end the export, pipe the same output to ku
   countersign mesh export db.shop --port 5432 | kubectl apply -f -`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if cmd.Flags().Changed("port") {
-				ports = append(ports, "") // so that an empty value does not pass for none
-			}
 			data, err := export.Manifest(args[0], ports)
 			return printManifest(cmd, data, err)
 		},

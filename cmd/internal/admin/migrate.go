@@ -38,13 +38,13 @@ one. docs/migrate/from-spire.md has the steps.`,
 			`Drop SPIRE's keys from the bundle. This step fails while SPIRE has agents or downstream entries, until its last SVID has expired,
 and while SPIRE cannot be asked.`,
 			"finish although workloads on SPIRE may fail, or SPIRE is gone", adminv1.MigrationsClient.FinishMigration),
-			behaviour{done: "Finished the migration from SPIRE"}),
+			behaviour{dryRun: ownPreview, done: "Finished the migration from SPIRE"}),
 		a.declare(migrateEnd(a, "abort", "Stop trusting SPIRE, after all nodes have gone back to it",
 			`Drop SPIRE's keys from the bundle, and stop giving it this cluster's. This step fails while this cluster has agents, and while
 sidecars, ACME clients or others may hold its SVIDs. SPIRE cannot remove the keys that it already has: they stay in its bundle until
 they expire.`,
 			"abort although this cluster's workloads may fail", adminv1.MigrationsClient.AbortMigration),
-			behaviour{done: "Aborted the migration from SPIRE"}))
+			behaviour{dryRun: ownPreview, done: "Aborted the migration from SPIRE"}))
 	cmd := &cobra.Command{Use: "migrate", Short: "Migrate from SPIRE without downtime"}
 	a.flags(cmd)
 	cmd.AddCommand(spire)
@@ -147,6 +147,7 @@ func migrateEnd(a *admin, name, short, long, force string, end func(adminv1.Migr
 	cmd := &cobra.Command{
 		Use: name, Short: short, Long: long, Args: cobra.NoArgs, Example: "  countersign migrate spire " + name,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			req.DryRun = isDryRun(cmd)
 			return a.migration(cmd, false, func(ctx context.Context,
 				c adminv1.MigrationsClient) (*adminv1.Migration, error) {
 				return end(c, ctx, &req)
@@ -154,7 +155,6 @@ func migrateEnd(a *admin, name, short, long, force string, end func(adminv1.Migr
 		},
 	}
 	cmd.Flags().BoolVar(&req.Force, "force", false, force)
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what the command would do, and change nothing")
 	return cmd
 }
 

@@ -89,7 +89,7 @@ give --use-deadline.`,
 				durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			return a.rotate(cmd, &req, watch)
 		},
-	}, behaviour{ignore: &req.Ignore, strict: byCommand})
+	}, behaviour{ignore: &req.Ignore, dryRun: ownPreview, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().DurationVar(&ack, "ack-deadline", 24*time.Hour,
 		"how long to wait for agents to acknowledge the new authority before continuing without them (0: no limit)")
@@ -98,12 +98,12 @@ give --use-deadline.`,
 	cmd.Flags().BoolVar(&req.Taint, "taint", false,
 		"renew the old authority's SVIDs immediately, instead of at half of their lifetime")
 	cmd.Flags().BoolVar(&watch, "watch", false, "show progress until the rotation ends")
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
 	return cmd
 }
 
 // rotate starts a rotation and optionally watches it.
 func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch bool) error {
+	req.DryRun = isDryRun(cmd)
 	var res *adminv1.Rotation
 	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 		if err := refuseRotation(ctx, cmd, c, req); err != nil {
@@ -234,6 +234,7 @@ func rollbackCommand(a *admin) *cobra.Command {
 again, and the new one is revoked once no valid SVID depends on it. A revoked authority cannot be brought back.`,
 		Example: "  countersign bundle rollback\n  countersign bundle rollback --kind jwt --dry-run",
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			req.DryRun = isDryRun(cmd)
 			var res *adminv1.Rotation
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 				if err := warnOfRollback(ctx, cmd, c, &req); err != nil {
@@ -251,10 +252,9 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 			}
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
-	}, behaviour{strict: byCommand})
+	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&req.Force, "force", false, "roll back even if the old authority is tainted")
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
 	return cmd
 }
 
@@ -290,19 +290,18 @@ authority qualifies.`,
 			}
 			return a.step(cmd, &req, done, do)
 		},
-	}, behaviour{ignore: ignore, strict: byCommand})
+	}, behaviour{ignore: ignore, dryRun: ownPreview, strict: byCommand})
 	if arg != "" {
 		cmd.ValidArgsFunction = a.completeAuthorities
 		cmd.Flags().BoolVar(&req.Force, "force", false,
 			"take the step even if agents, members or downstream clusters are not ready")
 	}
 	kindFlag(cmd, &req.Kind, "x509")
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false,
-		"show what would be done and who is not ready, and change nothing")
 	return cmd
 }
 
 func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, done string, do step) error {
+	req.DryRun = isDryRun(cmd)
 	var res *adminv1.AuthorityResponse
 	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 		if err := refuseStep(ctx, cmd, c, do, req); err != nil {
@@ -369,18 +368,18 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 					req.Compromised, req.UseDeadline = req.Id, durationIfSet(cmd, "use-deadline", use)
 				}
 				err := a.step(cmd, &req, "Tainted", adminv1.TrustClient.TaintAuthority)
-				if err != nil || !now || req.DryRun {
+				if err != nil || !now || isDryRun(cmd) {
 					return err
 				}
 				return a.followRevocation(cmd, &req, watch)
 			}
 			return a.rotate(cmd, &adminv1.RotateRequest{
-				Kind: req.Kind, Compromised: active, Ignore: req.Ignore, DryRun: req.DryRun,
+				Kind: req.Kind, Compromised: active, Ignore: req.Ignore,
 				AckDeadline: durationIfSet(cmd, "ack-deadline", ack),
 				UseDeadline: durationIfSet(cmd, "use-deadline", use),
 			}, watch)
 		},
-	}, behaviour{ignore: &req.Ignore, strict: byCommand})
+	}, behaviour{ignore: &req.Ignore, dryRun: ownPreview, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&now, "now", false,
 		"the authority is compromised: revoke it and all earlier ones, and replace it if it is active")
@@ -389,7 +388,6 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 	cmd.Flags().DurationVar(&use, "use-deadline", time.Hour,
 		"with --now: how long to wait for renewals before revoking the compromised authority anyway")
 	cmd.Flags().BoolVar(&watch, "watch", false, "with --now: show progress until the rotation ends")
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would be done, and change nothing")
 	return cmd
 }
 
