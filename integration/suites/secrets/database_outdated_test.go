@@ -160,7 +160,7 @@ func (c *renewingClient) losesItsGroup() {
 func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 	w.Db.Root(`DO $$ BEGIN CREATE ROLE app; EXCEPTION WHEN duplicate_object THEN END $$;
 		ALTER DATABASE shop OWNER TO app; GRANT app TO broker WITH ADMIN OPTION;
-		GRANT SET ON PARAMETER session_replication_role, log_lock_waits TO broker`)
+		GRANT SET ON PARAMETER session_replication_role, allow_in_place_tablespaces, log_lock_waits TO broker`)
 	s, err := dblogin.Open(w.Ctx, dblogin.Target{
 		Engine: dblogin.PostgreSQL, Address: "127.0.0.1:" + w.Db.Port(), Database: "shop", User: "broker", Group: "app",
 		NoTLS: true,
@@ -187,6 +187,13 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 		none, copied = dblogin.NoDifference, dblogin.OtherSettings
 		protected    = dblogin.OtherProtectedSettings
 	)
+	// The parameter event_triggers exists from PostgreSQL 17 on.
+	privileged := "ALTER ROLE app SET allow_in_place_tablespaces = on"
+	if w.Db.Ask(root, "SELECT name FROM pg_settings WHERE name = 'event_triggers'") != "" {
+		w.Db.Ask(root, "GRANT SET ON PARAMETER event_triggers TO broker")
+		privileged = "ALTER ROLE app SET event_triggers = off"
+	}
+
 	for _, c := range []struct {
 		before, change string
 		want           dblogin.Difference
@@ -209,6 +216,7 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 		{"", "ALTER ROLE $login SET session_authorization = root", protected},
 		{"", "ALTER ROLE $login SET log_statement = none; ALTER ROLE app SET work_mem = '5MB'", protected},
 		{"ALTER ROLE app SET session_replication_role = replica", "ALTER ROLE app RESET ALL", protected},
+		{privileged, "ALTER ROLE app RESET ALL", protected},
 		{"", "ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT SELECT ON TABLES TO PUBLIC; " +
 			"ALTER ROLE app SET work_mem = '5MB'", dblogin.OtherDefaultPrivileges},
 	} {

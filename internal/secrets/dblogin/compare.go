@@ -83,7 +83,7 @@ func (p *postgres) hasCurrentRights(ctx context.Context, user string) (bool, err
 // privilegeSettings are the settings that change what a session may do. An open session keeps its settings, so a login
 // with other values of these may have more privileges than a new one, even after they have been corrected.
 const privilegeSettings = `('role', 'session_authorization', 'session_replication_role', 'lo_compat_privileges',
-	'allow_system_table_mods')`
+	'allow_system_table_mods', 'allow_in_place_tablespaces', 'event_triggers')`
 
 // digest has hashes of a role's defaults. A login chooses its own defaults, so it could make their text too long for
 // the connection, and would then be extended without a comparison.
