@@ -70,8 +70,8 @@ func (t *Tracker) Warning(l *secret.Lease) string {
 	if c, ok := t.copies[l.Key()]; !ok || c.byMember.Before(l.ExtendedAt) {
 		return ""
 	}
-	return "the database group's settings have changed, and were copied to this login. Open sessions keep the old " +
-		"settings until they reconnect"
+	return "this login's settings differed from those of its database group, and were replaced with the group's. " +
+		"Open sessions keep the old settings until they reconnect"
 }
 
 func (t *Tracker) pruneOutdated(now time.Time) {
@@ -208,8 +208,9 @@ func describeRefusals(database string, refusals []refusal, now time.Time) findin
 		Problem: fmt.Sprintf("%s out of date and cannot be extended. The login %s of %s %s, and was not extended "+
 			"because %s", prose.Count(len(refusals), "login of a Vault client is", "logins of Vault clients are"),
 			dbcreds.Username(first.lease.ID), first.lease.Identity, harm, first.reason),
-		Remedy: "restart those clients so that they get new logins, or undo the change before their next renewal. " +
-			"The list of leases shows when each login expires",
+		Remedy: "undo the change before their next renewal, or restart those clients so that they get new logins. " +
+			"Before a restart, fix any other finding on this database, because it may prevent new logins. The list " +
+			"of leases shows when each login expires",
 		Command: "countersign database leases " + database,
 	}
 }
