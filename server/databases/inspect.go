@@ -130,6 +130,7 @@ func (s *Service) inspect(ctx context.Context, session fullSession, name string,
 		}
 		found = append(found, setupFinding{advice, severity})
 	}
+	found = append(found, adviseOnLostGroup(setup.WithoutGroup, s.cfg.State.Leases(name))...)
 	unknown := withoutLease(setup.Logins, before)
 	if len(unknown) > 0 { // the lease of a new login may still be on its way to this member
 		retry.Sleep(ctx, retryFirst)
@@ -150,6 +151,30 @@ func (s *Service) inspect(ctx context.Context, session fullSession, name string,
 		found = append(found, notInspected(err))
 	}
 	return found
+}
+
+// adviseOnLostGroup names the logins in use that have lost their group. From PostgreSQL 16 on, a membership depends on
+// the account that granted it, so work on the management account can take it from all logins at once. An extension
+// would notice that too, but the next one may be most of a TTL away.
+func adviseOnLostGroup(withoutGroup []string, leases []*secret.Lease) []setupFinding {
+	var lost []*secret.Lease
+	for _, l := range leases {
+		if l.Made && l.Ending == "" && slices.Contains(withoutGroup, l.ID) {
+			lost = append(lost, l)
+		}
+	}
+	if len(lost) == 0 {
+		return nil
+	}
+
+	return []setupFinding{{severity: checkup.Warning, Advice: dblogin.Advice{
+		Problem: fmt.Sprintf("%s lost the group and its privileges, including %s of %s. One cause is REVOKE ... "+
+			"CASCADE or DROP OWNED for the management account that created the logins",
+			prose.Count(len(lost), "login has", "logins have"), dbcreds.Username(lost[0].ID), lost[0].Identity),
+		Remedy: "fix any other finding on this database, and then restart the Vault clients and the runs of exec " +
+			"that use those logins. Agents replace the other logins shortly before they expire. This warning ends " +
+			"when the old logins expire or are revoked",
+	}}}
 }
 
 // adviseOnDefiners names objects that depend on a lease, and objects that depend on a login without one. Some changes

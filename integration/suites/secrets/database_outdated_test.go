@@ -33,6 +33,7 @@ func TestDatabaseOutdatedLogins(t *testing.T) {
 			}
 			c.getsNewSettings()
 			c.isRefusedWithMoreRights()
+			c.isShutOut(engine != dbcreds.PostgreSQL)
 			copiesOnlyHarmlessSettings(c.DBWorld, false)
 			copiesOnlyHarmlessSettings(c.DBWorld, true)
 		})
@@ -126,6 +127,27 @@ func (c *renewingClient) isRefusedWithMoreRights() {
 	c.Db.Root("REVOKE pg_monitor FROM " + c.user)
 	c.renew(true, "Open sessions keep the old settings")
 	awaitFinding(c.DBWorld, false, refusalWarning)
+}
+
+// isShutOut takes access away in ways that check must report without waiting for a renewal.
+func (c *renewingClient) isShutOut(revokeCascades bool) {
+	const cannotConnect, lostGroup = "may not connect to the database", "lost the group and its privileges"
+	group := c.Db.Group()
+	c.Db.Root("GRANT CONNECT ON DATABASE shop TO broker; REVOKE CONNECT ON DATABASE shop FROM PUBLIC, " + group)
+	awaitFinding(c.DBWorld, true, cannotConnect)
+	c.Db.Root("GRANT CONNECT ON DATABASE shop TO " + group)
+	awaitFinding(c.DBWorld, false, cannotConnect)
+
+	awaitFinding(c.DBWorld, false, lostGroup)
+	if revokeCascades {
+		c.Db.Root("REVOKE " + group + " FROM broker CASCADE")
+		c.Db.Empower()
+	} else {
+		c.Db.Root("REVOKE " + group + " FROM " + c.user)
+	}
+	awaitFinding(c.DBWorld, true, lostGroup)
+	c.port.call(204, "", "sys/leases/revoke/"+c.lease, "{}")
+	awaitFinding(c.DBWorld, false, lostGroup)
 }
 
 func (c *renewingClient) losesItsGroup() {

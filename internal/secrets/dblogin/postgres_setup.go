@@ -12,7 +12,7 @@ const MaintenanceDatabase = "postgres"
 
 func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 	for _, advise := range []func(context.Context) (*Advice, error){
-		p.adviseOnPasswordExpiry, p.adviseOnTables,
+		p.adviseOnPasswordExpiry, p.adviseOnConnectPrivilege, p.adviseOnTables,
 		p.adviseOnConnections, p.adviseOnDatabaseLimit, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations,
 		p.adviseOnReplicas, p.adviseOnLargeObjects, p.adviseOnDroppedRoles, p.adviseOnEventTriggers,
 	} {
@@ -30,12 +30,37 @@ func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 	}
 	found.Logins = idsOf(users)
 
+	users, err = p.column(ctx, `SELECT rolname FROM pg_roles r WHERE rolname ~ '^cs_' AND rolcanlogin
+		AND NOT EXISTS (SELECT FROM pg_auth_members WHERE member = r.oid)`)
+	if err != nil {
+		return found, err
+	}
+	found.WithoutGroup = idsOf(users)
+
 	withheld, err := p.adviseOnInheritance(ctx)
 	found.Advice = append(found.Advice, withheld...)
 	return found, err
 }
 
 func (p *postgres) dependents(context.Context) (map[string]string, error) { return nil, nil }
+
+// adviseOnConnectPrivilege finds a group whose logins cannot connect. Creating and extending them still succeeds if the
+// management account has the privilege in its own right.
+func (p *postgres) adviseOnConnectPrivilege(ctx context.Context) (*Advice, error) {
+	lacks, err := p.finds(ctx, "SELECT 1 WHERE NOT has_database_privilege($1::name, current_database(), 'CONNECT')",
+		p.target.Group)
+	if !lacks {
+		return nil, err
+	}
+
+	group := pgQuote(p.target.Group)
+	return &Advice{
+		Fault:   true,
+		Problem: fmt.Sprintf("the role %s may not connect to the database, so its logins cannot open sessions", group),
+		Remedy: fmt.Sprintf("unless you mean to keep them out, run this SQL as an administrator: `GRANT CONNECT ON "+
+			"DATABASE %s TO %s;`", pgQuote(p.target.Database), group),
+	}, nil
+}
 
 // adviseOnTables finds a group that can use none of the tables, as when they belong to the application's old account.
 // That may be intended if the group has yet to create its own, only monitors, or calls SECURITY DEFINER routines.

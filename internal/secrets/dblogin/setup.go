@@ -27,6 +27,8 @@ type Setup struct {
 	Advice []Advice
 	// Logins has the IDs of the group's logins, even expired ones, whichever cluster made them.
 	Logins []string
+	// WithoutGroup has the IDs of the server's PostgreSQL logins that are members of no role, whoever made them.
+	WithoutGroup []string
 }
 
 // advisor examines a server, and changes nothing on it.
