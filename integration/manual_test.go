@@ -56,7 +56,12 @@ func TestManualIsRun(t *testing.T) {
 	t.Logf("%d lines, of which plans type %d", len(lines), len(typed))
 }
 
-// TestManualExcerpts fails if the lines that a page shows of a file in examples differ from that file.
+// safeguard matches the lines that demand or check a peer's certificate, or keep a plaintext port private.
+var safeguard = regexp.MustCompile(`(?mi)^.*(ssl_verify|SSL(Proxy)?Verify|CertificateVerification|requestCert|` +
+	`require_client|checkServerIdentity|(bind|listen) 127\.0\.0\.1).*$`)
+
+// TestManualExcerpts fails if the lines that a page shows of a file in examples differ from that file, or leave out a
+// safeguard.
 func TestManualExcerpts(t *testing.T) {
 	root, excerpts := os.DirFS(".."), 0
 	err := fs.WalkDir(root, "docs", func(page string, _ fs.DirEntry, err error) error {
@@ -72,7 +77,14 @@ func TestManualExcerpts(t *testing.T) {
 		if strings.Contains(whole, mark) {
 			t.Errorf("%s has %q elsewhere than in the first line of a fenced block, so nothing checks it", page, mark)
 		}
-		excerpts += strings.Count(harness.TextOf(t, "../"+page), mark)
+
+		shown := harness.TextOf(t, "../"+page)
+		excerpts += strings.Count(shown, mark)
+		for _, line := range safeguard.FindAllString(whole, -1) {
+			if line = strings.TrimSpace(line); !strings.Contains(shown, line) {
+				t.Errorf("an excerpt in %s leaves out %q, want it shown because readers copy the excerpt", page, line)
+			}
+		}
 		return nil
 	})
 	if err != nil || excerpts == 0 {
