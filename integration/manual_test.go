@@ -81,7 +81,7 @@ func TestManualExcerpts(t *testing.T) {
 		shown := harness.TextOf(t, "../"+page)
 		excerpts += strings.Count(shown, mark)
 		for _, line := range safeguard.FindAllString(whole, -1) {
-			if line = strings.TrimSpace(line); !strings.Contains(shown, line) {
+			if line = strings.TrimSpace(line); strings.Count(shown, line) < strings.Count(whole, line) {
 				t.Errorf("an excerpt in %s leaves out %q, want it shown because readers copy the excerpt", page, line)
 			}
 		}
