@@ -11,6 +11,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"slices"
+	"strings"
 
 	"countersign.io/countersign/identity"
 )
@@ -106,8 +107,11 @@ func IssuerName(member string) string { return withSuffix(member, " issuer") }
 // AuthorityName returns the common name of an authority whose chain does not allow the name of its trust domain.
 func AuthorityName(trustDomain string) string { return withSuffix(trustDomain, " authority") }
 
+// withSuffix replaces the name's dots. Under any name constraint, some releases of AWS-LC, such as 1.73, reject a CA
+// whose common name has both a dot and a space.
 func withSuffix(name, suffix string) string {
 	const longest = 64 // RFC 5280 appendix A, ub-common-name
+	name = strings.ReplaceAll(name, ".", "-")
 	return name[:min(len(name), longest-len(suffix))] + suffix
 }
 

@@ -12,8 +12,8 @@ import (
 func TestNamesAreNoHostNames(t *testing.T) {
 	for _, base := range []string{"ca-1", "10.0.0.1", "example.org", strings.Repeat("a", 100)} {
 		for _, got := range []string{IssuerName(base), AuthorityName(base)} {
-			if len(got) > 64 || !strings.Contains(got, " ") {
-				t.Errorf("got the common name %q, want at most 64 bytes with a space", got)
+			if len(got) > 64 || !strings.Contains(got, " ") || strings.Contains(got, ".") {
+				t.Errorf("got the common name %q, want at most 64 bytes with a space and no dot", got)
 			}
 		}
 	}

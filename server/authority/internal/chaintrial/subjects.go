@@ -86,7 +86,8 @@ func (c change) remedy(cert *x509.Certificate, r nameconstraint.Rejection) strin
 		return "replace this authority, so that the cluster requests a common name with a space. The upstream CA " +
 			"must allow that name, and an upstream Countersign cluster needs a later release than 0.9.0"
 	case cert == nil:
-		return "have that CA's certificate issued with a space in its common name, so that it is no host name"
+		return "have that CA's certificate issued with a common name that has a space and no dot, so that it is no " +
+			"host name"
 	case cert.IsCA:
 		return "upgrade that member, because its issuer then gets a common name that is no host name"
 	}

@@ -156,7 +156,7 @@ func TestIssuerHasThePredictedSubject(t *testing.T) {
 }
 
 func TestAuthorityIsRenamedOnlyIfExcluded(t *testing.T) {
-	const renamed = trustDomain + " authority"
+	const renamed = "prod-example-org authority"
 	for _, row := range []struct{ chain, onlyName, want string }{
 		{chain: "|", want: trustDomain},
 		{chain: "| +DNS:example.org", want: trustDomain},
