@@ -224,7 +224,7 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 	if u.made == nil {
 		ctx, cancel := context.WithTimeout(ctx, rpc.AttestTime)
 		defer cancel()
-		a, err := u.cfg.Keys.makeUnder(ctx, u.up)
+		a, err := u.cfg.Keys.makeUnder(ctx, u.up, active)
 		if err != nil {
 			return err
 		}
