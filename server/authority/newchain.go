@@ -112,7 +112,7 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 		}
 		// The setting has a finding of its own, which says that rustls rejects every SVID.
 		return slices.DeleteFunc(broken, func(b chaintrial.Breakage) bool {
-			return s.cfg.Keys.NameConstraint && slices.Equal(b.Verifiers, []string{nameconstraint.Rustls})
+			return s.cfg.Keys.NameConstraint && !b.Holds && slices.Equal(b.Verifiers, []string{nameconstraint.Rustls})
 		})
 	}
 	has := func(list []chaintrial.Breakage, b chaintrial.Breakage) bool {

@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"regexp"
 	"slices"
+	"strings"
 )
 
 // The libraries whose verdicts are predicted.
@@ -32,7 +33,7 @@ var verifiers = []verifier{
 	{name: GnuTLS, add: addInGnuTLS, names: namesInGnuTLS},
 	{name: NSS, add: addAny, names: namesInNSS},
 	{name: Java, add: addInJava, names: namesInJava, failsOn: failsInJava},
-	{name: Rustls, add: addInRustls, names: namesButURIs},
+	{name: Rustls, add: addInRustls, names: namesButURIs, failsOn: failsInRustls},
 }
 
 // check returns the rejection of the first name that a rule does not allow. Without one, its Reason is empty.
@@ -132,4 +133,9 @@ func addInRustls(above []rule, r rule) ([]rule, Rejection) {
 	return append(above, r), unsupported(r.find(func(n name) bool {
 		return n.kind == kindURI || n.kind == kindDirectory
 	}))
+}
+
+// failsInRustls is true for a DNS subtree with a wildcard. The other libraries take that for a name that never matches.
+func failsInRustls(subtree, n name) bool {
+	return subtree.kind == kindDNS && n.kind == kindDNS && strings.Contains(subtree.text, "*")
 }

@@ -38,6 +38,7 @@ var furtherChains = []string{
 	"| +DNS:example.org +IP:10.0.0.0/8 +email:example.org -DNS:test.example.org",
 	"+DNS:example.org +IP:10.0.0.0/8 +IP:fd00::/8 +email:example.org | -DNS:test.example.org -IP:10.9.0.0/16",
 	"| +DNS:example.org +DNS:.example.org",
+	"| +DNS:example.org +DNS:*.example.org", "-DNS:*.example.com |",
 	"| +DNS:EXAMPLE.org",
 	"| +DNS:example.org lax",
 	"| +DNS:", "| -DNS:", "| +email:", "| +email: +DNS:example.org lax",

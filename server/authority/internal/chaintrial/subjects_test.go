@@ -58,6 +58,8 @@ func TestPredictions(t *testing.T) {
 		{"| +DNS:example.org", "CN=app_{k8s:ns}", "GnuTLS NSS", `"app_any"`},
 		{"| +DNS:example.org", "CN=10.1.2.3", "GnuTLS NSS OpenSSL", `the common name "10.1.2.3"`},
 		{"| +DNS:", "web.example.org", "Java", "cannot compare"},
+		{"| +DNS:example.org +DNS:*.example.org", "web.example.org", "rustls", `"permitted;DNS:*.example.org"`},
+		{chain: "| +DNS:example.org +DNS:*.example.org"},
 
 		{"| +URI:prod.example.org", "", "rustls", "unsupported type"},
 		{"| +URI:example.org", "", "Java NSS OpenSSL rustls", `does not allow the URIs of "prod.example.org"`},
