@@ -228,6 +228,14 @@ func TestAdminConnWithoutTheAgent(t *testing.T) {
 	if err := askStatus(t.Context(), open); err != nil {
 		t.Errorf("an open connection while the agent is away: got %v, want an answer", err)
 	}
+	cancelled, cancel := context.WithCancel(t.Context())
+	cancel()
+	if err := askStatus(cancelled, open); status.Code(err) != codes.Canceled {
+		t.Errorf("a cancelled call: got %v, want Canceled", err)
+	}
+	if err := askStatus(t.Context(), open); err != nil {
+		t.Errorf("the call after a cancelled one: got %v, want an answer", err)
+	}
 	if err := askStatus(t.Context(), must(me.AdminConn(member.address))); status.Code(err) != codes.Unavailable {
 		t.Errorf("a new connection while the agent is away: got %v, want Unavailable", err)
 	}

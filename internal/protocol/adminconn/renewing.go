@@ -95,10 +95,10 @@ func (l *Renewing) Invoke(ctx context.Context, method string, args, reply any, o
 	}
 
 	// A member that does not accept the SVID may have a wrong clock. A member may also report the deadline just before
-	// ctx expires.
+	// ctx expires. A call that its caller cancels says nothing about the member, so the connection stays.
 	code := status.Code(raw)
 	another := code == codes.Unavailable || code == codes.Unauthenticated || code == codes.DeadlineExceeded ||
-		ctx.Err() != nil
+		errors.Is(ctx.Err(), context.DeadlineExceeded)
 	// A denied caller may have become an admin after its SVID was issued, and then needs a new SVID.
 	old := code == codes.PermissionDenied && l.Now().Sub(c.made) >= renewDeniedAfter
 	l.releaseLink(c, another || old, another)
