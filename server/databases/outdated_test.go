@@ -125,7 +125,7 @@ func TestRefusedRenewalIsReportedAtOnce(t *testing.T) {
 	for reason, change := range map[dblogin.Difference]func(*world){
 		dblogin.OtherRights:            func(w *world) { w.setDifference(dblogin.OtherRights) },
 		dblogin.OtherDefaultPrivileges: func(w *world) { w.setDifference(dblogin.OtherDefaultPrivileges) },
-		dblogin.OtherProtectedSettings: func(w *world) {
+		dblogin.OtherProtectedSetting("log_statement"): func(w *world) {
 			w.setDifference(dblogin.OtherSettings)
 			w.servers["a:1"].uncopyable = true
 		},

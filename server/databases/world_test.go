@@ -328,7 +328,7 @@ func (s *session) Compare(context.Context, string) (dblogin.Difference, error) {
 func (s *session) CopySettings(context.Context, string) (remains dblogin.Difference, copiedAt time.Time, err error) {
 	err = s.do("copy settings", func() {
 		if s.uncopyable {
-			remains = dblogin.OtherProtectedSettings
+			remains = dblogin.OtherProtectedSetting("log_statement")
 		} else {
 			s.difference, copiedAt = dblogin.NoDifference, time.Now()
 		}

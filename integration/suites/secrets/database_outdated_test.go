@@ -205,15 +205,13 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 			FROM pg_db_role_setting, unnest(setconfig) c WHERE setrole = '`+role+`'::regrole`)
 	}
 
-	const (
-		none, copied = dblogin.NoDifference, dblogin.OtherSettings
-		protected    = dblogin.OtherProtectedSettings
-	)
+	const none, copied = dblogin.NoDifference, dblogin.OtherSettings
+	protected := dblogin.OtherProtectedSetting
 	// The parameter event_triggers exists from PostgreSQL 17 on.
-	privileged := "ALTER ROLE app SET allow_in_place_tablespaces = on"
+	privileged, value := "allow_in_place_tablespaces", "on"
 	if w.Db.Ask(root, "SELECT name FROM pg_settings WHERE name = 'event_triggers'") != "" {
 		w.Db.Ask(root, "GRANT SET ON PARAMETER event_triggers TO broker")
-		privileged = "ALTER ROLE app SET event_triggers = off"
+		privileged, value = "event_triggers", "off"
 	}
 
 	for _, c := range []struct {
@@ -234,11 +232,13 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 		{"", "ALTER ROLE app SET role = pg_monitor; ALTER ROLE app SET log_statement = 'ddl'; " +
 			"ALTER ROLE app SET work_mem = '5MB'", copied},
 
-		{"", "ALTER ROLE $login IN DATABASE shop SET role = pg_monitor", protected},
-		{"", "ALTER ROLE $login SET session_authorization = root", protected},
-		{"", "ALTER ROLE $login SET log_statement = none; ALTER ROLE app SET work_mem = '5MB'", protected},
-		{"ALTER ROLE app SET session_replication_role = replica", "ALTER ROLE app RESET ALL", protected},
-		{privileged, "ALTER ROLE app RESET ALL", protected},
+		{"", "ALTER ROLE $login IN DATABASE shop SET role = pg_monitor", protected("role")},
+		{"", "ALTER ROLE $login SET session_authorization = root", protected("session_authorization")},
+		{"", "ALTER ROLE $login SET log_statement = none; ALTER ROLE app SET DateStyle = ISO",
+			protected("log_statement")},
+		{"ALTER ROLE app SET session_replication_role = replica", "ALTER ROLE app RESET ALL",
+			protected("session_replication_role")},
+		{"ALTER ROLE app SET " + privileged + " = " + value, "ALTER ROLE app RESET ALL", protected(privileged)},
 		{"", "ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT SELECT ON TABLES TO PUBLIC; " +
 			"ALTER ROLE app SET work_mem = '5MB'", dblogin.OtherDefaultPrivileges},
 	} {
@@ -295,4 +295,20 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 	if got := settingsOf("app"); got != "" {
 		w.T.Errorf("dropping the login gives the group the settings %s, want none", got)
 	}
+
+	// A lock prevents the full comparison. That must neither cost a login anything, nor let it keep a privilege.
+	w.Db.Ask(root, "ALTER ROLE app SET session_replication_role = replica")
+	id = create()
+	w.Db.Ask(root, "BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
+	if got, err := s.Compare(w.Ctx, id); !errors.Is(err, dblogin.ErrPartlyCompared) {
+		w.T.Errorf("under a lock, an unchanged login's difference is %q (%v), want a partial comparison", got, err)
+	}
+	w.Db.Ask(root, "ALTER ROLE app RESET ALL; ALTER ROLE app SET work_mem = '5MB'; COMMIT; "+
+		"BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
+	want := protected("session_replication_role")
+	if got, err := s.Compare(w.Ctx, id); err != nil || got != want {
+		w.T.Errorf("under a lock, a privileged login's difference is %q (%v), want %q", got, err, want)
+	}
+	w.Db.Ask(root, "ROLLBACK")
+	w.Must(s.Drop(w.Ctx, id))
 }

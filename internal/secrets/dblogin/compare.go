@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"regexp"
 	"slices"
 	"strconv"
@@ -14,8 +15,8 @@ import (
 // compareTime bounds the optional part of a comparison, so that time is left for the extension.
 const compareTime = 3 * time.Second
 
-// ErrPartlyCompared says that a login has the rights of a new one, and that the rest is unknown. The session may have
-// been closed.
+// ErrPartlyCompared says that a login has the rights of a new one, and no setting that could give it more. The rest is
+// unknown. The session may have been closed.
 var ErrPartlyCompared = errors.New("its settings and default privileges could not be compared with the group's")
 
 // Difference says how a login differs from one that would be created now. Its text is for people.
@@ -25,23 +26,32 @@ type Difference string
 const (
 	NoDifference           Difference = ""
 	OtherSettings          Difference = "its settings differ from the group's"
-	OtherProtectedSettings Difference = "one of its settings differs, and that setting affects privileges or the " +
-		"management account may not change it"
 	OtherDefaultPrivileges Difference = "its default privileges differ from the group's"
 	OtherRights            Difference = "its roles, attributes or grants differ from those of a new login"
 )
 
+// OtherProtectedSetting is a difference in a setting that cannot be corrected. It leaves out the value, which may be
+// secret.
+func OtherProtectedSetting(name string) Difference {
+	return Difference(fmt.Sprintf("its setting %s differs from a new login's, and that setting affects privileges or "+
+		"the management account may not change it", name))
+}
+
 // Compare compares a login with one that would be created now.
 func (s *Session) Compare(ctx context.Context, id string) (Difference, error) {
+	p, hasDefaults := s.engine.(*postgres)
 	var sameRights bool
+	var extraSettings []string
 	err := s.stepOn(ctx, "examining", id, func(ctx context.Context, user string) (err error) {
 		sameRights, err = s.engine.hasCurrentRights(ctx, user)
+		if err == nil && hasDefaults {
+			extraSettings, err = p.extraPrivilegeSettings(ctx, user)
+		}
 		return err
 	})
 	if err != nil || !sameRights {
 		return OtherRights, err
 	}
-	p, hasDefaults := s.engine.(*postgres)
 	if !hasDefaults {
 		return NoDifference, nil
 	}
@@ -49,10 +59,13 @@ func (s *Session) Compare(ctx context.Context, id string) (Difference, error) {
 	ctx, cancel := context.WithTimeout(ctx, compareTime)
 	defer cancel()
 	difference, _, err := p.compareDefaults(ctx, Username(id))
-	if err != nil {
-		return NoDifference, fmt.Errorf("%w: %s", ErrPartlyCompared, s.reason(err))
+	switch {
+	case err == nil:
+		return difference, nil
+	case len(extraSettings) > 0:
+		return OtherProtectedSetting(extraSettings[0]), nil
 	}
-	return difference, nil
+	return NoDifference, fmt.Errorf("%w: %s", ErrPartlyCompared, s.reason(err))
 }
 
 // hasCurrentRights must agree with creation. A membership is read as JSON, because PostgreSQL 15 lacks two of its
@@ -82,28 +95,61 @@ func (p *postgres) hasCurrentRights(ctx context.Context, user string) (bool, err
 
 // privilegeSettings are the settings that change what a session may do. An open session keeps its settings, so a login
 // with other values of these may have more privileges than a new one, even after they have been corrected.
-const privilegeSettings = `('role', 'session_authorization', 'session_replication_role', 'lo_compat_privileges',
-	'allow_system_table_mods', 'allow_in_place_tablespaces', 'event_triggers')`
+var privilegeSettings = []string{
+	"role", "session_authorization", "session_replication_role", "lo_compat_privileges", "allow_system_table_mods",
+	"allow_in_place_tablespaces", "event_triggers",
+}
+
+// extraPrivilegeSettings names the login's privilegeSettings that a new login could not get with the same value. It
+// only reads, because a login can make compareDefaults fail by holding a lock, and must gain no privileges from that.
+func (p *postgres) extraPrivilegeSettings(ctx context.Context, user string) ([]string, error) {
+	return p.column(ctx, `SELECT DISTINCT name FROM pg_db_role_setting own JOIN pg_roles r ON r.oid = setrole,
+			unnest(setconfig) c, lower(split_part(c, '=', 1)) name
+		WHERE rolname = $1 AND name = ANY (string_to_array($3, ',')) AND NOT CASE
+			WHEN name IN ('role', 'session_authorization') THEN $4::boolean AND c = 'role=' || $2::text
+			ELSE EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_roles g ON g.oid = s.setrole
+				WHERE g.rolname = $2::text AND s.setdatabase = own.setdatabase AND c = ANY (s.setconfig)) END
+		ORDER BY name`, user, p.target.Group, strings.Join(privilegeSettings, ","), strconv.FormatBool(p.asGroup))
+}
 
 // digest has hashes of a role's defaults. A login chooses its own defaults, so it could make their text too long for
 // the connection, and would then be extended without a comparison.
-type digest struct{ defaultPrivileges, privilegeSettings, settings string }
+type digest struct {
+	defaultPrivileges string
+	settings          map[string]string // by name, in lower case
+}
+
+// differingSettings returns the sorted names of the settings in which two roles differ.
+func (d digest) differingSettings(other digest) []string {
+	all := maps.Clone(d.settings)
+	maps.Copy(all, other.settings)
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(all)), func(name string) bool {
+		return d.settings[name] == other.settings[name]
+	})
+}
 
 func (p *postgres) digestOf(ctx context.Context, role string) (digest, error) {
-	const settings = `SELECT jsonb_agg(DISTINCT jsonb_build_array(setdatabase, c))::text
-		FROM pg_db_role_setting, unnest(setconfig) c WHERE setrole = r.oid`
-	hashes, err := p.column(ctx, `SELECT sha256(convert_to(part, 'UTF8')) FROM pg_roles r, unnest(ARRAY[
-			regexp_replace(`+defaultsOfRole+`, `+settingLines+`, ''),
-			(`+settings+` AND lower(split_part(c, '=', 1)) IN `+privilegeSettings+`),
-			(`+settings+`)
-		]) WITH ORDINALITY parts(part, n) WHERE rolname = $2 ORDER BY n`, p.target.Group, role)
+	hashes, err := p.column(ctx, `SELECT sha256(convert_to(regexp_replace(`+defaultsOfRole+`, `+settingLines+`, ''),
+		'UTF8')) FROM pg_roles r WHERE rolname = $2`, p.target.Group, role)
 	if err != nil {
 		return digest{}, err
 	}
-	if len(hashes) != 3 {
+	if len(hashes) != 1 {
 		return digest{}, fmt.Errorf("the role %s does not exist", pgQuote(role))
 	}
-	return digest{hashes[0], hashes[1], hashes[2]}, nil
+
+	rows, err := p.column(ctx, `SELECT
+			encode(sha256(convert_to(jsonb_agg(DISTINCT jsonb_build_array(setdatabase, c))::text, 'UTF8')), 'hex')
+			|| ' ' || name
+		FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole, unnest(setconfig) c,
+			lower(split_part(c, '=', 1)) name
+		WHERE rolname = $1 GROUP BY name`, role)
+	d := digest{defaultPrivileges: hashes[0], settings: map[string]string{}}
+	for _, row := range rows {
+		hash, name, _ := strings.Cut(row, " ")
+		d.settings[name] = hash
+	}
+	return d, err
 }
 
 // compareDefaults gives a trial role the settings and default privileges of a new login, and compares the two. Only
@@ -141,12 +187,17 @@ func (p *postgres) compareDefaults(ctx context.Context, user string) (_ Differen
 	// Default privileges have no effect if the group cannot create objects. Release 0.5.0 copied them even then, so
 	// comparing them would make an upgrade replace its logins.
 	defaultPrivilegesMatter := shares || p.asGroup
-	switch {
-	case defaultPrivilegesMatter && have.defaultPrivileges != want.defaultPrivileges:
+	if defaultPrivilegesMatter && have.defaultPrivileges != want.defaultPrivileges {
 		return OtherDefaultPrivileges, want, nil
-	case have.privilegeSettings != want.privilegeSettings:
-		return OtherProtectedSettings, want, nil
-	case have.settings != want.settings:
+	}
+
+	differing := have.differingSettings(want)
+	for _, name := range differing {
+		if slices.Contains(privilegeSettings, name) {
+			return OtherProtectedSetting(name), want, nil
+		}
+	}
+	if len(differing) > 0 {
 		return OtherSettings, want, nil
 	}
 	return NoDifference, want, nil

@@ -42,10 +42,10 @@ func (p *postgres) copySettings(ctx context.Context, user string) (Difference, t
 	if err == nil {
 		have, err = p.digestOf(ctx, user)
 	}
-	if err == nil && have.settings != want.settings {
-		return OtherProtectedSettings, time.Time{}, p.exec(ctx, "ROLLBACK")
-	}
 	if err == nil {
+		if differing := have.differingSettings(want); len(differing) > 0 {
+			return OtherProtectedSetting(differing[0]), time.Time{}, p.exec(ctx, "ROLLBACK")
+		}
 		err = p.recordSettings(ctx, user)
 	}
 	if err == nil {
