@@ -203,6 +203,39 @@ func TestRefusalIsReportedUntilItsCauseEnds(t *testing.T) {
 	}
 }
 
+// Spring reads a new login after a refusal, but its pool keeps the old one. A second replica looks the same.
+func TestNewLoginDoesNotSilenceAClientThatKeepsTheOldOne(t *testing.T) {
+	for _, switches := range []bool{false, true} {
+		inWorld(t, func(_ *testing.T, w *world) {
+			w.lead()
+			renew := w.clientRenews(w.connectedClient())
+			w.setDifference(dblogin.OtherRights)
+			w.refused(renew(), identity.ErrPrecondition, "out of date")
+			w.pass(time.Minute)
+			w.login("shop", "")
+			w.wantFailing(0)
+			w.pass(20 * time.Minute)
+			w.wantFailing(1)
+
+			failing := 1
+			if switches {
+				w.setOldestSessions(nil)
+				failing = 0
+			}
+			w.wantFailing(failing)
+
+			w.pass(20 * time.Minute)
+			w.setOldestSessions(nil) // the expiry ends them
+			w.wantFinding(!switches, "has already expired")
+			w.wantFailing(failing)
+
+			w.pass(10 * time.Minute)
+			w.wantFinding(false, refusalWarning)
+			w.wantFailing(0)
+		})
+	}
+}
+
 func TestOneNewLoginEndsOneRefusal(t *testing.T) {
 	inWorld(t, func(_ *testing.T, w *world) {
 		ids := []string{w.connectedClient(), w.connectedClient()}

@@ -22,7 +22,7 @@ import (
 // failure: it will not pass by itself, and the success of other clients says nothing about it. So check reports the
 // first one at once.
 
-// sessionsTime bounds how long dead databases hold up a check.
+// sessionsTime bounds how long dead databases hold up a check or the metrics.
 const sessionsTime = 2 * time.Second
 
 // Sessions asks a database when the oldest open session of each login began, by lease ID and the database's clock. It
@@ -34,7 +34,14 @@ type refusal struct {
 	failure
 	lease    *secret.Lease
 	replaced bool // set only by standingRefusals
+	// stillUsed says that the login had an open session in spite of a new login, when the database was last asked
+	// before the expiry. The expiry ends the sessions, so their absence means nothing afterwards.
+	stillUsed bool
 }
+
+// harms reports whether a client seems to depend on the login. The new login may be another instance's, since instances
+// can share a SPIFFE ID, or its client may not have passed it to the connection pool.
+func (r refusal) harms() bool { return !r.replaced || r.stillUsed }
 
 // settingsCopy is the last time that a login got its group's settings.
 type settingsCopy struct {
@@ -50,7 +57,7 @@ func (t *Tracker) RecordRefusal(l *secret.Lease, difference string) {
 
 	r, ok := t.refusals[l.Key()]
 	if !ok || l.ExpiresAt.After(r.expiresAt) {
-		r.first = now
+		r.first, r.stillUsed = now, false
 	}
 	r.lease, r.last, r.expiresAt, r.reason = l, now, l.ExpiresAt, difference
 	t.refusals[l.Key()] = r
@@ -173,17 +180,41 @@ func (t *Tracker) examineOutdated(ctx context.Context, x *checkup.Report) {
 	}
 }
 
-// stillInUse leaves out the logins whose old sessions have closed, and forgets their copies.
+// examineReplaced asks the databases about the refused logins whose open sessions decide whether the alert fires.
+func (t *Tracker) examineReplaced() {
+	ctx, cancel := context.WithTimeout(context.Background(), sessionsTime)
+	defer cancel()
+
+	now := t.now()
+	inDoubt := func(r refusal) bool { return r.replaced && r.isOverdue(now) && now.Before(r.expiresAt) }
+	for database, o := range t.outdatedByDatabase() {
+		if !slices.ContainsFunc(o.refusals, inDoubt) {
+			continue
+		}
+		if oldest, err := t.sessions(ctx, database); err == nil {
+			t.stillInUse(o, oldest)
+		}
+	}
+}
+
+// stillInUse leaves out the logins whose old sessions have closed, and forgets their copies. It also notes which of the
+// refused logins are still used.
 func (t *Tracker) stillInUse(o outdatedLogins, oldest map[string]time.Time) (left outdatedLogins) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
 	for _, r := range o.refusals {
-		// The new login may be another instance's, since instances can share a SPIFFE ID.
-		if _, connected := oldest[r.lease.ID]; connected || !r.replaced {
+		_, connected := oldest[r.lease.ID]
+		if stored, ok := t.refusals[r.lease.Key()]; ok && t.now().Before(r.expiresAt) {
+			r.stillUsed = r.replaced && connected
+			stored.stillUsed = r.stillUsed
+			t.refusals[r.lease.Key()] = stored
+		}
+		if connected || r.harms() {
 			left.refusals = append(left.refusals, r)
 		}
 	}
 
-	t.mu.Lock()
-	defer t.mu.Unlock()
 	for _, c := range o.copies {
 		began, connected := oldest[c.lease.ID]
 		if connected && began.Before(c.byDatabase) {

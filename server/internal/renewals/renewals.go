@@ -206,8 +206,10 @@ func earliest(a, b time.Time) time.Time {
 }
 
 // CountFailing returns the number of databases in which requests keep failing, or in which a Vault client is about to
-// lose a login that is out of date.
+// lose a login that is out of date. It may have to ask a database, and waits at most sessionsTime for that.
 func (t *Tracker) CountFailing() int {
+	t.examineReplaced()
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := t.now()
@@ -220,7 +222,7 @@ func (t *Tracker) CountFailing() int {
 		}
 	}
 	for _, r := range t.standingRefusals() {
-		if !r.replaced && r.isOverdue(now) {
+		if r.harms() && r.isOverdue(now) {
 			databases[r.lease.Database] = true
 		}
 	}
