@@ -54,8 +54,11 @@ type Upstream interface {
 // are.
 func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, ttl time.Duration,
 	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
+	if err := checkAuthorityTTL(td, ttl); err != nil {
+		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
+	}
 	a, pkcs8, err = newAuthorityNamed(ctx, td, td.Name(), up, ttl, now)
-	if err != nil || !hasExcludedName(&a) {
+	if err != nil || !nameconstraint.HasExcludedName(&a) {
 		return a, pkcs8, err
 	}
 
@@ -69,37 +72,8 @@ func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upst
 	return renamed, renamedKey, nil
 }
 
-// RenewX509AuthorityUnder is NewX509AuthorityUnder for the successor of active, which may be nil. If the same upstream
-// has given active the name that cannot be a host's, it is asked for that name at once. A renewal then costs one
-// signature, and a transient error is returned for a retry, instead of bringing back a name that Java rejects.
-func RenewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, active *identity.Authority,
-	ttl time.Duration, now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
-	name := nameconstraint.AuthorityName(td.Name())
-	if active != nil && active.Upstream == up.String() && hasName(active, name) {
-		a, pkcs8, err = newAuthorityNamed(ctx, td, name, up, ttl, now)
-		if err == nil || errors.Is(err, identity.ErrUnavailable) {
-			return a, pkcs8, err
-		}
-	}
-	return NewX509AuthorityUnder(ctx, td, up, ttl, now)
-}
-
-func hasName(a *identity.Authority, commonName string) bool {
-	cert, err := x509.ParseCertificate(a.Cert)
-	return err == nil && cert.Subject.CommonName == commonName
-}
-
-// hasExcludedName reports whether the DNS constraints in an authority's chain exclude its common name.
-func hasExcludedName(a *identity.Authority) bool {
-	chain, err := nameconstraint.ChainOf(a)
-	return err == nil && nameconstraint.ExcludesCommonName(chain[:len(chain)-1], chain[len(chain)-1])
-}
-
 func newAuthorityNamed(ctx context.Context, td spiffeid.TrustDomain, name string, up Upstream, ttl time.Duration,
 	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
-	if err := checkAuthorityTTL(td, ttl); err != nil {
-		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
-	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)

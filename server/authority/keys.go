@@ -58,9 +58,9 @@ func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (
 	return ca.NewX509AuthorityAt(k.TrustDomain, signer, uri, k.ttl(), k.Now())
 }
 
-// makeUnder returns an x509 authority that the upstream has signed, with its key sealed. active may be nil.
-func (k *Keys) makeUnder(ctx context.Context, up Upstream, active *identity.Authority) (identity.Authority, error) {
-	a, key, err := ca.RenewX509AuthorityUnder(ctx, k.TrustDomain, up, active, k.ttl(), k.Now)
+// makeUnder returns an x509 authority that the upstream has signed, with its key sealed.
+func (k *Keys) makeUnder(ctx context.Context, up Upstream) (identity.Authority, error) {
+	a, key, err := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, up, k.ttl(), k.Now)
 	return k.sealKey(a, key, outsideError(err))
 }
 

@@ -187,8 +187,8 @@ func (u intermediate) Sign(ctx context.Context, req *x509.CertificateRequest,
 	return cert, signer, [][]byte{u.root.Raw}, err
 }
 
-// renewBelow prepares an authority below a new intermediate with the template's name constraints.
-func (s *site) renewBelow(template x509.Certificate) {
+// newIntermediate returns an upstream below the root, with the template's name constraints.
+func (s *site) newIntermediate(template x509.Certificate) Upstream {
 	key, _ := servertest.NewKey(s.T)
 	template.Subject.CommonName, template.NotBefore, template.NotAfter = "Corp CA", s.root.NotBefore, s.root.NotAfter
 	template.KeyUsage, template.BasicConstraintsValid, template.IsCA = x509.KeyUsageCertSign, true, true
@@ -199,7 +199,12 @@ func (s *site) renewBelow(template x509.Certificate) {
 	signer.Key, signer.Now = key, s.up.Now
 	signer.Root, err = x509.ParseCertificate(der)
 	s.State.Must(err)
-	s.loop.up = intermediate{signer, s.root}
+	return intermediate{signer, s.root}
+}
+
+// renewBelow prepares an authority below a new intermediate with the template's name constraints.
+func (s *site) renewBelow(template x509.Certificate) {
+	s.loop.up = s.newIntermediate(template)
 	s.State.Must(s.loop.renew(s.T.Context(), s.x509By(identity.AuthorityActive), false))
 }
 

@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/rpc"
 )
 
 // Upstream is the CA above the trust domain. It signs our authority and supplies the roots that verify it.
@@ -49,6 +48,8 @@ type upstreamLoop struct {
 	*Service
 	up   Upstream
 	made *identity.Authority // signed and not stored yet
+	// misnamed says that made is only a fallback, because its chain excludes its common name.
+	misnamed bool
 
 	// since holds when this leader first saw each root (DER) in the bundle. All parties already trust the active
 	// authority's root. The leader cannot know how long the others have been there.
@@ -221,17 +222,10 @@ func (u *upstreamLoop) renew(ctx context.Context, active *identity.Authority, fr
 			u.cfg.Keys.SealedBefore(u.made)) {
 		u.made = nil
 	}
-	if u.made == nil {
-		ctx, cancel := context.WithTimeout(ctx, rpc.AttestTime)
-		defer cancel()
-		a, err := u.cfg.Keys.makeUnder(ctx, u.up, active)
-		if err != nil {
+	if u.made == nil || u.misnamed {
+		if err := u.askUpstream(ctx, active); err != nil {
 			return err
 		}
-		if err := u.compareWithRequest(&a, active == nil); err != nil {
-			return err
-		}
-		u.made = &a
 	}
 	a := *u.made
 	if err := u.acceptChain(&a); err != nil {

@@ -92,6 +92,12 @@ func ExcludesCommonName(above []*x509.Certificate, ca *x509.Certificate) bool {
 	return slices.ContainsFunc(Read(above).Check(onlyName), func(r Rejection) bool { return r.CommonNameOf != nil })
 }
 
+// HasExcludedName reports whether the DNS constraints in an authority's chain exclude its common name.
+func HasExcludedName(a *identity.Authority) bool {
+	chain, err := ChainOf(a)
+	return err == nil && ExcludesCommonName(chain[:len(chain)-1], chain[len(chain)-1])
+}
+
 // ChainOf returns an X.509 authority's certificates, from its root to its own.
 func ChainOf(a *identity.Authority) ([]*x509.Certificate, error) {
 	ders := slices.Concat([][]byte{a.Cert}, a.Chain, [][]byte{a.Anchor()})
