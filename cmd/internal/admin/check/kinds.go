@@ -93,7 +93,8 @@ var Kinds = []Kind{
 			"cached values served after an error, and lost versions of Kubernetes " +
 			"encryption keys"},
 	{"databases", "countersign database list",
-		"databases in which logins cannot be created, extended or replaced, expiring management passwords, " +
+		"databases in which logins cannot be created, extended or replaced, out-of-date logins of Vault clients, " +
+			"expiring management passwords, PostgreSQL logins that have lost their group or may not connect, " +
 			"logins that cannot be dropped or have no lease, risky set-ups, large objects that logins cannot " +
 			"share, and databases that are waiting for `database resume`"},
 	{"acme", "countersign acme account list",
