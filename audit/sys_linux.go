@@ -49,6 +49,9 @@ func limitUnacked(c *net.TCPConn, limit time.Duration) {
 
 // peerAcked reports whether the peer's kernel has acknowledged all data and has not discarded it. A kernel discards
 // data, and sends a reset, when a program closes a connection without reading it.
+//
+// The sending half of c must be closed. The kernel counts its FIN as one byte, which is left out here, because a
+// collector can answer the end of the TLS stream before it has acknowledged the FIN.
 func peerAcked(c *net.TCPConn) bool {
 	raw, err := c.SyscallConn()
 	if err != nil {
@@ -58,7 +61,7 @@ func peerAcked(c *net.TCPConn) bool {
 	err = raw.Control(func(fd uintptr) {
 		waiting, err := unix.IoctlGetInt(int(fd), unix.SIOCOUTQ)
 		fault, err2 := unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_ERROR)
-		ok = err == nil && err2 == nil && waiting == 0 && fault == 0
+		ok = err == nil && err2 == nil && waiting <= 1 && fault == 0
 	})
 	return err == nil && ok
 }
