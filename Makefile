@@ -205,7 +205,7 @@ soak: ## A long random run of faults, each mended before the next (SOAK="-for 8h
 	$(GO) run ./integration/soak $(SOAK)
 
 DRILL ?=
-drill: ## The manual's procedures in random order, under real applications (root; DRILL="-for 30m -seed 7 -commit bffa0c52")
+drill: ## The manual's procedures in random order, under real applications (root; DRILL="-for 30m -seed 7")
 	SLOW=1 $(GO) test -tags $(BUILDTAGS),integration ./integration/drill -count 1 -v -timeout 0 -args $(DRILL)
 
 bench: ## Measure what docs/reference/benchmarks.md shows, and say what is short of its bar (BENCH="-only jwt -update")

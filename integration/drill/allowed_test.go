@@ -21,7 +21,6 @@ type allowance struct {
 	open    string // proxies that may keep the thief's open connection
 	warning string // a pattern for a warning that check may have from then on
 	because string // "PAGE: words"
-	until   string // the last release whose manual has these words; "" if the current manual has them
 }
 
 const (
@@ -42,8 +41,6 @@ const (
 var allowances = []allowance{
 	{during: revocations, copies: "go-spiffe envoy nginx partner",
 		because: "fix/stolen-key: that verify SVIDs themselves"},
-	{during: "stolen-agent stolen-machine", copies: "site",
-		because: "fix/stolen-key: So do other clusters of the trust domain", until: "0.4.0"},
 	{during: revocations, calls: webProxies, atMost: 2,
 		because: "fix/stolen-key: Vault tokens and database sessions"},
 	{during: "block", calls: webCalls, because: "fix/stolen-key: so the real service is down as well"},
@@ -51,7 +48,6 @@ var allowances = []allowance{
 		because: "operate/agents: it gets nothing more, and cannot attest again"},
 	{during: "stolen-acme", calls: "nginx", because: "fix/stolen-key: They are cut off until they get a new"},
 	{during: "stolen-kube", calls: "secretsync", because: "secrets/kubernetes: is denied is removed"},
-	{during: "stolen-kube", calls: "secretsync", because: "secrets/kubernetes: is refused is removed", until: "0.5.0"},
 
 	{during: "taint", calls: "to-partner from-partner",
 		because: "fix/stolen-authority: it keeps the stolen root until you send it a new invite"},
@@ -77,8 +73,6 @@ var allowances = []allowance{
 		because: "databases/database-logins: need a leader"},
 	{during: "snapshot", warning: earlierState,
 		because: "operate/restore: a warning for the first hour"},
-	{during: "snapshot", warning: earlierState,
-		because: "operate/cluster: warns for an hour", until: "0.4.0"},
 	{during: "leave-and-join", calls: "secretsync",
 		because: "secrets/kubernetes: Deleting the resource deletes the Secret"},
 	{during: "refederate", calls: "to-partner from-partner",
@@ -89,7 +83,7 @@ var allowances = []allowance{
 func TestAllowancesQuoteTheManual(t *testing.T) {
 	current := loadRelease(t, "")
 	for _, a := range allowances {
-		if a.until == "" && !current.says(a.because) {
+		if !current.says(a.because) {
 			t.Errorf("the manual no longer says %q; update the allowance for %q", a.because, a.during)
 		}
 	}

@@ -21,14 +21,6 @@ func (d *drill) rehearse() {
 	m.follow("operate/backup: backup rehearse -c /etc")
 }
 
-// userIf returns the prefix that runs a command as the member's user, if the manual says to.
-func (d *drill) userIf(quotation string) string {
-	if d.manual.says(quotation) {
-		return "runuser -u countersign -- "
-	}
-	return ""
-}
-
 // makeChanges makes the changes that going back will undo, and returns the key that they revoke.
 func (d *drill) makeChanges() *loot {
 	key := d.steal()
@@ -78,8 +70,7 @@ func (d *drill) restore() {
 	m.run("install -d -o countersign -g countersign -m 700 " + dataDir)
 	m.writePrivate(dataDir+"/revocations.json", revoked, "countersign")
 	m.writePrivate("/tmp/saved.backup", backup, "countersign")
-	m.run(d.userIf("operate/restore: runuser") +
-		d.manual.command("operate/restore: restore FILE -c /etc", "FILE", "saved.backup"))
+	m.run(d.manual.command("operate/restore: restore FILE -c /etc", "FILE", "saved.backup"))
 	d.startMember(m)
 	if d.plan.has("database") {
 		d.checkReports("database resume")
@@ -100,7 +91,7 @@ func (d *drill) recoverMajority() {
 		m.destroy()
 	}
 	survivor.follow("operate/cluster: systemctl stop")
-	survivor.run(d.userIf("operate/cluster: runuser") + d.manual.command("operate/cluster: cluster recover") + " " +
+	survivor.run(d.manual.command("operate/cluster: cluster recover") + " " +
 		d.manual.command("operate/cluster: --confirm", "NAME", survivor.name))
 	d.startMember(survivor)
 	for _, m := range lost {

@@ -59,29 +59,12 @@ type drill struct {
 	faults     int
 }
 
-// releaseBefore returns the release from which the drill upgrades to a commit.
-func releaseBefore(commit string) string {
-	switch commit {
-	case harness.FifthCommit:
-		return harness.FourthCommit
-	case harness.SixthCommit:
-		return harness.FifthCommit
-	case harness.SeventhCommit:
-		return harness.SixthCommit
-	case harness.EighthCommit:
-		return harness.SeventhCommit
-	case harness.LastCommit:
-		return harness.EighthCommit
-	}
-	return harness.LastCommit
-}
-
 func newDrill(ctx context.Context, t *testing.T, p plan, target *release) *drill {
 	d := &drill{ctx: ctx, t: t, plan: p, random: rand.New(rand.NewPCG(p.seed, 1)), manual: target, target: target,
 		shared: filepath.Join(t.TempDir(), "shared"), machines: map[string]*machine{}, safe: map[string]string{},
 		secrets: map[string]string{}, round: round{procedure: procedure{name: "install"}}}
 	if p.beginsWithLastRelease() {
-		d.manual = loadRelease(t, releaseBefore(target.commit))
+		d.manual = loadRelease(t, harness.LastCommit)
 	}
 	d.must(os.CopyFS(d.shared, os.DirFS("testdata/drill")))
 	workload := harness.TextOf(t, filepath.Join(harness.Bin, "workload"))

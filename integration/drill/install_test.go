@@ -34,9 +34,6 @@ func (d *drill) install() {
 	d.startMember(first)
 	d.addMember("ca-2", first)
 	d.addMember("ca-3", first)
-	if !d.manual.says("install/linux: --peers") {
-		first.set(serverYAML, "cluster.peers", "[ca-2.example.org:8443, ca-3.example.org:8443]")
-	}
 
 	d.installCore()
 	for _, p := range parts() {
@@ -109,8 +106,7 @@ func (d *drill) addMember(name string, existing *machine) {
 // awaitHealthy waits for what docs/operate/cluster.md shows of a healthy cluster.
 func (d *drill) awaitHealthy() {
 	members := d.members()
-	healthy := regexp.MustCompile(fmt.Sprintf( // the second form is that of earlier releases
-		`(Healthy: +yes\s+Member failures tolerated:|healthy +yes\s+members that may fail) +%d`, (len(members)-1)/2))
+	healthy := regexp.MustCompile(fmt.Sprintf(`Healthy: +yes\s+Member failures tolerated: +%d`, (len(members)-1)/2))
 	for _, m := range members {
 		d.await("the cluster is healthy", func() error {
 			out, err := m.try(d.manual.command("operate/cluster: countersign cluster status"))

@@ -42,7 +42,7 @@ func (d *drill) installKube() {
 func (d *drill) kubeCommand(verb, flags string) {
 	line := d.manual.command("install/joined-clusters: countersign kube "+verb+" west --members-in east",
 		"--members-in east", "--kube-context test")
-	if verb == "join" && d.manual.says("install/joined-clusters: --wait") {
+	if verb == "join" {
 		flags += " --wait 0" // there is no kubelet to start an agent
 	}
 	d.runWithKubeconfig(d.member(), line+flags)

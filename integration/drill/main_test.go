@@ -20,7 +20,7 @@ var (
 	seedFlag   = flag.Uint64("seed", 32, "chooses the parts, the procedures, their order and who is away")
 	roundsFlag = flag.Int("rounds", 4, "how many procedures a seed runs")
 	forFlag    = flag.Duration("for", 0, "begin further rounds and seeds until this time has passed")
-	commitFlag = flag.String("commit", "", "take the programs and the manual from this commit")
+	commitFlag = flag.String("commit", "", "take the programs and the manual from this commit, which is after the last release")
 	partsFlag  = flag.String("parts", "", "instead of the seed's parts: none, all, or a list such as site,envoy")
 	onlyFlag   = flag.String("only", "", "instead of the seed's rounds: a list such as restart,taint:site")
 	agedFlag   = flag.Int("aged", -1, "rotations before the first round; by default three for odd seeds, else none")
@@ -33,7 +33,7 @@ var (
 
 func TestMain(m *testing.M) {
 	flag.Parse()
-	builds := []harness.Build{harness.Deb(*commitFlag), harness.Deb(releaseBefore(*commitFlag))}
+	builds := []harness.Build{harness.Deb(*commitFlag), harness.Deb(harness.LastCommit)}
 	harness.MainWith(m, builds, "apt:curl", "apt:iproute2", "apt:openssl", "apt:python3", "apt:systemd")
 }
 
@@ -44,9 +44,8 @@ func TestDrill(t *testing.T) {
 		defer func() { t.Logf("passed so far:\n%s", readLedger(t)) }()
 	}
 	if *plansFlag > 0 {
-		target := loadRelease(t, *commitFlag)
 		for i := range *plansFlag {
-			t.Log(newPlan(t, *seedFlag+i, target))
+			t.Log(newPlan(t, *seedFlag+i))
 		}
 		return
 	}
@@ -55,7 +54,7 @@ func TestDrill(t *testing.T) {
 	defer stop()
 	end := time.Now().Add(*forFlag)
 	for seed := *seedFlag; seed == *seedFlag || time.Now().Before(end); seed++ {
-		p := newPlan(t, seed, loadRelease(t, *commitFlag))
+		p := newPlan(t, seed)
 		if len(p.rounds) == 0 {
 			t.Log("the ledger lacks no run that these parts allow")
 			return

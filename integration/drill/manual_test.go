@@ -23,7 +23,6 @@ type release struct {
 	source string
 	lines  []manual.Line
 	spans  []manual.Line // the code in the prose
-	former map[string][]string
 }
 
 func loadRelease(t *testing.T, commit string) *release {
@@ -36,7 +35,7 @@ func loadRelease(t *testing.T, commit string) *release {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.lines, r.spans, r.former = lines, spans, formerPages(t)
+	r.lines, r.spans = lines, spans
 	comment := regexp.MustCompile(` +# .*$`)
 	for i := range r.lines {
 		r.lines[i].Text = comment.ReplaceAllString(r.lines[i].Text, "")
@@ -55,34 +54,10 @@ func (r *release) page(name string) string {
 	return string(text)
 }
 
-// formerPages reads from docs/moved-pages.md which pages of earlier releases each of today's pages was made from.
-func formerPages(t *testing.T) map[string][]string {
-	row := regexp.MustCompile(`(?m)^\| .docs/(\S+)\.md.*\]\((\S+)\.md`)
-	former := map[string][]string{}
-	for _, m := range row.FindAllStringSubmatch(harness.TextOf(t, "../docs/moved-pages.md"), -1) {
-		former[m[2]] = append(former[m[2]], m[1])
-	}
-
-	// A page that was split off also comes from the former pages of the page that it left.
-	all := map[string][]string{}
-	for page, sources := range former {
-		for _, source := range sources {
-			all[page] = slices.Concat(all[page], []string{source}, former[source])
-		}
-	}
-	return all
-}
-
-// locate splits "PAGE: words", where PAGE is today's name. It returns the first of that page and its former pages that
-// has the words in this release.
+// locate splits "PAGE: words".
 func (r *release) locate(quotation string) (page, words string) {
 	page, words, _ = strings.Cut(quotation, ": ")
 	harness.TextOf(r.t, "../docs/"+page+".md") // fails for a misspelled page, which would otherwise only skip a step
-	for _, name := range append([]string{page}, r.former[page]...) {
-		if r.has(name, words) {
-			return name, words
-		}
-	}
 	return page, words
 }
 
@@ -90,9 +65,9 @@ func (r *release) has(page, words string) bool {
 	return strings.Contains(strings.Join(strings.Fields(r.page(page)), " "), words)
 }
 
-// says reports whether the manual has a quotation, which is written "PAGE: words". Every manual has the empty one.
+// says reports whether the manual has a quotation, which is written "PAGE: words".
 func (r *release) says(quotation string) bool {
-	return quotation == "" || r.has(r.locate(quotation))
+	return r.has(r.locate(quotation))
 }
 
 // command returns the command line for "PAGE: words", or else the code span. Each pair of values replaces a placeholder

@@ -48,13 +48,13 @@ func (p plan) beginsWithLastRelease() bool {
 	return slices.ContainsFunc(p.rounds, func(r round) bool { return isUpgrade(r.procedure) })
 }
 
-func newPlan(t *testing.T, seed uint64, target *release) plan {
+func newPlan(t *testing.T, seed uint64) plan {
 	random := rand.New(rand.NewPCG(seed, 0))
 	p := plan{seed: seed, parts: chooseParts(t, random), rotations: max(*agedFlag, 0)}
 	if *agedFlag < 0 && seed%2 == 1 {
 		p.rotations = pinRotations
 	}
-	possible := slices.DeleteFunc(procedures(), func(c procedure) bool { return !target.says(c.needs) })
+	possible := procedures()
 	if *ledgerFlag != "" && *partsFlag == "" {
 		if due := readLedger(t).due(random, possible); len(due) > 0 && !p.has(due[0].part) {
 			p.parts = append(p.parts, due[0].part)

@@ -12,14 +12,13 @@ type procedure struct {
 	present  string // parties that cannot be away, as when its page demands a healthy cluster
 	concerns string // parties that must learn of what it does
 	opener   bool   // it is quick, and also works on the last release
-	needs    string // a quotation, if the manual of an earlier commit lacks the procedure
 }
 
 func procedures() []procedure {
 	const holders, enforcers = "agent site site-agent partner", "member agent site site-agent"
 	return []procedure{
 		{name: "restart", run: (*drill).restart, present: "member", opener: true},
-		{name: "upgrade", run: (*drill).upgrade, present: "member", needs: "operate/upgrade: Roll back an upgrade"},
+		{name: "upgrade", run: (*drill).upgrade, present: "member"},
 		{name: "replace-member", run: (*drill).replaceMember, present: "member"},
 		{name: "move-member", run: (*drill).moveMember, present: "member"},
 
@@ -27,8 +26,7 @@ func procedures() []procedure {
 		{name: "rotate-jwt", run: (*drill).rotateJWTKey, concerns: holders},
 		{name: "taint", run: (*drill).taint, concerns: holders},
 		{name: "taint-jwt", run: (*drill).taintJWTKey, concerns: holders},
-		{name: "replace-root", run: (*drill).replaceRoot, present: "member", concerns: holders,
-			needs: "fix/stolen-key: Last resort"},
+		{name: "replace-root", run: (*drill).replaceRoot, present: "member", concerns: holders},
 		{name: "change-kek", run: (*drill).changeKEK, present: "member", opener: true},
 		{name: "rotate-data-key", run: (*drill).rotateDataKey, present: "member", opener: true},
 
@@ -44,8 +42,7 @@ func procedures() []procedure {
 		{name: "stolen-machine", run: (*drill).stolenMachine, concerns: enforcers},
 		{name: "stolen-person", run: (*drill).stolenPerson, concerns: "member"},
 		{name: "stolen-pod-token", run: (*drill).stolenPodToken, part: "kube", present: "kube"},
-		{name: "stolen-kube", run: (*drill).stolenKubeCluster, part: "kube", present: "kube",
-			needs: "fix/stolen-key: countersign kube delete"},
+		{name: "stolen-kube", run: (*drill).stolenKubeCluster, part: "kube", present: "kube"},
 		{name: "stolen-acme", run: (*drill).stolenACMEKey, part: "acme", present: "agent"},
 
 		{name: "change-secret", run: (*drill).changeSecret, opener: true},
@@ -98,8 +95,7 @@ func (d *drill) narrowScope() {
 		web.run(read(m, password))
 	}
 
-	// The manuals up to 0.8.0 delete a scope named edge.
-	ca.run(strings.Replace(d.manual.command("admin/scopes: scope delete"), "edge", "shop", 1))
+	ca.follow("admin/scopes: scope delete")
 	d.checkDenied(web, read(ca, password))
 	for _, entry := range append(d.entries(ca, admin), d.entries(ca, lostID)...) {
 		ca.run("countersign entry delete " + entry)

@@ -71,7 +71,7 @@ func (d *drill) taintJWTKey() {
 	d.saveBackup(d.member())
 }
 
-// dropRoot runs a command that ends all trust in the root, and helps those whom it or the manual says to help.
+// dropRoot runs a command that ends all trust in the root, and helps those whom it says to help.
 func (d *drill) dropRoot(command string) {
 	keys := []*loot{d.forgeKey()}
 	if d.plan.has("company") && d.round.away.name != "member" {
@@ -80,15 +80,10 @@ func (d *drill) dropRoot(command string) {
 	}
 	d.member().run(command)
 	d.pins = []string{d.pin()}
-	if d.manual.says("fix/stolen-authority: until you send it a new invite") {
-		if d.plan.has("partner") && !d.plan.has("company") {
-			d.checkReports("partner.org")
-		}
-		d.followAdvice(false)
-	} else if d.plan.has("acme") { // 0.4.0 prints no advice
-		d.sendRoots()
-		d.machines["www.shop"].run("install -m 644 roots.pem /etc/countersign/roots.pem; systemctl reload nginx")
+	if d.plan.has("partner") && !d.plan.has("company") {
+		d.checkReports("partner.org")
 	}
+	d.followAdvice(false)
 	d.afterReturn = append(d.afterReturn, func() {
 		for _, m := range d.wereAbsent {
 			if slices.Contains(d.agents, m) || m.name == "site-2" {

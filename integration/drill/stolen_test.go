@@ -16,20 +16,9 @@ const (
 	revokeID = "fix/stolen-key: --id " + webID + " --reason"
 )
 
-// revoke runs a command of docs/fix/stolen-key.md. The manual of 0.4.0 has it repeated at the site.
+// revoke runs a command of docs/fix/stolen-key.md.
 func (d *drill) revoke(quotation string, values ...string) {
-	command := d.manual.command(quotation, values...)
-	d.member().run(command)
-	if !d.plan.has("site") || !d.manual.says("fix/stolen-key: repeat the command there") {
-		return
-	}
-	switch {
-	case strings.Contains(command, "--serial"):
-		command += " --force" // the site has no record of it
-	case !strings.Contains(command, "--id"):
-		return // the site does not know our agents
-	}
-	d.machines["site-1"].run(command)
+	d.member().run(d.manual.command(quotation, values...))
 }
 
 // cleanUp compares a revocation's report with the truth, and replaces the secret that the workload has.

@@ -21,33 +21,10 @@ var Bin string
 // buildDir has a directory for each variant of the programs. integration/run gives all suites the same one.
 var buildDir string
 
-// OldCommit is the oldest release that a cluster can be upgraded from. Its level is 2.
-const OldCommit = "c55a31e"
-
-// SecondCommit is the release after OldCommit. Its level is 3.
-const SecondCommit = "457e2a63"
-
-// ThirdCommit is release 0.3.0. Its level is 4.
-const ThirdCommit = "8e56fc6e"
-
-// FourthCommit is release 0.4.0. Its level is 5.
-const FourthCommit = "1db91e07"
-
-// FifthCommit is release 0.5.0. Its level is 6.
-const FifthCommit = "6bdd17a5"
-
-// SixthCommit is release 0.6.0. Its level is 7.
-const SixthCommit = "c4a58e27"
-
-// SeventhCommit is release 0.7.0. Its level is 8.
-const SeventhCommit = "43fe5269"
-
-// EighthCommit is release 0.8.0. Its level is 9.
-const EighthCommit = "a2de080e"
-
-// LastCommit is the newest release, 0.9.0, and LastLevel is its level. The working tree may have the same level.
+// LastCommit is the newest release, 0.10.0, and LastLevel is its level. The working tree may have the same level.
+// No earlier release is supported beside the working tree, so no test builds one.
 const (
-	LastCommit = "bffa0c52"
+	LastCommit = "a71df525"
 	LastLevel  = 9
 )
 
@@ -148,25 +125,15 @@ func BuildWithFaults() (string, error) {
 	return filepath.Join(dir, "countersign"), err
 }
 
-// BuildRelease builds a commit from the repository's history, and returns the directory of its programs. A test with
-// any commit but the last release is a slow one, because each release takes minutes to compile.
+// BuildRelease builds a commit from the repository's history, and returns the directory of its programs.
 func BuildRelease(t *testing.T, commit string) string {
 	t.Helper()
-	if commit != LastCommit {
-		Slow(t)
-	}
 	return Built(t, release(commit))
 }
 
-// Releases returns the builds of those commits for which BuildRelease does not skip a test as slow.
-func Releases(commits ...string) []Build {
-	var builds []Build
-	for _, commit := range commits {
-		if commit == LastCommit || SlowEnabled() {
-			builds = append(builds, release(commit))
-		}
-	}
-	return builds
+// BuildLastRelease is the build of LastCommit's programs, for a suite that uses them to pass to MainWith.
+func BuildLastRelease() (string, error) {
+	return release(LastCommit)()
 }
 
 func release(commit string) Build {

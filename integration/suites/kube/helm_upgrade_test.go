@@ -120,14 +120,7 @@ func TestHelmUpgradeKeepsServing(t *testing.T) {
 	m.OK(strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1))
 	rolled(p, "the upgrade")
 	x509.wantNoFailure("in the upgrade")
-	// Agents up to 0.9.0 save no token, so this restart still waits for the kubelet. That must not look like a denial.
-	failed := jwt.failuresAfterRestart()
-	for _, g := range failed {
-		if !strings.Contains(g.Error, "Unavailable") {
-			t.Fatalf("in the upgrade, a fetch of a JWT-SVID got %+v, want an SVID or Unavailable", g)
-		}
-	}
-	t.Logf("in the upgrade, %d fetches of a JWT-SVID came before the kubelet's token", len(failed))
+	jwt.wantNoFailure("in the upgrade")
 
 	m.OK("kubectl rollout restart -n countersign daemonset/countersign-agent")
 	rolled(p, "the agent's rollout")

@@ -21,5 +21,5 @@ func TestMain(m *testing.M) {
 		tools = append(tools, "gvisor", "envoy") // the shared node needs gVisor when it starts
 		gvisorDir = cluster.Tool("gvisor/bin")
 	}
-	harness.MainWith(m, append(harness.Releases(harness.LastCommit), harness.BuildStatic, buildImages), tools...)
+	harness.MainWith(m, []harness.Build{harness.BuildLastRelease, harness.BuildStatic, buildImages}, tools...)
 }

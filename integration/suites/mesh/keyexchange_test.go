@@ -5,26 +5,20 @@ package mesh
 import (
 	"crypto/tls"
 	"net/netip"
-	"path/filepath"
 	"slices"
 	"testing"
 
 	corev1 "k8s.io/api/core/v1"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/integration/node"
 )
 
 // TestMeshKeyExchange checks on the node's network what docs/reference/cryptography.md says about pods.
 func TestMeshKeyExchange(t *testing.T) {
 	harness.Slow(t)
-	released := harness.BuildRelease(t, harness.FifthCommit) // the last release that does not offer the hybrid
 	p := newMeshCluster(t, "example.org")
-	p.installMesh(gatewayValues()...)
-	p.sideBySide(map[string]func(*meshPlay){
-		"annotation": keyExchangeAnnotation,
-		"released":   func(p *meshPlay) { keyExchangeWithRelease(p, released) },
-	})
+	p.installMesh()
+	keyExchangeAnnotation(p)
 }
 
 func keyExchangeAnnotation(p *meshPlay) {
@@ -48,40 +42,6 @@ func keyExchangeAnnotation(p *meshPlay) {
 	usual.ready("client", 1).negotiates("web.classical", tls.X25519)
 	off.ready("client", 1).negotiates("web.usual", tls.X25519)
 	off.ready("exception", 1).negotiates("web.usual", tls.X25519MLKEM768)
-}
-
-// keyExchangeWithRelease sends the large ClientHello to a release's gateway and permissive proxy, which both parse it
-// to find the server name.
-func keyExchangeWithRelease(p *meshPlay, programs string) {
-	const image = "node.test/countersign-agent:released"
-	p.must(p.N.Build(p.Ctx, node.Image{
-		Name: image, Programs: []string{filepath.Join(programs, "countersign-agent")},
-		Entrypoint: []string{"/countersign-agent"},
-	}))
-	p.m.OK("kubectl set image -n countersign deployment/countersign-gateway countersign-gateway=" + image)
-	// In a namespace with the mesh's label, the webhook would replace the released proxy.
-	old, current := p.namespace("old", ""), p.namespace("current", "strict")
-	old.allowAll()
-	p.m.OK(piped(old.webApp("web", 1).manifest(old.NS),
-		filepath.Join(programs, "countersign")+" inject -f - --image "+image+" | kubectl apply -f -"))
-	current.deploy(clientApp("client", ""))
-	p.m.OK("countersign mesh export web.old | kubectl apply -f -")
-
-	p.m.OK("kubectl rollout status --timeout=5m -n countersign deployment/countersign-gateway")
-	gateways, err := p.N.WaitReady(p.Ctx, "countersign", "app.kubernetes.io/name=countersign-gateway", 1)
-	p.must(err)
-	web, client := old.ready("web", 1), current.ready("client", 1)
-	for _, c := range []corev1.Container{gateways[0].Spec.Containers[0], web.Spec.InitContainers[0]} {
-		if c.Image != image {
-			p.T.Fatalf("the container %s has the image %s, want %s", c.Name, c.Image, image)
-		}
-	}
-	p.eventually("the released proxy is permissive", func() error { return p.fromNode(web.Status.PodIP + ":8080") })
-	client.negotiates("web.old", tls.X25519MLKEM768)
-
-	p.m.OK("countersign mesh import web.old --as imported.current --port 80 --id " + old.id("web") +
-		" --gateway " + node.Address + ":30443 | kubectl apply -f -")
-	client.negotiates("imported.current", tls.X25519MLKEM768)
 }
 
 // keyShares has the beginning of a ServerHello's extension key_share: its type, its length, the group and the length of

@@ -10,7 +10,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	builds := append(harness.Releases(harness.FifthCommit), harness.BuildStatic)
-	harness.MainWith(m, builds,
+	harness.MainWith(m, []harness.Build{harness.BuildStatic},
 		"kubernetes", "kubeapi", "containerd", "nginx", "servers", "apt:curl", "apt:nghttp2-client")
 }

@@ -10,7 +10,6 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	builds := harness.Releases(harness.ThirdCommit, harness.FourthCommit, harness.FifthCommit, harness.SixthCommit,
-		harness.SeventhCommit, harness.EighthCommit, harness.LastCommit)
+	builds := []harness.Build{harness.BuildLastRelease}
 	harness.MainWith(m, builds, "prometheus", "kubernetes", "kubeapi", "apt:softhsm2")
 }

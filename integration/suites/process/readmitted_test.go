@@ -13,14 +13,10 @@ import (
 )
 
 // TestReadmittedAgent evicts an agent that attests again by itself. The SVIDs that it has handed out end, so it must
-// replace them, also if it is of an earlier release.
+// replace them, also if it is of the last release.
 func TestReadmittedAgent(t *testing.T) {
 	t.Parallel()
-	commits := map[string]string{
-		"this version": "", "the last release": harness.LastCommit,
-		"0.8.0": harness.EighthCommit, "0.7.0": harness.SeventhCommit, "0.6.0": harness.SixthCommit,
-		"0.5.0": harness.FifthCommit, "0.4.0": harness.FourthCommit, "0.3.0": harness.ThirdCommit,
-	}
+	commits := map[string]string{"this version": "", "the last release": harness.LastCommit}
 	for name, commit := range commits {
 		t.Run(name, func(t *testing.T) {
 			var release string

@@ -9,16 +9,11 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// TestAgentUpgraded upgrades a member and an agent of each release: either may go first. The oldest knows no lasting
-// keys, so the agent gets its key on record by itself. The reboot after that does not lock it out.
+// TestAgentUpgraded upgrades a member and an agent of the last release, in either order. A reboot after that does not
+// lock the agent out.
 func TestAgentUpgraded(t *testing.T) {
 	t.Parallel()
-	for _, commit := range allReleases {
-		t.Run(commit, func(t *testing.T) { agentUpgraded(t, harness.BuildRelease(t, commit)) })
-	}
-}
-
-func agentUpgraded(t *testing.T, old string) {
+	old := harness.BuildRelease(t, harness.LastCommit)
 	for name, agentFirst := range map[string]bool{"the agent first": true, "the member first": false} {
 		t.Run(name, func(t *testing.T) {
 			w := harness.NewWorldOf(t, old, 1, "x509_ttl: 30s\n")

@@ -11,30 +11,17 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// These are the numbers of SVIDs that are signed when three entries are created and one is deleted.
-const (
-	allSigned     = 1 + 2 + 3 + 2
-	onlyNewSigned = 1 + 1 + 1 + 0
-)
+// onlyNewSigned is the number of SVIDs that are signed when three entries are created and one is deleted.
+const onlyNewSigned = 1 + 1 + 1 + 0
 
-// TestChangedEntriesBetweenReleases: all SVIDs are signed again unless both the member and the agent can keep some.
-// Those of 0.4.0 cannot.
+// TestChangedEntriesBetweenReleases checks that a change of entries leaves a workload's other SVIDs as they are.
 func TestChangedEntriesBetweenReleases(t *testing.T) {
 	t.Parallel()
-	t.Run("the last release", func(t *testing.T) {
-		changedEntries(t, harness.BuildRelease(t, harness.LastCommit), onlyNewSigned)
-	})
-	t.Run("0.4.0", func(t *testing.T) { changedEntries(t, harness.BuildRelease(t, harness.FourthCommit), allSigned) })
-}
-
-func changedEntries(t *testing.T, old string, signedWithOld float64) {
-	for name, c := range map[string]struct {
-		member, agent string
-		signed        float64
-	}{
-		"an old member": {old, harness.Bin, signedWithOld},
-		"an old agent":  {harness.Bin, old, signedWithOld},
-		"both new":      {harness.Bin, harness.Bin, onlyNewSigned},
+	old := harness.BuildRelease(t, harness.LastCommit)
+	for name, c := range map[string]struct{ member, agent string }{
+		"an old member": {old, harness.Bin},
+		"an old agent":  {harness.Bin, old},
+		"both new":      {harness.Bin, harness.Bin},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := harness.NewWorldOf(t, c.member, 1, "")
@@ -55,8 +42,9 @@ func changedEntries(t *testing.T, old string, signedWithOld float64) {
 			w.MustAdmin("entry", "delete", entries[0])
 			ids = ids[1:]
 			w.Until(stream, "the deletion", served)
-			if got, _ := w.Metric(a.Health, `countersign_agent_svids_issued_total{kind="x509"}`); got != c.signed {
-				t.Errorf("%v SVIDs were signed, want %v", got, c.signed)
+			got, _ := w.Metric(a.Health, `countersign_agent_svids_issued_total{kind="x509"}`)
+			if got != onlyNewSigned {
+				t.Errorf("%v SVIDs were signed, want %v", got, onlyNewSigned)
 			}
 			if cluster.StateDir(w.Dir, a.Name) == "none" {
 				return

@@ -11,18 +11,12 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// TestAgentLeavesACutOffMember covers both ways in which an agent learns that its member has lost the leader: on its
-// stream, and by the health watch if either side is of 0.7.0. The agent can reach that member all the time.
+// TestAgentLeavesACutOffMember has an agent learn on its stream that its member has lost the leader. The agent can
+// reach that member all the time.
 func TestAgentLeavesACutOffMember(t *testing.T) {
 	t.Parallel()
 	harness.NeedPrograms(t, "ip")
-	t.Run("the last release", func(t *testing.T) {
-		leavesACutOffMember(t, harness.BuildRelease(t, harness.LastCommit))
-	})
-	t.Run("0.7.0", func(t *testing.T) { leavesACutOffMember(t, harness.BuildRelease(t, harness.SeventhCommit)) })
-}
-
-func leavesACutOffMember(t *testing.T, old string) {
+	old := harness.BuildRelease(t, harness.LastCommit)
 	for name, bin := range map[string]struct{ members, agent string }{
 		"same release":    {harness.Bin, harness.Bin},
 		"earlier agent":   {harness.Bin, old},

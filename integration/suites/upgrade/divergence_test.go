@@ -19,8 +19,8 @@ type divergedWorld struct {
 	banned string
 }
 
-func newDivergedWorld(t *testing.T, bin string) *divergedWorld {
-	w := &divergedWorld{World: harness.NewWorldOf(t, bin, 3, "")}
+func newDivergedWorld(t *testing.T) *divergedWorld {
+	w := &divergedWorld{World: harness.NewWorldOf(t, harness.Bin, 3, "")}
 	w.Agent().Stop()
 	w.banned = regexp.MustCompile(`spiffe://[^"]+/agent/[^"]+`).FindString(w.MustAdmin("agent", "list", "-o", "json"))
 	w.LoseWrites(func() {
@@ -88,26 +88,5 @@ func (w *divergedWorld) isRepaired() {
 
 func TestDivergence(t *testing.T) {
 	t.Parallel()
-	t.Run("a member is rolled back", func(t *testing.T) { newDivergedWorld(t, harness.Bin).isRepaired() })
-	t.Run("it happened before the upgrade", func(t *testing.T) {
-		w := newDivergedWorld(t, harness.BuildRelease(t, harness.SecondCommit))
-		first := w.Members[0]
-		w.says(first, "entry list", 0, "/lost")
-		w.Bin = harness.Bin
-		upgrade := func(m *cluster.Member) {
-			m.Stop()
-			if err := w.RestartMember(w.Ctx, m); err != nil {
-				t.Fatal(err)
-			}
-		}
-		upgrade(first) // nobody else has digests
-		w.says(first, "cluster status", 0, "")
-		upgrade(w.Members[1]) // one against one
-		w.says(first, "cluster status", 1, "no majority of members agrees")
-		w.says(first, "check", 1, "no majority of members agrees")
-		w.metricIs(w.Members[1], "countersign_state_diverged", 1)
-		w.says(first, "entry list", 0, "/lost")
-		upgrade(w.Members[2])
-		w.isRepaired()
-	})
+	newDivergedWorld(t).isRepaired()
 }

@@ -11,13 +11,13 @@ import (
 	"countersign.io/countersign/internal/testing/tlstap"
 )
 
-// TestSkewKeyExchange pairs proxies of this release and of 0.5.0, with and without FIPS mode and the post-quantum key
-// exchange. Each ClientHello arrives in segments.
+// TestSkewKeyExchange pairs proxies of this release and of the last, with and without FIPS mode and the post-quantum
+// key exchange. Each ClientHello arrives in segments.
 func TestSkewKeyExchange(t *testing.T) {
 	harness.Slow(t)
 	t.Parallel()
 	type end struct{ bin, godebug, postQuantum string }
-	released := harness.BuildRelease(t, harness.FifthCommit) // the last release that does not offer the hybrid
+	released := harness.BuildRelease(t, harness.LastCommit)
 	current, off := end{harness.Bin, "", ""}, end{harness.Bin, "", "false"}
 	fips, fipsOff := end{harness.Bin, "fips140=only", ""}, end{harness.Bin, "fips140=only", "false"}
 	old, oldFIPS := end{released, "", ""}, end{released, "fips140=only", ""}
@@ -39,15 +39,15 @@ func TestSkewKeyExchange(t *testing.T) {
 	}{
 		{current, current, hybrid},
 		{current, old, hybrid},
-		{old, current, classical},
-		{end{released, "", "false"}, current, classical}, // the variable can be set before the upgrade
+		{old, current, hybrid},
+		{end{released, "", "false"}, current, classical},
 		{off, current, classical},
 		{current, off, classical},
 		{fips, fips, hybrid},
 		{end{harness.Bin, "fips140=on", ""}, current, hybrid},
 		{current, fips, hybrid},
 		{fips, oldFIPS, hybrid},
-		{oldFIPS, fips, tlstap.Handshake{Group: tls.CurveP256}},
+		{oldFIPS, fips, hybrid},
 		{fipsOff, fips, tlstap.Handshake{Group: tls.CurveP256}},
 		{fips, fipsOff, tlstap.Handshake{Group: tls.CurveP256, Retried: true}},
 	} {

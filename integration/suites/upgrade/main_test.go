@@ -1,6 +1,6 @@
 //go:build integration
 
-// Package upgrade tests upgrades, rollbacks and clusters of mixed releases.
+// Package upgrade tests upgrades, rollbacks and installations that mix the working tree with the last release.
 package upgrade
 
 import (
@@ -10,5 +10,5 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.MainWith(m, harness.Releases(allReleases...))
+	harness.MainWith(m, []harness.Build{harness.BuildLastRelease})
 }

@@ -24,9 +24,6 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
-// release090 is the last release whose members judge a change by the entries, and not by what the workload holds.
-const release090 = "bffa0c52"
-
 // reviewedWorld is one member that asks an API server about every token. While down is set, that fails.
 type reviewedWorld struct {
 	*harness.World
@@ -179,11 +176,11 @@ func (w *reviewedWorld) notify(change func()) {
 	})
 }
 
-// TestChangesInAnOutageBetweenReleases makes changes that no member can confirm. An agent of 0.9.0 follows the verdicts
-// of a new member, but cannot say that an SVID has expired. A member of 0.9.0 takes all these changes for strict.
+// TestChangesInAnOutageBetweenReleases makes changes that no member can confirm. A workload keeps its SVID through
+// each change after which it would still get it.
 func TestChangesInAnOutageBetweenReleases(t *testing.T) {
 	t.Parallel()
-	old := harness.BuildRelease(t, release090)
+	old := harness.BuildRelease(t, harness.LastCommit)
 	for name, c := range map[string]struct{ member, agent string }{
 		"an old member": {old, harness.Bin},
 		"an old agent":  {harness.Bin, old},
@@ -207,18 +204,17 @@ func changesInAnOutage(t *testing.T, member, agent string) {
 	w.createEntry("expired", "/one")
 	expired := w.createEntry("expired", "/brief", "--x509-ttl", "5s")
 	remove := func(entry string) func() { return func() { w.MustAdmin("entry", "delete", entry) } }
-	newMember, bothNew := member == harness.Bin, member == harness.Bin && agent == harness.Bin
 	steps := []struct {
 		account string
 		change  func()
 		kept    bool
 		then    string // a path that the pod has after the outage
 	}{
-		{"default", func() { w.MustAdmin("kube", "update", "test", "--agent-account", "a/b") }, newMember, "/ns/shop"},
-		{"added", func() { w.createEntry("added", "/two") }, newMember, "/two"},
-		{"replaced", remove(replaced), newMember, "/replaced"},
+		{"default", func() { w.MustAdmin("kube", "update", "test", "--agent-account", "a/b") }, true, "/ns/shop"},
+		{"added", func() { w.createEntry("added", "/two") }, true, "/two"},
+		{"replaced", remove(replaced), true, "/replaced"},
 		{"deleted", remove(deleted), false, "/ns/shop"},
-		{"expired", remove(expired), bothNew, "/one"},
+		{"expired", remove(expired), true, "/one"},
 	}
 	w.createEntry("replaced", "/replaced")
 	for _, step := range steps {
@@ -245,7 +241,8 @@ func changesInAnOutage(t *testing.T, member, agent string) {
 
 func TestSidecarHearsADeletionInAnOutage(t *testing.T) {
 	t.Parallel()
-	for name, member := range map[string]string{"0.9.0": harness.BuildRelease(t, release090), "new": harness.Bin} {
+	old := harness.BuildRelease(t, harness.LastCommit)
+	for name, member := range map[string]string{"an old member": old, "a new member": harness.Bin} {
 		t.Run(name, func(t *testing.T) {
 			w := newReviewedWorld(t, member, "web")
 			entry := w.createEntry("web", "/web")
@@ -276,9 +273,6 @@ func TestSidecarHearsADeletionInAnOutage(t *testing.T) {
 				return nil
 			})
 
-			if member != harness.Bin {
-				return
-			}
 			report := w.MustAdmin("revocation", "create", "--id", "spiffe://"+harness.TrustDomain+"/web")
 			if !strings.Contains(strings.Join(strings.Fields(report), " "), "about 90 seconds") {
 				t.Errorf("the report does not say when sidecars stop hearing of revocations:\n%s", report)

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
@@ -20,20 +19,19 @@ import (
 // proxies hold a revocation of the lost history, and nothing is done to them.
 func TestRestoreWithTheLastRelease(t *testing.T) {
 	t.Parallel()
-	fromRecentReleases(t, func(t *testing.T, last string, lastLevel int) {
-		for name, keep := range map[string]bool{"with revocations": true, "without revocations": false} {
-			t.Run(name, func(t *testing.T) { restoreWith(t, last, lastLevel, keep) })
-		}
-	})
+	last := harness.BuildRelease(t, harness.LastCommit)
+	for name, keep := range map[string]bool{"with revocations": true, "without revocations": false} {
+		t.Run(name, func(t *testing.T) { restoreWith(t, last, keep) })
+	}
 }
 
-func restoreWith(t *testing.T, last string, lastLevel int, keepRevocations bool) {
+func restoreWith(t *testing.T, last string, keepRevocations bool) {
 	key, file, raw := filepath.Join(t.TempDir(), "key"), filepath.Join(t.TempDir(), "backup"), make([]byte, 32)
 	rand.Read(raw)
 	harness.WriteFile(t, key, raw)
 	w := harness.NewAccessWorld(t, 1, "backup: {key: 'file:"+key+"'}\n", func(c *cluster.Cluster) { c.Bin = last })
 	m, f := w.Members[0], &harness.Faults{World: w.World}
-	levelIs(f, m, last, lastLevel)
+	levelIs(f, m, last, harness.LastLevel)
 	w.Rule("web", "db", "--allow")
 	w.MustAdmin("backup", "save", file)
 
@@ -62,8 +60,6 @@ func restoreWith(t *testing.T, last string, lastLevel int, keepRevocations bool)
 		w.Must(os.Mkdir(data, 0o700))
 		harness.WriteFile(t, filepath.Join(data, revocation.FileName), kept)
 	}
-	// A restore by 0.4.0 counts from the start of its second, so the lost marks must be from an earlier one.
-	harness.Pause(w.Ctx, time.Until(time.Now().Truncate(time.Second).Add(time.Second)))
 	w.Bin = last
 	_, err = m.Admin(w.Ctx, last, "backup", "restore", file, "-c", filepath.Join(m.Dir, "server.yaml"))
 	w.Must(err)

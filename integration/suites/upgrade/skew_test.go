@@ -10,8 +10,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -106,139 +106,58 @@ func works(f *harness.Faults, t *testing.T, other *cluster.Agent) {
 	})
 }
 
-// TestSkew runs two versions in one cluster: this one with the one before, and with one that is yet to come.
-func TestSkew(t *testing.T) {
+// TestSkewWithNextRelease upgrades a cluster under load to a release that is yet to come.
+func TestSkewWithNextRelease(t *testing.T) {
+	harness.Slow(t)
 	t.Parallel()
-	old := harness.BuildRelease(t, harness.OldCommit)
-	t.Run("from the release before", func(t *testing.T) {
-		f, other := skewed(t, old, harness.Bin)
-		a, b, c := f.Members[0], f.Members[1], f.Members[2]
-		f.Swap(t, a, harness.Bin)
-		levelIs(f, a, harness.Bin, 2)
-		works(f, t, other)
-		f.Swap(t, b, harness.Bin)
-		levelIs(f, b, harness.Bin, 2)
-		// A downgrade works while one member is still old, because nothing was written that the old version cannot
-		// read.
-		f.Swap(t, a, old)
-		works(f, t, other)
-		// It works after a kill too: at this level the whole log is where the old version looks for it.
-		f.Stand(b).Down()
-		b.Kill()
-		f.Progress()
-		f.Restart(t, b)
-		works(f, t, other)
-		for _, m := range []*cluster.Member{b, a} {
+	future := buildFuture(t)
+	f, other := skewed(t, harness.Bin, future)
+	for i, m := range f.Members {
+		levelIs(f, m, harness.Bin, store.Level)
+		f.Swap(t, m, future)
+		if i == 0 {
 			f.Swap(t, m, harness.Bin)
-			levelIs(f, m, harness.Bin, 2)
+			works(f, t, other)
+			f.Swap(t, m, future)
 		}
 		works(f, t, other)
-		// A new joiner at level 2, and the old leader goes last or not, as it happened.
-		f.Swap(t, c, harness.Bin)
-		levelIs(f, c, harness.Bin, store.Level)
-		works(f, t, other)
-		f.Load.Stop()
-		f.Load.Wg.Wait()
-		f.Check(t)
-		s, err := harness.ClusterStatusOf(f.World.Ctx, harness.Bin, a)
-		if err != nil || !s.Healthy || s.FailureTolerance != 1 ||
-			slices.ContainsFunc(s.Members, func(m harness.ClusterMember) bool {
-				return m.Level != store.Level
-			}) {
-			t.Errorf("%+v, %v", s, err)
-		}
-		tooOld(f, t, old, fmt.Sprint("level ", store.Level), "only supports level 2")
+	}
+	levelIs(f, f.Members[0], harness.Bin, store.Level+1)
+	f.Load.Stop()
+	f.Load.Wg.Wait()
+	works(f, t, other)
+	tooOld(f, t, harness.Bin, fmt.Sprint("level ", store.Level+1), fmt.Sprint("only supports level ", store.Level))
+}
 
-		// After that, a downgraded member stops, says why, and damages nothing. If the leader has already recorded its
-		// lasting key, which the old version does not use, the others refuse it before it learns of the level.
-		c.Stop()
-		p := &harness.Place{Cluster: f.Cluster, Member: c}
-		var out harness.LockedBuffer
-		proc, err := f.Start(c.Name, nil, &out, filepath.Join(old, "countersign"), "server", "run",
-			"-c", filepath.Join(p.Member.Dir, "server.yaml"))
+// TestJoinsBetweenReleases lets members of both releases join a cluster that began with the last one.
+func TestJoinsBetweenReleases(t *testing.T) {
+	t.Parallel()
+	last := harness.BuildRelease(t, harness.LastCommit)
+	w := harness.NewWorldOf(t, last, 1, "")
+	t.Cleanup(func() { harness.SoundLogs(t, w.Dir) })
+	for _, bin := range []string{harness.Bin, last} {
+		w.Bin = bin
+		m, err := w.StartMember(w.Ctx)
 		if err != nil {
 			t.Fatal(err)
 		}
-		f.Eventually("the old version stops or is refused", func() error {
-			select {
-			case <-proc.Done():
-			default:
-				if strings.Count(out.String(), "tls: bad certificate") < 4 {
-					return fmt.Errorf("it goes on with a state of level %d: %s", store.Level, out.String())
-				}
-			}
-			return nil
-		})
-		select {
-		case <-proc.Done():
-			if proc.Code() == 0 ||
-				!strings.Contains(out.String(), "upgrade this member") && !strings.Contains(out.String(), "newer") &&
-					!strings.Contains(out.String(), "this version") {
-				t.Errorf("the old version ends with code %d and says: %s", proc.Code(), out.String())
-			}
-			t.Logf("the old version says: %s", out.String())
-		default:
-			f.NotReady(c.Health, "has not heard from a leader")
-		}
-		proc.Kill()
-		f.Bin = harness.Bin
-		if err := f.RestartMember(f.World.Ctx, c); err != nil {
-			t.Fatal(err)
-		}
-		works(f, t, other)
+		harness.UntilVoter(t, w, m.Name)
+	}
+
+	c := &harness.Care{World: w}
+	c.Status(w.Members[1], "two versions are well together", func(s *harness.ClusterStatus) bool {
+		return s.Healthy && s.Level == harness.LastLevel && len(s.Members) == 3 &&
+			s.Members[0].Level == harness.LastLevel && s.Members[1].Level == store.Level
 	})
-	t.Run("an old member joins while one is old", func(t *testing.T) {
-		w := harness.NewWorldOf(t, old, 1, "")
-		t.Cleanup(func() { harness.SoundLogs(t, w.Dir) })
-		w.Bin = harness.Bin
-		if _, err := w.StartMember(w.Ctx); err != nil {
-			t.Fatal(err)
-		}
-		harness.UntilVoter(t, w, "ca-2")
-		w.Bin = old
-		if _, err := w.StartMember(w.Ctx); err != nil {
-			t.Fatal(err)
-		}
-		harness.UntilVoter(t, w, "ca-3")
-		c := &harness.Care{World: w}
-		c.Status(w.Members[1], "two versions are well together", func(s *harness.ClusterStatus) bool {
-			return s.Healthy && s.Level == 2 && len(s.Members) == 3 && s.Members[0].Level == 2 &&
-				s.Members[1].Level == store.Level
-		})
-		c.Run(w.Members[1], 0, "cluster status", "level", "ca-1")
-	})
-	t.Run("snapshots between the two", func(t *testing.T) {
-		snapshots(t, old)
-	})
-	t.Run("to a release to come", func(t *testing.T) {
-		future := buildFuture(t)
-		f, other := skewed(t, harness.Bin, future)
-		for i, m := range f.Members {
-			levelIs(f, m, harness.Bin, store.Level)
-			f.Swap(t, m, future)
-			if i == 0 {
-				f.Swap(t, m, harness.Bin)
-				works(f, t, other)
-				f.Swap(t, m, future)
-			}
-			works(f, t, other)
-		}
-		levelIs(f, f.Members[0], harness.Bin, store.Level+1)
-		f.Load.Stop()
-		f.Load.Wg.Wait()
-		works(f, t, other)
-		tooOld(f, t, harness.Bin, fmt.Sprint("level ", store.Level+1), fmt.Sprint("only supports level ", store.Level))
-	})
+	c.Run(w.Members[1], 0, "cluster status", "level", "ca-1")
 }
 
 // TestSkewWithLastRelease upgrades a cluster of the newest release under load, with a leader of each version. Until
-// the last member is upgraded, another can be rolled back, also after a kill.
+// the last member is upgraded, another can be rolled back, also after a kill. Once the level has risen, the last
+// release can neither join nor run a member.
 func TestSkewWithLastRelease(t *testing.T) {
 	t.Parallel()
-	fromRecentReleases(t, skewWith)
-}
-
-func skewWith(t *testing.T, last string, lastLevel int) {
+	last := harness.BuildRelease(t, harness.LastCommit)
 	f, other := skewed(t, last, harness.Bin)
 	a, b, c := f.Members[0], f.Members[1], f.Members[2]
 	worksUnder := func(leader *cluster.Member, level int) {
@@ -265,22 +184,61 @@ func skewWith(t *testing.T, last string, lastLevel int) {
 		f.Restart(t, m)
 	}
 	f.Swap(t, a, harness.Bin)
-	worksUnder(a, lastLevel)
+	worksUnder(a, harness.LastLevel)
 	killAndStart(b, harness.Bin)
-	worksUnder(c, lastLevel)
+	worksUnder(c, harness.LastLevel)
 	killAndStart(b, last)
-	worksUnder(b, lastLevel)
+	worksUnder(b, harness.LastLevel)
 	f.Swap(t, b, harness.Bin)
 	f.Swap(t, c, harness.Bin)
 	worksUnder(a, store.Level)
 	f.Load.Stop()
 	f.Load.Wg.Wait()
 	f.Check(t)
+
+	if harness.LastLevel < store.Level {
+		tooOld(f, t, last, fmt.Sprint("level ", store.Level), fmt.Sprint("only supports level ", harness.LastLevel))
+		downgradeIsRefused(f, t, c, last)
+		works(f, t, other)
+	}
 }
 
-// snapshots brings new members up from snapshots of the other version, in both directions: the log entries that they
-// need are compacted.
-func snapshots(t *testing.T, old string) {
+// downgradeIsRefused starts a member with programs of too low a level, which must stop and say why. They must damage
+// nothing, so the member then starts again with the working tree's.
+func downgradeIsRefused(f *harness.Faults, t *testing.T, m *cluster.Member, old string) {
+	t.Helper()
+	m.Stop()
+	var out harness.LockedBuffer
+	process, err := f.Start(m.Name, nil, &out, filepath.Join(old, "countersign"), "server", "run",
+		"-c", filepath.Join(m.Dir, "server.yaml"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	f.Eventually("the old version stops", func() error {
+		select {
+		case <-process.Done():
+			return nil
+		default:
+			return fmt.Errorf("it goes on with a state of level %d: %s", store.Level, out.String())
+		}
+	})
+	explained := regexp.MustCompile("upgrade this member|newer|this version").MatchString(out.String())
+	if process.Code() == 0 || !explained {
+		t.Errorf("the old version ends with code %d and says: %s", process.Code(), out.String())
+	}
+
+	f.Bin = harness.Bin
+	if err := f.RestartMember(f.World.Ctx, m); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestSnapshotsBetweenReleases brings new members up from snapshots of the other version, in both directions: the log
+// entries that they need are compacted.
+func TestSnapshotsBetweenReleases(t *testing.T) {
+	harness.Slow(t)
+	t.Parallel()
+	old := harness.BuildRelease(t, harness.LastCommit)
 	w := harness.NewWorldOf(t, old, 1, "")
 	t.Cleanup(func() { harness.SoundLogs(t, w.Dir) })
 	c := &harness.Care{World: w}
@@ -365,8 +323,8 @@ func snapshots(t *testing.T, old string) {
 	leads(a)
 	same(join(harness.Bin))
 	s := c.Status(b, "all are well", func(s *harness.ClusterStatus) bool { return s.Healthy && len(s.Members) == 4 })
-	if s.Level != 2 {
-		t.Errorf("level %d", s.Level)
+	if s.Level != harness.LastLevel {
+		t.Errorf("the cluster has level %d, want %d", s.Level, harness.LastLevel)
 	}
 }
 

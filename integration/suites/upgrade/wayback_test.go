@@ -63,11 +63,8 @@ func (p *proxiedCalls) replace(bin string) {
 // release. Then it upgrades the members again, and finishes the upgrade.
 func TestWayBack(t *testing.T) {
 	t.Parallel()
-	fromRecentReleases(t, wayBack)
-}
-
-func wayBack(t *testing.T, last string, lastLevel int) {
-	newLevel := lastLevel < store.Level // otherwise there is nothing to hold or to finish
+	last := harness.BuildRelease(t, harness.LastCommit)
+	newLevel := harness.LastLevel < store.Level // otherwise there is nothing to hold or to finish
 	w := harness.NewAccessWorld(t, 3, "", func(c *cluster.Cluster) { c.Bin = last })
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/me")...)
 	w.Rule("web", "db", "--allow")
@@ -124,7 +121,7 @@ func wayBack(t *testing.T, last string, lastLevel int) {
 	f.Swap(t, c, last)
 	swapAgent(last)
 	proxies.replace(last)
-	levelIs(f, a, last, lastLevel)
+	levelIs(f, a, last, harness.LastLevel)
 	says("revocation list", w.IDOf("stolen"))
 	f.Check(t)
 
