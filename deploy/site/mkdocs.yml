@@ -1,4 +1,4 @@
-# The settings of the manual's site. The script build adds the sidebar and the redirects.
+# The settings of the manual's site. The script build adds the sidebar.
 site_name: Countersign
 docs_dir: pages
 strict: true

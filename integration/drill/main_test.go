@@ -20,7 +20,7 @@ var (
 	seedFlag   = flag.Uint64("seed", 32, "chooses the parts, the procedures, their order and who is away")
 	roundsFlag = flag.Int("rounds", 4, "how many procedures a seed runs")
 	forFlag    = flag.Duration("for", 0, "begin further rounds and seeds until this time has passed")
-	commitFlag = flag.String("commit", "", "take the programs and the manual from this commit, which is after the last release")
+	commitFlag = flag.String("commit", "", "take the programs and the manual from this commit after the last release")
 	partsFlag  = flag.String("parts", "", "instead of the seed's parts: none, all, or a list such as site,envoy")
 	onlyFlag   = flag.String("only", "", "instead of the seed's rounds: a list such as restart,taint:site")
 	agedFlag   = flag.Int("aged", -1, "rotations before the first round; by default three for odd seeds, else none")

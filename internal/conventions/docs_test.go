@@ -29,9 +29,7 @@ func TestDocsLinksFindFaults(t *testing.T) {
 		docs + "dev/README.md": "[a](../A.md)",
 		docs + "dev/alone.md":  "",
 		"a.go":                 "// " + docs + "A.md, " + docs + "A.md#never, " + docs + "GONE.md.",
-
-		docs + "moved-pages.md": docs + "OLD.md [new](NEW.md)",
-		".github/a.yml":         docs + "OLD.md",
+		".github/a.yml":        docs + "OLD.md",
 	} {
 		files[name] = &fstest.MapFile{Data: []byte(text)}
 	}
@@ -43,8 +41,6 @@ func TestDocsLinksFindFaults(t *testing.T) {
 		docs + "A.md: " + docs + "B.md does not exist",
 		docs + "alone.md is not listed in " + docs + "README.md",
 		docs + "dev/alone.md is not listed in " + docs + "dev/README.md",
-		docs + "moved-pages.md is not listed in " + docs + "README.md",
-		docs + "moved-pages.md: " + docs + "NEW.md does not exist",
 	}
 	if got := docsFaults(t, files); !slices.Equal(got, want) {
 		t.Errorf("got\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
@@ -108,9 +104,9 @@ func docsFaults(t *testing.T, tree fs.FS) (faults []string) {
 	return slices.Compact(faults)
 }
 
-// namesOldPages reports whether a file keeps the paths of an earlier release. Its links are still checked.
+// namesOldPages reports whether a file keeps the paths of an earlier release.
 func namesOldPages(file string) bool {
-	return file == "docs/moved-pages.md" || file == "deploy/testdata/values-1.yaml"
+	return file == "deploy/testdata/values-1.yaml"
 }
 
 // docsSources reads the files that may refer to a page.

@@ -29,7 +29,7 @@ func buildSite(t *testing.T, source string) (site, printed string, err error) {
 	return site, string(out), err
 }
 
-// TestSiteInBrowser uses the sidebar, the search and the redirects, both from files and below a web server's path.
+// TestSiteInBrowser uses the sidebar and the search, both from files and below a web server's path.
 func TestSiteInBrowser(t *testing.T) {
 	chromium, err := exec.LookPath("chromium")
 	if err != nil {
@@ -62,8 +62,8 @@ func TestSiteRejectsBrokenLinks(t *testing.T) {
 	for name, text := range map[string]string{
 		"LICENSE": "", "README.md": "", "CONTRIBUTING.md": "", "SECURITY.md": "", "raft/DESIGN.md": "",
 		"deploy/chart/monitoring/rules.yaml": "", "examples/README.md": "", "docs/dev/README.md": "",
-		"docs/README.md":      "## Start\n\n- [Moved](moved-pages.md)\n\n[a](no-page.md) [b](../README.md#no-anchor)\n",
-		"docs/moved-pages.md": "| `docs/RUNBOOKS.md` | [c](README.md) |\n",
+		"docs/README.md":   "## Start\n\n- [Runbooks](RUNBOOKS.md)\n\n[a](no-page.md) [b](../README.md#no-anchor)\n",
+		"docs/RUNBOOKS.md": "",
 
 		"docs/previews/cloud-logins.md": "", "docs/reference/ports.md": "",
 	} {

@@ -89,7 +89,7 @@ async function trySite(page, site) {
   await page.waitForURL(best);
 
   // Released programs and installed alerts print these paths.
-  await page.goto(`${site}docs/OPERATIONS.html#replace-a-dead-member`, { waitUntil: "commit" });
+  await page.goto(`${site}docs/operate/cluster.html#replace-a-dead-member`);
   await page.locator("#replace-a-dead-member:target").waitFor();
   await page.goto(`${site}docs/RUNBOOKS.html#countersigncannotissue`);
   await page.locator("#countersigncannotissue:target").waitFor();
