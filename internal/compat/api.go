@@ -14,9 +14,17 @@ import (
 
 const module = "countersign.io/countersign"
 
-var notPromised = regexp.MustCompile(`(/internal|^` + module + `/integration)(/|$)`)
+var (
+	// promised matches the packages whose exported names docs/reference/compatibility.md promises.
+	promised = regexp.MustCompile(`^` + regexp.QuoteMeta(module) + `/(sdk|api/\w+/v1|controller/v1alpha1)$`)
+	// newCall matches the method that a generated gRPC client interface gains with each new call.
+	newCall = regexp.MustCompile(`^\./api/\w+/v1\.\w+Client\.\w+: added$`)
+	// position matches the line and column in a finding of buf. They move with every edit above them, which would
+	// outdate the list of accepted findings.
+	position = regexp.MustCompile(`(?m)^([^:]+):\d+:\d+:`)
+)
 
-// goAPI compares the exported names of all importable packages.
+// goAPI compares the exported names of the promised packages.
 func goAPI(released, current string) (findings []string, err error) {
 	before, err := loadModule(released)
 	if err != nil {
@@ -27,40 +35,27 @@ func goAPI(released, current string) (findings []string, err error) {
 		return nil, err
 	}
 	for _, change := range apidiff.ModuleChanges(before, after).Changes {
-		if !change.Compatible && !onlyMoved(change.Message) {
+		if !change.Compatible && !newCall.MatchString(change.Message) {
 			findings = append(findings, change.Message)
 		}
 	}
 	return findings, nil
 }
 
-var (
-	changedType    = regexp.MustCompile(`: changed from (.+) to (.+)$`)
-	internalFolder = regexp.MustCompile(regexp.QuoteMeta(module) + `/(\w+/)*internal/(\w+/)*`)
-)
-
-// onlyMoved reports whether two types differ only in the folders of internal packages, which no outside program can
-// name.
-func onlyMoved(change string) bool {
-	m := changedType.FindStringSubmatch(change)
-	withoutFolders := func(typ string) string { return internalFolder.ReplaceAllString(typ, "internal/") }
-	return m != nil && m[1] != m[2] && withoutFolders(m[1]) == withoutFolders(m[2])
-}
-
 // loadModule reads the types from the compiler's export data, so packages in the build cache cost almost nothing.
 func loadModule(tree string) (*apidiff.Module, error) {
-	all, err := packages.Load(&packages.Config{Dir: tree, Mode: packages.NeedName | packages.NeedFiles}, "./...")
+	all, err := packages.Load(&packages.Config{Dir: tree, Mode: packages.NeedName}, "./...")
 	if err != nil {
 		return nil, err
 	}
 	var paths []string
 	for _, p := range all {
-		if p.Name != "main" && len(p.GoFiles) > 0 && !notPromised.MatchString(p.PkgPath) {
+		if promised.MatchString(p.PkgPath) {
 			paths = append(paths, p.PkgPath)
 		}
 	}
 	if len(paths) == 0 {
-		return nil, fmt.Errorf("found no importable package in %s", tree)
+		return nil, fmt.Errorf("found no promised package in %s", tree)
 	}
 	loaded, err := packages.Load(&packages.Config{Dir: tree, Mode: packages.NeedName | packages.NeedTypes}, paths...)
 	if err != nil {
@@ -90,7 +85,7 @@ func protobuf(released, current string) ([]string, error) {
 	cmd.Dir = current
 	out, err := output(cmd)
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.ExitCode() == foundBreaks {
-		return strings.Split(strings.TrimSpace(out), "\n"), nil
+		return strings.Split(position.ReplaceAllString(strings.TrimSpace(out), "$1: "), "\n"), nil
 	}
 	return nil, err
 }

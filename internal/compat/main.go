@@ -41,7 +41,7 @@ func main() {
 func run(args []string, stdout io.Writer) error {
 	f := flag.NewFlagSet("compat", flag.ContinueOnError)
 	only := f.String("only", "", "run only the check of this name")
-	acceptedFile := f.String("accepted", "accepted.txt", "file with the findings that break no user")
+	acceptedFile := f.String("accepted", "accepted.txt", "file with the deliberate breaks and the harmless findings")
 	if err := f.Parse(args); err != nil {
 		return err
 	}
@@ -52,11 +52,10 @@ func run(args []string, stdout io.Writer) error {
 	if len(selected) == 0 {
 		return fmt.Errorf("-only %s: there is no such check", *only)
 	}
-	text, err := os.ReadFile(*acceptedFile)
+	accepted, err := readAccepted(*acceptedFile, f.Arg(1))
 	if err != nil {
 		return err
 	}
-	accepted := strings.Split(string(text), "\n")
 	var failures []error
 	for _, c := range selected {
 		findings, err := c.run(f.Arg(0), f.Arg(1))
@@ -64,10 +63,9 @@ func run(args []string, stdout io.Writer) error {
 			failures = append(failures, fmt.Errorf("%s: %w", c.name, err))
 			continue
 		}
-		findings = slices.DeleteFunc(findings, func(s string) bool { return slices.Contains(accepted, c.name+": "+s) })
-		slices.Sort(findings)
-		for _, finding := range slices.Compact(findings) {
-			fmt.Fprintf(stdout, "%s: %s\n", c.name, finding)
+		findings = unexpected(c.name, findings, accepted)
+		for _, finding := range findings {
+			fmt.Fprintln(stdout, finding)
 		}
 		if len(findings) > 0 {
 			failures = append(failures, fmt.Errorf("%s: incompatible with the release (docs/dev/RELEASING.md)", c.name))
@@ -76,6 +74,24 @@ func run(args []string, stdout io.Writer) error {
 		}
 	}
 	return errors.Join(failures...)
+}
+
+// unexpected returns a line for each finding of a check that is not accepted, and for each accepted one that the check
+// no longer has. The latter would let the same break pass later without a decision.
+func unexpected(check string, findings, accepted []string) (lines []string) {
+	for _, finding := range findings {
+		if line := check + ": " + finding; !slices.Contains(accepted, line) {
+			lines = append(lines, line)
+		}
+	}
+	for _, line := range accepted {
+		finding, ofCheck := strings.CutPrefix(line, check+": ")
+		if ofCheck && !slices.Contains(findings, finding) {
+			lines = append(lines, "no longer found, so delete it from the accepted findings: "+line)
+		}
+	}
+	slices.Sort(lines)
+	return slices.Compact(lines)
 }
 
 // missing makes a check from a function that lists what a tree offers. All that the release offered must remain.

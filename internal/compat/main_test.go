@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
@@ -28,20 +29,34 @@ func tree(t *testing.T, from, to string) string {
 	return dir
 }
 
+// compare runs one check with a list of accepted findings.
+func compare(t *testing.T, check, accepted, released, current string, out io.Writer) error {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "accepted.txt")
+	if err := os.WriteFile(file, []byte(accepted), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return run([]string{"-only", check, "-accepted", file, released, current}, out)
+}
+
 func TestChanges(t *testing.T) {
 	released := tree(t, "", "")
 	const compatible = ""
 	for _, c := range []struct{ check, from, to, want string }{
 		{"go", "func Dial", "func Listen() {}\nfunc Dial", compatible},
 		{"go", "func Private", "func Other", compatible},
-		{"go", "func Harness", "func Other", compatible},
+		{"go", "func Open", "func Other", compatible},
+		{"go", "Attest()", "Attest(); Renew()", compatible},
+		{"go", "Attest()", "Join()", "NodeClient.Attest: removed"},
+		{"go", "Token string", "Name string", "Request.Token: removed"},
+		{"go", "type Intention", "type Rule", "Intention: removed"},
 		{"go", "func Dial", "func Connect", "Dial: removed"},
 		{"go", "address string", "address []byte", "Dial: changed"},
 		{"go", "Close()", "Close(); Open()", "Open: added"},
 		{"go", "sdk/sdk.go", "client/sdk.go", "sdk: removed"},
 
 		{"protobuf", "token = 1;", "token = 1; string name = 2;", compatible},
-		{"protobuf", "token = 1", "token = 2", "deleted"},
+		{"protobuf", "token = 1", "token = 2", "protobuf: api/node/v1/node.proto: Previously present"},
 		{"protobuf", "string token", "int64 token", "changed type"},
 		{"protobuf", "rpc Attest", "rpc Join", "Attest"},
 
@@ -75,7 +90,7 @@ func TestChanges(t *testing.T) {
 		t.Run(c.check+"/"+c.from, func(t *testing.T) {
 			t.Parallel()
 			var out strings.Builder
-			err := run([]string{"-only", c.check, released, tree(t, c.from, c.to)}, &out)
+			err := compare(t, c.check, "", released, tree(t, c.from, c.to), &out)
 			if (err == nil) != (c.want == compatible) || !strings.Contains(out.String(), c.want) {
 				t.Errorf("after a change to %q: got %q and error %v, want %q", c.to, &out, err, c.want)
 			}
@@ -83,60 +98,46 @@ func TestChanges(t *testing.T) {
 	}
 }
 
-func TestReleaseWithFormerPageName(t *testing.T) {
-	released := tree(t, "reference/settings.md", "CONFIG.md")
-	if err := run([]string{"-only", "settings", released, tree(t, "", "")}, io.Discard); err != nil {
-		t.Error(err)
-	}
-	if run([]string{"-only", "settings", released, tree(t, ":8443", ":443")}, io.Discard) == nil {
-		t.Error("a changed default passed")
-	}
-}
-
-func TestOnlyAnInternalPackageMayMove(t *testing.T) {
-	for change, want := range map[string]bool{
-		"*M/internal/trace.Span to *M/internal/telemetry/trace.Span": true,
-		"*M/internal/trace.Span to M/internal/telemetry/trace.Span":  false,
-		"M/internal/trace.Span to M/internal/telemetry/trace.Tracer": false,
-		"M/trace.Span to M/internal/trace.Span":                      false,
-		"M/trace.Span to M/telemetry/trace.Span":                     false,
-		"Span to Span":                                               false,
+func TestAcceptedFindings(t *testing.T) {
+	const (
+		finding = "chart: values.ports.*: maximum changed from 65535 to 1024\n"
+		gain    = "# Break: Only root can listen there.\n"
+		step    = "# Step: a port below 1024\n"
+		passes  = ""
+	)
+	released := tree(t, "", "")
+	for name, c := range map[string]struct{ accepted, maximum, want string }{
+		"a break with its step":   {"# A title.\n\n" + gain + step + finding, "1024", passes},
+		"a harmless finding":      {"# Harmless: Higher ports never worked.\n" + finding, "1024", passes},
+		"an unlisted finding":     {"", "1024", finding},
+		"another change":          {gain + step + finding, "1", "from 65535 to 1\n"},
+		"a finding that has gone": {gain + step + finding, "65535", "no longer found"},
+		"no reason":               {"# Accepted.\n" + finding, "1024", "needs either"},
+		"another group's reason":  {gain + step + "\n" + finding, "1024", "needs either"},
+		"a break without a step":  {gain + finding, "1024", "is a break, so it needs"},
+		"a step not in the notes": {gain + "# Step: any port\n" + finding, "1024", "which is not in"},
 	} {
-		if got := onlyMoved("./sdk.X: changed from " + strings.ReplaceAll(change, "M", module)); got != want {
-			t.Errorf("onlyMoved(%s) = %v, want %v", change, got, want)
-		}
-	}
-}
-
-func TestOnlyAcceptedFindingsPass(t *testing.T) {
-	released, current := tree(t, "", ""), tree(t, "65535", "70000")
-	var out strings.Builder
-	if err := run([]string{"-only", "chart", released, current}, &out); err == nil {
-		t.Fatal("the change was not found")
-	}
-	file := filepath.Join(t.TempDir(), "accepted.txt")
-	if err := os.WriteFile(file, []byte("# It accepts more.\n"+out.String()), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if err := run([]string{"-only", "chart", "-accepted", file, released, current}, io.Discard); err != nil {
-		t.Error(err)
-	}
-	if run([]string{"-only", "chart", "-accepted", file, released, tree(t, "65535", "1")}, io.Discard) == nil {
-		t.Error("another change of the same constraint passed")
+		t.Run(name, func(t *testing.T) {
+			var out strings.Builder
+			err := compare(t, "chart", c.accepted, released, tree(t, "65535", c.maximum), &out)
+			if (err == nil) != (c.want == passes) || !strings.Contains(fmt.Sprint(&out, err), c.want) {
+				t.Errorf("got %q and error %v, want %q", &out, err, c.want)
+			}
+		})
 	}
 }
 
 func TestNothingToCompareFails(t *testing.T) {
 	current := tree(t, "", "")
 	for _, c := range checks {
-		if run([]string{"-only", c.name, t.TempDir(), current}, io.Discard) == nil {
+		if compare(t, c.name, "", t.TempDir(), current, io.Discard) == nil {
 			t.Errorf("%s passes against an empty folder", c.name)
 		}
 	}
-	if run([]string{"-only", "metrics", tree(t, "| metric |", "| name |"), current}, io.Discard) == nil {
+	if compare(t, "metrics", "", tree(t, "| metric |", "| name |"), current, io.Discard) == nil {
 		t.Error("a table that was not recognised passes")
 	}
-	if run([]string{"-only", "metric", current, current}, io.Discard) == nil {
+	if compare(t, "metric", "", current, current, io.Discard) == nil {
 		t.Error("a misspelt check passes")
 	}
 }

@@ -10,16 +10,12 @@ import (
 	"strings"
 )
 
-// referencePage returns the path of a page in docs/reference, or the path that it had up to release 0.6.0.
+// referencePage returns the path of a page in docs/reference.
 //
 // These pages are generated from the code, and "make test" fails when they are out of date. They therefore describe
 // each commit in the same form, however its code is arranged.
-func referencePage(tree, name, formerName string) string {
-	page := filepath.Join(tree, "docs/reference", name)
-	if _, err := os.Stat(page); err != nil {
-		return filepath.Join(tree, "docs", formerName)
-	}
-	return page
+func referencePage(tree, name string) string {
+	return filepath.Join(tree, "docs/reference", name)
 }
 
 var (
@@ -31,7 +27,7 @@ var (
 // flags lists each command with its flags, their short forms, types and defaults. It asks the programs, because the
 // page does not say which commands have the shared flags.
 func flags(tree string) (items []string, err error) {
-	page, err := os.ReadFile(referencePage(tree, "commands.md", "CLI.md"))
+	page, err := os.ReadFile(referencePage(tree, "commands.md"))
 	if err != nil {
 		return nil, err
 	}
@@ -70,7 +66,7 @@ func flags(tree string) (items []string, err error) {
 
 // settings lists the settings of both programs with their defaults.
 func settings(tree string) (items []string, err error) {
-	err = eachRow(referencePage(tree, "settings.md", "CONFIG.md"), "setting", func(chapter string, cells []string) {
+	err = eachRow(referencePage(tree, "settings.md"), "setting", func(chapter string, cells []string) {
 		program, _, _ := strings.Cut(chapter, " ")
 		items = append(items, program+": "+cells[0]) // so that accepting a new default does not hide a removal
 		items = append(items, fmt.Sprintf("%s: %s (default %s)", program, cells[0], cmp.Or(cells[1], "none")))
@@ -80,7 +76,7 @@ func settings(tree string) (items []string, err error) {
 
 // metrics lists the metrics of each program with their types, labels and label values.
 func metrics(tree string) (items []string, err error) {
-	err = eachRow(referencePage(tree, "metrics.md", "METRICS.md"), "metric", func(chapter string, cells []string) {
+	err = eachRow(referencePage(tree, "metrics.md"), "metric", func(chapter string, cells []string) {
 		name := chapter + ": " + cells[0]
 		items = append(items, name+" "+cells[1])
 		for label := range strings.SplitSeq(cells[2], "; ") {
