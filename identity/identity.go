@@ -547,6 +547,7 @@ type Change struct {
 	Seal        bool // the seal's terms changed
 	Level       bool // the level changed, which decides the commands that members may propose
 	Rotation    bool // a rotation began, or moved on
+	BackupKey   bool // the backup key was set, replaced or resealed
 	// Federation is the trust domain of a relationship that was put or deleted, or whose bundle changed.
 	Federation string
 	// Provider is the name of an identity provider that was put or deleted.

@@ -38,6 +38,8 @@ type Summary struct {
 	Intentions   int
 
 	Secrets, SecretPolicies int
+
+	BackupKey string // the fingerprint of the cluster's backup key; empty if it has none
 }
 
 // Inspect reads and verifies a whole snapshot in constant memory; an error names the offset. Only Restore detects

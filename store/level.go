@@ -14,21 +14,22 @@ import (
 // lifecycle and rotation of authorities, other clusters' keys, downstream entries, admin roles, selectors of labels and
 // owners, and federation. Level 3 adds the lasting keys of members and agents, tracking and forgetting absent agents,
 // several issuers of a kube cluster, entries beside the default ID or with a subject, intentions, and the commands that
-// schema.go lists for it. docs/dev/FORMATS.md lists what levels 4 to 9 add. The level is part of the state and only
+// schema.go lists for it. docs/dev/FORMATS.md lists what levels 4 to 10 add. The level is part of the state and only
 // rises. Apply refuses a feature below its level. The Writer refuses it before proposing, because an older member would
 // stop.
-const Level = 9
+const Level = 10
 
 // The levels that additions need.
 const (
-	level2 = 2
-	level3 = 3
-	level4 = 4
-	level5 = 5
-	level6 = 6
-	level7 = 7
-	level8 = 8
-	level9 = 9
+	level2  = 2
+	level3  = 3
+	level4  = 4
+	level5  = 5
+	level6  = 6
+	level7  = 7
+	level8  = 8
+	level9  = 9
+	level10 = 10
 )
 
 // clusterRecord holds cluster-wide values under clusterKey. It is absent at level 1.

@@ -122,6 +122,10 @@ func newGenerators() map[string]generator {
 
 		"put_left_root":    {8, 2, putIn(&leftRootTable, (*randomLog).leftRoot)},
 		"delete_left_root": {8, 1, keyIn(&leftRootTable)},
+
+		"put_backup_key":    {10, 3, putIn(&backupKeyTable, (*randomLog).backupKey)},
+		"delete_backup_key": {10, 1, keyIn(&backupKeyTable)},
+		"reseal_backup_key": {10, 1, resealIn(&backupKeyTable)},
 	}
 }
 

@@ -20,6 +20,10 @@ func (l *randomLog) sealed() []byte {
 	return append(sealedUnder(byte(active.Number)), l.id("value")...)
 }
 
+func (l *randomLog) backupKey() identity.BackupKey {
+	return identity.BackupKey{Fingerprint: l.id("fingerprint"), SealedKey: l.sealed()}
+}
+
 func (l *randomLog) pendingTerm() *identity.SealTerm {
 	return storedWith(l, &sealTermTable, func(t *identity.SealTerm) bool { return t.State == identity.SealPending })
 }

@@ -57,6 +57,9 @@ const (
 
 	// From level 8 on.
 	kindLeftRoot
+
+	// From level 10 on.
+	kindBackupKey
 )
 
 // kindSecret is no table: see package secretdb. Its records come first in a snapshot, so that Restore can write them
@@ -75,6 +78,7 @@ var tables = []anyTable{
 	&renewedTokenTable,
 	&strandedTable,
 	&leftRootTable,
+	&backupKeyTable,
 }
 
 var entryTable = table[entryRecord]{

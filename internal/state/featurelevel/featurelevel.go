@@ -136,3 +136,9 @@ const (
 	// cluster's bundle.
 	HurriedTaints = 9
 )
+
+// Level 10 comes with release 0.11.0.
+const (
+	// BackupKey adds the cluster's backup key to the state, and its fingerprint to the join tokens of members.
+	BackupKey = 10
+)
