@@ -147,8 +147,6 @@ type Agent struct {
 	missingHeaderAt atomic.Pointer[time.Time] // see ReportMissingHeader; nil: never
 
 	lateLogged atomic.Bool // the log has reported that pods' tokens are being refused
-	takesPods  atomic.Bool // the members may be asked for a volume that has no token
-	getsTurns  atomic.Bool // the member says when to replace what is tainted
 	skew       clock.Skew
 	// Renewals can wait for a slow member, and must not keep callers waiting meanwhile.
 	callers, renewals queues

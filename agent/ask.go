@@ -47,7 +47,7 @@ func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, onc
 	defer wl.Wipe()
 	w, err := a.find(ctx, wl, nil)
 	if err == nil {
-		err = a.tokenNeeded(wl.Key, &wl.Evidence)
+		err = tokenNeeded(wl.Key, &wl.Evidence)
 	}
 	if err != nil {
 		return err

@@ -36,20 +36,12 @@ func (a *Agent) setTrust(t *trust.Bundles) {
 	if old == nil || !trust.SameContent(old, t) {
 		a.cache.BundlesChanged()
 	}
-	a.replaceDistrusted(t, a.taintStretch())
+	a.replaceDistrusted(t, turnPatience)
 }
 
 // turnPatience times the period in a tainted bundle is how long an agent waits for its turn at most. So the end of an
 // emergency does not depend on a member's line, which other agents can lengthen.
 const turnPatience = 4
-
-// taintStretch returns the factor for that period. It is the pace itself at a member that gives no turns.
-func (a *Agent) taintStretch() int {
-	if a.getsTurns.Load() {
-		return turnPatience
-	}
-	return 1
-}
 
 // takeTurn replaces at once what is under a tainted authority, because the member has room for it.
 func (a *Agent) takeTurn() {
@@ -114,7 +106,7 @@ func (a *Agent) applyBundles(m *nodev1.State_Bundles) (stale bool, err error) {
 	a.setTrust(t)
 	// An agent that missed a whole rotation below an upstream gets the same bundle again, with one more revoked key.
 	if t == old && !slices.EqualFunc(revokedBefore, a.compromised.Hashes(), bytes.Equal) {
-		a.replaceDistrusted(t, a.taintStretch())
+		a.replaceDistrusted(t, turnPatience)
 	}
 	return b.Sequence < t.Own.Sequence, nil
 }

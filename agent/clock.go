@@ -64,7 +64,7 @@ func (a *Agent) clockWasSet(by time.Duration) {
 	a.trustMu.Lock()
 	defer a.trustMu.Unlock()
 	if t := a.bundles.Load(); t != nil { // else no member was reached yet, and there is nothing to replace
-		a.replaceDistrusted(t, a.taintStretch())
+		a.replaceDistrusted(t, turnPatience)
 	}
 	a.ownSooner.Notify() // renewals may be due at the new time
 	a.cache.CheckTimers()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -13,6 +14,7 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
 )
 
@@ -23,7 +25,7 @@ func setHealth(service string, serving bool, members ...*member) {
 	}
 	for _, m := range members {
 		m.health.SetServingStatus(service, status)
-		if service == failover.CurrentService && m.c.sendsCurrent {
+		if service == failover.CurrentService {
 			m.sendCurrent(serving)
 		}
 	}
@@ -38,26 +40,46 @@ func (m *member) sendCurrent(current bool) {
 	})
 }
 
-func TestHealthIsWatchedOnlyAtAnEarlierRelease(t *testing.T) {
-	for sendsCurrent, want := range map[bool]int32{true: 0, false: 1} {
-		synctest.Test(t, func(t *testing.T) {
-			c := newCluster(t)
-			c.sendsCurrent = sendsCurrent
-			m := c.memoryMember("a")
-			run(t, c.config())
-			synctest.Wait()
+func TestConnectedMembersHealthIsNotWatched(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		run(t, c.config())
+		synctest.Wait()
 
-			if got := m.watches.Load(); got != want {
-				t.Errorf("status on the stream: %t: got %d health watches, want %d", sendsCurrent, got, want)
-			}
-		})
-	}
+		if got := m.watches.Load(); got != 0 {
+			t.Errorf("got %d health watches, want none, because the stream has the status", got)
+		}
+	})
+}
+
+func TestMemberThatIsTooOldIsNotUsed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		m := c.memoryMember("a")
+		a := run(t, c.config())
+		synctest.Wait()
+
+		m.set(func() { m.tooOld = true })
+		c.locked(func() { c.endErr = identity.ErrUnavailable })
+		c.push(nil)
+		time.Sleep(time.Minute)
+		if s := a.Status(); s.Member != "" || !strings.Contains(s.Problem, "too old for this agent") {
+			t.Errorf("the agent is at %q with the problem %q, want no member, and the reason", s.Member, s.Problem)
+		}
+
+		m.set(func() { m.tooOld = false })
+		time.Sleep(time.Minute)
+		if err := a.Ready(); err != nil {
+			t.Errorf("after the member's upgrade: %v", err)
+		}
+	})
 }
 
 func TestLeavingAMemberThatWasCutOffBeforeTheAgentConnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.agents, c.sendsCurrent = 1, true
+		c.agents = 1
 		cutOff, other := c.memoryMember("a"), c.memoryMember("b")
 		setHealth(failover.CurrentService, false, cutOff, other)
 		a := run(t, c.config())
@@ -78,11 +100,6 @@ func TestLeavingAMemberThatWasCutOffBeforeTheAgentConnected(t *testing.T) {
 }
 
 func TestLeavingAMemberThatIsOutOfDate(t *testing.T) {
-	t.Run("status on the stream", func(t *testing.T) { leaveOutOfDate(t, true) })
-	t.Run("health watch", func(t *testing.T) { leaveOutOfDate(t, false) })
-}
-
-func leaveOutOfDate(t *testing.T, sendsCurrent bool) {
 	lose := func(members ...*member) { setHealth(failover.CurrentService, false, members...) }
 	regain := func(members ...*member) { setHealth(failover.CurrentService, true, members...) }
 	election := func(lasts time.Duration) func(own, b, c *member) {
@@ -114,7 +131,7 @@ func leaveOutOfDate(t *testing.T, sendsCurrent bool) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
-				c.agents, c.sendsCurrent = 1, sendsCurrent
+				c.agents = 1
 				all := []*member{c.memoryMember("a"), c.memoryMember("b"), c.memoryMember("c")}
 				c.grant("web", web())
 				cfg := c.config()
@@ -147,7 +164,7 @@ func leaveOutOfDate(t *testing.T, sendsCurrent bool) {
 func TestLargeFleetLeavesWithinFiveSeconds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
-		c.agents, c.sendsCurrent = 5000, true
+		c.agents = 5000
 		all := []*member{c.memoryMember("a"), c.memoryMember("b"), c.memoryMember("c")}
 		a := run(t, c.config())
 		synctest.Wait()

@@ -170,7 +170,7 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 		return s.Addr, err
 	}
 	// SVIDs that were due for replacement while no member was reachable
-	a.cache.ReplaceDistrusted(a.bundles.Load(), a.clock.Now(), a.taintStretch())
+	a.cache.ReplaceDistrusted(a.bundles.Load(), a.clock.Now(), turnPatience)
 	timer := time.NewTimer(a.untilRenewal())
 	defer timer.Stop()
 	covered := s.ConnectedAs // the SVID with which the connection ends
@@ -291,7 +291,7 @@ func (a *Agent) adopt(s *link.Session) error {
 		return err
 	}
 	a.sawPush(first)
-	stream.relay = a.relay.ConnectTo(first.GetState(), stream.wake)
+	stream.relay = a.relay.Connect(first.GetState().GetHolder(), stream.wake)
 	a.recontact.Store(false)
 	if s.ConnectedAs != nil {
 		a.replaceIfRenamed(s.ConnectedAs.ID)

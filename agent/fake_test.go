@@ -32,12 +32,14 @@ import (
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/api"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -69,8 +71,6 @@ type cluster struct {
 	followErr error    // what they are told
 	endErr    error    // ends streams at push(nil); nil: a ban
 
-	sendsCurrent bool // the members send their status on the stream, which those up to 0.7.0 do not
-
 	revokedSVID []byte // an agent that shows this certificate is refused
 	ca          *agenttest.CA
 
@@ -78,7 +78,6 @@ type cluster struct {
 	signs     *agenttest.CA // instead of ca, from which all that is issued comes
 	bundle    *identity.Bundle
 	agents    uint32 // that it says it has
-	turns     bool   // it says that it gives turns
 	federated []*identity.Bundle
 	along     []*identity.Bundle // federated ones that come with SVIDs
 	spokenOf  []string           // the trust domains that pushes say to be federated with, besides those of federated
@@ -173,6 +172,7 @@ type member struct {
 
 	mu        sync.Mutex
 	current   bool
+	tooOld    bool // it lacks a capability
 	hangSync  bool
 	hangRenew bool
 	hangJWT   bool
@@ -386,7 +386,7 @@ func (c *cluster) signer() *agenttest.CA {
 func (c *cluster) state() *nodev1.SyncResponse {
 	st := &nodev1.State{
 		Bundles: &nodev1.State_Bundles{Own: api.BundleToWire(c.bundle)},
-		Members: &nodev1.State_Members{Agents: c.agents}, GivesTurns: c.turns,
+		Members: &nodev1.State_Members{Agents: c.agents},
 	}
 	st.Bundles.FederatesWith = slices.Clone(c.spokenOf)
 	for _, b := range c.federated {
@@ -396,6 +396,7 @@ func (c *cluster) state() *nodev1.SyncResponse {
 	for _, m := range c.members {
 		st.Members.Addresses = append(st.Members.Addresses, m.addr)
 	}
+	capability.OfMember(st)
 	return &nodev1.SyncResponse{Revision: c.revision, Message: &nodev1.SyncResponse_State{State: st}}
 }
 
@@ -403,8 +404,12 @@ func (m *member) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1
 	if err := m.admit(stream.Context()); err != nil {
 		return err
 	}
-	if req, err := stream.Recv(); err != nil || req.GetHello() == nil || req.GetHello().Token != "" {
+	req, err := stream.Recv()
+	if err != nil || req.GetHello() == nil || req.GetHello().Token != "" {
 		return errors.Join(errors.New("no hello"), err)
+	}
+	if err := capability.CheckAgent(req.GetHello()); err != nil {
+		return api.ToStatus(err)
 	}
 	return m.sync(stream)
 }
@@ -414,6 +419,9 @@ func (m *member) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, node
 	req, err := stream.Recv()
 	if err != nil || req.GetHello() == nil || agentOf(stream.Context()) != "" {
 		return errors.Join(errors.New("no hello, or a certificate"), err)
+	}
+	if err := capability.CheckAgent(req.GetHello()); err != nil {
+		return api.ToStatus(err)
 	}
 	m.c.mu.Lock()
 	m.c.followed = append(m.c.followed, req.GetHello().Token)
@@ -443,11 +451,15 @@ func (m *member) sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1
 	m.c.mu.Lock()
 	first := m.c.state()
 	m.c.mu.Unlock()
-	m.set(func() { first.Revision -= m.lag })
-	if m.c.sendsCurrent {
-		m.set(func() { first.Current = new(m.current) })
+	m.set(func() {
+		first.Revision -= m.lag
+		first.Current = new(m.current)
+		first.GetState().SendsRevocations = !m.tooOld
+	})
+	noRevocations := &nodev1.SyncResponse{
+		Revision: first.Revision, Message: &nodev1.SyncResponse_Revocations{Revocations: &meshv1.Revocations{Whole: true}},
 	}
-	if err := stream.Send(first); err != nil {
+	if err := errors.Join(stream.Send(first), stream.Send(noRevocations)); err != nil {
 		return err
 	}
 	ended := make(chan error, 1)

@@ -56,7 +56,7 @@ func (q queues) expect(n int) {
 func (a *Agent) launch(ctx context.Context, to queues, w *cache.Workload, f *cache.Flight, ev identity.Evidence) {
 	ctx, span := trace.Start(ctx, "agent.request")
 	var key trust.KeyPair
-	err := a.tokenNeeded(w.Caller, &ev)
+	err := tokenNeeded(w.Caller, &ev)
 	if err == nil {
 		err = a.link.Outage() // callers ask again and again meanwhile, and each key would be made in vain
 	}

@@ -83,7 +83,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 	if got, ok := a.jwts.Get(key); ok && got.edits == edits && now.Before(got.until) && a.stillAccepts(got, now) {
 		return got.svids, got.err
 	}
-	if err := a.tokenNeeded(wl.Key, &wl.Evidence); err != nil {
+	if err := tokenNeeded(wl.Key, &wl.Evidence); err != nil {
 		if old := a.heldJWTs(w, key); old != nil {
 			return old, nil
 		}

@@ -48,9 +48,9 @@ func (a *Agent) logLateTokens(err error) {
 }
 
 // tokenNeeded returns an error for a volume that has no token yet, unless the members can tell by its pod whether it
-// is terminating and will never get one. An older member would take the request for that of a plain process.
-func (a *Agent) tokenNeeded(who string, ev *identity.Evidence) error {
-	if !attestor.IsVolume(who) || len(ev.Token) > 0 || ev.Pod != "" && a.takesPods.Load() {
+// is terminating and will never get one.
+func tokenNeeded(who string, ev *identity.Evidence) error {
+	if !attestor.IsVolume(who) || len(ev.Token) > 0 || ev.Pod != "" {
 		return nil
 	}
 	return fmt.Errorf("%w: the kubelet has not sent the pod's service account token since this agent started. This "+

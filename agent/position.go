@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/internal/state/epoch"
 )
 
-// sawPush notes the position of a push. A member of 0.4.0 names its sequence only with a bundle.
+// sawPush notes the position of a push.
 func (a *Agent) sawPush(m *nodev1.SyncResponse) {
 	a.store.SawPush(epoch.Position{
 		Sequence: max(m.GetBundleSequence(), link.SequenceOf(m)),

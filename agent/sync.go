@@ -68,8 +68,6 @@ func (a *Agent) receive(s *syncStream) error {
 func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	switch {
 	case m.GetState() != nil:
-		a.takesPods.Store(m.GetState().GetTakesPods())
-		a.getsTurns.Store(m.GetState().GetGivesTurns())
 		if b := m.GetState().GetBundles(); b != nil {
 			stale, err := a.applyBundles(b)
 			if err != nil {

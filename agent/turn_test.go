@@ -21,7 +21,6 @@ func TestTaintIsReplacedInTurn(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t)
-				c.turns = true
 				c.memoryMember("a")
 				c.grant("web", web())
 				a := run(t, c.config())

@@ -6,6 +6,7 @@ import (
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
+	"errors"
 	"log/slog"
 	"net"
 	"net/url"
@@ -81,7 +82,11 @@ type meshService struct {
 	sets chan *meshv1.RuleSet
 }
 
-func (m *meshService) WatchRules(_ *meshv1.WatchRulesRequest, s meshv1.Mesh_WatchRulesServer) error {
+func (m *meshService) WatchRules(req *meshv1.WatchRulesRequest, s meshv1.Mesh_WatchRulesServer) error {
+	if !req.TakesRevocations || !req.ReadsStamps {
+		return errors.New("the request lacks a flag without which an agent sends no revocations")
+	}
+
 	err := s.Send(&meshv1.RuleSet{Revoked: &meshv1.Revoked{}})
 	for err == nil {
 		select {

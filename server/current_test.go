@@ -43,7 +43,7 @@ func TestAgentLearnsOnItsStreamThatAMemberHasNoLeader(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{TakesCurrent: true}}})
+	stream.Send(helloOf(&nodev1.Hello{}))
 	m, err := stream.Recv()
 	if m.GetState() == nil || m.Current == nil || *m.Current {
 		t.Fatalf("the first message is %v (%v), want the state of a member that is not current", m, err)

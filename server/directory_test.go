@@ -137,21 +137,25 @@ func TestDirectorySaysWhichRightIsMissing(t *testing.T) {
 	}
 }
 
-// The agent's Hello says that its kernel lacks a module, and that it takes no revocations.
+// The agent says that its kernel lacks a module, and that one of its proxies takes no revocations.
 func TestWhatAnAgentSaysReachesTheOperator(t *testing.T) {
 	w := meshWorld(t, t.TempDir()+"/kubeconfig", nil)
 	_, cert := w.agent(t, "a", "node-1")
 	stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
 	w.state.Must(err)
-	w.state.Must(stream.Send(&nodev1.SyncRequest{
-		Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{KernelLacks: uint32(kernel.Reject)}},
-	}))
-	w.state.Must(servertest.ErrOf(stream.Recv()))
+	w.state.Must(stream.Send(helloOf(&nodev1.Hello{KernelLacks: uint32(kernel.Reject)})))
+	first, err := stream.Recv()
+	w.state.Must(err)
+	w.state.Must(stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
+		RevocationsAck: &nodev1.RevocationsAck{
+			Revision: first.Revision, OldProxies: []string{"spiffe://example.org/sa/web"},
+		},
+	}}))
 
 	list, err := adminv1.NewMeshClient(dialWith(t, w.socket, insecure.NewCredentials())).
 		ListMesh(servertest.Context(t), &adminv1.ListMeshRequest{Outdated: true})
 	w.state.Must(err)
-	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp), "Upgrade the agent") {
+	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp), "Replace the pod") {
 		t.Errorf("ListMesh = %v, %v; want web-0 as outdated", resp, err)
 	}
 	report := &checkup.Report{}

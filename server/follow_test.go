@@ -24,9 +24,7 @@ func (w *world) follow(t *testing.T, token string) (followClient, *nodev1.SyncRe
 	if err != nil {
 		t.Fatal(err)
 	}
-	_ = stream.Send(&nodev1.SyncRequest{
-		Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Version: "test", Token: token}},
-	})
+	_ = stream.Send(helloOf(&nodev1.Hello{Version: "test", Token: token}))
 	m, err := stream.Recv()
 	return stream, m, api.FromStatus(err)
 }
@@ -104,7 +102,7 @@ func TestFollow(t *testing.T) {
 func recvUntil(t *testing.T, stream followClient, what string, ok func(*nodev1.SyncResponse) bool) {
 	t.Helper()
 	for {
-		m, err := stream.Recv()
+		m, err := nextUpdate(stream)
 		if err != nil {
 			t.Fatalf("%s: %v", what, err)
 		}
@@ -148,7 +146,7 @@ func TestFollowRefuses(t *testing.T) {
 	if err := w.state.BanAgent(context.Background(), a.ID); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := open.Recv(); api.Code(api.FromStatus(err)) != codes.PermissionDenied {
+	if _, err := nextUpdate(open); api.Code(api.FromStatus(err)) != codes.PermissionDenied {
 		t.Errorf("after the ban: %v", err)
 	}
 	if _, _, err := w.follow(t, good); api.Code(err) != codes.PermissionDenied {
@@ -161,7 +159,7 @@ func TestFollowRefuses(t *testing.T) {
 	if err := w.state.DeleteKubeCluster(context.Background(), cluster); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := open.Recv(); api.Code(api.FromStatus(err)) != codes.PermissionDenied {
+	if _, err := nextUpdate(open); api.Code(api.FromStatus(err)) != codes.PermissionDenied {
 		t.Errorf("after the kube cluster's end: %v", err)
 	}
 	if len(w.audit.Find(audit.FollowPod, audit.Refused)) == 0 {
@@ -184,7 +182,7 @@ func TestFollowIsBounded(t *testing.T) {
 			oldest = s
 		}
 	}
-	if _, err := oldest.Recv(); api.Code(api.FromStatus(err)) != codes.ResourceExhausted {
+	if _, err := nextUpdate(oldest); api.Code(api.FromStatus(err)) != codes.ResourceExhausted {
 		t.Errorf("the oldest: %v", err)
 	}
 	p.uid = "uid-2"
@@ -197,7 +195,7 @@ func TestFollowIsBounded(t *testing.T) {
 		_ = s.Send(watchOne(handle, id, rev))
 	}
 	for err == nil {
-		_, err = s.Recv()
+		_, err = nextUpdate(s)
 	}
 	if api.Code(api.FromStatus(err)) != codes.ResourceExhausted {
 		t.Errorf("more workloads than a pod has: %v", err)

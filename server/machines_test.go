@@ -363,9 +363,7 @@ func TestInstanceRestsOnProvider(t *testing.T) {
 			w.state.Must(err)
 			stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
 			w.state.Must(err)
-			w.state.Must(stream.Send(&nodev1.SyncRequest{
-				Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Hostname: "renamed"}},
-			}))
+			w.state.Must(stream.Send(helloOf(&nodev1.Hello{Hostname: "renamed"})))
 			w.state.Must(servertest.ErrOf(stream.Recv()))
 			if st := w.srv.push.AgentStatus(id); st.Hostname != "renamed" || st.Address != "127.0.0.1" {
 				t.Errorf("status %+v", st)

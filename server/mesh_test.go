@@ -70,7 +70,7 @@ func TestMeshBothWays(t *testing.T) {
 			client, stop := w.meshAgent(t, cfg)
 			ctx := metadata.AppendToOutgoingContext(servertest.Context(t), "workload.spiffe.io", "true")
 			watchRules := func() meshv1.Mesh_WatchRulesClient {
-				watch, err := client.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: to})
+				watch, err := client.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: to, ReadsStamps: true})
 				w.state.Must(err)
 				if m, err := watch.Recv(); m.GetRevoked() == nil {
 					t.Fatalf("want the revoked authorities first: %v, %v", m, err)

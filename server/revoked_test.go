@@ -115,9 +115,7 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Send(&nodev1.SyncRequest{
-		Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Version: "test"}},
-	}); err != nil {
+	if err := stream.Send(helloOf(&nodev1.Hello{Version: "test"})); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := stream.Recv(); err != nil {
@@ -191,9 +189,7 @@ func TestCompromisedKeysAreExchanged(t *testing.T) {
 	connect := func(refuses []byte) (told [][]byte, warns bool) {
 		stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
 		w.state.Must(err)
-		w.state.Must(stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{
-			Hello: &nodev1.Hello{CompromisedKeys: [][]byte{distrust.Hash(refuses)}},
-		}}))
+		w.state.Must(stream.Send(helloOf(&nodev1.Hello{CompromisedKeys: [][]byte{distrust.Hash(refuses)}})))
 		m, err := stream.Recv()
 		w.state.Must(err)
 		return m.GetState().Bundles.Own.CompromisedKeys,

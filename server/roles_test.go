@@ -193,9 +193,7 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 			t.Errorf("%s is not served to admins", m)
 		}
 	}
-	// Entries only carries calls of Admin, for the member's own controller.
-	kept := func(r servedRPC) bool { return strings.HasPrefix(r.method, "/countersign.admin.v1.Entries/") }
-	if a, b, c := slices.DeleteFunc(rpcsOf(w.srv.rpc.Socket), kept), rpcsOf(w.srv.rpc.Admins),
+	if a, b, c := rpcsOf(w.srv.rpc.Socket), rpcsOf(w.srv.rpc.Admins),
 		rpcsOf(w.srv.rpc.Candidates); !slices.Equal(a, b) || !slices.Equal(a, c) {
 		t.Errorf("on the socket %v\non the port %v\nof candidates %v", a, b, c)
 	}

@@ -19,6 +19,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -34,13 +35,28 @@ type syncer struct {
 	end    chan error
 }
 
+// helloOf returns the first message of an agent of this release.
+func helloOf(hello *nodev1.Hello) *nodev1.SyncRequest {
+	return &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: capability.OfAgent(hello)}}
+}
+
+// nextUpdate skips the revocations and the member's status, which have tests of their own.
+func nextUpdate(stream followClient) (*nodev1.SyncResponse, error) {
+	for {
+		m, err := stream.Recv()
+		if err != nil || (m.Message != nil && m.GetRevocations() == nil) {
+			return m, err
+		}
+	}
+}
+
 func (w *world) sync(t *testing.T, conn *grpc.ClientConn) *syncer {
 	t.Helper()
 	w.catchUp(t) // an earlier change would otherwise reach the new stream as a second message
 	s := w.openSync(t, conn)
 	go func() {
 		for {
-			m, err := s.stream.Recv()
+			m, err := nextUpdate(s.stream)
 			if err != nil {
 				s.end <- err
 				return
@@ -64,7 +80,7 @@ func (w *world) openSync(t *testing.T, conn *grpc.ClientConn) *syncer {
 		t.Fatal(err)
 	}
 	s := &syncer{t: t, w: w, stream: stream, got: make(chan *nodev1.SyncResponse, 64), end: make(chan error, 1)}
-	s.send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Instance: "1", Version: "v1"}}})
+	s.send(helloOf(&nodev1.Hello{Instance: "1", Version: "v1"}))
 	return s
 }
 
@@ -384,11 +400,43 @@ func TestSyncEndsWithTheSVID(t *testing.T) {
 	}
 }
 
+func TestOldAgentsAndSidecarsAreRejected(t *testing.T) {
+	w := newWorld(t).start(t)
+	_, cert := w.agent(t, "a1", "")
+	agent, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
+	w.state.Must(err)
+	sidecar, err := nodev1.NewNodeClient(w.dial(t, nil)).Follow(servertest.Context(t))
+	w.state.Must(err)
+
+	for _, stream := range []followClient{agent, sidecar} {
+		old := &nodev1.Hello{Version: "0.7.0-dev", TakesRevocations: true, ReadsStamps: true}
+		w.state.Must(stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: old}}))
+		servertest.WantCode(t, servertest.ErrOf(stream.Recv()), codes.FailedPrecondition, `"0.7.0-dev") is too old`)
+	}
+}
+
+func TestMemberSendsEveryCapability(t *testing.T) {
+	w := newWorld(t).start(t)
+	_, cert := w.agent(t, "a1", "")
+	stream := w.openSync(t, w.dial(t, cert)).stream
+
+	first, err := stream.Recv()
+	w.state.Must(err)
+	s := first.GetState()
+	if !s.GetSendsRevocations() || !s.GivesTurns || !s.TakesRereads || !s.TakesPods || first.Current == nil {
+		t.Errorf("the first message is %v, want every flag that an agent of 0.10.0 reads", first)
+	}
+	for m := first; m.GetRevocations() == nil; { // an agent's proxies wait for these
+		m, err = stream.Recv()
+		w.state.Must(err)
+	}
+}
+
 func TestSyncRefusesNonsense(t *testing.T) {
 	w := newWorld(t).start(t)
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, cert)
-	hello := &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{}}}
+	hello := helloOf(&nodev1.Hello{})
 	set := func(wl *nodev1.Watch_Workload) *nodev1.SyncRequest {
 		return &nodev1.SyncRequest{
 			Message: &nodev1.SyncRequest_Watch{Watch: &nodev1.Watch{Set: []*nodev1.Watch_Workload{wl}}},
@@ -600,9 +648,7 @@ func TestMemberCatchesUp(t *testing.T) {
 			t.Fatal(err)
 		}
 		begun := time.Now()
-		if err := stream.Send(&nodev1.SyncRequest{
-			Message: &nodev1.SyncRequest_Hello{Hello: &nodev1.Hello{Revision: revision, BundleSequence: sequence}},
-		}); err != nil {
+		if err := stream.Send(helloOf(&nodev1.Hello{Revision: revision, BundleSequence: sequence})); err != nil {
 			t.Fatal(err)
 		}
 		m, err := stream.Recv()

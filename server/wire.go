@@ -20,7 +20,6 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/secret"
@@ -192,8 +191,6 @@ func (s *Server) makeServices() (err error) {
 		Members: cluster, FetchExports: c.FetchExports, HomeCluster: homeCluster, HomeNamespace: homeNamespace,
 		KernelLacks:  s.push.KernelLacks,
 		Enforcements: func(ctx context.Context) ([]usage.Enforcement, []string) { return s.rules.Enforcements(ctx) },
-
-		EgressSupport: func(ctx context.Context) egress.Support { return s.rules.EgressSupport(ctx) },
 	})
 	s.gather = gather.New(gather.Config{
 		Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checksForOtherMember, Probes: c.Probes.Monitor,
@@ -579,5 +576,4 @@ func (s *Server) registerServices() {
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)
 	}
-	adminv1.RegisterEntriesServer(s.rpc.Socket, operator.KeptEntries{Service: s.operator, RPC: s.rpc})
 }

@@ -263,7 +263,7 @@ func (l *ledger) run() {
 
 // nextReport returns the report to send, or how long there will be none unless something happens.
 func (l *ledger) nextReport(k *Link, stopping bool) (m *nodev1.Report, wait time.Duration) {
-	if !k.usable() || l.ofRereads && !k.takesRereads {
+	if k == nil {
 		return nil, checkClockEvery
 	}
 	l.mu.Lock()

@@ -13,12 +13,10 @@ import (
 // Link is the relay's use of one stream to a member. None of its exported methods waits for I/O.
 type Link struct {
 	relay  *Relay
-	holder string // empty: the member knows no rules, and must be sent nothing
-	// takesRereads is false for an older member, which would refuse such a report for good.
-	takesRereads bool
-	wake         retry.Signal
-	closed       chan struct{}
-	turn         chan struct{} // held from a report to its answer; ledgers get it in order, so none crowds out another
+	holder string
+	wake   retry.Signal
+	closed chan struct{}
+	turn   chan struct{} // held from a report to its answer; ledgers get it in order, so none crowds out another
 
 	revocations delta.Receiver // belongs to the stream's reader
 	enforces    *uint64        // the revision of the last delta; nil: none has come. Guarded by revocations.mu
@@ -32,23 +30,11 @@ type Link struct {
 // slot is a place in the outbox. A message replaces an unsent one, so a stuck stream takes bounded memory.
 type slot struct{ kind, destination string }
 
-// Connect is ConnectTo for a member that takes no rereads.
+// Connect switches to a new stream, on which the member knows this agent as holder. wake tells the stream's sender to
+// call Take.
 func (r *Relay) Connect(holder string, wake retry.Signal) *Link {
-	return r.ConnectTo(&nodev1.State{Holder: holder}, wake)
-}
-
-// ConnectTo switches to a new stream, which began with this State. wake tells its sender to call Take.
-func (r *Relay) ConnectTo(first *nodev1.State, wake retry.Signal) *Link {
-	k := &Link{
-		relay: r, holder: first.GetHolder(), takesRereads: first.GetTakesRereads(), wake: wake,
-		closed: make(chan struct{}), turn: make(chan struct{}, 1),
-	}
-	if k.holder != "" {
-		r.holder.Store(k.holder)
-	}
-	if !first.GetSendsRevocations() {
-		r.assumeNoRevocations()
-	}
+	k := &Link{relay: r, holder: holder, wake: wake, closed: make(chan struct{}), turn: make(chan struct{}, 1)}
+	r.holder.Store(holder)
 	r.link.Store(k)
 	r.wakeAll()
 	return k
@@ -60,9 +46,6 @@ func (k *Link) Close() {
 	close(k.closed)
 	k.relay.wakeAll()
 }
-
-// usable reports whether a member that knows rules is connected. k may be nil.
-func (k *Link) usable() bool { return k != nil && k.holder != "" }
 
 // Take returns the messages to send, in any order.
 func (k *Link) Take() (out []*nodev1.SyncRequest) {

@@ -6,8 +6,8 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Rereads are counted like traffic, in a ledger of their own: an older member must get none, and they must not hold up
-// the traffic meanwhile. Most workloads reread rarely, so the first reports leave almost at once.
+// Rereads are counted like traffic, in a ledger of their own, because a member takes them only in a report without
+// other traffic. Most workloads reread rarely, so the first reports leave almost at once.
 const (
 	// promptBurst is how many reports of one identity leave after promptDelay. One more is allowed each minute.
 	promptBurst = 10

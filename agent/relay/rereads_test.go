@@ -5,24 +5,13 @@ import (
 	"os"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
-	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 )
-
-// connectUpgraded connects to a member that takes rereads.
-func (r *rig) connectUpgraded() {
-	if r.member != nil {
-		r.member.Close()
-	}
-	r.member = r.ConnectTo(&nodev1.State{Holder: "agent", TakesRereads: true}, nil)
-	synctest.Wait()
-}
 
 func TestRereadsLeaveSoonAndThenByTheMinute(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
@@ -31,7 +20,6 @@ func TestRereadsLeaveSoonAndThenByTheMinute(t *testing.T) {
 			writes.Add(1)
 			return durable.WriteFile(path, data, perm)
 		}
-		r.connectUpgraded()
 		for range 3 {
 			r.CountReread(r.svid, "a", 1)
 		}
@@ -54,19 +42,15 @@ func TestRereadsLeaveSoonAndThenByTheMinute(t *testing.T) {
 	})
 }
 
-func TestRereadsWaitForAnUpgradedMemberAndCountOnce(t *testing.T) {
+func TestRereadsCountOnceAcrossARestart(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.CountReread(r.svid, "a", 1)
 		r.CountReread(r.svid, "a", 1)
 		time.Sleep(promptDelay)
-		r.report(false, count(web, "/", true))
-		r.wantRecords(1, 1) // only the traffic
-		r.connectUpgraded()
 		first := r.nextReport()
 		r.restart()
 		r.connect()
-		r.wantRecords(0, 0)
-		if r.connectUpgraded(); !proto.Equal(r.nextReport(), first) || first.Traffic[0].Count != 2 {
+		if !proto.Equal(r.nextReport(), first) || first.Traffic[0].Count != 2 {
 			t.Fatalf("the report %v is not sent again", first)
 		}
 	})
@@ -80,7 +64,7 @@ func TestRereadsOfManySecretsFold(t *testing.T) {
 		}
 		time.Sleep(promptDelay)
 		r.restart() // which checks the folded counts as a member does
-		r.connectUpgraded()
+		r.connect()
 		records, total := 0, uint64(0)
 		for range 600 { // the ledger's budget spreads them over minutes
 			time.Sleep(time.Second)
@@ -101,7 +85,7 @@ func TestRereadsFile(t *testing.T) {
 			t.Fatal(err)
 		}
 		r.start(true)
-		r.connectUpgraded()
+		r.connect()
 		got := r.nextReport().GetTraffic()
 		if len(got) != 1 || got[0].Kind != string(identity.TrafficReread) || got[0].Secret != "shop/pw" ||
 			got[0].Version != 3 || got[0].Count != 2 {

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/revocation"
@@ -39,10 +40,6 @@ type revocations struct {
 	saving  bool       // a goroutine writes the file
 	proxies uint32
 	old     map[string]int // how many proxies take no revocations, by their ID
-
-	stampless int // how many of proxies read no stamps
-
-	oldMeshPods map[string]int // see CountOldMeshProxy
 }
 
 func (v *revocations) set() *revocation.Set {
@@ -75,13 +72,6 @@ func (r *Relay) forgetRevocations() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.anew = v.set().Len() > 0
-}
-
-// assumeNoRevocations ends the wait for revocations where none will come.
-func (r *Relay) assumeNoRevocations() {
-	if r.revocations.held.CompareAndSwap(nil, &delta.Held{}) {
-		r.revocations.changed.Notify()
-	}
 }
 
 // AddRevocations takes a part of a member's delta, and reports whether the delta is complete. It does not wait for the
@@ -128,7 +118,7 @@ func (k *Link) ackRevocations() {
 	k.post(slot{kind: "revocations"}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
 		RevocationsAck: &nodev1.RevocationsAck{
 			Revision: *k.enforces, Proxies: v.proxies, OldProxies: old[:min(len(old), delta.MaxOldProxies)],
-			StamplessProxies: uint32(v.stampless), Egress: v.egressSupport(),
+			Egress: &meshv1.EgressSupport{}, // without it, a member of 0.10.0 takes this agent for an old one
 		},
 	}})
 }
@@ -144,19 +134,6 @@ func (r *Relay) CountProxy(id string, enforces bool) (gone func()) {
 		} else if v.old[id] += n; v.old[id] == 0 {
 			delete(v.old, id)
 		}
-		r.link.Load().ackRevocations()
-	}
-	count(1)
-	return sync.OnceFunc(func() { count(-1) })
-}
-
-// CountStamplessProxy implements delta.Source.
-func (r *Relay) CountStamplessProxy() (gone func()) {
-	v := &r.revocations
-	count := func(n int) {
-		v.mu.Lock()
-		defer v.mu.Unlock()
-		v.stampless += n
 		r.link.Load().ackRevocations()
 	}
 	count(1)

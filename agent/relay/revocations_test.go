@@ -77,9 +77,9 @@ func TestRevocationsFile(t *testing.T) {
 		r.kill()
 		r.start(false)
 		r.wantFiles(0)
-		r.member = r.ConnectTo(&nodev1.State{SendsRevocations: true}, nil)
+		r.connect()
 		r.wantRevocations(unknown)
-		r.connect() // a member of 0.3.0
+		r.revoke(true)
 		r.wantRevocations(0)
 	})
 }
@@ -108,23 +108,12 @@ func TestMembersHearOfProxies(t *testing.T) {
 		if ack.GetRevision() != 8 || ack.Proxies != 1 || !slices.Equal(ack.OldProxies, []string{web}) {
 			t.Errorf("the first: %v", ack)
 		}
+		if ack.Egress == nil {
+			t.Error("the acknowledgement lacks Egress, so a member of 0.10.0 takes the agent for an old one")
+		}
 		gone()
 		if ack := r.sent().GetRevocationsAck(); ack.GetRevision() != 8 || len(ack.OldProxies) > 0 {
 			t.Errorf("after the old proxy has gone: %v", ack)
-		}
-	})
-}
-
-func TestMembersHearOfOldMeshProxies(t *testing.T) {
-	withRig(t, func(t *testing.T, r *rig) {
-		gone := r.CountOldMeshProxy("uid")
-		r.revoke(true)
-		if got := r.sent().GetRevocationsAck().GetEgress(); !slices.Equal(got.GetOldPods(), []string{"uid"}) {
-			t.Errorf("the report is %v, want the old proxy's pod", got)
-		}
-		gone()
-		if got := r.sent().GetRevocationsAck().GetEgress(); got == nil || len(got.OldPods) > 0 {
-			t.Errorf("after the proxy has gone, the report is %v, want an empty one", got)
 		}
 	})
 }

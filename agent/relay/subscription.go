@@ -25,9 +25,6 @@ const (
 )
 
 var (
-	errOldMember = fmt.Errorf("%w: the member that this agent is connected to is too old to support intentions. "+
-		"Upgrade the members",
-		identity.ErrUnavailable)
 	errTooLarge = fmt.Errorf("the intentions for this node's workloads exceed %d MiB, so this workload's proxies "+
 		"deny every caller. Combine intentions by using SPIFFE ID prefixes, or move workloads to other nodes",
 		maxLargeBytes>>20)
@@ -87,9 +84,6 @@ func (r *Relay) Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, err
 	if s.served != nil && (now.Before(s.served.ValidUntil) || s.served.ValidUntil.IsZero()) {
 		return s.served, s.changed.Changed(), nil
 	}
-	if k := r.link.Load(); k != nil && !k.usable() {
-		return nil, nil, errOldMember
-	}
 	return nil, s.changed.Changed(), nil
 }
 
@@ -124,7 +118,7 @@ func (s *subscription) run() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		wait := min(checkClockEvery, s.proofs.until().Sub(s.relay.clock.Now()))
-		if s.link.usable() && !s.due.IsZero() {
+		if s.link != nil && !s.due.IsZero() {
 			wait = min(wait, time.Until(s.due))
 		}
 		if !saved {
@@ -163,9 +157,9 @@ func (s *subscription) subscribeIfDue() {
 		s.link, s.due, s.unacked = k, time.Now(), false
 		s.dropPartial()
 		s.backoff.Reset()
-		s.changed.Notify() // the member may be an old one, or know this agent by another name
+		s.changed.Notify() // the member may know this agent by another name
 	}
-	if !s.link.usable() || s.due.IsZero() || time.Now().Before(s.due) {
+	if s.link == nil || s.due.IsZero() || time.Now().Before(s.due) {
 		return
 	}
 	s.proofs.sign(s.link.holder)

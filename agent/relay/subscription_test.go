@@ -1,7 +1,6 @@
 package relay
 
 import (
-	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -90,20 +89,10 @@ func TestOneProofForEachAuthority(t *testing.T) {
 	})
 }
 
-func TestOldMemberIsSentNothing(t *testing.T) {
+func TestAgentWithoutProxiesSendsNothing(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		if r.wantFiles(0); r.sent() != nil {
 			t.Error("an agent without proxies sends something")
-		}
-		r.member = r.Connect("", nil)
-		_, _, err := r.Rules(r.svid)
-		r.report(true, count(web, "/", true))
-		if time.Sleep(5 * time.Minute); !errors.Is(err, errOldMember) || r.sent() != nil {
-			t.Errorf("a message was sent, or the proxy hears %v", err)
-		}
-		r.connect()
-		if time.Sleep(time.Second); len(r.member.Take()) != 2 {
-			t.Error("a new member does not get the subscription and the report")
 		}
 	})
 }

@@ -161,7 +161,6 @@ func New(cfg Config) (*Service, error) {
 			waits: map[identity.AuthorityKind]string{}, waiting: map[identity.AuthorityKind]int{},
 		},
 	}
-	s.trial.OutdatedIssuers = s.outdatedIssuers
 	return s, nil
 }
 

@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/internal/keys/nameconstraint"
 	"countersign.io/countersign/server/authority/internal/chaintrial"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/peers"
 )
 
 // This file keeps a prepared authority from signing while its chain would break something that works today.
@@ -167,21 +166,6 @@ func chainFinding(a *identity.Authority, whose string, b chaintrial.Breakage) fi
 		Problem:  "under " + whose + " chain, " + b.String(),
 		Remedy:   b.Remedy + ". After a change of the upstream CA, run: `countersign bundle rotate`",
 	}
-}
-
-// outdatedIssuers returns the members that still name their issuers as release 0.9.0 does. It leaves out a member that
-// does not answer, because an activation waits for that member anyway.
-func (s *Service) outdatedIssuers(ctx context.Context) (members []string) {
-	if s.cfg.Health == nil {
-		return nil
-	}
-	health, _ := s.cfg.Health(ctx) // an error only means fewer answers
-	for id, info := range peers.InfosOf(health) {
-		if !info.IssuerRenamed {
-			members = append(members, id)
-		}
-	}
-	return members
 }
 
 // predecessorOf returns the authority that signed before the active one, or else the active one itself.

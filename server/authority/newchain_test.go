@@ -13,7 +13,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -206,23 +205,6 @@ func (s *site) newIntermediate(template x509.Certificate) Upstream {
 func (s *site) renewBelow(template x509.Certificate) {
 	s.loop.up = s.newIntermediate(template)
 	s.State.Must(s.loop.renew(s.T.Context(), s.x509By(identity.AuthorityActive), false))
-}
-
-func TestDNSConstraintWaitsForMembersOfTheLastRelease(t *testing.T) {
-	s, _ := newCompany(t)
-	s.Other("m2", nil)
-	upgraded := false
-	s.srv.cfg.Health = func(context.Context) ([]peers.MemberHealth, error) {
-		info := servertest.Info(func(i *peers.MemberInfo) { i.IssuerRenamed = upgraded })
-		return []peers.MemberHealth{{MemberStatus: peers.MemberStatus{ID: "m2"}, Reachable: true, Info: info}}, nil
-	}
-	s.renewBelow(x509.Certificate{PermittedDNSDomains: []string{"example.org"}})
-
-	s.wantHeld("from member m2 is rejected by Java")
-	s.wantFinding("from member m2 is rejected by Java", checkup.Warning)
-	upgraded = true
-	waitsFor(t, s.srv.chainGate(t.Context(), s.x509By(identity.AuthorityPrepared), &identity.Rotation{}))
-	s.wantFinding("authority's chain", "")
 }
 
 func TestUnsupportedConstraintIsOnlyANotice(t *testing.T) {

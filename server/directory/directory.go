@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
@@ -52,8 +51,6 @@ type Config struct {
 	// Enforcements must return all members' agents that take no revocations or have such proxies, and the members that
 	// did not answer.
 	Enforcements func(context.Context) (outdated []usage.Enforcement, silent []string)
-	// EgressSupport must ask all members who knows the namespace label countersign.io/egress.
-	EgressSupport func(context.Context) egress.Support
 	// Members are asked how calls to imports have ended.
 	Members peers.Asked
 	// FetchExports returns the checked catalog of a partner's kube cluster once its version is not have. It may instead

@@ -1,7 +1,6 @@
 package directory
 
 import (
-	"context"
 	"fmt"
 	"testing"
 	"time"
@@ -24,31 +23,6 @@ func TestEgressLabelReachesProxies(t *testing.T) {
 		if want := value == mesh.Permissive; !woken() || !got.Strict || got.PermissiveEgress != want {
 			t.Errorf("the label %q gives %v, want a new strict answer with permissive egress: %t", value, got, want)
 		}
-	}
-}
-
-func TestWhoIgnoresTheEgressLabel(t *testing.T) {
-	on := func(node string) podEdit { return func(p *corev1.Pod) { p.Spec.NodeName = node } }
-	w := newWorld(t, podOf("web-0", "", on("a")), podOf("web-1", "", on("a")), podOf("web-2", "", on("b")),
-		podOf("web-3", "", on("c")), podOf("web-4", "", on("b"), plain))
-	s := &Service{cfg: *w.cfg}
-	s.cfg.State = agentsByName{s.cfg.State}
-	s.cfg.EgressSupport = func(context.Context) egress.Support {
-		return egress.Support{SilentMembers: []string{"m2"}, Agents: map[string]*egress.Agent{
-			"main/a": {OldPods: []string{"shop/web-0"}}, "main/b": nil, "far/a": nil,
-		}}
-	}
-
-	n := w.describe("shop").Namespace
-	w.markEgressSupport(n, s.askEgressSupport(t.Context()))
-	var old []string
-	for _, workload := range n.Workloads {
-		for _, u := range workload.IgnoresEgress {
-			old = append(old, u.Pods...)
-		}
-	}
-	if got, want := fmt.Sprint(old, n.Egress.Silent), "[web-0 web-2] [member m2 the agent on c]"; got != want {
-		t.Errorf("the old pods and the silent parts are %s, want %s", got, want)
 	}
 }
 

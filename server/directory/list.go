@@ -60,11 +60,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 		views = append(views, l.view)
 	}
 	var outdated map[string]enforcements
-	support := func() *egressSupport { return nil }
 	if req.GetOutdated() {
-		support = sync.OnceValue(func() *egressSupport { return s.askEgressSupport(stream.Context()) })
-		go support() // A member that is down then delays the answer only once.
-
 		var gaps []string
 		// These gaps come alone, because they have no bearing on strict mode.
 		if outdated, gaps = s.askEnforcements(stream.Context()); len(gaps) > 0 {
@@ -103,7 +99,6 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 			resp.Namespace.Callbacks = v.describeCallbacks(name, callbacks)
 			resp.Gaps = append(resp.Gaps, gaps...)
 			v.markOutdated(resp.Namespace, outdated[v.cluster])
-			v.markEgressSupport(resp.Namespace, support())
 			markImports(resp.Namespace, broken)
 			if err := stream.Send(resp); err != nil {
 				return err

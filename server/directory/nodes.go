@@ -113,12 +113,9 @@ func (s *Service) askEnforcements(ctx context.Context) (byCluster map[string]enf
 // by their IDs, so a pod also counts while an old one with its ID is on its node.
 func (all enforcements) whyOutdated(p *pod) string {
 	for _, e := range all[p.node] {
-		switch {
-		case e.TooOld:
-			return "the agent on the pod's node runs 0.3.0 or earlier. Upgrade the agent, then replace the pod"
-		case slices.ContainsFunc(p.ids, func(id string) bool { return slices.Contains(e.OldProxies, id) }):
-			return "a proxy with this pod's ID on the same node runs 0.3.0 or earlier, or is an Envoy that cannot " +
-				"check revocations. Replace the pod to upgrade its proxy"
+		if slices.ContainsFunc(p.ids, func(id string) bool { return slices.Contains(e.OldProxies, id) }) {
+			return "a proxy with this pod's ID on the same node is an Envoy that cannot check revocations, or needs " +
+				"an upgrade. Replace the pod to upgrade its proxy"
 		}
 	}
 	return ""

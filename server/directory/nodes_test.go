@@ -65,7 +65,6 @@ func TestOutdatedProxiesAreNamed(t *testing.T) {
 		s.cfg.Enforcements = func(context.Context) ([]usage.Enforcement, []string) {
 			return []usage.Enforcement{
 				{Agent: "main/a", OldProxies: web}, {Agent: "main/b"}, {Agent: "far/b", OldProxies: web},
-				{Agent: "main/c", TooOld: true},
 			}, []string{"m2"}
 		}
 		l := &listStream{ctx: t.Context()}
@@ -78,7 +77,7 @@ func TestOutdatedProxiesAreNamed(t *testing.T) {
 				named = append(named, o.Pods...)
 			}
 		}
-		if got, want := fmt.Sprint(named), "[db-1 web-0]"; got != want {
+		if got, want := fmt.Sprint(named), "[web-0]"; got != want {
 			t.Errorf("outdated pods = %s, want %s", got, want)
 		}
 		if len(l.gaps) != 1 || !strings.Contains(l.gaps[0], "member m2 did not report") {

@@ -3,6 +3,7 @@ package membership
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -13,6 +14,7 @@ import (
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
@@ -182,8 +184,25 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 			Problem:  "members run different versions: " + strings.Join(all, "; "),
 			Remedy:   "upgrade all members to the newest version, one at a time (see docs/operate/upgrade.md)",
 		})
+		examineUnsupported(x)
 	}
 	s.examineLevel(x)
+}
+
+// examineUnsupported names the members that are too old to run beside this release. The feature level does not keep
+// them out, because several releases share a level.
+func examineUnsupported(x *checkup.Report) {
+	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
+		if !x.Infos[id].IssuerRenamed {
+			x.Put(finding.Finding{
+				Severity: checkup.Error,
+				Subject:  place.Member(id),
+				Problem: "the member is too old to run beside this release, which needs " + capability.OldestRelease +
+					" or later on every member",
+				Remedy: "upgrade this member now, before you change or rotate anything",
+			})
+		}
+	}
 }
 
 // ExamineDisks checks the members' free disk space.

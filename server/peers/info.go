@@ -56,7 +56,8 @@ type MemberInfo struct {
 	// Disputed says from which members its state differs, while no state has a majority.
 	Disputed    string      `json:"disputed,omitempty"`
 	SavedCopies []SavedCopy `json:"saved_copies,omitempty"`
-	// IssuerRenamed says that its issuer's common name cannot be read as a host name, unlike up to release 0.9.0.
+	// IssuerRenamed says that its issuer's common name cannot be read as a host name. Every member since release 0.10.0
+	// sets it. Without it, a leader of that release holds back a chain with DNS constraints.
 	IssuerRenamed bool `json:"issuer_renamed,omitempty"`
 }
 

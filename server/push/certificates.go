@@ -6,7 +6,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/server/internal/nodecerts"
 	"countersign.io/countersign/server/rpc"
 )
@@ -22,15 +21,12 @@ type certificateQuestion struct {
 func (h *hub) NodeCertificates(ctx context.Context) (answers []nodecerts.Answer) {
 	questions := map[*Session]*certificateQuestion{}
 	h.mu.Lock()
-	for id, all := range h.byAgent {
+	for _, all := range h.byAgent {
 		if len(all) == 0 {
 			continue
 		}
-		switch s := all[len(all)-1]; {
-		case s.hasCertificate != nil && *s.hasCertificate:
+		if s := all[len(all)-1]; s.hasCertificate {
 			questions[s] = s.askCertificate()
-		case s.hasCertificate == nil && node.KindOf(s.caller.ID) == node.KindX509Pop:
-			answers = append(answers, nodecerts.Answer{Agent: id, TooOld: true})
 		}
 	}
 	h.mu.Unlock()

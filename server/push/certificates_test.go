@@ -16,7 +16,7 @@ func TestAskingForNodeCertificates(t *testing.T) {
 			return r.connectWith(name, &nodev1.Hello{HasCertificate: has})
 		}
 		good, large, silent := connect("good", new(true)), connect("large", new(true)), connect("silent", new(true))
-		joined, old := connect("joined", new(false)), connect("old", nil)
+		joined, sidecar := connect("joined", new(false)), connect("sidecar", nil)
 		show := func(p *peer, size int) {
 			answer := &nodev1.NodeCertificate{Chain: [][]byte{make([]byte, size)}}
 			p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Certificate{Certificate: answer}}
@@ -27,7 +27,7 @@ func TestAskingForNodeCertificates(t *testing.T) {
 		defer cancel()
 		result := make(chan []nodecerts.Answer)
 		go func() { result <- r.NodeCertificates(ctx) }()
-		for p, want := range map[*peer]bool{good: true, large: true, silent: true, joined: false, old: false} {
+		for p, want := range map[*peer]bool{good: true, large: true, silent: true, joined: false, sidecar: false} {
 			if asked := p.next().GetShowCertificate() != nil; asked != want {
 				t.Errorf("agent %s was asked: %t, want %t", p.name, asked, want)
 			}

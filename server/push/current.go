@@ -19,8 +19,8 @@ type currentStatus struct {
 	changed retry.Broadcast
 }
 
-// SetCurrent tells the agents whether this member is ready and has just heard from a leader. It does not block. Agents
-// that connect before the first call watch the health service instead.
+// SetCurrent tells the agents whether this member is ready and has just heard from a leader. It does not block. It must
+// be called before a stream is served, because an agent leaves a member that sends no status.
 func (s *Service) SetCurrent(current bool) {
 	if before := s.current.value.Swap(&current); before == nil || *before != current {
 		s.current.changed.Notify()
@@ -29,14 +29,12 @@ func (s *Service) SetCurrent(current bool) {
 
 // stampCurrent adds the status to a message. The caller holds the turn.
 func (c *channel) stampCurrent(m *nodev1.SyncResponse) {
-	if c.session.takesCurrent {
-		m.Current = c.service.current.value.Load()
-		c.sentCurrent = m.Current
-	}
+	m.Current = c.service.current.value.Load()
+	c.sentCurrent = m.Current
 }
 
 // sendCurrent sends the status alone if it differs from that of the last message. So it never precedes the stream's
-// first State, and never reaches an agent that did not ask for it.
+// first State.
 func (c *channel) sendCurrent() error {
 	return c.inTurn(func() error {
 		current := c.service.current.value.Load()

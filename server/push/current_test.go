@@ -12,7 +12,7 @@ import (
 func TestStatusIsSentOnceForEachChange(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.SetCurrent(true)
-		p, earlier := r.connectWith("a", &nodev1.Hello{TakesCurrent: true}), r.connect("b")
+		p := r.connect("a")
 		r.hub.mu.Lock() // as during a change of many entries
 		defer r.hub.mu.Unlock()
 
@@ -25,9 +25,6 @@ func TestStatusIsSentOnceForEachChange(t *testing.T) {
 			if m := p.next(); m != nil {
 				t.Errorf("got %v, want nothing while the status stays the same", m)
 			}
-			if m := earlier.next(); m != nil {
-				t.Errorf("an agent that did not ask for the status got %v", m)
-			}
 		}
 	})
 }
@@ -35,7 +32,7 @@ func TestStatusIsSentOnceForEachChange(t *testing.T) {
 func TestStatusOvertakesWaitingUpdates(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.SetCurrent(true)
-		p := r.connectWith("a", &nodev1.Hello{TakesCurrent: true})
+		p := r.connect("a")
 		many := make([]uint64, 4*maxHandles)
 		for i := range many {
 			many[i] = uint64(i)
@@ -66,7 +63,7 @@ func TestStatusOvertakesWaitingUpdates(t *testing.T) {
 func TestStatusThatChangesWhileItIsSentIsSentAgain(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.SetCurrent(false)
-		p := r.connectWith("a", &nodev1.Hello{TakesCurrent: true})
+		p := r.connect("a")
 		r.SetCurrent(true)
 		synctest.Wait()
 		r.SetCurrent(false)

@@ -1,29 +1,11 @@
 package push
 
 import (
-	"time"
-
-	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 )
 
 // SVIDs end with the generation of their agent and of their kube cluster, although their entries stay the same. Their
 // workloads must then ask again, or they would be refused at the members' doors until their next renewal.
-
-const (
-	// firstReport is how long an agent may take to report the workloads that it had when it connected.
-	firstReport = 10 * time.Second
-	// justAttested is how long after its attestation an agent counts as having returned.
-	justAttested = 2 * time.Minute
-)
-
-// keepsEndedSVIDs reports whether an agent of release 8e56fc6e has just returned in a new generation. Later agents,
-// which name their instance, notice that themselves.
-func (s *Service) keepsEndedSVIDs(a *identity.Agent, hello *nodev1.Hello) bool {
-	seen := hello.GetRevision() // 0 after any restart
-	return hello.GetInstance() == "" && seen < a.Generation &&
-		(seen != 0 || s.cfg.Now().Sub(a.AttestedAt) < justAttested)
-}
 
 // outdate makes the next comparison find that the workload must ask again.
 func (w *watch) outdate() {

@@ -133,7 +133,7 @@ func (h *hub) OpenSession(c rpc.Caller, agentID, version string) (*Session, erro
 func (h *hub) openSession(c rpc.Caller, agentID string, hello *nodev1.Hello) (*Session, error) {
 	s := newSession(agentID, hello.Version)
 	s.caller, s.hostname, s.instance = c, identity.AgentName(hello.Hostname), rpc.ShortText(hello.Instance)
-	s.kernelLacks, s.hasCertificate = hello.KernelLacks, hello.HasCertificate
+	s.kernelLacks, s.hasCertificate = hello.KernelLacks, hello.GetHasCertificate()
 	s.greet(hello)
 	return h.addSession(s)
 }
@@ -230,9 +230,6 @@ func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds
 		w.held = holds
 	} else {
 		w = &watch{session: s, handle: handle, held: holds, weight: weigh(sel, holds)}
-		if s.watches[handle] == nil && h.steady().Before(s.outdatedUntil) {
-			w.outdate()
-		}
 		if err := h.addWatch(w, sel); err != nil {
 			return err
 		}

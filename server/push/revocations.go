@@ -14,8 +14,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
@@ -53,14 +51,6 @@ func (r *revocations) gives(sel []identity.Selector, id string) bool {
 	return slices.Contains(ids, id)
 }
 
-// missedOwnRevocation reports whether an agent of 0.3.0 returns after all that came through it was revoked.
-func (s *Service) missedOwnRevocation(sess *Session, hello *nodev1.Hello) bool {
-	id, err := spiffeid.FromString(sess.agentID)
-	set := s.revocations.current()
-	return err == nil && !hello.GetTakesRevocations() &&
-		set.Covers(&revocation.SVID{ID: id, Mark: set.MarkAt(hello.GetRevision()), Own: true}, s.cfg.Now()) != nil
-}
-
 // followRevocations acts on the records that have changed since its last call.
 func (s *Service) followRevocations() {
 	s.revocations.mu.Lock()
@@ -74,44 +64,14 @@ func (s *Service) followRevocations() {
 	if slices.ContainsFunc(news, mayCoverAgent) {
 		s.EndRefusedSessions()
 	}
-	var old, stampless []*Session
 	s.hub.mu.Lock()
 	for sess := range s.hub.sessions {
-		if sess.takesRevocations {
-			sess.post(func(m *mail) { m.revocations = true })
-		} else {
-			old = append(old, sess)
-		}
-		if !sess.readsStamps {
-			stampless = append(stampless, sess)
-		}
+		sess.post(func(m *mail) { m.revocations = true })
 	}
 	s.hub.mu.Unlock()
 	s.awaitBlocks(news)
 	if slices.ContainsFunc(news, s.endsBlock) {
 		s.hub.recheckAll()
-	}
-	if news = slices.DeleteFunc(news, func(r *revocation.Record) bool { return r.Deleted }); len(news) > 0 {
-		for _, sess := range old {
-			s.renewRevoked(sess, news)
-		}
-	}
-	s.renewAdopted(stampless, news)
-}
-
-// renewAdopted is renewRevoked for the upstream's records, which agents of 0.4.0 do not understand either.
-func (s *Service) renewAdopted(sessions []*Session, news []*revocation.Record) {
-	var adopted []*revocation.Record
-	for _, r := range news {
-		if r.Upstream != nil {
-			adopted = append(adopted, r.Subject())
-		}
-	}
-	if len(adopted) == 0 {
-		return
-	}
-	for _, sess := range sessions {
-		s.renewRevoked(sess, adopted)
 	}
 }
 
@@ -198,33 +158,6 @@ func (h *hub) recheckAll() {
 	h.recheck(all)
 }
 
-// renewRevoked has an agent of 0.3.0 ask again for the workloads that the records may cover. Such an agent knows no
-// revocations, and its workloads would be refused until their next renewal.
-func (s *Service) renewRevoked(sess *Session, records []*revocation.Record) {
-	h := s.hub
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, w := range sess.watches {
-		if len(w.held) > 0 && slices.ContainsFunc(records, func(r *revocation.Record) bool { return s.mayHold(w, r) }) {
-			h.announce(w, pressing)
-		}
-	}
-	h.tellNext()
-}
-
-// mayHold reports whether a workload may have an SVID that the record covers. The caller holds hub.mu.
-func (s *Service) mayHold(w *watch, r *revocation.Record) bool {
-	if r.Serial.IsZero() {
-		return s.revocations.gives(w.selectors(), r.ID)
-	}
-	o := origin.Origin{Basis: basisOf(r)}
-	if tag, ok := o.Agent(); ok {
-		return tag == w.session.agentTag && (r.ID == "" || s.revocations.gives(w.selectors(), r.ID))
-	}
-	_, byEntry := o.Entry()
-	return byEntry && w.session.proven != nil && s.revocations.gives(w.selectors(), r.ID)
-}
-
 // sendRevocations sends what the agent lacks. revision was read before the set.
 func (s *Service) sendRevocations(stream *channel, sess *Session, revision uint64) error {
 	return sess.revocations.Send(s.revocations.current(), s.cfg.Now(), func(part *meshv1.Revocations) error {
@@ -245,35 +178,13 @@ func (s *Service) handleRevocationsAck(sess *Session, m *nodev1.RevocationsAck) 
 			"This is probably a bug in the agent",
 			identity.ErrInvalid, delta.MaxOldProxies)
 	}
-	support, err := readEgressSupport(m)
-	if err != nil {
-		return err
-	}
 
 	revision := min(m.GetRevision(), s.cfg.State.Revision())
 	sess.mu.Lock()
-	sess.enforced = enforced{
-		revision: revision, proxies: m.GetProxies(), oldProxies: m.GetOldProxies(),
-		stampless: min(m.GetStamplessProxies(), m.GetProxies()), egress: support,
-	}
+	sess.enforced = enforced{revision: revision, proxies: m.GetProxies(), oldProxies: m.GetOldProxies()}
 	sess.mu.Unlock()
 	s.revocations.acked.Notify()
 	return nil
-}
-
-// readEgressSupport returns nil for an agent that is too old to report it.
-func readEgressSupport(m *nodev1.RevocationsAck) (*egress.Agent, error) {
-	if m.GetEgress() == nil {
-		return nil, nil
-	}
-
-	pods := m.GetEgress().GetOldPods()
-	tooLong := func(uid string) bool { return len(uid) > egress.MaxUIDBytes }
-	if len(pods) > egress.MaxOldPods || slices.ContainsFunc(pods, tooLong) {
-		return nil, fmt.Errorf("%w: the agent sent a malformed list of pods (expected at most %d UIDs). This is "+
-			"probably a bug in the agent", identity.ErrInvalid, egress.MaxOldPods)
-	}
-	return &egress.Agent{OldPods: pods}, nil
 }
 
 // enforced is an agent's last RevocationsAck.
@@ -281,18 +192,14 @@ type enforced struct {
 	revision   uint64
 	proxies    uint32
 	oldProxies []string
-	stampless  uint32
-	egress     *egress.Agent
 }
 
 func (s *Session) enforcement(revision uint64) usage.Enforcement {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return usage.Enforcement{
-		Agent: s.agentID, Has: s.enforced.revision >= revision, TooOld: !s.takesRevocations,
+		Agent: s.agentID, Has: s.enforced.revision >= revision,
 		Proxies: s.enforced.proxies, OldProxies: s.enforced.oldProxies,
-		Stampless: s.takesRevocations && !s.readsStamps, StamplessProxies: s.enforced.stampless,
-		Egress: s.enforced.egress,
 	}
 }
 
@@ -319,7 +226,7 @@ func (s *Service) awaitEnforcement(ctx context.Context, sess *Session,
 	for {
 		acked := s.revocations.acked.Changed()
 		e := sess.enforcement(revision)
-		if e.Has || e.TooOld || ctx.Err() != nil {
+		if e.Has || ctx.Err() != nil {
 			return e, true
 		}
 		select {

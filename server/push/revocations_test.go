@@ -10,8 +10,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
-
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
@@ -39,22 +37,22 @@ func (p *peer) ackRevocations(m *nodev1.RevocationsAck) {
 	synctest.Wait()
 }
 
-func TestRevocationsReachTheAgentsThatTakeThem(t *testing.T) {
+func TestRevocationsReachTheAgents(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.revoke(revocation.Record{ID: db})
-		p, old := r.connectWith("new", &nodev1.Hello{TakesRevocations: true}), r.connect("old")
+		p := r.open("agent", &nodev1.Hello{})
 		if got := p.next().GetRevocations(); len(got.GetRecords()) != 1 || !got.Whole {
 			t.Fatalf("at first: %v", got)
 		}
 		p.ackRevocations(&nodev1.RevocationsAck{Revision: 1 << 40}) // it cannot confirm the future
 		revision := r.revoke(revocation.Record{ID: web})
 		got := p.next()
-		if len(got.GetRevocations().GetRecords()) != 1 || got.Revision != revision || old.next() != nil {
+		if len(got.GetRevocations().GetRecords()) != 1 || got.Revision != revision {
 			t.Fatalf("the delta: %v", got)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if got := r.Enforcement(ctx, revision); len(got) != 2 || got[0].Has || got[0].TooOld || !got[1].TooOld {
+		if got := r.Enforcement(ctx, revision); len(got) != 1 || got[0].Has {
 			t.Errorf("before the acknowledgement: %+v", got)
 		}
 		time.AfterFunc(time.Second, func() {
@@ -67,7 +65,7 @@ func TestRevocationsReachTheAgentsThatTakeThem(t *testing.T) {
 		}
 		r.revoke(revocation.Record{ID: web})
 		time.AfterFunc(time.Second, func() { p.session.end(errGone) })
-		if got := r.Enforcement(t.Context(), revision+1); len(got) != 1 {
+		if got := r.Enforcement(t.Context(), revision+1); len(got) != 0 {
 			t.Errorf("an agent that left meanwhile is listed: %+v", got)
 		}
 		bad := &nodev1.RevocationsAck{OldProxies: []string{"\x1b[2J"}}
@@ -100,38 +98,6 @@ func (p *peer) wantChanged(when string, want ...uint64) {
 	}
 }
 
-func TestAnOldAgentIsToldToRenew(t *testing.T) {
-	withRig(t, func(t *testing.T, r *rig) {
-		r.cfg.Access, r.revocations.ids = servesAll{}, idsByUser{}
-		r.matching = func([]identity.Selector) ([]*identity.Entry, bool) {
-			return []*identity.Entry{{ID: "e", Revision: 1}}, true
-		}
-		old, p := r.connect("spiffe://example.org/old"), r.connectWith("new", &nodev1.Hello{TakesRevocations: true})
-		old.session.agentTag = 7
-		for _, agent := range []*peer{old, p} {
-			agent.serve(1, "web", held{id: "e", revision: 1})
-			agent.serve(2, "db", held{id: "e", revision: 1})
-		}
-		r.revoke(revocation.Record{ID: web})
-		old.wantChanged("by ID", 1)
-		r.revoke(revocation.Record{ID: db, Serial: revocation.Serial{0: 0x60, 7: 7, 19: 1}})
-		old.wantChanged("by serial number", 2)
-		r.revoke(revocation.Record{ID: db, Serial: revocation.Serial{0: 0x60, 7: 8, 19: 1}})
-		old.wantChanged("by the serial number of another agent's workload")
-		p.wantChanged("a new agent, which finds them itself")
-		r.revoke(revocation.Record{
-			ID: revocation.AdoptedKey(spiffeid.RequireFromString(db).TrustDomain(), db), Cluster: 1,
-			Upstream: &revocation.Upstream{Revision: 1},
-		})
-		p.wantChanged("by the upstream, which an agent of 0.4.0 does not understand", 2)
-		revision := r.revoke(revocation.Record{ID: old.name})
-		if !r.missedOwnRevocation(old.session, &nodev1.Hello{Revision: revision - 1}) ||
-			r.missedOwnRevocation(old.session, &nodev1.Hello{Revision: revision}) {
-			t.Error("want the workloads of a revoked agent renewed when it returns, and only then")
-		}
-	})
-}
-
 type servesAll struct{ Access }
 
 func (servesAll) CheckServed(string) error { return nil }
@@ -145,7 +111,7 @@ func TestWorkloadsAreToldWhenABlockEnds(t *testing.T) {
 			}
 			return []*identity.Entry{{ID: "e"}}, true
 		}
-		p := r.connectWith("agent", &nodev1.Hello{TakesRevocations: true})
+		p := r.open("agent", &nodev1.Hello{})
 		for _, how := range []string{"expired", "deleted", "lifted"} {
 			block := revocation.Record{ID: web, BlockUntil: time.Now().Add(time.Minute)}
 			blocked.Store(true)
@@ -198,7 +164,7 @@ func TestIntentionsConcernOnlyBlockedWorkloads(t *testing.T) {
 			compared.Add(1)
 			return nil, true
 		}
-		p := r.connectWith("agent", &nodev1.Hello{TakesRevocations: true})
+		p := r.open("agent", &nodev1.Hello{})
 		p.serve(1, "web")
 		p.serve(2, "db")
 		r.revoke(revocation.Record{ID: web, BlockUntil: time.Now().Add(time.Minute)})

@@ -112,7 +112,17 @@ type peer struct {
 
 func (r *rig) connect(name string) *peer { return r.connectWith(name, &nodev1.Hello{Version: "test"}) }
 
+// connectWith opens a stream, and reads the state and the revocations with which it begins.
 func (r *rig) connectWith(name string, hello *nodev1.Hello) *peer {
+	p := r.open(name, hello)
+	if m := p.next(); m.GetRevocations() == nil {
+		r.t.Fatalf("got %v after the state, want the revocations", m)
+	}
+	return p
+}
+
+// open opens a stream, and reads the state.
+func (r *rig) open(name string, hello *nodev1.Hello) *peer {
 	ctx, cancel := context.WithCancel(r.t.Context())
 	p := &peer{
 		rig: r, name: name, ctx: ctx, hangUp: func() { cancel(); synctest.Wait() },

@@ -29,10 +29,10 @@ var (
 type Session struct {
 	agentID, version string
 	hostname         string     // as an agent reports it
-	instance         string     // of an agent's process; empty for an older one
+	instance         string     // of an agent's process
 	kernelLacks      uint32     // see KernelLacks
 	nodeFaults       []string   // as in Ack; guarded by mu
-	hasCertificate   *bool      // as in Hello
+	hasCertificate   bool       // as in Hello
 	caller           rpc.Caller // zero for a pod
 	provider         string     // the identity provider of its token; empty for an agent or a pod
 	// proven holds the pod's selectors on a Follow stream; nil on an agent's stream.
@@ -46,15 +46,8 @@ type Session struct {
 	// See usage.Party.
 	claimedSequence atomic.Uint64
 	claimedMark     uint64
-	// outdatedUntil ends the time in which the workloads that an agent reports are taken to have SVIDs that no longer
-	// count. It is set before the first is reported.
-	outdatedUntil time.Time
-	agentTag      uint32 // see origin.AgentTag; 0 for a pod
-	// takesRevocations is set before the hub has the session. revocations belongs to the stream's sender.
-	takesRevocations bool
-	readsStamps      bool
-	takesCurrent     bool
-	revocations      delta.Sender
+	agentTag        uint32       // see origin.AgentTag; 0 for a pod
+	revocations     delta.Sender // belongs to the stream's sender
 	// federates counts the workloads that federate with each trust domain. granted holds until when a trust domain
 	// counts for a new SVID that is not in watches yet. Both are guarded by hub.mu.
 	federates map[string]int
@@ -95,8 +88,7 @@ func newSession(agentID, version string) *Session {
 
 // greet takes from a Hello what agents and sidecars have in common. Call it before the hub has the session.
 func (s *Session) greet(hello *nodev1.Hello) {
-	s.takesRevocations, s.mail.revocations = hello.GetTakesRevocations(), hello.GetTakesRevocations()
-	s.readsStamps, s.takesCurrent = hello.GetReadsStamps(), hello.GetTakesCurrent()
+	s.mail.revocations = true
 	s.revocations.Digests = hello.GetRevocationDigests()
 	s.claimedMark = hello.GetHighestMark()
 }

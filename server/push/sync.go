@@ -14,7 +14,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/rpc"
@@ -43,6 +43,9 @@ func (s *Service) receiveHello(stream grpc.BidiStreamingServer[nodev1.SyncReques
 		return nil, fmt.Errorf("%w: the first message of a %s stream is invalid. It must be Hello, with a version of "+
 			"at most %d bytes",
 			identity.ErrInvalid, name, rpc.MaxVersion)
+	}
+	if err := capability.CheckAgent(hello); err != nil {
+		return nil, err
 	}
 	return hello, nil
 }
@@ -92,9 +95,6 @@ func (s *Service) admitAgent(ctx context.Context, sess *Session, hello *nodev1.H
 	}
 
 	sess.agentTag = origin.AgentTag(who.Agent)
-	if s.keepsEndedSVIDs(who.Agent, hello) || s.missedOwnRevocation(sess, hello) {
-		sess.outdatedUntil = s.hub.steady().Add(firstReport)
-	}
 	s.catchUp(ctx, hello)
 	if s.cfg.AgentHasSeen != nil {
 		s.cfg.AgentHasSeen(ctx, who.Agent.ID, hello.Revision, hello.BundleSequence)
@@ -208,9 +208,7 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 		u.by[x.GetAuthority()] = use{svids: x.GetSvids(), until: api.TimeFromWire(x.GetUntil())}
 	}
 	bundle := s.cfg.State.Bundle()
-	if a.GetTakesTurns() {
-		u.tainted = u.countTainted(bundle)
-	}
+	u.tainted = u.countTainted(bundle)
 	// Store the uses first: a census that sees the acknowledgement must see them too.
 	if before := sess.setUses(u); before.tainted > 0 || u.tainted > 0 {
 		s.hub.followTaints(bundle)
@@ -288,9 +286,7 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 	// Read the revision before the data, so that it may be too low but never too high.
 	revision := s.cfg.State.Revision()
 	if m.bundles || m.members {
-		state := &nodev1.State{Holder: sess.agentID, TakesRereads: true, AgentTag: sess.agentTag}
-		state.SendsRevocations, state.GivesTurns, state.YourTurn = sess.takesRevocations, true, m.turn
-		state.TakesPods = s.cfg.ClusterLevel != nil && s.cfg.ClusterLevel() >= featurelevel.TerminatingPods
+		state := capability.OfMember(&nodev1.State{Holder: sess.agentID, AgentTag: sess.agentTag, YourTurn: m.turn})
 		var with []string
 		if m.bundles {
 			bundle := s.cfg.State.Bundle()

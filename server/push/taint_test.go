@@ -190,13 +190,12 @@ func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 
 func TestWhoGetsATurn(t *testing.T) {
 	for name, tt := range map[string]struct {
-		under       string
-		takes, want bool
+		under string
+		want  bool
 	}{
-		"tainted":                  {"tainted", true, true},
-		"an agent of 0.3.0":        {"tainted", false, false},
-		"only retiring":            {"retiring", true, false},
-		"not known to this member": {"other", true, false},
+		"tainted":                  {"tainted", true},
+		"only retiring":            {"retiring", false},
+		"not known to this member": {"other", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withRig(t, func(t *testing.T, r *rig) {
@@ -205,7 +204,7 @@ func TestWhoGetsATurn(t *testing.T) {
 				p := r.connect("agent")
 				defer p.hangUp()
 				p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
-					Tells: true, TakesTurns: tt.takes, Uses: []*nodev1.Ack_Use{{Authority: tt.under, Svids: 1}},
+					Tells: true, TakesTurns: true, Uses: []*nodev1.Ack_Use{{Authority: tt.under, Svids: 1}},
 				}}}
 				if m := p.next(); m.GetState().GetYourTurn() != tt.want {
 					t.Errorf("the member sends %v", m)

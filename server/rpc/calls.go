@@ -22,15 +22,6 @@ var calls = map[string]Row{
 		By:     Agent | Guest,
 		Action: audit.IssueJWT, Mode: AuditByHandler, On: askedID,
 	},
-	// Each message of these two is a call, to which its own row applies. A guest's connection is too brief to gain.
-	workloadv1.Workload_StreamX509_FullMethodName: {
-		By:     Agent,
-		Action: audit.IssueX509, Mode: AuditByHandler, Streams: true,
-	},
-	workloadv1.Workload_StreamJWT_FullMethodName: {
-		By:     Agent,
-		Action: audit.IssueJWT, Mode: AuditByHandler, Streams: true,
-	},
 	workloadv1.Workload_IssueWIT_FullMethodName: {
 		By:     Agent,
 		Action: audit.IssueWIT, Mode: AuditByHandler,
@@ -143,15 +134,6 @@ var calls = map[string]Row{
 	adminv1.Admin_UpdateEntry_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminOperator,
 		Action: "admin.update_entry", Mode: AuditChange, On: entrySubjects, With: entryDetails,
-	},
-	// Each message of these two is a call, to which its own row applies.
-	adminv1.Entries_Create_FullMethodName: {
-		By: Local, Role: identity.AdminOperator,
-		Action: "admin.create_entry", Mode: AuditByHandler, Streams: true,
-	},
-	adminv1.Entries_Update_FullMethodName: {
-		By: Local, Role: identity.AdminOperator,
-		Action: "admin.update_entry", Mode: AuditByHandler, Streams: true,
 	},
 	adminv1.Admin_DeleteEntry_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminOperator,

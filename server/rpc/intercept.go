@@ -43,15 +43,10 @@ func CallOf(ctx context.Context) Call {
 }
 
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
-	resp, request, err := s.call(ctx, info.FullMethod, req, next)
-	_ = grpc.SetTrailer(ctx, metadata.Pairs(api.RequestIDKey, request)) // the call works without it
-	return resp, err
-}
-
-// call serves one request, whether it came alone or on a kept stream. It also returns the call's ID.
-func (s *Server) call(ctx context.Context, method string, req any, next grpc.UnaryHandler) (any, string, error) {
+	method := info.FullMethod
 	who, start := callerOf(ctx), time.Now()
 	ctx, a := s.beginAudit(ctx, who, method)
+	_ = grpc.SetTrailer(ctx, metadata.Pairs(api.RequestIDKey, a.request)) // the call works without it
 	who.request = a.request
 	ctx, span := s.beginSpan(ctx, a, who, method)
 	var resp any
@@ -67,9 +62,9 @@ func (s *Server) call(ctx context.Context, method string, req any, next grpc.Una
 	s.timeCall(a, who, method, start, req, resp, err)
 	EndSpan(span, err)
 	if err != nil {
-		return nil, a.request, s.Report(who, method, err)
+		return nil, s.Report(who, method, err)
 	}
-	return resp, a.request, nil
+	return resp, nil
 }
 
 // stream stays on the stack of every open stream, and a member has one for each agent. So the steps before and after

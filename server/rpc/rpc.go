@@ -89,8 +89,6 @@ type Server struct {
 	refusals, faults *lineLimit    // bound the log lines that strangers cause
 	requestPrefix    string        // of the call IDs of this run
 	requestCount     atomic.Uint64
-	stopping         context.Context // ends when Stop begins
-	beginStop        context.CancelFunc
 	byCode           [lastCode + 1]atomic.Uint64 // counts refusals
 	byReason         [identity.Refusals]atomic.Uint64
 }
@@ -124,7 +122,6 @@ func New(cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, limits: limits, refusals: newLineLimit(), faults: newLineLimit()}
 	s.doorkeeper = adapt.DoorkeeperOf[Caller](cfg.Policy)
 	s.verifying = make(chan struct{}, MaxVerifications)
-	s.stopping, s.beginStop = context.WithCancel(context.Background())
 	s.requestPrefix = rand.Text()[:10] + "-"
 	window := []grpc.ServerOption{grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window)}
 	s.Socket = s.newGRPC(localPeer{operator: cfg.Operator}, maxAgentMessage, 256, keepalive.ServerParameters{},
@@ -175,7 +172,6 @@ type GRPC struct{ *grpc.Server }
 
 // Stop closes the listeners, gives running calls a few seconds, and then cancels them.
 func (s *Server) Stop() {
-	s.beginStop()
 	var wg sync.WaitGroup
 	for _, srv := range []GRPC{s.Agents, s.Guests, s.Socket, s.Admins, s.Candidates} {
 		wg.Go(func() {

@@ -18,11 +18,6 @@ var secretCalls = map[string]Row{
 		Action: audit.ReadSecret, Mode: AuditByHandler,
 		On: func(req any) []string { return secretSubject(req.(*secretv1.ReadSecretRequest).Get) },
 	},
-	// Each message is a call of ReadSecret, to which that row applies. A guest's connection is too brief to gain.
-	secretv1.Broker_ReadSecrets_FullMethodName: {
-		By:     Agent,
-		Action: audit.ReadSecret, Mode: AuditByHandler, Streams: true,
-	},
 	secretv1.Broker_WriteSecret_FullMethodName: {
 		By:     Agent | Guest,
 		Action: audit.WriteSecret, Mode: AuditByHandler,

@@ -18,8 +18,7 @@ type wipeList struct {
 	secrets [][]byte
 }
 
-// WipeAfter clears a secret when the call ends, however it ends. It has an effect only on Server.Guests and on a
-// kept stream.
+// WipeAfter clears a secret when the call ends, however it ends. It has an effect only on Server.Guests.
 func WipeAfter(ctx context.Context, secret []byte) {
 	if l, ok := ctx.Value(wipeKey{}).(*wipeList); ok {
 		l.mu.Lock()

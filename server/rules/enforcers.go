@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	memberv1 "countersign.io/countersign/api/member/v1"
+	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
@@ -31,13 +32,13 @@ func (s *Service) Enforcers(ctx context.Context, revision uint64) usage.Enforcer
 	return out
 }
 
-// Enforcements asks every member which of its connected agents and their proxies take no revocations at all. It also
+// Enforcements asks every member which of its connected agents have proxies that take no revocations at all. It also
 // returns the members that did not answer.
 func (s *Service) Enforcements(ctx context.Context) (outdated []usage.Enforcement, silent []string) {
 	agents, silent := s.askEnforcers(ctx, anyRevision)
 	for _, id := range slices.Sorted(maps.Keys(agents)) {
-		if a := agents[id]; a.GetTooOld() || len(a.GetOldProxies()) > 0 {
-			outdated = append(outdated, usage.Enforcement{Agent: id, TooOld: a.TooOld, OldProxies: a.OldProxies})
+		if a := agents[id]; len(a.GetOldProxies()) > 0 {
+			outdated = append(outdated, usage.Enforcement{Agent: id, OldProxies: a.OldProxies})
 		}
 	}
 	return outdated, silent
@@ -49,7 +50,17 @@ func (s *Service) askEnforcers(ctx context.Context,
 	for _, a := range s.cfg.ActiveAgents() {
 		agents[a.ID] = nil
 	}
-	silent := s.askAboutAgents(ctx, revision, func(_ string, part *memberv1.DeliveriesResponse) {
+
+	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
+	defer cancel()
+	silent := peers.Question[memberv1.DeliveriesResponse]{
+		Own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
+			return s.sendEnforcement(ctx, revision, send)
+		},
+		Other: func(c *grpc.ClientConn, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
+			return memberv1.NewRulesClient(c).Deliveries(ctx, &memberv1.DeliveriesRequest{Revocation: revision})
+		},
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, part *memberv1.DeliveriesResponse) {
 		for _, a := range part.Agents {
 			if !agents[a.Id].GetHas() { // an agent that has just moved is known to two members
 				agents[a.Id] = a
@@ -57,21 +68,6 @@ func (s *Service) askEnforcers(ctx context.Context,
 		}
 	})
 	return agents, silent
-}
-
-// askAboutAgents passes on what each member says of its connected agents, and returns the members that did not answer.
-func (s *Service) askAboutAgents(ctx context.Context, revision uint64,
-	take func(member string, part *memberv1.DeliveriesResponse)) (silent []string) {
-	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
-	defer cancel()
-	return peers.Question[memberv1.DeliveriesResponse]{
-		Own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
-			return s.sendEnforcement(ctx, revision, send)
-		},
-		Other: func(c *grpc.ClientConn, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
-			return memberv1.NewRulesClient(c).Deliveries(ctx, &memberv1.DeliveriesRequest{Revocation: revision})
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, take)
 }
 
 func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out usage.Enforcers) {
@@ -89,40 +85,22 @@ func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out u
 		case a == nil:
 			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is disconnected, and gets the revocation when it " +
 				"reconnects"})
-		case a.TooOld:
-			behind(usage.Laggard{Kind: kind, Name: id, Why: "its version does not support revocations. Upgrade it"})
 		case !a.Has:
 			behind(usage.Laggard{Kind: kind, Name: id, Why: "it is connected, but has not confirmed the revocation " +
 				"yet"})
 		default:
 			out.Agents, out.Proxies = out.Agents+1, out.Proxies+int(a.Proxies)
-			countStampless(&out, kind, a)
 		}
 		for _, proxy := range a.GetOldProxies() {
 			behind(usage.Laggard{Kind: "proxy", Name: proxy, Agent: id,
-				Why: "it runs 0.3.0 or earlier, or is an Envoy with RBAC or without include_peer_certificate"})
+				Why: "it is an Envoy with RBAC or without include_peer_certificate, or a proxy that needs an upgrade"})
 		}
 	}
 	return out
 }
 
-func countStampless(out *usage.Enforcers, kind string, a *memberv1.DeliveriesResponse_Agent) {
-	why := "it runs 0.4.0, and may still accept some of these SVIDs. Upgrade it and its proxies"
-	switch {
-	case a.Stampless:
-		out.StamplessAgents++
-		out.StamplessProxies += int(a.Proxies)
-	case a.StamplessProxies > 0:
-		out.StamplessProxies += int(a.StamplessProxies)
-		why = "it has proxies that run 0.4.0, which may still accept some of these SVIDs. Upgrade them"
-	default:
-		return
-	}
-	if len(out.Stampless) < usage.MaxLaggards {
-		out.Stampless = append(out.Stampless, usage.Laggard{Kind: kind, Name: a.Id, Why: why})
-	}
-}
-
+// sendEnforcement describes this member's agents. Without KnowsEgressLabel and Egress, a member of 0.10.0 would tell
+// "mesh status" that they are too old for the label countersign.io/egress.
 func (s *Service) sendEnforcement(ctx context.Context, revision uint64,
 	send func(*memberv1.DeliveriesResponse) error) error {
 	ctx, cancel := peers.WithinDeadline(ctx, enforceTime)
@@ -135,12 +113,11 @@ func (s *Service) sendEnforcement(ctx context.Context, revision uint64,
 			}
 			part, named = &memberv1.DeliveriesResponse{KnowsEgressLabel: true}, 0
 		}
-		support := egressToWire(e.Egress)
 		part.Agents = append(part.Agents, &memberv1.DeliveriesResponse_Agent{
-			Id: e.Agent, Has: e.Has, Connected: true, TooOld: e.TooOld, Proxies: e.Proxies, OldProxies: e.OldProxies,
-			Stampless: e.Stampless, StamplessProxies: e.StamplessProxies, Egress: support,
+			Id: e.Agent, Has: e.Has, Connected: true, Proxies: e.Proxies, OldProxies: e.OldProxies,
+			Egress: &meshv1.EgressSupport{},
 		})
-		named += len(e.OldProxies) + len(support.GetOldPods())
+		named += len(e.OldProxies)
 	}
 	return send(part)
 }

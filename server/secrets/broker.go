@@ -121,17 +121,6 @@ func (s *Service) ReadSecret(ctx context.Context,
 	return nil, s.report(ctx, method, err)
 }
 
-// ReadSecrets serves each message as a call of ReadSecret.
-func (s *Service) ReadSecrets(stream secretv1.Broker_ReadSecretsServer) error {
-	return rpc.ServeKept(s.cfg.RPC, stream, secretv1.Broker_ReadSecret_FullMethodName, s.ReadSecret,
-		func(resp *secretv1.ReadSecretResponse, request string) *secretv1.ReadSecretsResponse {
-			return &secretv1.ReadSecretsResponse{Read: resp, RequestId: request}
-		},
-		func(m *secretv1.ReadSecretsRequest) (*secretv1.ReadSecretRequest, time.Duration) {
-			return m.Read, time.Duration(m.TimeoutMs) * time.Millisecond
-		})
-}
-
 // WriteSecret adds a version for a workload.
 func (s *Service) WriteSecret(ctx context.Context, req *secretv1.WriteSecretRequest) (*secretv1.PutResponse, error) {
 	p, err := s.principalOf(ctx, req.Evidence, writeCost)

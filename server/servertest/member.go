@@ -165,7 +165,7 @@ func (r *Member) Crowd(off map[string]time.Duration, silent ...string) *int {
 func Info(edits ...func(*peers.MemberInfo)) []byte {
 	i := peers.MemberInfo{
 		Version: "v2", Level: 2, Issuing: true, DiskFree: 1 << 40, DiskTotal: 1 << 41,
-		StartedAt: time.Unix(1e9, 0).UTC(),
+		StartedAt: time.Unix(1e9, 0).UTC(), IssuerRenamed: true,
 	}
 	for _, e := range edits {
 		e(&i)

@@ -1,17 +1,11 @@
 package usage
 
-import "countersign.io/countersign/internal/mesh/egress"
-
 // Enforcers says who refuses the SVIDs of a revocation, and who does not yet.
 type Enforcers struct {
 	Agents, Proxies int       // that have it; a pod without an agent counts as an agent
 	BehindCount     int       // how many do not
 	Behind          []Laggard // the first MaxLaggards of those
 	SilentMembers   []string  // their agents count as away
-
-	// These count the Agents and Proxies that have it, but read no stamps because they or their agents are of 0.4.0.
-	StamplessAgents, StamplessProxies int
-	Stampless                         []Laggard // the first MaxLaggards of the agents concerned
 }
 
 // MaxLaggards bounds Enforcers.Behind.
@@ -29,12 +23,6 @@ type Laggard struct {
 type Enforcement struct {
 	Agent      string
 	Has        bool     // it has acknowledged the revocation
-	TooOld     bool     // its release takes no revocations
 	Proxies    uint32   // to which it passes revocations
 	OldProxies []string // the IDs of its workloads whose proxies take none
-
-	Stampless        bool   // it is of 0.4.0
-	StamplessProxies uint32 // how many of Proxies are
-
-	Egress *egress.Agent // nil: it has not reported, or is too old to
 }

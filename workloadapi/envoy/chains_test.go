@@ -26,8 +26,6 @@ type revoker struct {
 
 func (r *revoker) Revocations() (*delta.Held, <-chan struct{}) { return &r.held, nil }
 
-func (*revoker) CountStamplessProxy() func() { return func() {} }
-
 func (r *revoker) CountProxy(_ string, enforces bool) func() {
 	r.counted = append(r.counted, enforces)
 	return func() {}

@@ -10,12 +10,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
@@ -55,11 +54,6 @@ type Answers interface {
 	lookup.Explainer
 	// Overfull reports whether some watched keys get no answer, because there are too many.
 	Overfull() bool
-}
-
-// oldProxyCounter is an optional part of Answers. *relay.Relay describes the method.
-type oldProxyCounter interface {
-	CountOldMeshProxy(pod string) (gone func())
 }
 
 type directory struct {
@@ -150,6 +144,10 @@ func (d *directory) Resolve(stream resolveStream) error {
 	if pod == "" {
 		return errNoPod
 	}
+	if err := capability.CheckMeshProxy(stream.Context()); err != nil {
+		return err
+	}
+
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
 	r := &resolver{directory: d, resolveStream: stream, pod: pod, ctx: ctx, end: end}
@@ -176,11 +174,6 @@ func (r *resolver) run() error {
 	}
 	defer r.relieve()
 	defer r.leave(r)
-
-	counter, counts := r.answers.(oldProxyCounter)
-	if counts && len(metadata.ValueFromIncomingContext(r.ctx, egress.Header)) == 0 {
-		defer counter.CountOldMeshProxy(r.pod)()
-	}
 	return lookup.Serve(r, r, lookup.MaxPodKeys)
 }
 

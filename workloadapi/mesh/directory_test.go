@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -19,7 +20,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
@@ -39,13 +40,12 @@ type podNode struct {
 	watched sync.WaitGroup
 	room    atomic.Int64  // for further keys
 	release chan struct{} // if set, giving up a key waits for it
-	oldPods sync.Map
 }
 
 func newPodNode(t *testing.T) *podNode {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	t.Cleanup(cancel)
-	n := &podNode{t: t, ctx: metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true")}
+	n := &podNode{t: t, ctx: capability.OfMeshProxy(metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true"))}
 	n.room.Store(lookup.MaxAgentKeys)
 	n.dir = must(os.MkdirTemp("", "mesh")) // short enough for a socket
 	t.Cleanup(func() { os.RemoveAll(n.dir) })
@@ -175,19 +175,12 @@ func TestFullNodeDropsOnlyOnePod(t *testing.T) {
 	must(modest.Recv())
 }
 
-func (n *podNode) CountOldMeshProxy(pod string) func() {
-	n.oldPods.Store(pod, true)
-	return func() { n.oldPods.Delete(pod) }
-}
-
-func TestProxiesWithoutTheEgressHeaderAreOld(t *testing.T) {
+func TestProxyWithoutTheEgressHeaderIsRejected(t *testing.T) {
 	n := newPodNode(t)
-	must(n.ask("old", 1))
-	n.ctx = metadata.AppendToOutgoingContext(n.ctx, egress.Header, "true")
 	must(n.ask("new", 1))
-	for pod, want := range map[string]bool{"old": true, "new": false} {
-		if _, got := n.oldPods.Load(pod); got != want {
-			t.Errorf("the pod %s counts as old: %t, want %t", pod, got, want)
-		}
+
+	n.ctx = metadata.AppendToOutgoingContext(t.Context(), "workload.spiffe.io", "true")
+	if _, err := n.ask("old", 1); !strings.Contains(fmt.Sprint(err), "too old for the agent") {
+		t.Errorf("got the error %v, want one that says that the proxy is too old", err)
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -111,6 +112,10 @@ func (s *service) WatchRules(req *meshv1.WatchRulesRequest, stream grpc.ServerSt
 	if _, err := spiffeid.FromString(req.SpiffeId); err != nil {
 		return fmt.Errorf("%w: spiffe_id %.200q: %v", identity.ErrInvalid, req.SpiffeId, err)
 	}
+	if err := capability.CheckProxy(req); err != nil {
+		return err
+	}
+
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
 	w := &watcher{service: s, stream: stream, renewed: retry.NewSignal(), end: end, request: req}
@@ -155,9 +160,6 @@ type watcher struct {
 
 func (w *watcher) run(ctx context.Context) error {
 	defer w.revocations.CountProxy(w.request.SpiffeId, w.request.TakesRevocations)()
-	if w.request.TakesRevocations && !w.request.ReadsStamps {
-		defer w.revocations.CountStamplessProxy()()
-	}
 	for ctx.Err() == nil {
 		// A proxy dials once it has the revoked authorities, and rules let callers in. Hence this order.
 		var revoked *api.Revoked

@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -148,16 +149,15 @@ func (n *node) Revocations() (*delta.Held, <-chan struct{}) {
 	return n.held.Load(), changed
 }
 
-func (*node) CountStamplessProxy() func() { return func() {} }
-
 func (*node) CountProxy(string, bool) func() { return func() {} }
 
 func TestRevocationsComeBeforeAllElse(t *testing.T) {
 	n := newNode(t)
-	w := must(n.public.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: db, TakesRevocations: true}))
-	old := must(n.public.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: db}))
-	if must(old.Recv()).Revoked == nil || must(old.Recv()).SpiffeId != db {
-		t.Fatal("a proxy of 0.3.0 must get the authorities and the rules, and nothing else")
+	w := must(n.public.WatchRules(n.ctx,
+		&meshv1.WatchRulesRequest{SpiffeId: db, TakesRevocations: true, ReadsStamps: true}))
+	envoy := must(n.public.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: db, ReadsStamps: true}))
+	if must(envoy.Recv()).Revoked == nil || must(envoy.Recv()).SpiffeId != db {
+		t.Fatal("the follower for an Envoy must get the authorities and the rules, and nothing else")
 	}
 	var set *revocation.Set
 	for i, history := range []uint64{0, 0, 1} {
@@ -174,6 +174,15 @@ func TestRevocationsComeBeforeAllElse(t *testing.T) {
 	}
 }
 
+func TestOldProxyGetsNoRules(t *testing.T) {
+	n := newNode(t)
+	w := must(n.public.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: db, TakesRevocations: true}))
+	m, err := w.Recv()
+	if status.Code(err) != codes.PermissionDenied || !strings.Contains(err.Error(), "too old for the agent") {
+		t.Errorf("got %v and the error %v, want a denial which says that the proxy is too old", m, err)
+	}
+}
+
 // onlyRules skips the lists of revoked authorities.
 type onlyRules struct{ meshv1.Mesh_WatchRulesClient }
 
@@ -186,13 +195,14 @@ func (s onlyRules) Recv() (*meshv1.RuleSet, error) {
 }
 
 func (n *node) watch(c meshv1.MeshClient, id string) meshv1.Mesh_WatchRulesClient {
-	return onlyRules{must(c.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: id}))}
+	return onlyRules{must(c.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: id, ReadsStamps: true}))}
 }
 
 func TestRevokedComesFirstAndAfterAChange(t *testing.T) {
 	for _, only := range []bool{false, true} {
 		n := newNode(t)
-		w := must(n.public.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: db, OnlyRevoked: only}))
+		w := must(n.public.WatchRules(n.ctx,
+			&meshv1.WatchRulesRequest{SpiffeId: db, OnlyRevoked: only, ReadsStamps: !only}))
 		if must(w.Recv()).Revoked == nil || !only && must(w.Recv()).SpiffeId != db {
 			t.Fatal("want the list, and then the rules")
 		}

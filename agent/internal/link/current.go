@@ -6,9 +6,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"countersign.io/countersign/agent/pace"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/network/failover"
@@ -39,41 +36,18 @@ func (s *Session) watchMember(ctx context.Context) {
 	var searching sync.WaitGroup
 	defer searching.Wait()
 	stop := func() {}
-	backoff := retry.Backoff{Min: time.Second, Max: time.Minute}
 	for {
-		err := s.followCurrent(ctx, func(current bool) {
+		select {
+		case current := <-s.current:
 			stop()
 			if !current {
 				search, cancel := context.WithCancel(ctx)
 				stop = cancel
 				searching.Go(func() { s.search(search) })
 			}
-		})
-		stop()
-		// Other errors would only repeat. For example, a member of 0.6.0 denies the watch to a sidecar.
-		passes := status.Code(err) == codes.Unavailable || status.Code(err) == codes.ResourceExhausted
-		if !passes || !backoff.Wait(ctx) {
-			return
-		}
-	}
-}
-
-// followCurrent reports each change of the member's status until it fails or ctx ends. A member up to 0.7.0 does not
-// send its status on the session's stream, and so needs a second one.
-func (s *Session) followCurrent(ctx context.Context, report func(current bool)) error {
-	if s.current == nil {
-		return failover.Watch(ctx, s.Conn, func(current bool) bool {
-			report(current)
-			return true
-		})
-	}
-
-	for {
-		select {
-		case current := <-s.current:
-			report(current)
 		case <-ctx.Done():
-			return ctx.Err()
+			stop()
+			return
 		}
 	}
 }
@@ -81,7 +55,7 @@ func (s *Session) followCurrent(ctx context.Context, report func(current bool)) 
 // noteCurrent passes on a change of the member's status, and does not block. Every message repeats the status, and a
 // repetition must not restart the search.
 func (s *Session) noteCurrent(m *nodev1.SyncResponse) {
-	if s.current == nil || m.Current == nil || *m.Current == !s.outOfDate {
+	if m.Current == nil || *m.Current == !s.outOfDate {
 		return
 	}
 

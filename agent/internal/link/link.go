@@ -77,7 +77,7 @@ type Config struct {
 	PodToken func() (string, error)
 	// Compromised is reported to each member. It may be nil.
 	Compromised *distrust.List
-	// RevocationDigests describes the revocations that the agent has; nil: it takes none.
+	// RevocationDigests describes the revocations that the agent has; nil: it has none.
 	RevocationDigests func() []uint64
 	// DescribeHistory adds what the agent has seen to the Hello of a Sync stream. It may be nil.
 	DescribeHistory func(*nodev1.Hello)

@@ -28,6 +28,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -74,11 +75,13 @@ type member struct {
 
 func (m *member) Sync(stream nodev1.Node_SyncServer) error {
 	retry.Sleep(stream.Context(), time.Until(m.readyAt))
-	full := &nodev1.State{Bundles: &nodev1.State_Bundles{}, Members: &nodev1.State_Members{}}
+	full := capability.OfMember(&nodev1.State{Bundles: &nodev1.State_Bundles{}, Members: &nodev1.State_Members{}})
 	if m.roots != nil {
 		full.Bundles.Own = &workloadv1.Bundle{X509Authorities: m.roots}
 	}
-	err := stream.Send(&nodev1.SyncResponse{Revision: m.revision, Message: &nodev1.SyncResponse_State{State: full}})
+	err := stream.Send(&nodev1.SyncResponse{
+		Revision: m.revision, Current: new(true), Message: &nodev1.SyncResponse_State{State: full},
+	})
 	<-stream.Context().Done()
 	return err
 }

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -35,8 +36,7 @@ type Session struct {
 	first       *nodev1.SyncResponse    // the state, until it is adopted
 
 	replacement chan *Session // see Replacement
-	// current holds the latest change of the member's status that watchMember has not taken. It is nil if the stream
-	// does not carry the status.
+	// current holds the latest change of the member's status that watchMember has not taken.
 	current   chan bool
 	outOfDate bool // the status in the last message; owned by the stream's receiver
 
@@ -56,12 +56,12 @@ type Session struct {
 // hello opens the Sync stream and returns its first message.
 func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 	l := s.link
-	hello := &nodev1.Hello{Version: l.cfg.Version, KubeNode: l.cfg.KubeNode, Hostname: l.cfg.Hostname}
+	hello := capability.OfAgent(&nodev1.Hello{
+		Version: l.cfg.Version, KubeNode: l.cfg.KubeNode, Hostname: l.cfg.Hostname,
+	})
 	hello.Revision, hello.BundleSequence = l.known()
-	hello.TakesCurrent = true
 	if l.cfg.RevocationDigests != nil {
-		hello.TakesRevocations, hello.RevocationDigests = true, l.cfg.RevocationDigests()
-		hello.ReadsStamps = true
+		hello.RevocationDigests = l.cfg.RevocationDigests()
 	}
 	open := nodev1.NewNodeClient(s.Conn).Sync
 	if l.cfg.PodToken != nil {
@@ -92,12 +92,14 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 			"members. It reconnects automatically",
 			fault.ErrBadResponse)
 	}
+	if err := capability.CheckMember(m); err != nil {
+		return nil, err
+	}
+
 	known, _ := l.known()
 	s.lags.Store(m.Revision < known && !l.IsNewHistory(m))
-	if m.Current != nil {
-		s.current = make(chan bool, 1)
-		s.noteCurrent(m)
-	}
+	s.current = make(chan bool, 1)
+	s.noteCurrent(m)
 	return m, nil
 }
 

@@ -253,7 +253,7 @@ type LogInResponse struct {
 	Name             string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`                                                    // of the person
 	Binding          *RoleBinding           `protobuf:"bytes,4,opt,name=binding,proto3" json:"binding,omitempty"`                                              // the session rests on it
 	NeedsAccessToken bool                   `protobuf:"varint,5,opt,name=needs_access_token,json=needsAccessToken,proto3" json:"needs_access_token,omitempty"` // if set, nothing else is: repeat the call with access_token
-	Role             string                 `protobuf:"bytes,6,opt,name=role,proto3" json:"role,omitempty"`                                                    // as in WhoAmIResponse; empty from an older member
+	Role             string                 `protobuf:"bytes,6,opt,name=role,proto3" json:"role,omitempty"`                                                    // as in WhoAmIResponse
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }

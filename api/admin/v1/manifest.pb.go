@@ -548,7 +548,7 @@ type RecordChange struct {
 	// In a diff, these two are set if the caller could not apply the change.
 	NeedsRole string `protobuf:"bytes,11,opt,name=needs_role,json=needsRole,proto3" json:"needs_role,omitempty"`
 	Refusal   string `protobuf:"bytes,12,opt,name=refusal,proto3" json:"refusal,omitempty"` // what Apply would say
-	// Whether the refusal says no more than that needs_role is missing. Releases up to 0.5.0 leave it unset.
+	// Whether the refusal says no more than that needs_role is missing.
 	OnlyLacksRole *bool `protobuf:"varint,13,opt,name=only_lacks_role,json=onlyLacksRole,proto3,oneof" json:"only_lacks_role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

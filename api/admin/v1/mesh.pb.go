@@ -27,8 +27,8 @@ type ListMeshRequest struct {
 	Cluster   string                 `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`      // empty: every kube cluster with a kubeconfig
 	Namespace string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`  // empty: all; otherwise it is listed even if it is not in the mesh
 	Callbacks bool                   `protobuf:"varint,3,opt,name=callbacks,proto3" json:"callbacks,omitempty"` // fill in MeshNamespace.callbacks, which takes requests to the API server
-	Outdated  bool                   `protobuf:"varint,4,opt,name=outdated,proto3" json:"outdated,omitempty"`   // say who is too old for revocations or MeshEgress, which takes requests to every member
-	// Further namespaces that are listed even if they are not in the mesh. Members up to 0.6.0 ignore them.
+	Outdated  bool                   `protobuf:"varint,4,opt,name=outdated,proto3" json:"outdated,omitempty"`   // say whose proxies enforce no revocations, which takes requests to every member
+	// Further namespaces that are listed even if they are not in the mesh.
 	Include       []string `protobuf:"bytes,5,rep,name=include,proto3" json:"include,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -163,7 +163,7 @@ type MeshNamespace struct {
 	// The Jobs and CronJobs that have no pod now, each as its last pod was. A member knows only those that it saw run.
 	Finished      []*MeshWorkload        `protobuf:"bytes,8,rep,name=finished,proto3" json:"finished,omitempty"`
 	JobsSince     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=jobs_since,json=jobsSince,proto3" json:"jobs_since,omitempty"` // Jobs that ended earlier may be missing from finished
-	Egress        *MeshEgress            `protobuf:"bytes,10,opt,name=egress,proto3" json:"egress,omitempty"`                       // absent: the member runs 0.7.0 or earlier
+	Egress        *MeshEgress            `protobuf:"bytes,10,opt,name=egress,proto3" json:"egress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -271,9 +271,7 @@ func (x *MeshNamespace) GetEgress() *MeshEgress {
 // MeshEgress describes the label countersign.io/egress.
 type MeshEgress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Label         string                 `protobuf:"bytes,1,opt,name=label,proto3" json:"label,omitempty"`                             // its value; empty: none
-	OldMembers    []string               `protobuf:"bytes,2,rep,name=old_members,json=oldMembers,proto3" json:"old_members,omitempty"` // that ignore it
-	Silent        []string               `protobuf:"bytes,3,rep,name=silent,proto3" json:"silent,omitempty"`                           // the members and agents that did not say whether they know it, in words
+	Label         string                 `protobuf:"bytes,1,opt,name=label,proto3" json:"label,omitempty"` // its value; empty: none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -313,20 +311,6 @@ func (x *MeshEgress) GetLabel() string {
 		return x.Label
 	}
 	return ""
-}
-
-func (x *MeshEgress) GetOldMembers() []string {
-	if x != nil {
-		return x.OldMembers
-	}
-	return nil
-}
-
-func (x *MeshEgress) GetSilent() []string {
-	if x != nil {
-		return x.Silent
-	}
-	return nil
 }
 
 // MeshCallback is a port that the API server calls without mutual TLS, and that strict mode would close.
@@ -400,25 +384,23 @@ func (x *MeshCallback) GetPort() uint32 {
 
 // MeshWorkload is the unfinished pods of one owner, such as a Deployment, or a pod without one.
 type MeshWorkload struct {
-	state        protoimpl.MessageState   `protogen:"open.v1"`
-	Name         string                   `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Ids          []string                 `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"` // that its pods are entitled to
-	Pods         uint32                   `protobuf:"varint,3,opt,name=pods,proto3" json:"pods,omitempty"`
-	Unmeshed     []*MeshWorkload_Unmeshed `protobuf:"bytes,4,rep,name=unmeshed,proto3" json:"unmeshed,omitempty"`
-	SkipInbound  []uint32                 `protobuf:"varint,5,rep,packed,name=skip_inbound,json=skipInbound,proto3" json:"skip_inbound,omitempty"`
-	SkipOutbound []uint32                 `protobuf:"varint,6,rep,packed,name=skip_outbound,json=skipOutbound,proto3" json:"skip_outbound,omitempty"`
-	Outside      []string                 `protobuf:"bytes,7,rep,name=outside,proto3" json:"outside,omitempty"`                                                                                    // what its annotation lets it reach in strict mode
-	Permissive   []uint32                 `protobuf:"varint,8,rep,packed,name=permissive,proto3" json:"permissive,omitempty"`                                                                      // the ports that are permissive in every pod with a proxy
-	Ports        []uint32                 `protobuf:"varint,9,rep,packed,name=ports,proto3" json:"ports,omitempty"`                                                                                // that its containers declare, or that its Services lead to
-	Unready      []*MeshWorkload_Unmeshed `protobuf:"bytes,10,rep,name=unready,proto3" json:"unready,omitempty"`                                                                                   // pods whose proxy has no identity, or is not ready for another reason
-	Ineffective  map[string]string        `protobuf:"bytes,11,rep,name=ineffective,proto3" json:"ineffective,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the items of outside that open nothing, and why
-	Outdated     []*MeshWorkload_Unmeshed `protobuf:"bytes,12,rep,name=outdated,proto3" json:"outdated,omitempty"`                                                                                 // pods whose proxy enforces no revocations
-	Joining      uint32                   `protobuf:"varint,13,opt,name=joining,proto3" json:"joining,omitempty"`                                                                                  // pods without a proxy that get one when they are replaced
-	OutsideHosts []string                 `protobuf:"bytes,20,rep,name=outside_hosts,json=outsideHosts,proto3" json:"outside_hosts,omitempty"`                                                     // like outside, for the annotation that lists host names
-	// Members up to 0.7.0 set none of the following.
-	IgnoresEgress []*MeshWorkload_Unmeshed `protobuf:"bytes,21,rep,name=ignores_egress,json=ignoresEgress,proto3" json:"ignores_egress,omitempty"`  // pods whose proxy or agent is too old for the label countersign.io/egress
-	OtherMesh     []*MeshWorkload_Unmeshed `protobuf:"bytes,22,rep,name=other_mesh,json=otherMesh,proto3" json:"other_mesh,omitempty"`              // pods that have another mesh's proxy and do not opt out; reason is its name
-	EgressDiffers bool                     `protobuf:"varint,23,opt,name=egress_differs,json=egressDiffers,proto3" json:"egress_differs,omitempty"` // outside, outside_hosts or skip_outbound do not hold for every proxy
+	state         protoimpl.MessageState   `protogen:"open.v1"`
+	Name          string                   `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Ids           []string                 `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"` // that its pods are entitled to
+	Pods          uint32                   `protobuf:"varint,3,opt,name=pods,proto3" json:"pods,omitempty"`
+	Unmeshed      []*MeshWorkload_Unmeshed `protobuf:"bytes,4,rep,name=unmeshed,proto3" json:"unmeshed,omitempty"`
+	SkipInbound   []uint32                 `protobuf:"varint,5,rep,packed,name=skip_inbound,json=skipInbound,proto3" json:"skip_inbound,omitempty"`
+	SkipOutbound  []uint32                 `protobuf:"varint,6,rep,packed,name=skip_outbound,json=skipOutbound,proto3" json:"skip_outbound,omitempty"`
+	Outside       []string                 `protobuf:"bytes,7,rep,name=outside,proto3" json:"outside,omitempty"`                                                                                    // what its annotation lets it reach in strict mode
+	Permissive    []uint32                 `protobuf:"varint,8,rep,packed,name=permissive,proto3" json:"permissive,omitempty"`                                                                      // the ports that are permissive in every pod with a proxy
+	Ports         []uint32                 `protobuf:"varint,9,rep,packed,name=ports,proto3" json:"ports,omitempty"`                                                                                // that its containers declare, or that its Services lead to
+	Unready       []*MeshWorkload_Unmeshed `protobuf:"bytes,10,rep,name=unready,proto3" json:"unready,omitempty"`                                                                                   // pods whose proxy has no identity, or is not ready for another reason
+	Ineffective   map[string]string        `protobuf:"bytes,11,rep,name=ineffective,proto3" json:"ineffective,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the items of outside that open nothing, and why
+	Outdated      []*MeshWorkload_Unmeshed `protobuf:"bytes,12,rep,name=outdated,proto3" json:"outdated,omitempty"`                                                                                 // pods whose proxy enforces no revocations
+	Joining       uint32                   `protobuf:"varint,13,opt,name=joining,proto3" json:"joining,omitempty"`                                                                                  // pods without a proxy that get one when they are replaced
+	OutsideHosts  []string                 `protobuf:"bytes,20,rep,name=outside_hosts,json=outsideHosts,proto3" json:"outside_hosts,omitempty"`                                                     // like outside, for the annotation that lists host names
+	OtherMesh     []*MeshWorkload_Unmeshed `protobuf:"bytes,22,rep,name=other_mesh,json=otherMesh,proto3" json:"other_mesh,omitempty"`                                                              // pods that have another mesh's proxy and do not opt out; reason is its name
+	EgressDiffers bool                     `protobuf:"varint,23,opt,name=egress_differs,json=egressDiffers,proto3" json:"egress_differs,omitempty"`                                                 // outside, outside_hosts or skip_outbound do not hold for every proxy
 	Job           bool                     `protobuf:"varint,24,opt,name=job,proto3" json:"job,omitempty"`
 	RolledOutAt   *timestamppb.Timestamp   `protobuf:"bytes,25,opt,name=rolled_out_at,json=rolledOutAt,proto3" json:"rolled_out_at,omitempty"` // an estimate of when its earlier pods were gone
 	FinishedAt    *timestamppb.Timestamp   `protobuf:"bytes,26,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`      // in MeshNamespace.finished
@@ -550,13 +532,6 @@ func (x *MeshWorkload) GetJoining() uint32 {
 func (x *MeshWorkload) GetOutsideHosts() []string {
 	if x != nil {
 		return x.OutsideHosts
-	}
-	return nil
-}
-
-func (x *MeshWorkload) GetIgnoresEgress() []*MeshWorkload_Unmeshed {
-	if x != nil {
-		return x.IgnoresEgress
 	}
 	return nil
 }
@@ -782,18 +757,15 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\n" +
 	"jobs_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\tjobsSince\x128\n" +
 	"\x06egress\x18\n" +
-	" \x01(\v2 .countersign.admin.v1.MeshEgressR\x06egress\"[\n" +
+	" \x01(\v2 .countersign.admin.v1.MeshEgressR\x06egress\"C\n" +
 	"\n" +
 	"MeshEgress\x12\x14\n" +
-	"\x05label\x18\x01 \x01(\tR\x05label\x12\x1f\n" +
-	"\vold_members\x18\x02 \x03(\tR\n" +
-	"oldMembers\x12\x16\n" +
-	"\x06silent\x18\x03 \x03(\tR\x06silent\"r\n" +
+	"\x05label\x18\x01 \x01(\tR\x05labelJ\x04\b\x02\x10\x03J\x04\b\x03\x10\x04R\vold_membersR\x06silent\"r\n" +
 	"\fMeshCallback\x12\x18\n" +
 	"\apurpose\x18\x01 \x01(\tR\apurpose\x12\x18\n" +
 	"\aservice\x18\x02 \x01(\tR\aservice\x12\x1a\n" +
 	"\bworkload\x18\x03 \x01(\tR\bworkload\x12\x12\n" +
-	"\x04port\x18\x04 \x01(\rR\x04port\"\xd0\b\n" +
+	"\x04port\x18\x04 \x01(\rR\x04port\"\x92\b\n" +
 	"\fMeshWorkload\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\x12\n" +
@@ -811,8 +783,7 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\vineffective\x18\v \x03(\v23.countersign.admin.v1.MeshWorkload.IneffectiveEntryR\vineffective\x12G\n" +
 	"\boutdated\x18\f \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\boutdated\x12\x18\n" +
 	"\ajoining\x18\r \x01(\rR\ajoining\x12#\n" +
-	"\routside_hosts\x18\x14 \x03(\tR\foutsideHosts\x12R\n" +
-	"\x0eignores_egress\x18\x15 \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\rignoresEgress\x12J\n" +
+	"\routside_hosts\x18\x14 \x03(\tR\foutsideHosts\x12J\n" +
 	"\n" +
 	"other_mesh\x18\x16 \x03(\v2+.countersign.admin.v1.MeshWorkload.UnmeshedR\totherMesh\x12%\n" +
 	"\x0eegress_differs\x18\x17 \x01(\bR\regressDiffers\x12\x10\n" +
@@ -827,7 +798,7 @@ const file_api_admin_v1_mesh_proto_rawDesc = "" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x12\n" +
 	"\x04pods\x18\x03 \x03(\tR\x04pods\x12\x1b\n" +
-	"\topted_out\x18\x04 \x01(\bR\boptedOut\"\xc2\x01\n" +
+	"\topted_out\x18\x04 \x01(\bR\boptedOutJ\x04\b\x15\x10\x16R\x0eignores_egress\"\xc2\x01\n" +
 	"\vMeshService\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tworkloads\x18\x02 \x03(\tR\tworkloads\x12\x12\n" +
@@ -876,17 +847,16 @@ var file_api_admin_v1_mesh_proto_depIdxs = []int32{
 	8,  // 8: countersign.admin.v1.MeshWorkload.unready:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
 	7,  // 9: countersign.admin.v1.MeshWorkload.ineffective:type_name -> countersign.admin.v1.MeshWorkload.IneffectiveEntry
 	8,  // 10: countersign.admin.v1.MeshWorkload.outdated:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
-	8,  // 11: countersign.admin.v1.MeshWorkload.ignores_egress:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
-	8,  // 12: countersign.admin.v1.MeshWorkload.other_mesh:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
-	9,  // 13: countersign.admin.v1.MeshWorkload.rolled_out_at:type_name -> google.protobuf.Timestamp
-	9,  // 14: countersign.admin.v1.MeshWorkload.finished_at:type_name -> google.protobuf.Timestamp
-	0,  // 15: countersign.admin.v1.Mesh.ListMesh:input_type -> countersign.admin.v1.ListMeshRequest
-	1,  // 16: countersign.admin.v1.Mesh.ListMesh:output_type -> countersign.admin.v1.ListMeshResponse
-	16, // [16:17] is the sub-list for method output_type
-	15, // [15:16] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	8,  // 11: countersign.admin.v1.MeshWorkload.other_mesh:type_name -> countersign.admin.v1.MeshWorkload.Unmeshed
+	9,  // 12: countersign.admin.v1.MeshWorkload.rolled_out_at:type_name -> google.protobuf.Timestamp
+	9,  // 13: countersign.admin.v1.MeshWorkload.finished_at:type_name -> google.protobuf.Timestamp
+	0,  // 14: countersign.admin.v1.Mesh.ListMesh:input_type -> countersign.admin.v1.ListMeshRequest
+	1,  // 15: countersign.admin.v1.Mesh.ListMesh:output_type -> countersign.admin.v1.ListMeshResponse
+	15, // [15:16] is the sub-list for method output_type
+	14, // [14:15] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_mesh_proto_init() }

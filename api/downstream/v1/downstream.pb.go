@@ -142,7 +142,7 @@ type Keys struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keys          []*Keys_Key            `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	AckedSequence uint64                 `protobuf:"varint,2,opt,name=acked_sequence,json=ackedSequence,proto3" json:"acked_sequence,omitempty"` // of the bundle from above that everyone in the caller's cluster has
-	Tells         bool                   `protobuf:"varint,3,opt,name=tells,proto3" json:"tells,omitempty"`                                      // what follows is told: older versions do not
+	Tells         bool                   `protobuf:"varint,3,opt,name=tells,proto3" json:"tells,omitempty"`                                      // what follows is told
 	Uses          []string               `protobuf:"bytes,4,rep,name=uses,proto3" json:"uses,omitempty"`                                         // IDs of the x509 authorities above that anything live in the caller's cluster is under
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

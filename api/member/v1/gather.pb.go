@@ -65,7 +65,7 @@ type CheckFindings struct {
 	Check         string                 `protobuf:"bytes,1,opt,name=check,proto3" json:"check,omitempty"`
 	Findings      []*v1.Finding          `protobuf:"bytes,2,rep,name=findings,proto3" json:"findings,omitempty"`
 	Omitted       uint32                 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`
-	Dependencies  []*v1.Dependency       `protobuf:"bytes,4,rep,name=dependencies,proto3" json:"dependencies,omitempty"` // if set, findings only repeats them for release 0.6.0
+	Dependencies  []*v1.Dependency       `protobuf:"bytes,4,rep,name=dependencies,proto3" json:"dependencies,omitempty"` // if set, findings repeats them, and adds their cause
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -430,7 +430,7 @@ type ReportResponse_Self struct {
 	KnowsSince    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=knows_since,json=knowsSince,proto3" json:"knows_since,omitempty"` // it does not know what it signed before; absent: it knows all
 	LongestMs     int64                  `protobuf:"varint,6,opt,name=longest_ms,json=longestMs,proto3" json:"longest_ms,omitempty"`   // how long what it signs by entries can last
 	NoKey         string                 `protobuf:"bytes,7,opt,name=no_key,json=noKey,proto3" json:"no_key,omitempty"`                // why it could not sign under the authority; empty: it could, or that authority is not a prepared one
-	Now           *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=now,proto3" json:"now,omitempty"`                                 // by its clock, which started_at and seen_at are by too; absent: an older version
+	Now           *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=now,proto3" json:"now,omitempty"`                                 // by its clock, which started_at and seen_at are by too
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -528,10 +528,10 @@ type ReportResponse_Party struct {
 	Connected      bool                   `protobuf:"varint,2,opt,name=connected,proto3" json:"connected,omitempty"`
 	SeenAt         *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=seen_at,json=seenAt,proto3" json:"seen_at,omitempty"`                          // when it was connected last
 	BundleSequence uint64                 `protobuf:"varint,4,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // that it has
-	Tells          bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"`                                         // it tells what is under an authority; older versions do not
+	Tells          bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"`                                         // it tells what is under an authority
 	Svids          uint32                 `protobuf:"varint,6,opt,name=svids,proto3" json:"svids,omitempty"`                                         // under the authority
 	Until          *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=until,proto3" json:"until,omitempty"`                                          // as in node.v1.Ack.Use
-	// Of a connected agent; older versions leave them out.
+	// Of a connected agent.
 	Version       string `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`
 	AckedRevision uint64 `protobuf:"varint,9,opt,name=acked_revision,json=ackedRevision,proto3" json:"acked_revision,omitempty"`
 	Workloads     uint32 `protobuf:"varint,10,opt,name=workloads,proto3" json:"workloads,omitempty"`

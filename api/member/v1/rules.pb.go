@@ -84,7 +84,7 @@ type DeliveriesResponse struct {
 	state            protoimpl.MessageState      `protogen:"open.v1"`
 	Id               string                      `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Agents           []*DeliveriesResponse_Agent `protobuf:"bytes,2,rep,name=agents,proto3" json:"agents,omitempty"`
-	KnowsEgressLabel bool                        `protobuf:"varint,3,opt,name=knows_egress_label,json=knowsEgressLabel,proto3" json:"knows_egress_label,omitempty"` // only for a revocation; members up to 0.7.0 do not
+	KnowsEgressLabel bool                        `protobuf:"varint,3,opt,name=knows_egress_label,json=knowsEgressLabel,proto3" json:"knows_egress_label,omitempty"` // always set for a revocation, because release 0.10.0 reads it
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -327,14 +327,11 @@ type DeliveriesResponse_Agent struct {
 	Has       bool                   `protobuf:"varint,2,opt,name=has,proto3" json:"has,omitempty"`
 	Connected bool                   `protobuf:"varint,3,opt,name=connected,proto3" json:"connected,omitempty"`
 	// Only for a revocation: see usage.Enforcement.
-	TooOld           bool              `protobuf:"varint,4,opt,name=too_old,json=tooOld,proto3" json:"too_old,omitempty"`
-	Proxies          uint32            `protobuf:"varint,5,opt,name=proxies,proto3" json:"proxies,omitempty"`
-	OldProxies       []string          `protobuf:"bytes,6,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
-	Stampless        bool              `protobuf:"varint,7,opt,name=stampless,proto3" json:"stampless,omitempty"`
-	StamplessProxies uint32            `protobuf:"varint,8,opt,name=stampless_proxies,json=stamplessProxies,proto3" json:"stampless_proxies,omitempty"`
-	Egress           *v1.EgressSupport `protobuf:"bytes,9,opt,name=egress,proto3" json:"egress,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	Proxies       uint32            `protobuf:"varint,5,opt,name=proxies,proto3" json:"proxies,omitempty"`
+	OldProxies    []string          `protobuf:"bytes,6,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
+	Egress        *v1.EgressSupport `protobuf:"bytes,9,opt,name=egress,proto3" json:"egress,omitempty"` // always set, like knows_egress_label
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeliveriesResponse_Agent) Reset() {
@@ -388,13 +385,6 @@ func (x *DeliveriesResponse_Agent) GetConnected() bool {
 	return false
 }
 
-func (x *DeliveriesResponse_Agent) GetTooOld() bool {
-	if x != nil {
-		return x.TooOld
-	}
-	return false
-}
-
 func (x *DeliveriesResponse_Agent) GetProxies() uint32 {
 	if x != nil {
 		return x.Proxies
@@ -407,20 +397,6 @@ func (x *DeliveriesResponse_Agent) GetOldProxies() []string {
 		return x.OldProxies
 	}
 	return nil
-}
-
-func (x *DeliveriesResponse_Agent) GetStampless() bool {
-	if x != nil {
-		return x.Stampless
-	}
-	return false
-}
-
-func (x *DeliveriesResponse_Agent) GetStamplessProxies() uint32 {
-	if x != nil {
-		return x.StamplessProxies
-	}
-	return 0
 }
 
 func (x *DeliveriesResponse_Agent) GetEgress() *v1.EgressSupport {
@@ -442,22 +418,19 @@ const file_api_member_v1_rules_proto_rawDesc = "" +
 	"revocation\x1a<\n" +
 	"\x0eRevisionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xc0\x03\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x95\x03\n" +
 	"\x12DeliveriesResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12G\n" +
 	"\x06agents\x18\x02 \x03(\v2/.countersign.member.v1.DeliveriesResponse.AgentR\x06agents\x12,\n" +
-	"\x12knows_egress_label\x18\x03 \x01(\bR\x10knowsEgressLabel\x1a\xa2\x02\n" +
+	"\x12knows_egress_label\x18\x03 \x01(\bR\x10knowsEgressLabel\x1a\xf7\x01\n" +
 	"\x05Agent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03has\x18\x02 \x01(\bR\x03has\x12\x1c\n" +
-	"\tconnected\x18\x03 \x01(\bR\tconnected\x12\x17\n" +
-	"\atoo_old\x18\x04 \x01(\bR\x06tooOld\x12\x18\n" +
+	"\tconnected\x18\x03 \x01(\bR\tconnected\x12\x18\n" +
 	"\aproxies\x18\x05 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x06 \x03(\tR\n" +
-	"oldProxies\x12\x1c\n" +
-	"\tstampless\x18\a \x01(\bR\tstampless\x12+\n" +
-	"\x11stampless_proxies\x18\b \x01(\rR\x10stamplessProxies\x12:\n" +
-	"\x06egress\x18\t \x01(\v2\".countersign.mesh.v1.EgressSupportR\x06egress\"\xa3\x01\n" +
+	"oldProxies\x12:\n" +
+	"\x06egress\x18\t \x01(\v2\".countersign.mesh.v1.EgressSupportR\x06egressJ\x04\b\x04\x10\x05J\x04\b\a\x10\bJ\x04\b\b\x10\tR\atoo_oldR\tstamplessR\x11stampless_proxies\"\xa3\x01\n" +
 	"\x12SeenTrafficRequest\x12/\n" +
 	"\x05since\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05since\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +

@@ -80,7 +80,7 @@ type ResolveRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Watch         []string               `protobuf:"bytes,1,rep,name=watch,proto3" json:"watch,omitempty"` // see mesh.Key; a key that is watched already is answered again
 	Forget        []string               `protobuf:"bytes,2,rep,name=forget,proto3" json:"forget,omitempty"`
-	Calls         []*ImportCall          `protobuf:"bytes,3,rep,name=calls,proto3" json:"calls,omitempty"` // an agent or a member of 0.3.0 ignores them
+	Calls         []*ImportCall          `protobuf:"bytes,3,rep,name=calls,proto3" json:"calls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -194,7 +194,7 @@ type ResolveResponse struct {
 	Answers []*Answer              `protobuf:"bytes,1,rep,name=answers,proto3" json:"answers,omitempty"`
 	// Why answers are missing or stale, or empty. It is sent first, and whenever it changes.
 	Problem *string `protobuf:"bytes,2,opt,name=problem,proto3,oneof" json:"problem,omitempty"`
-	// Identifies the problem, like the reason of a workload.v1.Error. Releases up to 0.5.0 send none.
+	// Identifies the problem, like the reason of a workload.v1.Error.
 	ProblemReason string `protobuf:"bytes,3,opt,name=problem_reason,json=problemReason,proto3" json:"problem_reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -377,15 +377,14 @@ type Destination struct {
 	Via        []string `protobuf:"bytes,5,rep,name=via,proto3" json:"via,omitempty"`
 	ServerName string   `protobuf:"bytes,6,opt,name=server_name,json=serverName,proto3" json:"server_name,omitempty"`
 	// Of OUTSIDE and MIXED: the Services that the address belongs to. Of MESH: the Service with this cluster IP, unless
-	// its namespace is strict. Open plaintext connections may then drain. Members up to 0.8.0 never set it with MESH.
+	// its namespace is strict. Open plaintext connections may then drain.
 	Services []*OutsideService `protobuf:"bytes,7,rep,name=services,proto3" json:"services,omitempty"`
 	// Of export/ with REFUSED: the export stands, but its pods cannot be called just now. Open connections stay.
 	Paused bool `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
 	// Of OUTSIDE: the ports of Services whose cluster IP leads to this address and port. A network plugin may have put
 	// the one for the other inside connect. Anybody can list an address, so these allow, and deny only beside services.
 	EndpointOf []*OutsideService `protobuf:"bytes,9,rep,name=endpoint_of,json=endpointOf,proto3" json:"endpoint_of,omitempty"`
-	// Of OUTSIDE: no known pod, Service or node has the address, so a host name may open it. Members up to 0.6.0 do not
-	// know the nodes' addresses, and never set it.
+	// Of OUTSIDE: no known pod, Service or node has the address, so a host name may open it.
 	External      bool `protobuf:"varint,10,opt,name=external,proto3" json:"external,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -624,7 +623,7 @@ type Namespace struct {
 	Strict bool                   `protobuf:"varint,1,opt,name=strict,proto3" json:"strict,omitempty"`
 	// Prefixes that cover every address of a pod or a Service that the member has seen. Any other is outside the mesh.
 	Ranges []string `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// With strict: pods decide as if they listed every destination outside the mesh. Members up to 0.7.0 never set it.
+	// With strict: pods decide as if they listed every destination outside the mesh.
 	PermissiveEgress bool `protobuf:"varint,3,opt,name=permissive_egress,json=permissiveEgress,proto3" json:"permissive_egress,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache

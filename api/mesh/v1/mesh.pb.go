@@ -29,8 +29,8 @@ type WatchRulesRequest struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	SpiffeId         string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
 	OnlyRevoked      bool                   `protobuf:"varint,2,opt,name=only_revoked,json=onlyRevoked,proto3" json:"only_revoked,omitempty"`                // the proxy has no inbound listener, and needs no rules
-	TakesRevocations bool                   `protobuf:"varint,3,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"` // the proxy enforces them; a proxy of 0.3.0 would take such a message for a set
-	ReadsStamps      bool                   `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`               // see revocation.Stamp; a proxy of 0.4.0 does not
+	TakesRevocations bool                   `protobuf:"varint,3,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"` // the proxy enforces them, and is sent none otherwise
+	ReadsStamps      bool                   `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`               // see revocation.Stamp; an agent sends no rules or revocations without it
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -463,10 +463,9 @@ func (x *Revoked) GetBundleSequence() uint64 {
 	return 0
 }
 
-// EgressSupport is egress.Agent. Agents up to 0.7.0 send none.
+// EgressSupport tells a member of release 0.10.0 that an agent knows the label countersign.io/egress.
 type EgressSupport struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	OldPods       []string               `protobuf:"bytes,1,rep,name=old_pods,json=oldPods,proto3" json:"old_pods,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,13 +498,6 @@ func (x *EgressSupport) ProtoReflect() protoreflect.Message {
 // Deprecated: Use EgressSupport.ProtoReflect.Descriptor instead.
 func (*EgressSupport) Descriptor() ([]byte, []int) {
 	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *EgressSupport) GetOldPods() []string {
-	if x != nil {
-		return x.OldPods
-	}
-	return nil
 }
 
 type ReportRequest struct {
@@ -882,7 +874,7 @@ type Traffic struct {
 	// Only in an agent's report of the kind "reread".
 	Secret  string `protobuf:"bytes,18,opt,name=secret,proto3" json:"secret,omitempty"`
 	Version uint64 `protobuf:"varint,19,opt,name=version,proto3" json:"version,omitempty"`
-	// identity.Responses. An older agent or member drops them.
+	// identity.Responses.
 	Failed        uint64   `protobuf:"varint,20,opt,name=failed,proto3" json:"failed,omitempty"`
 	Latency       []uint64 `protobuf:"varint,21,rep,packed,name=latency,proto3" json:"latency,omitempty"` // empty, or a count for each bucket
 	unknownFields protoimpl.UnknownFields
@@ -1183,9 +1175,8 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\x06spares\x18\x04 \x01(\x06R\x06spares\"D\n" +
 	"\aRevoked\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\tR\x03ids\x12'\n" +
-	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"*\n" +
-	"\rEgressSupport\x12\x19\n" +
-	"\bold_pods\x18\x01 \x03(\tR\aoldPods\"\x93\x01\n" +
+	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"\x1f\n" +
+	"\rEgressSupportJ\x04\b\x01\x10\x02R\bold_pods\"\x93\x01\n" +
 	"\rReportRequest\x12\x1a\n" +
 	"\breporter\x18\x01 \x01(\tR\breporter\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x126\n" +

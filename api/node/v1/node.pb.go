@@ -495,7 +495,6 @@ type SyncRequest_Ack struct {
 }
 
 type SyncRequest_Subscribe struct {
-	// These three only after State.holder: a member of the first release ends the stream on an unknown message.
 	Subscribe *Subscribe `protobuf:"bytes,4,opt,name=subscribe,proto3,oneof"`
 }
 
@@ -543,18 +542,19 @@ type Hello struct {
 	CompromisedKeys [][]byte `protobuf:"bytes,6,rep,name=compromised_keys,json=compromisedKeys,proto3" json:"compromised_keys,omitempty"`
 	Hostname        string   `protobuf:"bytes,7,opt,name=hostname,proto3" json:"hostname,omitempty"` // informational
 	// Random for each run of the agent. It tells machines apart that were cloned with one key.
-	Instance          string   `protobuf:"bytes,8,opt,name=instance,proto3" json:"instance,omitempty"`
+	Instance string `protobuf:"bytes,8,opt,name=instance,proto3" json:"instance,omitempty"`
+	// A member rejects an agent that lacks takes_revocations, reads_stamps or takes_current: see package capability.
 	TakesRevocations  bool     `protobuf:"varint,9,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"`
-	ReadsStamps       bool     `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`                           // see revocation.Stamp; an agent of 0.4.0 does not
+	ReadsStamps       bool     `protobuf:"varint,20,opt,name=reads_stamps,json=readsStamps,proto3" json:"reads_stamps,omitempty"`                           // see revocation.Stamp
 	RevocationDigests []uint64 `protobuf:"fixed64,10,rep,packed,name=revocation_digests,json=revocationDigests,proto3" json:"revocation_digests,omitempty"` // of those that the agent has: see revocation.Set.Digests
-	// The newest position that the agent has taken from one message: see package epoch. Older agents leave these out.
+	// The newest position that the agent has taken from one message: see package epoch.
 	SeenSequence uint64 `protobuf:"varint,30,opt,name=seen_sequence,json=seenSequence,proto3" json:"seen_sequence,omitempty"`
 	SeenRevision uint64 `protobuf:"varint,31,opt,name=seen_revision,json=seenRevision,proto3" json:"seen_revision,omitempty"`
 	HighestMark  uint64 `protobuf:"varint,32,opt,name=highest_mark,json=highestMark,proto3" json:"highest_mark,omitempty"` // of the revocations that it has
 	KernelLacks  uint32 `protobuf:"varint,50,opt,name=kernel_lacks,json=kernelLacks,proto3" json:"kernel_lacks,omitempty"` // what the mesh needs and the node's kernel does not have: see kernel.Features
-	// Whether the agent would attest by a certificate (x509pop) next time. Agents up to 0.6.0 leave it out.
+	// Whether the agent would attest by a certificate (x509pop) next time.
 	HasCertificate *bool `protobuf:"varint,51,opt,name=has_certificate,json=hasCertificate,proto3,oneof" json:"has_certificate,omitempty"`
-	TakesCurrent   bool  `protobuf:"varint,52,opt,name=takes_current,json=takesCurrent,proto3" json:"takes_current,omitempty"` // see SyncResponse.current; agents up to 0.7.0 watch the health service instead
+	TakesCurrent   bool  `protobuf:"varint,52,opt,name=takes_current,json=takesCurrent,proto3" json:"takes_current,omitempty"` // see SyncResponse.current
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -873,8 +873,8 @@ type Ack struct {
 	Uses []*Ack_Use `protobuf:"bytes,3,rep,name=uses,proto3" json:"uses,omitempty"`
 	// The agent does not know what it handed out before this; absent: it knows all. Without since and uses, it does not tell.
 	Since      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=since,proto3" json:"since,omitempty"`
-	Tells      bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"`                             // uses and since are told: older versions do not
-	TakesTurns bool                   `protobuf:"varint,6,opt,name=takes_turns,json=takesTurns,proto3" json:"takes_turns,omitempty"` // it acts on State.your_turn
+	Tells      bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"`                             // uses and since are told; false if the agent uses too many authorities to list them
+	TakesTurns bool                   `protobuf:"varint,6,opt,name=takes_turns,json=takesTurns,proto3" json:"takes_turns,omitempty"` // it acts on State.your_turn; always set, because release 0.10.0 reads it
 	// How many seconds ago the agent rejected an SDS call that lacked the security header, to within a minute; absent: it
 	// never has. It serves "countersign check".
 	SecondsSinceMissingHeader *uint32 `protobuf:"varint,30,opt,name=seconds_since_missing_header,json=secondsSinceMissingHeader,proto3,oneof" json:"seconds_since_missing_header,omitempty"`
@@ -972,9 +972,8 @@ type SyncResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Revision       uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	BundleSequence uint64                 `protobuf:"varint,30,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"` // read after any revision in this message, with which it makes a position
-	// What the health service says of "countersign.current" as this message leaves. It is in every message after
-	// Hello.takes_current, so a change overtakes the updates that wait. If none waits, it comes without any other field.
-	// Members up to 0.7.0 leave it out.
+	// What the health service says of "countersign.current" as this message leaves. It is in every message,
+	// so a change overtakes the updates that wait. If none waits, it comes without any other field.
 	Current *bool `protobuf:"varint,31,opt,name=current,proto3,oneof" json:"current,omitempty"`
 	// Types that are valid to be assigned to Message:
 	//
@@ -1122,7 +1121,7 @@ type SyncResponse_Recorded struct {
 }
 
 type SyncResponse_Revocations struct {
-	// Only after Hello.takes_revocations. With this delta the agent has all revocations up to revision.
+	// With this delta the agent has all revocations up to revision.
 	Revocations *v11.Revocations `protobuf:"bytes,6,opt,name=revocations,proto3,oneof"`
 }
 
@@ -1147,8 +1146,9 @@ type State struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Bundles *State_Bundles         `protobuf:"bytes,1,opt,name=bundles,proto3" json:"bundles,omitempty"`
 	Members *State_Members         `protobuf:"bytes,2,opt,name=members,proto3" json:"members,omitempty"`
-	// The name of this agent or pod, which a Proof must sign. A member that knows no rules leaves it empty.
-	Holder           string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
+	// The name of this agent or pod, which a Proof must sign.
+	Holder string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
+	// takes_rereads, takes_pods, sends_revocations and gives_turns are always set: see package capability.
 	TakesRereads     bool   `protobuf:"varint,4,opt,name=takes_rereads,json=takesRereads,proto3" json:"takes_rereads,omitempty"`             // the member accepts a Report whose traffic is all of the kind "reread"
 	TakesPods        bool   `protobuf:"varint,5,opt,name=takes_pods,json=takesPods,proto3" json:"takes_pods,omitempty"`                      // every member accepts Evidence that has a pod and no token
 	AgentTag         uint32 `protobuf:"fixed32,6,opt,name=agent_tag,json=agentTag,proto3" json:"agent_tag,omitempty"`                        // what the serial numbers of this agent's workloads must name it by; 0: not told
@@ -1258,7 +1258,6 @@ type Changed struct {
 	Handles []uint64               `protobuf:"varint,1,rep,packed,name=handles,proto3" json:"handles,omitempty"` // ask again, with fresh evidence
 	Ended   []uint64               `protobuf:"varint,2,rep,packed,name=ended,proto3" json:"ended,omitempty"`     // their pod is gone: serve nothing more
 	// Those of handles that would still get the IDs, names and rights they hold. They keep their SVIDs until new ones come.
-	// Releases up to 0.8.0 neither send nor read it.
 	Harmless      []uint64 `protobuf:"varint,3,rep,packed,name=harmless,proto3" json:"harmless,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1628,14 +1627,13 @@ func (x *RulesAck) GetRevision() uint64 {
 
 // RevocationsAck says which revocations the agent enforces and passes on. It is sent again when a proxy comes or goes.
 type RevocationsAck struct {
-	state            protoimpl.MessageState `protogen:"open.v1"`
-	Revision         uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	Proxies          uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                                            // that take revocations
-	OldProxies       []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`                     // the SPIFFE IDs of those that do not; at the most 64
-	StamplessProxies uint32                 `protobuf:"varint,20,opt,name=stampless_proxies,json=stamplessProxies,proto3" json:"stampless_proxies,omitempty"` // how many of proxies read no stamps
-	Egress           *v11.EgressSupport     `protobuf:"bytes,21,opt,name=egress,proto3" json:"egress,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	Proxies       uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                        // that take revocations
+	OldProxies    []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"` // the SPIFFE IDs of those that do not; at the most 64
+	Egress        *v11.EgressSupport     `protobuf:"bytes,21,opt,name=egress,proto3" json:"egress,omitempty"`                          // always set
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RevocationsAck) Reset() {
@@ -1687,13 +1685,6 @@ func (x *RevocationsAck) GetOldProxies() []string {
 		return x.OldProxies
 	}
 	return nil
-}
-
-func (x *RevocationsAck) GetStamplessProxies() uint32 {
-	if x != nil {
-		return x.StamplessProxies
-	}
-	return 0
 }
 
 func (x *RevocationsAck) GetEgress() *v11.EgressSupport {
@@ -2247,7 +2238,7 @@ type Watch_EntryRef struct {
 	Id       string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Revision uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	Digest   []byte                 `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"` // the SVID's entry_digest; empty if the agent does not know it
-	// The SVID has expired, and the agent serves only the others. Releases up to 0.9.0 neither send nor read it.
+	// The SVID has expired, and the agent serves only the others.
 	Expired       bool `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2678,14 +2669,13 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	" \x01(\fR\x04part\"C\n" +
 	"\bRulesAck\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"\xd0\x01\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\"\xbc\x01\n" +
 	"\x0eRevocationsAck\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x03 \x03(\tR\n" +
-	"oldProxies\x12+\n" +
-	"\x11stampless_proxies\x18\x14 \x01(\rR\x10stamplessProxies\x12:\n" +
-	"\x06egress\x18\x15 \x01(\v2\".countersign.mesh.v1.EgressSupportR\x06egress\"\x84\x01\n" +
+	"oldProxies\x12:\n" +
+	"\x06egress\x18\x15 \x01(\v2\".countersign.mesh.v1.EgressSupportR\x06egressJ\x04\b\x14\x10\x15R\x11stampless_proxies\"\x84\x01\n" +
 	"\x06Report\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x126\n" +

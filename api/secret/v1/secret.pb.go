@@ -1235,110 +1235,6 @@ func (x *ReadSecretResponse) GetCopies() []CopyState {
 	return nil
 }
 
-type ReadSecretsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Read          *ReadSecretRequest     `protobuf:"bytes,1,opt,name=read,proto3" json:"read,omitempty"`
-	TimeoutMs     uint32                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"` // 0: none
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReadSecretsRequest) Reset() {
-	*x = ReadSecretsRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReadSecretsRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReadSecretsRequest) ProtoMessage() {}
-
-func (x *ReadSecretsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReadSecretsRequest.ProtoReflect.Descriptor instead.
-func (*ReadSecretsRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
-}
-
-func (x *ReadSecretsRequest) GetRead() *ReadSecretRequest {
-	if x != nil {
-		return x.Read
-	}
-	return nil
-}
-
-func (x *ReadSecretsRequest) GetTimeoutMs() uint32 {
-	if x != nil {
-		return x.TimeoutMs
-	}
-	return 0
-}
-
-type ReadSecretsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Read          *ReadSecretResponse    `protobuf:"bytes,1,opt,name=read,proto3" json:"read,omitempty"`
-	RequestId     string                 `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"` // what a call has in its trailer
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReadSecretsResponse) Reset() {
-	*x = ReadSecretsResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReadSecretsResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReadSecretsResponse) ProtoMessage() {}
-
-func (x *ReadSecretsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReadSecretsResponse.ProtoReflect.Descriptor instead.
-func (*ReadSecretsResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
-}
-
-func (x *ReadSecretsResponse) GetRead() *ReadSecretResponse {
-	if x != nil {
-		return x.Read
-	}
-	return nil
-}
-
-func (x *ReadSecretsResponse) GetRequestId() string {
-	if x != nil {
-		return x.RequestId
-	}
-	return ""
-}
-
 type WriteSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
@@ -1349,7 +1245,7 @@ type WriteSecretRequest struct {
 
 func (x *WriteSecretRequest) Reset() {
 	*x = WriteSecretRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1361,7 +1257,7 @@ func (x *WriteSecretRequest) String() string {
 func (*WriteSecretRequest) ProtoMessage() {}
 
 func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1374,7 +1270,7 @@ func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteSecretRequest.ProtoReflect.Descriptor instead.
 func (*WriteSecretRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WriteSecretRequest) GetEvidence() *v1.Evidence {
@@ -1401,7 +1297,7 @@ type ListSecretNamesRequest struct {
 
 func (x *ListSecretNamesRequest) Reset() {
 	*x = ListSecretNamesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1309,7 @@ func (x *ListSecretNamesRequest) String() string {
 func (*ListSecretNamesRequest) ProtoMessage() {}
 
 func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1322,7 @@ func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSecretNamesRequest.ProtoReflect.Descriptor instead.
 func (*ListSecretNamesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListSecretNamesRequest) GetEvidence() *v1.Evidence {
@@ -1453,7 +1349,7 @@ type UseTransitRequest struct {
 
 func (x *UseTransitRequest) Reset() {
 	*x = UseTransitRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1465,7 +1361,7 @@ func (x *UseTransitRequest) String() string {
 func (*UseTransitRequest) ProtoMessage() {}
 
 func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1478,7 +1374,7 @@ func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UseTransitRequest.ProtoReflect.Descriptor instead.
 func (*UseTransitRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{20}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *UseTransitRequest) GetEvidence() *v1.Evidence {
@@ -1505,7 +1401,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1517,7 +1413,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1530,7 +1426,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{21}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ChangesRequest) GetWatch() []string {
@@ -1556,7 +1452,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1464,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1477,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{22}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ChangesResponse) GetNames() []string {
@@ -1701,15 +1597,7 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\tunchanged\x18\x04 \x01(\bR\tunchanged\x125\n" +
 	"\x06secret\x18\x05 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12\x16\n" +
 	"\x06reader\x18\x06 \x01(\tR\x06reader\x128\n" +
-	"\x06copies\x18\x14 \x03(\x0e2 .countersign.secret.v1.CopyStateR\x06copies\"q\n" +
-	"\x12ReadSecretsRequest\x12<\n" +
-	"\x04read\x18\x01 \x01(\v2(.countersign.secret.v1.ReadSecretRequestR\x04read\x12\x1d\n" +
-	"\n" +
-	"timeout_ms\x18\x02 \x01(\rR\ttimeoutMs\"s\n" +
-	"\x13ReadSecretsResponse\x12=\n" +
-	"\x04read\x18\x01 \x01(\v2).countersign.secret.v1.ReadSecretResponseR\x04read\x12\x1d\n" +
-	"\n" +
-	"request_id\x18\x02 \x01(\tR\trequestId\"\x88\x01\n" +
+	"\x06copies\x18\x14 \x03(\x0e2 .countersign.secret.v1.CopyStateR\x06copies\"\x88\x01\n" +
 	"\x12WriteSecretRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x123\n" +
 	"\x03put\x18\x02 \x01(\v2!.countersign.secret.v1.PutRequestR\x03put\"\x8f\x01\n" +
@@ -1733,11 +1621,10 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x05Watch\x12#.countersign.secret.v1.WatchRequest\x1a\x1d.countersign.secret.v1.Update0\x01\x12L\n" +
 	"\x03Put\x12!.countersign.secret.v1.PutRequest\x1a\".countersign.secret.v1.PutResponse\x12O\n" +
 	"\x04List\x12\".countersign.secret.v1.ListRequest\x1a#.countersign.secret.v1.ListResponse\x12X\n" +
-	"\aTransit\x12%.countersign.secret.v1.TransitRequest\x1a&.countersign.secret.v1.TransitResponse2\xd8\x04\n" +
+	"\aTransit\x12%.countersign.secret.v1.TransitRequest\x1a&.countersign.secret.v1.TransitResponse2\xee\x03\n" +
 	"\x06Broker\x12a\n" +
 	"\n" +
-	"ReadSecret\x12(.countersign.secret.v1.ReadSecretRequest\x1a).countersign.secret.v1.ReadSecretResponse\x12h\n" +
-	"\vReadSecrets\x12).countersign.secret.v1.ReadSecretsRequest\x1a*.countersign.secret.v1.ReadSecretsResponse(\x010\x01\x12\\\n" +
+	"ReadSecret\x12(.countersign.secret.v1.ReadSecretRequest\x1a).countersign.secret.v1.ReadSecretResponse\x12\\\n" +
 	"\vWriteSecret\x12).countersign.secret.v1.WriteSecretRequest\x1a\".countersign.secret.v1.PutResponse\x12e\n" +
 	"\x0fListSecretNames\x12-.countersign.secret.v1.ListSecretNamesRequest\x1a#.countersign.secret.v1.ListResponse\x12^\n" +
 	"\n" +
@@ -1757,7 +1644,7 @@ func file_api_secret_v1_secret_proto_rawDescGZIP() []byte {
 }
 
 var file_api_secret_v1_secret_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_api_secret_v1_secret_proto_goTypes = []any{
 	(CopyState)(0),                 // 0: countersign.secret.v1.CopyState
 	(*GetRequest)(nil),             // 1: countersign.secret.v1.GetRequest
@@ -1776,75 +1663,69 @@ var file_api_secret_v1_secret_proto_goTypes = []any{
 	(*Copy)(nil),                   // 14: countersign.secret.v1.Copy
 	(*ReadSecretRequest)(nil),      // 15: countersign.secret.v1.ReadSecretRequest
 	(*ReadSecretResponse)(nil),     // 16: countersign.secret.v1.ReadSecretResponse
-	(*ReadSecretsRequest)(nil),     // 17: countersign.secret.v1.ReadSecretsRequest
-	(*ReadSecretsResponse)(nil),    // 18: countersign.secret.v1.ReadSecretsResponse
-	(*WriteSecretRequest)(nil),     // 19: countersign.secret.v1.WriteSecretRequest
-	(*ListSecretNamesRequest)(nil), // 20: countersign.secret.v1.ListSecretNamesRequest
-	(*UseTransitRequest)(nil),      // 21: countersign.secret.v1.UseTransitRequest
-	(*ChangesRequest)(nil),         // 22: countersign.secret.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 23: countersign.secret.v1.ChangesResponse
-	nil,                            // 24: countersign.secret.v1.WatchRequest.HaveEntry
-	nil,                            // 25: countersign.secret.v1.WatchRequest.ReceiptsEntry
-	(*timestamppb.Timestamp)(nil),  // 26: google.protobuf.Timestamp
-	(*v1.Error)(nil),               // 27: countersign.workload.v1.Error
-	(*v1.Evidence)(nil),            // 28: countersign.workload.v1.Evidence
+	(*WriteSecretRequest)(nil),     // 17: countersign.secret.v1.WriteSecretRequest
+	(*ListSecretNamesRequest)(nil), // 18: countersign.secret.v1.ListSecretNamesRequest
+	(*UseTransitRequest)(nil),      // 19: countersign.secret.v1.UseTransitRequest
+	(*ChangesRequest)(nil),         // 20: countersign.secret.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 21: countersign.secret.v1.ChangesResponse
+	nil,                            // 22: countersign.secret.v1.WatchRequest.HaveEntry
+	nil,                            // 23: countersign.secret.v1.WatchRequest.ReceiptsEntry
+	(*timestamppb.Timestamp)(nil),  // 24: google.protobuf.Timestamp
+	(*v1.Error)(nil),               // 25: countersign.workload.v1.Error
+	(*v1.Evidence)(nil),            // 26: countersign.workload.v1.Evidence
 }
 var file_api_secret_v1_secret_proto_depIdxs = []int32{
-	26, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
-	26, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
-	26, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
-	24, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
-	25, // 4: countersign.secret.v1.WatchRequest.receipts:type_name -> countersign.secret.v1.WatchRequest.ReceiptsEntry
+	24, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
+	24, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
+	24, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
+	22, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
+	23, // 4: countersign.secret.v1.WatchRequest.receipts:type_name -> countersign.secret.v1.WatchRequest.ReceiptsEntry
 	4,  // 5: countersign.secret.v1.WatchRequest.uses:type_name -> countersign.secret.v1.Use
 	2,  // 6: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
-	27, // 7: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
-	26, // 8: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
-	26, // 9: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
+	25, // 7: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
+	24, // 8: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
+	24, // 9: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
 	11, // 10: countersign.secret.v1.TransitRequest.kms:type_name -> countersign.secret.v1.KMSProvider
 	12, // 11: countersign.secret.v1.KMSProvider.used:type_name -> countersign.secret.v1.UsedKeyVersion
-	26, // 12: countersign.secret.v1.UsedKeyVersion.created_at:type_name -> google.protobuf.Timestamp
-	26, // 13: countersign.secret.v1.TransitResponse.key_created_at:type_name -> google.protobuf.Timestamp
-	28, // 14: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	24, // 12: countersign.secret.v1.UsedKeyVersion.created_at:type_name -> google.protobuf.Timestamp
+	24, // 13: countersign.secret.v1.TransitResponse.key_created_at:type_name -> google.protobuf.Timestamp
+	26, // 14: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
 	1,  // 15: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
 	14, // 16: countersign.secret.v1.ReadSecretRequest.copies:type_name -> countersign.secret.v1.Copy
-	27, // 17: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
+	25, // 17: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
 	2,  // 18: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
 	0,  // 19: countersign.secret.v1.ReadSecretResponse.copies:type_name -> countersign.secret.v1.CopyState
-	15, // 20: countersign.secret.v1.ReadSecretsRequest.read:type_name -> countersign.secret.v1.ReadSecretRequest
-	16, // 21: countersign.secret.v1.ReadSecretsResponse.read:type_name -> countersign.secret.v1.ReadSecretResponse
-	28, // 22: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	6,  // 23: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
-	28, // 24: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	8,  // 25: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
-	28, // 26: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	10, // 27: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
-	1,  // 28: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
-	3,  // 29: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
-	6,  // 30: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
-	8,  // 31: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
-	10, // 32: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
-	15, // 33: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
-	17, // 34: countersign.secret.v1.Broker.ReadSecrets:input_type -> countersign.secret.v1.ReadSecretsRequest
-	19, // 35: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
-	20, // 36: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
-	21, // 37: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
-	22, // 38: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
-	2,  // 39: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
-	5,  // 40: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
-	7,  // 41: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
-	9,  // 42: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
-	13, // 43: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
-	16, // 44: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
-	18, // 45: countersign.secret.v1.Broker.ReadSecrets:output_type -> countersign.secret.v1.ReadSecretsResponse
-	7,  // 46: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
-	9,  // 47: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
-	13, // 48: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
-	23, // 49: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
-	39, // [39:50] is the sub-list for method output_type
-	28, // [28:39] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	26, // 20: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	6,  // 21: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
+	26, // 22: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	8,  // 23: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
+	26, // 24: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	10, // 25: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
+	1,  // 26: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
+	3,  // 27: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
+	6,  // 28: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
+	8,  // 29: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
+	10, // 30: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
+	15, // 31: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
+	17, // 32: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
+	18, // 33: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
+	19, // 34: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
+	20, // 35: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
+	2,  // 36: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
+	5,  // 37: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
+	7,  // 38: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
+	9,  // 39: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
+	13, // 40: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
+	16, // 41: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
+	7,  // 42: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
+	9,  // 43: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
+	13, // 44: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
+	21, // 45: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
+	36, // [36:46] is the sub-list for method output_type
+	26, // [26:36] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_api_secret_v1_secret_proto_init() }
@@ -1859,7 +1740,7 @@ func file_api_secret_v1_secret_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_secret_v1_secret_proto_rawDesc), len(file_api_secret_v1_secret_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -286,7 +286,6 @@ var Secrets_ServiceDesc = grpc.ServiceDesc{
 
 const (
 	Broker_ReadSecret_FullMethodName      = "/countersign.secret.v1.Broker/ReadSecret"
-	Broker_ReadSecrets_FullMethodName     = "/countersign.secret.v1.Broker/ReadSecrets"
 	Broker_WriteSecret_FullMethodName     = "/countersign.secret.v1.Broker/WriteSecret"
 	Broker_ListSecretNames_FullMethodName = "/countersign.secret.v1.Broker/ListSecretNames"
 	Broker_UseTransit_FullMethodName      = "/countersign.secret.v1.Broker/UseTransit"
@@ -300,10 +299,6 @@ const (
 // Broker is served by members. Its callers are those of countersign.workload.v1.Workload.
 type BrokerClient interface {
 	ReadSecret(ctx context.Context, in *ReadSecretRequest, opts ...grpc.CallOption) (*ReadSecretResponse, error)
-	// ReadSecrets carries an agent's calls of ReadSecret, one at a time, which costs less than a call each. A call that
-	// fails ends the stream with its status. The status OK says that no call is left half done: one without an answer
-	// was not begun.
-	ReadSecrets(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReadSecretsRequest, ReadSecretsResponse], error)
 	WriteSecret(ctx context.Context, in *WriteSecretRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	ListSecretNames(ctx context.Context, in *ListSecretNamesRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	UseTransit(ctx context.Context, in *UseTransitRequest, opts ...grpc.CallOption) (*TransitResponse, error)
@@ -328,19 +323,6 @@ func (c *brokerClient) ReadSecret(ctx context.Context, in *ReadSecretRequest, op
 	}
 	return out, nil
 }
-
-func (c *brokerClient) ReadSecrets(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReadSecretsRequest, ReadSecretsResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Broker_ServiceDesc.Streams[0], Broker_ReadSecrets_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[ReadSecretsRequest, ReadSecretsResponse]{ClientStream: stream}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Broker_ReadSecretsClient = grpc.BidiStreamingClient[ReadSecretsRequest, ReadSecretsResponse]
 
 func (c *brokerClient) WriteSecret(ctx context.Context, in *WriteSecretRequest, opts ...grpc.CallOption) (*PutResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -374,7 +356,7 @@ func (c *brokerClient) UseTransit(ctx context.Context, in *UseTransitRequest, op
 
 func (c *brokerClient) Changes(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ChangesRequest, ChangesResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Broker_ServiceDesc.Streams[1], Broker_Changes_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Broker_ServiceDesc.Streams[0], Broker_Changes_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -392,10 +374,6 @@ type Broker_ChangesClient = grpc.BidiStreamingClient[ChangesRequest, ChangesResp
 // Broker is served by members. Its callers are those of countersign.workload.v1.Workload.
 type BrokerServer interface {
 	ReadSecret(context.Context, *ReadSecretRequest) (*ReadSecretResponse, error)
-	// ReadSecrets carries an agent's calls of ReadSecret, one at a time, which costs less than a call each. A call that
-	// fails ends the stream with its status. The status OK says that no call is left half done: one without an answer
-	// was not begun.
-	ReadSecrets(grpc.BidiStreamingServer[ReadSecretsRequest, ReadSecretsResponse]) error
 	WriteSecret(context.Context, *WriteSecretRequest) (*PutResponse, error)
 	ListSecretNames(context.Context, *ListSecretNamesRequest) (*ListResponse, error)
 	UseTransit(context.Context, *UseTransitRequest) (*TransitResponse, error)
@@ -413,9 +391,6 @@ type UnimplementedBrokerServer struct{}
 
 func (UnimplementedBrokerServer) ReadSecret(context.Context, *ReadSecretRequest) (*ReadSecretResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReadSecret not implemented")
-}
-func (UnimplementedBrokerServer) ReadSecrets(grpc.BidiStreamingServer[ReadSecretsRequest, ReadSecretsResponse]) error {
-	return status.Error(codes.Unimplemented, "method ReadSecrets not implemented")
 }
 func (UnimplementedBrokerServer) WriteSecret(context.Context, *WriteSecretRequest) (*PutResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method WriteSecret not implemented")
@@ -467,13 +442,6 @@ func _Broker_ReadSecret_Handler(srv interface{}, ctx context.Context, dec func(i
 	}
 	return interceptor(ctx, in, info, handler)
 }
-
-func _Broker_ReadSecrets_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(BrokerServer).ReadSecrets(&grpc.GenericServerStream[ReadSecretsRequest, ReadSecretsResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Broker_ReadSecretsServer = grpc.BidiStreamingServer[ReadSecretsRequest, ReadSecretsResponse]
 
 func _Broker_WriteSecret_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(WriteSecretRequest)
@@ -561,12 +529,6 @@ var Broker_ServiceDesc = grpc.ServiceDesc{
 		},
 	},
 	Streams: []grpc.StreamDesc{
-		{
-			StreamName:    "ReadSecrets",
-			Handler:       _Broker_ReadSecrets_Handler,
-			ServerStreams: true,
-			ClientStreams: true,
-		},
 		{
 			StreamName:    "Changes",
 			Handler:       _Broker_Changes_Handler,

@@ -142,7 +142,7 @@ type X509Request struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Evidence  *Evidence              `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	PublicKey []byte                 `protobuf:"bytes,2,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // PKIX
-	// The fingerprints of SVIDs that the caller has and would keep; at the most 64. A member of 0.4.0 ignores them.
+	// The fingerprints of SVIDs that the caller has and would keep; at the most 64.
 	Held          []uint64 `protobuf:"fixed64,3,rep,packed,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -348,7 +348,7 @@ type Error struct {
 	Code      uint32                 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"` // a gRPC code
 	Message   string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	WrongTime bool                   `protobuf:"varint,3,opt,name=wrong_time,json=wrongTime,proto3" json:"wrong_time,omitempty"` // only the time speaks against the evidence, by this member's clock: what is held is not to be given up for it
-	// Identifies an error for which the gRPC code is too coarse, such as join_lapsed. Releases up to 0.5.0 send none.
+	// Identifies an error for which the gRPC code is too coarse, such as join_lapsed.
 	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -422,10 +422,10 @@ type X509SVID struct {
 	NotBefore     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"`
 	NotAfter      *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
 	FederatesWith []string               `protobuf:"bytes,8,rep,name=federates_with,json=federatesWith,proto3" json:"federates_with,omitempty"`
-	// Opaque, and equal for SVIDs that differ only in their key, issuer and times. 0 from a member of 0.4.0.
+	// Opaque, and equal for SVIDs that differ only in their key, issuer and times.
 	Fingerprint uint64 `protobuf:"fixed64,9,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	Kept        bool   `protobuf:"varint,10,opt,name=kept,proto3" json:"kept,omitempty"` // the request holds this fingerprint, so nothing was signed: leaf and times are not set
-	// Opaque, and equal for revisions of an entry that give the same names and rights. Empty from members up to 0.8.0.
+	// Opaque, and equal for revisions of an entry that give the same names and rights.
 	EntryDigest   []byte `protobuf:"bytes,11,opt,name=entry_digest,json=entryDigest,proto3" json:"entry_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1125,214 +1125,6 @@ func (x *WITSVID) GetToken() string {
 	return ""
 }
 
-type StreamX509Request struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Issue         *IssueX509Request      `protobuf:"bytes,1,opt,name=issue,proto3" json:"issue,omitempty"`
-	TimeoutMs     uint32                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"` // 0: none
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamX509Request) Reset() {
-	*x = StreamX509Request{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamX509Request) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamX509Request) ProtoMessage() {}
-
-func (x *StreamX509Request) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamX509Request.ProtoReflect.Descriptor instead.
-func (*StreamX509Request) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *StreamX509Request) GetIssue() *IssueX509Request {
-	if x != nil {
-		return x.Issue
-	}
-	return nil
-}
-
-func (x *StreamX509Request) GetTimeoutMs() uint32 {
-	if x != nil {
-		return x.TimeoutMs
-	}
-	return 0
-}
-
-type StreamX509Response struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Issue         *IssueX509Response     `protobuf:"bytes,1,opt,name=issue,proto3" json:"issue,omitempty"`
-	RequestId     string                 `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"` // what a call has in its trailer
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamX509Response) Reset() {
-	*x = StreamX509Response{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[16]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamX509Response) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamX509Response) ProtoMessage() {}
-
-func (x *StreamX509Response) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[16]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamX509Response.ProtoReflect.Descriptor instead.
-func (*StreamX509Response) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{16}
-}
-
-func (x *StreamX509Response) GetIssue() *IssueX509Response {
-	if x != nil {
-		return x.Issue
-	}
-	return nil
-}
-
-func (x *StreamX509Response) GetRequestId() string {
-	if x != nil {
-		return x.RequestId
-	}
-	return ""
-}
-
-type StreamJWTRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Issue         *IssueJWTRequest       `protobuf:"bytes,1,opt,name=issue,proto3" json:"issue,omitempty"`
-	TimeoutMs     uint32                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"` // 0: none
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamJWTRequest) Reset() {
-	*x = StreamJWTRequest{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamJWTRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamJWTRequest) ProtoMessage() {}
-
-func (x *StreamJWTRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamJWTRequest.ProtoReflect.Descriptor instead.
-func (*StreamJWTRequest) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{17}
-}
-
-func (x *StreamJWTRequest) GetIssue() *IssueJWTRequest {
-	if x != nil {
-		return x.Issue
-	}
-	return nil
-}
-
-func (x *StreamJWTRequest) GetTimeoutMs() uint32 {
-	if x != nil {
-		return x.TimeoutMs
-	}
-	return 0
-}
-
-type StreamJWTResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Issue         *IssueJWTResponse      `protobuf:"bytes,1,opt,name=issue,proto3" json:"issue,omitempty"`
-	RequestId     string                 `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"` // what a call has in its trailer
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamJWTResponse) Reset() {
-	*x = StreamJWTResponse{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamJWTResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamJWTResponse) ProtoMessage() {}
-
-func (x *StreamJWTResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamJWTResponse.ProtoReflect.Descriptor instead.
-func (*StreamJWTResponse) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *StreamJWTResponse) GetIssue() *IssueJWTResponse {
-	if x != nil {
-		return x.Issue
-	}
-	return nil
-}
-
-func (x *StreamJWTResponse) GetRequestId() string {
-	if x != nil {
-		return x.RequestId
-	}
-	return ""
-}
-
 // Ending is an authority that is still trusted and signs no longer.
 type Bundle_Ending struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1345,7 +1137,7 @@ type Bundle_Ending struct {
 
 func (x *Bundle_Ending) Reset() {
 	*x = Bundle_Ending{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[19]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1357,7 +1149,7 @@ func (x *Bundle_Ending) String() string {
 func (*Bundle_Ending) ProtoMessage() {}
 
 func (x *Bundle_Ending) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[19]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,29 +1286,10 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\":\n" +
 	"\aWITSVID\x12\x19\n" +
 	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\tR\x05token\"s\n" +
-	"\x11StreamX509Request\x12?\n" +
-	"\x05issue\x18\x01 \x01(\v2).countersign.workload.v1.IssueX509RequestR\x05issue\x12\x1d\n" +
-	"\n" +
-	"timeout_ms\x18\x02 \x01(\rR\ttimeoutMs\"u\n" +
-	"\x12StreamX509Response\x12@\n" +
-	"\x05issue\x18\x01 \x01(\v2*.countersign.workload.v1.IssueX509ResponseR\x05issue\x12\x1d\n" +
-	"\n" +
-	"request_id\x18\x02 \x01(\tR\trequestId\"q\n" +
-	"\x10StreamJWTRequest\x12>\n" +
-	"\x05issue\x18\x01 \x01(\v2(.countersign.workload.v1.IssueJWTRequestR\x05issue\x12\x1d\n" +
-	"\n" +
-	"timeout_ms\x18\x02 \x01(\rR\ttimeoutMs\"s\n" +
-	"\x11StreamJWTResponse\x12?\n" +
-	"\x05issue\x18\x01 \x01(\v2).countersign.workload.v1.IssueJWTResponseR\x05issue\x12\x1d\n" +
-	"\n" +
-	"request_id\x18\x02 \x01(\tR\trequestId2\x83\x04\n" +
+	"\x05token\x18\x02 \x01(\tR\x05token2\xb0\x02\n" +
 	"\bWorkload\x12b\n" +
 	"\tIssueX509\x12).countersign.workload.v1.IssueX509Request\x1a*.countersign.workload.v1.IssueX509Response\x12_\n" +
-	"\bIssueJWT\x12(.countersign.workload.v1.IssueJWTRequest\x1a).countersign.workload.v1.IssueJWTResponse\x12i\n" +
-	"\n" +
-	"StreamX509\x12*.countersign.workload.v1.StreamX509Request\x1a+.countersign.workload.v1.StreamX509Response(\x010\x01\x12f\n" +
-	"\tStreamJWT\x12).countersign.workload.v1.StreamJWTRequest\x1a*.countersign.workload.v1.StreamJWTResponse(\x010\x01\x12_\n" +
+	"\bIssueJWT\x12(.countersign.workload.v1.IssueJWTRequest\x1a).countersign.workload.v1.IssueJWTResponse\x12_\n" +
 	"\bIssueWIT\x12(.countersign.workload.v1.IssueWITRequest\x1a).countersign.workload.v1.IssueWITResponseB7Z5countersign.io/countersign/api/workload/v1;workloadv1b\x06proto3"
 
 var (
@@ -1531,7 +1304,7 @@ func file_api_workload_v1_workload_proto_rawDescGZIP() []byte {
 	return file_api_workload_v1_workload_proto_rawDescData
 }
 
-var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_api_workload_v1_workload_proto_goTypes = []any{
 	(*Evidence)(nil),              // 0: countersign.workload.v1.Evidence
 	(*IssueX509Request)(nil),      // 1: countersign.workload.v1.IssueX509Request
@@ -1548,12 +1321,8 @@ var file_api_workload_v1_workload_proto_goTypes = []any{
 	(*IssueWITRequest)(nil),       // 12: countersign.workload.v1.IssueWITRequest
 	(*IssueWITResponse)(nil),      // 13: countersign.workload.v1.IssueWITResponse
 	(*WITSVID)(nil),               // 14: countersign.workload.v1.WITSVID
-	(*StreamX509Request)(nil),     // 15: countersign.workload.v1.StreamX509Request
-	(*StreamX509Response)(nil),    // 16: countersign.workload.v1.StreamX509Response
-	(*StreamJWTRequest)(nil),      // 17: countersign.workload.v1.StreamJWTRequest
-	(*StreamJWTResponse)(nil),     // 18: countersign.workload.v1.StreamJWTResponse
-	(*Bundle_Ending)(nil),         // 19: countersign.workload.v1.Bundle.Ending
-	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
+	(*Bundle_Ending)(nil),         // 15: countersign.workload.v1.Bundle.Ending
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
 }
 var file_api_workload_v1_workload_proto_depIdxs = []int32{
 	2,  // 0: countersign.workload.v1.IssueX509Request.requests:type_name -> countersign.workload.v1.X509Request
@@ -1563,37 +1332,29 @@ var file_api_workload_v1_workload_proto_depIdxs = []int32{
 	10, // 4: countersign.workload.v1.IssueX509Response.federated:type_name -> countersign.workload.v1.Bundle
 	5,  // 5: countersign.workload.v1.X509Result.error:type_name -> countersign.workload.v1.Error
 	6,  // 6: countersign.workload.v1.X509Result.svids:type_name -> countersign.workload.v1.X509SVID
-	20, // 7: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
-	20, // 8: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
+	16, // 7: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
+	16, // 8: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
 	0,  // 9: countersign.workload.v1.IssueJWTRequest.evidence:type_name -> countersign.workload.v1.Evidence
 	9,  // 10: countersign.workload.v1.IssueJWTResponse.svids:type_name -> countersign.workload.v1.JWTSVID
 	10, // 11: countersign.workload.v1.IssueJWTResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	20, // 12: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
-	20, // 13: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
+	16, // 12: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
+	16, // 13: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
 	11, // 14: countersign.workload.v1.Bundle.jwt_authorities:type_name -> countersign.workload.v1.JWTKey
-	19, // 15: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
+	15, // 15: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
 	11, // 16: countersign.workload.v1.Bundle.spire_jwt_authorities:type_name -> countersign.workload.v1.JWTKey
 	0,  // 17: countersign.workload.v1.IssueWITRequest.evidence:type_name -> countersign.workload.v1.Evidence
 	14, // 18: countersign.workload.v1.IssueWITResponse.svids:type_name -> countersign.workload.v1.WITSVID
-	1,  // 19: countersign.workload.v1.StreamX509Request.issue:type_name -> countersign.workload.v1.IssueX509Request
-	3,  // 20: countersign.workload.v1.StreamX509Response.issue:type_name -> countersign.workload.v1.IssueX509Response
-	7,  // 21: countersign.workload.v1.StreamJWTRequest.issue:type_name -> countersign.workload.v1.IssueJWTRequest
-	8,  // 22: countersign.workload.v1.StreamJWTResponse.issue:type_name -> countersign.workload.v1.IssueJWTResponse
-	1,  // 23: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
-	7,  // 24: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
-	15, // 25: countersign.workload.v1.Workload.StreamX509:input_type -> countersign.workload.v1.StreamX509Request
-	17, // 26: countersign.workload.v1.Workload.StreamJWT:input_type -> countersign.workload.v1.StreamJWTRequest
-	12, // 27: countersign.workload.v1.Workload.IssueWIT:input_type -> countersign.workload.v1.IssueWITRequest
-	3,  // 28: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
-	8,  // 29: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
-	16, // 30: countersign.workload.v1.Workload.StreamX509:output_type -> countersign.workload.v1.StreamX509Response
-	18, // 31: countersign.workload.v1.Workload.StreamJWT:output_type -> countersign.workload.v1.StreamJWTResponse
-	13, // 32: countersign.workload.v1.Workload.IssueWIT:output_type -> countersign.workload.v1.IssueWITResponse
-	28, // [28:33] is the sub-list for method output_type
-	23, // [23:28] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	1,  // 19: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
+	7,  // 20: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
+	12, // 21: countersign.workload.v1.Workload.IssueWIT:input_type -> countersign.workload.v1.IssueWITRequest
+	3,  // 22: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
+	8,  // 23: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
+	13, // 24: countersign.workload.v1.Workload.IssueWIT:output_type -> countersign.workload.v1.IssueWITResponse
+	22, // [22:25] is the sub-list for method output_type
+	19, // [19:22] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_api_workload_v1_workload_proto_init() }
@@ -1607,7 +1368,7 @@ func file_api_workload_v1_workload_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_workload_v1_workload_proto_rawDesc), len(file_api_workload_v1_workload_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

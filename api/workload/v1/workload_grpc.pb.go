@@ -22,11 +22,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Workload_IssueX509_FullMethodName  = "/countersign.workload.v1.Workload/IssueX509"
-	Workload_IssueJWT_FullMethodName   = "/countersign.workload.v1.Workload/IssueJWT"
-	Workload_StreamX509_FullMethodName = "/countersign.workload.v1.Workload/StreamX509"
-	Workload_StreamJWT_FullMethodName  = "/countersign.workload.v1.Workload/StreamJWT"
-	Workload_IssueWIT_FullMethodName   = "/countersign.workload.v1.Workload/IssueWIT"
+	Workload_IssueX509_FullMethodName = "/countersign.workload.v1.Workload/IssueX509"
+	Workload_IssueJWT_FullMethodName  = "/countersign.workload.v1.Workload/IssueJWT"
+	Workload_IssueWIT_FullMethodName  = "/countersign.workload.v1.Workload/IssueWIT"
 )
 
 // WorkloadClient is the client API for Workload service.
@@ -35,11 +33,6 @@ const (
 type WorkloadClient interface {
 	IssueX509(ctx context.Context, in *IssueX509Request, opts ...grpc.CallOption) (*IssueX509Response, error)
 	IssueJWT(ctx context.Context, in *IssueJWTRequest, opts ...grpc.CallOption) (*IssueJWTResponse, error)
-	// StreamX509 and StreamJWT carry an agent's calls of IssueX509 and IssueJWT, one at a time, which costs less than a
-	// call each. A call that fails ends the stream with its status. The status OK says that no call is left half done:
-	// one without an answer was not begun.
-	StreamX509(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamX509Request, StreamX509Response], error)
-	StreamJWT(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamJWTRequest, StreamJWTResponse], error)
 	// IssueWIT is for agents only. A member without drafts.wit answers Unimplemented.
 	IssueWIT(ctx context.Context, in *IssueWITRequest, opts ...grpc.CallOption) (*IssueWITResponse, error)
 }
@@ -72,32 +65,6 @@ func (c *workloadClient) IssueJWT(ctx context.Context, in *IssueJWTRequest, opts
 	return out, nil
 }
 
-func (c *workloadClient) StreamX509(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamX509Request, StreamX509Response], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Workload_ServiceDesc.Streams[0], Workload_StreamX509_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[StreamX509Request, StreamX509Response]{ClientStream: stream}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Workload_StreamX509Client = grpc.BidiStreamingClient[StreamX509Request, StreamX509Response]
-
-func (c *workloadClient) StreamJWT(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamJWTRequest, StreamJWTResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Workload_ServiceDesc.Streams[1], Workload_StreamJWT_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[StreamJWTRequest, StreamJWTResponse]{ClientStream: stream}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Workload_StreamJWTClient = grpc.BidiStreamingClient[StreamJWTRequest, StreamJWTResponse]
-
 func (c *workloadClient) IssueWIT(ctx context.Context, in *IssueWITRequest, opts ...grpc.CallOption) (*IssueWITResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(IssueWITResponse)
@@ -114,11 +81,6 @@ func (c *workloadClient) IssueWIT(ctx context.Context, in *IssueWITRequest, opts
 type WorkloadServer interface {
 	IssueX509(context.Context, *IssueX509Request) (*IssueX509Response, error)
 	IssueJWT(context.Context, *IssueJWTRequest) (*IssueJWTResponse, error)
-	// StreamX509 and StreamJWT carry an agent's calls of IssueX509 and IssueJWT, one at a time, which costs less than a
-	// call each. A call that fails ends the stream with its status. The status OK says that no call is left half done:
-	// one without an answer was not begun.
-	StreamX509(grpc.BidiStreamingServer[StreamX509Request, StreamX509Response]) error
-	StreamJWT(grpc.BidiStreamingServer[StreamJWTRequest, StreamJWTResponse]) error
 	// IssueWIT is for agents only. A member without drafts.wit answers Unimplemented.
 	IssueWIT(context.Context, *IssueWITRequest) (*IssueWITResponse, error)
 	mustEmbedUnimplementedWorkloadServer()
@@ -136,12 +98,6 @@ func (UnimplementedWorkloadServer) IssueX509(context.Context, *IssueX509Request)
 }
 func (UnimplementedWorkloadServer) IssueJWT(context.Context, *IssueJWTRequest) (*IssueJWTResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method IssueJWT not implemented")
-}
-func (UnimplementedWorkloadServer) StreamX509(grpc.BidiStreamingServer[StreamX509Request, StreamX509Response]) error {
-	return status.Error(codes.Unimplemented, "method StreamX509 not implemented")
-}
-func (UnimplementedWorkloadServer) StreamJWT(grpc.BidiStreamingServer[StreamJWTRequest, StreamJWTResponse]) error {
-	return status.Error(codes.Unimplemented, "method StreamJWT not implemented")
 }
 func (UnimplementedWorkloadServer) IssueWIT(context.Context, *IssueWITRequest) (*IssueWITResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method IssueWIT not implemented")
@@ -203,20 +159,6 @@ func _Workload_IssueJWT_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Workload_StreamX509_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(WorkloadServer).StreamX509(&grpc.GenericServerStream[StreamX509Request, StreamX509Response]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Workload_StreamX509Server = grpc.BidiStreamingServer[StreamX509Request, StreamX509Response]
-
-func _Workload_StreamJWT_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(WorkloadServer).StreamJWT(&grpc.GenericServerStream[StreamJWTRequest, StreamJWTResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Workload_StreamJWTServer = grpc.BidiStreamingServer[StreamJWTRequest, StreamJWTResponse]
-
 func _Workload_IssueWIT_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(IssueWITRequest)
 	if err := dec(in); err != nil {
@@ -255,19 +197,6 @@ var Workload_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Workload_IssueWIT_Handler,
 		},
 	},
-	Streams: []grpc.StreamDesc{
-		{
-			StreamName:    "StreamX509",
-			Handler:       _Workload_StreamX509_Handler,
-			ServerStreams: true,
-			ClientStreams: true,
-		},
-		{
-			StreamName:    "StreamJWT",
-			Handler:       _Workload_StreamJWT_Handler,
-			ServerStreams: true,
-			ClientStreams: true,
-		},
-	},
+	Streams:  []grpc.StreamDesc{},
 	Metadata: "api/workload/v1/workload.proto",
 }

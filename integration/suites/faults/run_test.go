@@ -220,11 +220,10 @@ func (r *faultRun) ack(m string) {
 
 const writeTime = 3 * time.Second
 
-// keepWriting creates entries through one member, by calls and on kept streams in turn, and deletes every fifth again.
+// keepWriting creates entries through one member, and deletes every fifth again.
 func (r *faultRun) keepWriting(m *cluster.Member) {
-	ways := [...]adminv1.AdminClient{r.admins[m.Name], r.controllers[m.Name]}
+	c := r.admins[m.Name]
 	for n := 0; harness.Pause(r.ctx, 15*time.Millisecond); n++ {
-		c := ways[n%len(ways)]
 		e := &adminv1.Entry{
 			SpiffeId:  fmt.Sprintf("spiffe://%s/run-%d/%s/%d", harness.TrustDomain, r.n, m.Name, n),
 			Selectors: []string{fmt.Sprint("unix:uid:", 1000000+n), "agent:kind:join_token"},
@@ -263,14 +262,11 @@ func (r *faultRun) keepWriting(m *cluster.Member) {
 func (r *faultRun) progress(when string) {
 	r.t.Helper()
 	r.mu.Lock()
-	jwts, issued, wrote, kept := r.jwts, harness.Clone(r.issued), harness.Clone(r.wrote), map[string]int64{}
+	jwts, issued, wrote := r.jwts, harness.Clone(r.issued), harness.Clone(r.wrote)
 	r.mu.Unlock()
-	for name, c := range r.controllers {
-		kept[name] = c.answers.Load()
-	}
 	deadline := time.Now().Add(60 * time.Second)
 	for {
-		err := r.moved(jwts, issued, wrote, kept)
+		err := r.moved(jwts, issued, wrote)
 		if err == nil {
 			return
 		}
@@ -280,7 +276,7 @@ func (r *faultRun) progress(when string) {
 	}
 }
 
-func (r *faultRun) moved(jwts int, issued, wrote map[string]int, kept map[string]int64) error {
+func (r *faultRun) moved(jwts int, issued, wrote map[string]int) error {
 	isUp := func(s *harness.Stand) bool { s.Mu.Lock(); defer s.Mu.Unlock(); return s.Life != nil }
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -294,9 +290,6 @@ func (r *faultRun) moved(jwts int, issued, wrote map[string]int, kept map[string
 		if r.issued[m.Name]-issued[m.Name] < 5 || r.wrote[m.Name]-wrote[m.Name] < 5 {
 			return fmt.Errorf("%s: %d issued, %d written",
 				m.Name, r.issued[m.Name]-issued[m.Name], r.wrote[m.Name]-wrote[m.Name])
-		}
-		if r.controllers[m.Name].answers.Load() == kept[m.Name] {
-			return fmt.Errorf("%s: no answer on a kept stream", m.Name)
 		}
 	}
 	return nil

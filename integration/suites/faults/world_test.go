@@ -43,10 +43,9 @@ type faultWorld struct {
 	agentUp *harness.Stand
 	serials *history.Serials
 
-	controllers map[string]*keptWriter
-	runs        int
-	stuck       bool // the cluster did not recover from a fault
-	gaps        *gaps
+	runs  int
+	stuck bool // the cluster did not recover from a fault
+	gaps  *gaps
 }
 
 // newFaultWorld starts three members and an agent. prepare, if not nil, sees each member before it starts.
@@ -76,7 +75,7 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
 		},
 		admins: map[string]adminv1.AdminClient{}, stands: map[string]*harness.Stand{},
 		agentUp: harness.NewStand("the agent"),
-		serials: history.NewSerials(), controllers: map[string]*keptWriter{},
+		serials: history.NewSerials(),
 	}
 	t.Cleanup(func() { harness.SoundLogs(t, dir) })
 	t.Cleanup(func() {
@@ -93,7 +92,7 @@ func newFaultWorld(t *testing.T, limit time.Duration, serverYAML string,
 		if err != nil {
 			t.Fatal(err)
 		}
-		f.admins[m.Name], f.controllers[m.Name] = adminOf(t, m), newKeptWriter(t, m)
+		f.admins[m.Name] = adminOf(t, m)
 		f.stands[m.Name] = harness.NewStand(m.Name)
 	}
 	for _, m := range f.Members {

@@ -139,7 +139,8 @@ func TestARestartCostsOnlyTheSequence(t *testing.T) {
 		return uint64(n)
 	}
 	before := sequence()
-	rules, err := meshv1.NewMeshClient(conn).WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: harness.ShopID})
+	rules, err := meshv1.NewMeshClient(conn).WatchRules(ctx,
+		&meshv1.WatchRulesRequest{SpiffeId: harness.ShopID, ReadsStamps: true})
 	countMessages(c, rules, err, func(m *meshv1.RuleSet) string {
 		switch {
 		case m.Unchanged && identity.Recovered(before, m.BundleSequence):

@@ -29,8 +29,6 @@ type Source interface {
 	Revocations() (*Held, <-chan struct{})
 	// CountProxy tells members of a workload's proxy, and of whether it enforces revocations, until gone is called.
 	CountProxy(id string, enforces bool) (gone func())
-	// CountStamplessProxy tells members that a proxy which enforces revocations is of 0.4.0, and reads no stamps.
-	CountStamplessProxy() (gone func())
 }
 
 // SourceOf is for the implementations of released interfaces, which cannot gain methods. One that is no Source has no
@@ -46,7 +44,6 @@ type none struct{ held Held }
 
 func (n *none) Revocations() (*Held, <-chan struct{}) { return &n.held, nil }
 func (*none) CountProxy(string, bool) func()          { return func() {} }
-func (*none) CountStamplessProxy() func()             { return func() {} }
 
 // Await returns the revocations. It waits only while they are unknown. The error wraps identity.ErrUnavailable.
 func Await(ctx context.Context, s Source) (*revocation.Set, error) {

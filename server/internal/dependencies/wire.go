@@ -15,8 +15,8 @@ func (l List) ToWire() (rows []*adminv1.Dependency) {
 	return rows
 }
 
-// Parts returns one member's rows with their findings, in a message for each check and cause. A member of release
-// 0.6.0 reads only the findings. A later one reads the rows, and takes only the cause from the findings.
+// Parts returns one member's rows with their findings, in a message for each check and cause. The receiver
+// reads the rows, and takes only the cause from the findings.
 func (l List) Parts() (parts []*memberv1.CheckFindings) {
 	for _, rows := range groupBy(l, func(d Row) [2]string { return [2]string{d.Check, d.effectOf} }) {
 		x := checkup.Report{Check: rows[0].Check}

@@ -43,7 +43,7 @@ func seen(p epoch.Position, bundles, writes uint64) *nodev1.Hello {
 	return &nodev1.Hello{SeenSequence: p.Sequence + bundles, SeenRevision: p.Revision + writes}
 }
 
-func seenByOld(p epoch.Position, bundles, writes uint64) *nodev1.Hello {
+func highest(p epoch.Position, bundles, writes uint64) *nodev1.Hello {
 	return &nodev1.Hello{BundleSequence: p.Sequence + bundles, Revision: p.Revision + writes}
 }
 
@@ -54,20 +54,20 @@ func TestClaims(t *testing.T) {
 		hello              *nodev1.Hello
 		reported, followed bool
 	}{
-		"a new agent":                  {hello: &nodev1.Hello{}},
-		"nothing was lost":             {hello: seen(before, 0, 0)},
-		"up to date":                   {hello: seen(h.Now, 0, 0)},
-		"overtaken":                    {seen(before, 0, 1), true, false},
-		"a lost epoch":                 {seen(before, identity.RecoveredBy, 0), true, false},
-		"a lost epoch of just before":  {&nodev1.Hello{SeenSequence: h.Now.Sequence - 1}, true, true},
-		"one write ahead":              {seen(h.Now, 0, 1), true, true},
-		"a minute ahead":               {seen(h.Now, 60e6, 0), true, true},
-		"a revocation ahead":           {&nodev1.Hello{HighestMark: uint64(h.Mark) + 1}, true, true},
-		"an incredible sequence":       {hello: &nodev1.Hello{SeenSequence: math.MaxUint64}},
-		"an incredible mark":           {hello: &nodev1.Hello{HighestMark: math.MaxUint64}},
-		"0.4.0, which missed a bundle": {hello: seenByOld(before, 0, 3)},
-		"0.4.0, with a lost bundle":    {seenByOld(before, 1, 3), true, false},
-		"0.4.0, ahead":                 {seenByOld(before, 0, 100), true, false},
+		"a new agent":                 {hello: &nodev1.Hello{}},
+		"nothing was lost":            {hello: seen(before, 0, 0)},
+		"up to date":                  {hello: seen(h.Now, 0, 0)},
+		"overtaken":                   {seen(before, 0, 1), true, false},
+		"a lost epoch":                {seen(before, identity.RecoveredBy, 0), true, false},
+		"a lost epoch of just before": {&nodev1.Hello{SeenSequence: h.Now.Sequence - 1}, true, true},
+		"one write ahead":             {seen(h.Now, 0, 1), true, true},
+		"a minute ahead":              {seen(h.Now, 60e6, 0), true, true},
+		"a revocation ahead":          {&nodev1.Hello{HighestMark: uint64(h.Mark) + 1}, true, true},
+		"an incredible sequence":      {hello: &nodev1.Hello{SeenSequence: math.MaxUint64}},
+		"an incredible mark":          {hello: &nodev1.Hello{HighestMark: math.MaxUint64}},
+		"highest, a missed bundle":    {hello: highest(before, 0, 3)},
+		"highest, a lost bundle":      {highest(before, 1, 3), true, false},
+		"highest, ahead":              {highest(before, 0, 100), true, false},
 	} {
 		m, s, _ := restarted(t)
 		s.Hear("a", c.hello)

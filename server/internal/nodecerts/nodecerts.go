@@ -33,7 +33,6 @@ const (
 type Answer struct {
 	Agent       string
 	Certificate *nodev1.NodeCertificate // nil: the agent has not answered
-	TooOld      bool                    // the agent cannot be asked
 }
 
 // Checker examines the agents that are connected to one member. The check "settings" reports members whose roots
@@ -65,13 +64,11 @@ func (c *Checker) Examine(ctx context.Context, x *checkup.Report) {
 	defer c.mu.Unlock()
 	before := c.accepted
 	c.accepted = map[string]validChain{}
-	var old, late []string
+	var late []string
 	for _, answer := range answers {
 		a, ok := c.Agent(answer.Agent)
 		switch {
 		case !ok: // it has just been evicted
-		case answer.TooOld:
-			old = append(old, nameOf(a))
 		case answer.Certificate.GetError() != "":
 			warn(x, a, cannotAttest+"it cannot load its certificate and key: "+harmless(answer.Certificate.Error),
 				"repair the files that the agent's setting attest.x509pop names"+noRestart)
@@ -83,7 +80,6 @@ func (c *Checker) Examine(ctx context.Context, x *checkup.Report) {
 			c.judge(x, a, answer.Certificate.Chain)
 		}
 	}
-	c.noteUnexamined(x, old, "agents of 0.6.0 or earlier do not show their certificates", "upgrade the agents")
 	c.noteUnexamined(x, late, "the time for this check ran out", "check again. If this notice stays, see the "+
 		"agent's log, and make sure that it can read its certificate")
 }

@@ -94,7 +94,6 @@ func TestCertificatesAreJudged(t *testing.T) {
 			{showing(below), checkup.Warning, "unknown authority"},
 			{showing(), checkup.Warning, "0 certificates"},
 			{Answer{Certificate: &nodev1.NodeCertificate{Error: "run: `this`"}}, checkup.Warning, `run: "this"`},
-			{Answer{TooOld: true}, checkup.Notice, "0.6.0"},
 			{Answer{}, checkup.Notice, "ran out"},
 		} {
 			wantFinding(t.Context(), t, c, row.answer, row.severity, row.words)

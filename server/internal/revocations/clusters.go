@@ -10,7 +10,6 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/usage"
 )
 
 // This file has what a report says about the other clusters of the trust domain.
@@ -73,17 +72,6 @@ func byHand(r *revocation.Record) string {
 	}
 	return "until then, revoke the serial numbers in that cluster, or deny the IDs with intentions " +
 		"(docs/previews/downstream-clusters.md)"
-}
-
-// withoutStampless counts agents and proxies of 0.4.0 as behind if only a stamp shows that r covers some SVIDs.
-func (s *Service) withoutStampless(e usage.Enforcers, r *revocation.Record) usage.Enforcers {
-	if r.Cluster == 0 || (r.Upstream == nil && len(r.Holders) == 0 && !s.hasOtherIssuers()) {
-		return e
-	}
-	e.Agents, e.Proxies = e.Agents-e.StamplessAgents, e.Proxies-e.StamplessProxies
-	e.BehindCount += e.StamplessAgents + e.StamplessProxies
-	e.Behind = append(e.Behind, e.Stampless...)
-	return e
 }
 
 // limits says which SVIDs a record leaves valid, although its name suggests otherwise.

@@ -57,7 +57,7 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findin
 	if kindOf(r) == ofPerson { // only members accept a person's SVID
 		asking.Go(func() { f.people, peopleGaps = s.coveredPeople(ctx, r) })
 	} else {
-		asking.Go(func() { f.enforcers = s.withoutStampless(s.cfg.Enforcers(ctx, r.LogIndex()), r) })
+		asking.Go(func() { f.enforcers = s.cfg.Enforcers(ctx, r.LogIndex()) })
 		asking.Go(func() { f.downstreams = s.judgeDownstreams(ctx, r) })
 		f.upstream, f.outsiders = s.judgeUpstream(r), s.cfg.Holders.OfRevocation()
 	}

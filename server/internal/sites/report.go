@@ -93,8 +93,7 @@ func (s *Service) enforcement(ctx context.Context, question uint64) *downstreamv
 	}
 	e := s.cfg.Enforcers(ctx, index)
 	return &downstreamv1.Enforcement{
-		Question: question,
-		Agents:   uint32(e.Agents - e.StamplessAgents), Proxies: uint32(e.Proxies - e.StamplessProxies),
-		Behind: uint32(e.BehindCount + len(e.SilentMembers) + e.StamplessAgents + e.StamplessProxies),
+		Question: question, Agents: uint32(e.Agents), Proxies: uint32(e.Proxies),
+		Behind: uint32(e.BehindCount + len(e.SilentMembers)),
 	}
 }

@@ -77,7 +77,7 @@ func nested(t *testing.T, siteLevel uint32) (upstream, site *cluster, conn *grpc
 		Connect:    func(_ context.Context, use func(grpc.ClientConnInterface) error) error { return use(conn) },
 		AdminRoles: map[spiffeid.ID]identity.AdminRole{boss: identity.AdminSecurity},
 		Enforcers: func(context.Context, uint64) usage.Enforcers {
-			return usage.Enforcers{Agents: 3, Proxies: 2, StamplessProxies: 1}
+			return usage.Enforcers{Agents: 3, Proxies: 1, BehindCount: 1}
 		},
 		Record: func(_ context.Context, events ...audit.Event) error {
 			recorded.Add(int64(len(events)))

@@ -16,7 +16,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
@@ -24,6 +23,7 @@ import (
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
@@ -312,8 +312,7 @@ func (d *Client) Run(ctx context.Context, c *feed.Client, log *slog.Logger, mayA
 		if !c.Await(ctx, mayAsk) {
 			return ctx.Err()
 		}
-		ctx = metadata.AppendToOutgoingContext(ctx, egress.Header, "true")
-		return d.cache.Follow(ctx, meshv1.NewDirectoryClient(c.Conn))
+		return d.cache.Follow(capability.OfMeshProxy(ctx), meshv1.NewDirectoryClient(c.Conn))
 	}, d.noteAgentAway)
 }
 

@@ -35,11 +35,7 @@ const (
 	proxyMissingInStrict
 	optedOutBesideProxies // a Service leads both to these pods and to pods with the proxy
 	hasOtherMesh
-	ignoresEgressLabel
 )
-
-// oldMembers ignore the egress label. Without names, it is the member that has answered.
-type oldMembers struct{ names []string }
 
 // missingIntention is a plaintext call whose next connection uses mutual TLS, and would be denied.
 type missingIntention struct {

@@ -60,11 +60,6 @@ func doubtOfUnrecorded(workloads []string) string {
 		"next run. If it will not run again, exclude its last run with a shorter --since"
 }
 
-func doubtOfVersions(silent []string) string {
-	return "cannot tell whether everything is new enough for the label " + egress.Label + ", because there is no " +
-		"report from " + few(silent)
-}
-
 func doubtOfUnknownIDs(callers []string) string {
 	return "the member does not know the SPIFFE ID of " + strings.Join(callers, ", ") + ", whose next call with " +
 		"mutual TLS needs an intention. For a Job, create the intention and wait for its next run. If the caller is " +

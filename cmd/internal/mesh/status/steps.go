@@ -39,7 +39,7 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 	}
 
 	ofRecords, ofEgress := recordDoubts(n, in, strays), x.egressDoubts(n)
-	first.Obstacles = obstacles(versionFindings(n), inside, x.outsideFindings(n, denied))
+	first.Obstacles = obstacles(inside, x.outsideFindings(n, denied))
 	second.Doubts = slices.Concat(ofRecords, ofEgress)
 	second.Verdict = verdictOf(second.Obstacles, second.Doubts)
 	n.Notes = append(n.Notes, x.jobNotes(n)...)
@@ -52,7 +52,7 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 
 	ofCallers := slices.Concat(callbackDoubts(n), x.needDoubts(n), x.plainDoubts(n))
 	n.Notes = slices.Concat(n.Notes, x.needNotes(n), x.leftovers(n))
-	first.Doubts = slices.Concat(ofRecords, ofCallers, about(n.listed.GetEgress().GetSilent(), doubtOfVersions))
+	first.Doubts = slices.Concat(ofRecords, ofCallers)
 	first.Verdict = verdictOf(first.Obstacles, first.Doubts)
 	if first.Verdict == Ready {
 		first.Command = labelsCommand(n.Name,
@@ -82,19 +82,6 @@ func unsettled(calls []*Call, taken bool) []*Call {
 		blocks := c.Denied || (c.StrictDenies && !taken)
 		return c.Settled != "" || !blocks
 	})
-}
-
-// versionFindings returns what is too old for the egress label. Strict mode would deny those pods' outside calls.
-func versionFindings(n *Namespace) (out []finding) {
-	if e := n.listed.Egress; e == nil || len(e.OldMembers) > 0 {
-		out = append(out, oldMembers{e.GetOldMembers()})
-	}
-	for _, w := range slices.Concat(n.listed.Workloads, n.listed.Finished) {
-		for _, u := range w.IgnoresEgress {
-			out = append(out, faultyPods{n.Name + "/" + w.Name, ignoresEgressLabel, newUnmeshed(u)})
-		}
-	}
-	return out
 }
 
 // recordDoubts says why the records may not show every obstacle to either step.

@@ -82,14 +82,6 @@ func TestEachStepHasAVerdict(t *testing.T) {
 		"a mistyped label": {
 			func(w *world) { w.takeFirstStep(); w.shop.Egress.Label = "open" }, "done done strict", "the value open",
 		},
-		"an old member answers": {func(w *world) { w.shop.Egress = nil }, "blocked ready ready", "is too old"},
-		"another member is old": {
-			func(w *world) { w.shop.Egress.OldMembers = []string{"ca-2"} }, "blocked ready ready", "(ca-2)",
-		},
-		"a member is silent": {
-			func(w *world) { w.shop.Egress.Silent = []string{"member ca-2"} }, "unknown ready ready", "member ca-2",
-		},
-		"an old proxy": {func(w *world) { w.web.IgnoresEgress = onePod("") }, "blocked ready ready", "1 pod too old"},
 		"another mesh": {func(w *world) { w.web.OtherMesh = onePod("Istio") }, "blocked ready blocked", "Istio's"},
 		"a Job with both proxies": {
 			func(w *world) { w.addJob().OtherMesh = onePod("Istio") }, "blocked ready blocked", "Istio's",

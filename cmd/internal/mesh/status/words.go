@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
@@ -29,20 +28,9 @@ func (f faultyPods) obstacle() Obstacle {
 		fault = "with " + f.Reason + "'s proxy"
 		do = "two meshes cannot share a pod. Turn off " + f.Reason + "'s injection before you restart the pod " +
 			"(docs/migrate/from-another-mesh.md). A Job counts until its next run, unless --since excludes it"
-	case ignoresEgressLabel:
-		fault = "too old for the label " + egress.Label
 	}
 	return Obstacle{Do: do, What: fmt.Sprintf("%s has %s %s (%s)", f.workload, prose.Count(f.Count, "pod", "pods"),
 		fault, few(f.Pods))}
-}
-
-func (f oldMembers) obstacle() Obstacle {
-	const tooOld = " too old for the label " + egress.Label
-	what := "the member that answered is" + tooOld
-	if len(f.names) > 0 {
-		what = prose.Count(len(f.names), "member is", "members are") + tooOld + " (" + few(f.names) + ")"
-	}
-	return Obstacle{What: what, Do: "upgrade all members, because 0.7.0 restricts egress in every strict namespace"}
 }
 
 func (f missingIntention) obstacle() Obstacle {

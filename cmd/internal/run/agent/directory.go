@@ -9,11 +9,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/agent"
-	"countersign.io/countersign/agent/relay"
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/internal/protocol/errcode"
@@ -28,16 +25,6 @@ type directory struct {
 	// pause follows each stream. patience is how long a member may have a problem. It grows because all members have
 	// one while the API server is away, and each new stream asks about all keys.
 	pause, patience retry.Backoff
-}
-
-// reportingDirectory also tells the members which of its clients are old proxies.
-type reportingDirectory struct {
-	*directory
-	relay *relay.Relay
-}
-
-func (d reportingDirectory) CountOldMeshProxy(pod string) (gone func()) {
-	return d.relay.CountOldMeshProxy(pod)
 }
 
 func newDirectory(log *slog.Logger) *directory {
@@ -75,11 +62,7 @@ func (d *directory) follow(ctx context.Context, member meshv1.DirectoryClient) {
 	var watching sync.WaitGroup
 	watching.Go(func() { d.awaitLastingProblem(stream); leave() })
 	began := time.Now()
-	switch err := d.Follow(stream, member); {
-	case stream.Err() != nil:
-	case status.Code(err) == codes.Unimplemented:
-		d.SetProblem("the member is too old for the mesh. Upgrade the members")
-	default:
+	if err := d.Follow(stream, member); stream.Err() == nil {
 		d.noteAway(fmt.Errorf("the member does not answer: %w", api.FromStatus(err)))
 	}
 	leave()

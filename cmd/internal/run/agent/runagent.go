@@ -116,7 +116,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	sds := envoy.RegisterSDSWith(api, o.Log, envoy.SDSOptions{FederatedROOTCA: c.SDSFederatedROOTCA})
 	authz := envoy.RegisterAuthz(api, completeRelay(a.Relay()), o.Log)
 	directory := newDirectory(o.Log)
-	mesh.RegisterDirectory(api, reportingDirectory{directory, a.Relay()})
+	mesh.RegisterDirectory(api, directory)
 	if o.Listen == nil {
 		o.Listen = net.Listen
 	}

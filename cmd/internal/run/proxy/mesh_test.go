@@ -17,6 +17,7 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/mesh/gateway"
@@ -32,6 +33,9 @@ type fakeDirectory struct {
 }
 
 func (d *fakeDirectory) Resolve(s meshv1.Directory_ResolveServer) error {
+	if err := capability.CheckMeshProxy(s.Context()); err != nil {
+		return err
+	}
 	return lookup.Serve(s, d, lookup.MaxPodKeys)
 }
 

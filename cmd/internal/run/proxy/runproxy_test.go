@@ -128,7 +128,10 @@ func (r *rig) FetchX509SVID(_ *workload.X509SVIDRequest, s workload.SpiffeWorklo
 	return relay(r.svids, s)
 }
 
-func (r *rig) WatchRules(_ *meshv1.WatchRulesRequest, s meshv1.Mesh_WatchRulesServer) error {
+func (r *rig) WatchRules(req *meshv1.WatchRulesRequest, s meshv1.Mesh_WatchRulesServer) error {
+	if !req.TakesRevocations || !req.ReadsStamps {
+		r.t.Errorf("got the request %v, want the flags without which an agent sends no revocations", req)
+	}
 	return relay(r.rules, s)
 }
 

@@ -45,8 +45,6 @@ type Trial struct {
 	TrustDomain string
 	State       State
 	Now         func() time.Time
-	// OutdatedIssuers returns the members whose issuers have the member's name as their common name; nil: none do.
-	OutdatedIssuers func(context.Context) []string
 
 	prepared, active nameTrial
 }

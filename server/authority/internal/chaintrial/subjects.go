@@ -88,8 +88,6 @@ func (c change) remedy(cert *x509.Certificate, r nameconstraint.Rejection) strin
 	case cert == nil:
 		return "have that CA's certificate issued with a common name that has a space and no dot, so that it is no " +
 			"host name"
-	case cert.IsCA:
-		return "upgrade that member, because its issuer then gets a common name that is no host name"
 	}
 	return "give the certificate a DNS name that the chain permits, or change its common name"
 }
@@ -111,21 +109,8 @@ func (t *Trial) trySubjects(ctx context.Context, c change) []Breakage {
 	broken := slices.Concat(c.breakages("every X.509-SVID", nil, c.next.everySVID),
 		c.breakages(withoutSubject, nil, c.next.WithoutSubject))
 
-	// Up to release 0.9.0, an issuer's common name is the member's name. Asking the members takes time, so it is done
-	// only if that name makes a difference.
-	members := t.State.Members()
-	var outdated []string
-	if t.OutdatedIssuers != nil && slices.ContainsFunc(members, func(m identity.Member) bool {
-		return !slices.Equal(c.next.Check(issuer(m.ID)), c.next.Check(issuer(nameconstraint.IssuerName(m.ID))))
-	}) {
-		outdated = t.OutdatedIssuers(ctx)
-	}
-	for _, m := range members {
-		name := nameconstraint.IssuerName(m.ID)
-		if slices.Contains(outdated, m.ID) {
-			name = m.ID
-		}
-		broken = append(broken, try("every X.509-SVID from member "+m.ID, issuer(name))...)
+	for _, m := range t.State.Members() {
+		broken = append(broken, try("every X.509-SVID from member "+m.ID, issuer(nameconstraint.IssuerName(m.ID)))...)
 	}
 
 	if t.HashedSubject {

@@ -1,7 +1,6 @@
 package chaintrial
 
 import (
-	"context"
 	"crypto/x509"
 	"fmt"
 	"slices"
@@ -128,23 +127,6 @@ func TestOnlyALossHoldsAChain(t *testing.T) {
 		reported := len(all) > 0
 		if row.holds == "" && (reported != row.reported || (reported && all[0].Minor()) != row.minor) {
 			t.Errorf("got the failures %v, want %+v", all, row)
-		}
-	}
-}
-
-func TestMemberOfAnEarlierRelease(t *testing.T) {
-	for chain, want := range map[string]bool{"| +DNS:example.org": true, "| -DNS:example.com": false, "|": false} {
-		old, next := clusterUnder(t, newCompany("|")), clusterUnder(t, newCompany(chain))
-		trial, asked := next.trial(""), false
-		trial.OutdatedIssuers = func(context.Context) []string {
-			asked = true
-			return []string{"ca-1"}
-		}
-
-		held, err := trial.TryHolds(t.Context(), &old.authority, next.prepared())
-		got := len(held) == 1 && strings.Contains(held[0].Remedy, "upgrade that member")
-		if err != nil || got != want || asked != want {
-			t.Errorf("%s: got the holds %v, the error %v and asked = %t; want %t", chain, held, err, asked, want)
 		}
 	}
 }
