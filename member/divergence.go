@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/peers"
@@ -126,14 +125,12 @@ func (m *member) afterRebuild(ctx context.Context) error {
 		}
 		sequence = max(sequence, readReport(dir).CopySequence)
 	}
-	if err := m.loadSavedCopies(); err != nil || m.store.Level() < featurelevel.RaiseSequence {
+	if err := m.loadSavedCopies(); err != nil {
 		return err
 	}
 	// 3. Agents and proxies that followed this member refuse lower revisions, unless the sequence shows a new history.
+	// A cluster that is too old for epochs refuses this until the server has raised its level.
 	w := m.store.Writer(m.node)
-	if m.store.Level() < featurelevel.Epochs {
-		return m.beginHistory(ctx, w, sequence)
-	}
 	return w.BeginEpoch(ctx, epoch.Break{Cause: epoch.Rebuild, At: m.hooks.now(), Sequence: sequence})
 }
 

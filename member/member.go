@@ -279,11 +279,14 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	g.Go(func() error { m.restoreRevocations(ctx); return nil })
 	g.Go(func() error {
 		m.node.Leadership(ctx, func(ctx context.Context) {
+			if !m.server.AwaitLevel(ctx) {
+				return
+			}
 			var wg sync.WaitGroup
 			defer wg.Wait()
 			wg.Go(func() { m.runControllers(ctx) })
 			wg.Go(func() { m.pinKeys(ctx, m.store.Writer(m.node)) })
-			wg.Go(func() { m.afterRecovery(ctx, m.store.Writer(m.node)) })
+			wg.Go(func() { m.afterRecovery(ctx) })
 			if err := m.server.RunLeader(ctx); err != nil {
 				log.Error("the leader's background tasks stopped with an error", "error", err)
 			}

@@ -4,14 +4,12 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/store"
 )
 
 // afterRecovery is called while this member leads.
-func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
+func (m *member) afterRecovery(ctx context.Context) {
 	if !m.data.RecoveryPending() {
 		return
 	}
@@ -21,11 +19,10 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 			"for now; trying again",
 	}
 	raise.Every(ctx, time.Second, func(ctx context.Context) error {
-		b := m.store.Bundle()
-		if m.store.Level() < featurelevel.RaiseSequence || b.Sequence == 0 || m.store.Behind() {
+		if m.store.Bundle().Sequence == 0 || m.store.Behind() {
 			return nil
 		}
-		if err := m.beginRecoveredEpoch(ctx, w, b.Sequence); err != nil {
+		if err := m.beforeWrite(ctx); err != nil { // it begins the epoch, unless a write has already done so
 			return err
 		}
 		if err := m.data.FinishRecovery(); err != nil {
@@ -35,14 +32,6 @@ func (m *member) afterRecovery(ctx context.Context, w *store.Writer) {
 			"sequence", m.store.Bundle().Sequence)
 		return task.ErrFinished
 	})
-}
-
-// beginRecoveredEpoch returns once that epoch has begun, which the first write of any kind brings about.
-func (m *member) beginRecoveredEpoch(ctx context.Context, w *store.Writer, after uint64) error {
-	if m.store.Level() < featurelevel.Epochs {
-		return m.beginHistory(ctx, w, after)
-	}
-	return m.beforeWrite(ctx)
 }
 
 // beforeWrite is raft.Config.BeforeAppend.

@@ -12,15 +12,13 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // A recovered member raises the bundle's sequence above all earlier ones, and then removes the marker.
 func TestRecoveredMarker(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
-	first, _, stop := startMember(t, c)
-	until(t, "the cluster has revocations", func() bool { return first.store.Level() >= featurelevel.Revocations })
+	_, _, stop := startMember(t, c)
 	stop()
 	marker := filepath.Join(c.DataDir, "recovered")
 	if err := os.WriteFile(marker, nil, 0o600); err != nil {
@@ -45,8 +43,7 @@ func TestRecoveredMarker(t *testing.T) {
 func TestSequenceAfterASnapshot(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
-	first, _, stop := startMember(t, c)
-	until(t, "the cluster has its level", func() bool { return first.store.Level() >= featurelevel.Revocations })
+	_, _, stop := startMember(t, c)
 	stop()
 	snapshot := filepath.Join(t.TempDir(), "snapshot")
 	if err := os.Rename(c.DataDir, snapshot); err != nil {

@@ -2,15 +2,12 @@ package member
 
 import (
 	"context"
-	"errors"
-	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -20,8 +17,7 @@ import (
 
 // markSVID is ca.Config.Mark.
 func (m *member) markSVID(id spiffeid.ID, b identity.Basis) (uint64, error) {
-	now := m.hooks.now()
-	mark, err := revocation.MarkFor(m.store, id, b, now, m.justRestored(now))
+	mark, err := revocation.MarkFor(m.store, id, b, m.hooks.now(), false)
 	return uint64(mark), err
 }
 
@@ -54,22 +50,17 @@ func (m *member) saveRevocations() error {
 
 // restoreRevocations returns once the state has all that loadRevocations found, or ctx has ended.
 func (m *member) restoreRevocations(ctx context.Context) {
-	if m.store.Revocations().Len() == 0 {
+	if m.store.Revocations().Len() == 0 || !m.server.AwaitLevel(ctx) {
 		return
 	}
 	const message = "cannot restore the revocations that are missing from the cluster's state; trying again"
 	waits := retry.Backoff{Min: 100 * time.Millisecond, Max: 5 * time.Second}
-	warnOfUpgrade := sync.OnceFunc(func() { m.log.Warn(message, "error", errPeopleByName) })
 	restore := task.Task{Name: "restore lost revocations", Log: m.log, Message: message, Backoff: waits}
 	restore.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		if m.node.ReadBarrier(ctx) != nil { // the lack of a leader is reported elsewhere
 			return waits.Next(), nil
 		}
-		switch err := m.putBackRevocations(ctx); {
-		case errors.Is(err, errPeopleByName): // an admin may hold the upgrade on purpose
-			warnOfUpgrade()
-			return waits.Next(), nil
-		case err != nil:
+		if err := m.putBackRevocations(ctx); err != nil {
 			return 0, err
 		}
 		m.store.AssumeRevocations(nil)
@@ -77,19 +68,11 @@ func (m *member) restoreRevocations(ctx context.Context) {
 	})
 }
 
-var errPeopleByName = errors.New("until the upgrade is finished, a revoked user could regain access under a new " +
-	"name. Finish upgrading the members")
-
 func (m *member) putBackRevocations(ctx context.Context) error {
 	writer, n := m.store.Writer(m.node), 0
-	storesPeople := m.store.Level() >= featurelevel.RevokedPeople
-	var unfinished error
 	for r := range m.store.Revocations().Unexpired(m.hooks.now()).All() {
-		if len(r.People) > 0 && !storesPeople {
-			unfinished = errPeopleByName
-		}
 		stored, ok := m.store.Revocation(r.Key())
-		lost := !ok || stored.Revision < r.Revision || (storesPeople && r.AddsPeopleTo(stored))
+		lost := !ok || stored.Revision < r.Revision || r.AddsPeopleTo(stored)
 		if !lost {
 			continue
 		}
@@ -101,5 +84,5 @@ func (m *member) putBackRevocations(ctx context.Context) error {
 	if n > 0 {
 		m.log.Info("restored revocations that were missing from the cluster's state", "revocations", n)
 	}
-	return unfinished
+	return nil
 }

@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/store"
 )
 
 func createAccount(t *testing.T, c adminv1.ACMEClient, name string) (*adminv1.ACMEBinding, error) {
@@ -61,10 +60,8 @@ func TestACMEAccountsAndGuards(t *testing.T) {
 }
 
 func TestACMECertificates(t *testing.T) {
-	w, ctx := newWorld(t, atLevel(3)).start(t), t.Context()
+	w, ctx := newWorld(t).start(t), t.Context()
 	admin, service := adminv1.NewACMEClient(dialWith(t, w.socket, insecure.NewCredentials())), w.srv.ACME()
-	servertest.WantCode(t, servertest.ErrOf(createAccount(t, admin, "shop")), codes.FailedPrecondition, "level 4")
-	w.state.ForceLevel(store.Level)
 	b, err := createAccount(t, admin, "shop")
 	w.state.Must(err)
 	w.state.Must(servertest.ErrOf(service.Join(ctx, b.KeyId, identity.ACMEClient{ID: "c"})))

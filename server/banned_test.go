@@ -19,9 +19,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/storetest"
 )
 
 // A ban covers the machine: all past and future agents of its certificates. Only a token made after the ban readmits
@@ -123,7 +123,6 @@ func TestBanIsOfTheMachine(t *testing.T) {
 // A ban from a mixed-version cluster keeps its scope: it neither shuts out nor admits further agents.
 func TestBanFromBefore(t *testing.T) {
 	w := newWorld(t).start(t)
-	w.state.ForceLevel(2)
 	w.registerCluster(t)
 	pop := func(fingerprint string) identity.Agent {
 		t.Helper()
@@ -133,11 +132,12 @@ func TestBanFromBefore(t *testing.T) {
 		}
 		return a
 	}
-	for _, a := range []identity.Agent{pop("aa"), pop("bb")} {
-		if err := w.srv.admission.RecordAgent(servertest.Context(t), a); err != nil {
-			t.Fatal(err)
+	w.state.Install(func(s *storetest.Snapshot) { // the records as level 2 has stored them
+		for _, a := range []identity.Agent{pop("aa"), pop("bb")} {
+			a.AttestedAt, a.Banned, a.Revision = time.Now(), a.ID == pop("aa").ID, 1
+			s.Agents[a.ID] = &a
 		}
-	}
+	})
 	renew := func() error {
 		_, pub := servertest.NewKey(t)
 		_, err := nodev1.NewNodeClient(w.dial(t, w.certificate(t, spiffeid.RequireFromString(pop("bb").ID).Path()))).
@@ -150,15 +150,11 @@ func TestBanFromBefore(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	ban()
-	for _, level := range []uint32{2, featurelevel.LastingKeys} {
-		w.state.ForceLevel(level)
-		if err := renew(); err != nil {
-			t.Errorf("at level %d the other agent of the node is shut out: %v", level, err)
-		}
-		if err := w.srv.admission.RecordAgent(servertest.Context(t), pop("cc")); !errors.Is(err, identity.ErrDenied) {
-			t.Errorf("at level %d the next certificate of the node: %v", level, err)
-		}
+	if err := renew(); err != nil {
+		t.Errorf("the other agent of the node is shut out: %v", err)
+	}
+	if err := w.srv.admission.RecordAgent(servertest.Context(t), pop("cc")); !errors.Is(err, identity.ErrDenied) {
+		t.Errorf("the next certificate of the node: %v", err)
 	}
 	ban()
 	servertest.WantCode(t, renew(), codes.PermissionDenied, "banned")

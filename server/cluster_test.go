@@ -302,45 +302,6 @@ func TestCareOfMembers(t *testing.T) {
 	}
 }
 
-// TestLevelRises only when every member says that it knows it, and never beyond what this version knows.
-func TestLevelRises(t *testing.T) {
-	for name, c := range map[string]struct {
-		edit func(*peers.MemberHealth)
-		want uint32
-	}{
-		"all know":   {func(*peers.MemberHealth) {}, 2},
-		"one is old": {func(h *peers.MemberHealth) { h.Info = nil }, 1},
-		"one says 1": {
-			func(h *peers.MemberHealth) { h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Level = 1 }) }, 1,
-		},
-		"one is away": {servertest.Down, 1},
-		"one is newer": {
-			func(h *peers.MemberHealth) { h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Level = 7 }) }, 2,
-		},
-		"one is nonsense": {func(h *peers.MemberHealth) { h.Info = []byte("{") }, 1},
-	} {
-		cl := &care{all: servertest.ThreeMembers(map[string]func(*peers.MemberHealth){"m3": c.edit})}
-		w := newWorld(t, cl.config)
-		w.state.ForceLevel(1)
-		if err := w.srv.membership.RaiseLevel(servertest.Context(t)); err != nil {
-			t.Errorf("%s: %v", name, err)
-		}
-		if got := w.state.Level(); got != c.want {
-			t.Errorf("%s: level %d, want %d", name, got, c.want)
-		}
-	}
-	// Somebody joined while the others were asked.
-	cl := &care{all: servertest.ThreeMembers(nil)}
-	w := newWorld(t, cl.config)
-	w.state.ForceLevel(1)
-	w.srv.cfg.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
-		return servertest.ThreeMembers(nil)[:2], nil
-	}
-	if err := w.srv.membership.RaiseLevel(servertest.Context(t)); err != nil || w.state.Level() != 1 {
-		t.Errorf("with one who was not asked: level %d, %v", w.state.Level(), err)
-	}
-}
-
 func TestRemovedMemberDoesNotIssue(t *testing.T) {
 	removed := make(chan struct{})
 	w := newWorld(t, func(c *Config) { c.Cluster.Removed = removed }).start(t)
@@ -424,26 +385,6 @@ func TestJoinOrder(t *testing.T) {
 	servertest.WantCode(t, err, codes.FailedPrecondition, "used")
 	if !slices.Equal(did, []string{"add m4", "remove m4"}) {
 		t.Errorf("it did %v", did)
-	}
-}
-
-// TestAttestByJoinTokenInOneWrite: at level 2 the token is spent and the agent recorded in one; before, one after the
-// other.
-func TestAttestByJoinTokenInOneWrite(t *testing.T) {
-	for level, want := range map[uint32]int{1: 0, 2: 1} {
-		w := newWorld(t).start(t)
-		w.state.ForceLevel(level)
-		tok := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"})
-		_, pub := servertest.NewKey(t)
-		svid, err := attest(t, w.dial(t, nil), byJoin(tok.Secret, pub))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, ok := w.state.Agent(svid.SpiffeId); !ok || w.state.Log.Proposed("admit_agent") != want {
-			t.Errorf("level %d: recorded %t, %d in one write", level, ok, w.state.Log.Proposed("admit_agent"))
-		}
-		_, err = attest(t, w.dial(t, nil), byJoin(tok.Secret, pub))
-		servertest.WantCode(t, err, codes.FailedPrecondition, "used")
 	}
 }
 

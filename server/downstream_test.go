@@ -16,7 +16,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -25,10 +24,8 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/store/storetest"
 )
 
 func newUpperCluster(t *testing.T, edits ...func(*Config)) *world {
@@ -189,69 +186,6 @@ func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
 	_, err := downstreamv1.NewDownstreamClient(w.dial(t, early)).
 		Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	servertest.WantCode(t, err, codes.PermissionDenied, "Get a new SVID")
-}
-
-// Without digests, the time tells that an SVID is from before its ID became downstream.
-func TestSVIDsFromBeforeGetNoAuthorityAtLevel4(t *testing.T) {
-	w := newUpperCluster(t, atLevel(4))
-	e := w.downstreamEntry(t, "/below")
-	early := w.certificate(t, "/below")
-	since := func(at time.Time) {
-		w.state.Install(func(s *storetest.Snapshot) { s.Entries[e.Id].PowerSince = at })
-	}
-	_, pub := servertest.NewKey(t)
-	c := downstreamv1.NewDownstreamClient(w.dial(t, early))
-	if _, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
-		t.Fatal(err)
-	}
-	b := w.below(t, "/below")
-	b.until(func(map[string]bool) bool { return true })
-	w.ahead.Store(int64(2 * time.Minute)) // first, or the stream may see a power that has yet to begin
-	since(time.Now().Add(time.Minute))
-	_, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
-	servertest.WantCode(t, err, codes.PermissionDenied, "Get a new SVID")
-	servertest.WantCode(t, b.end(), codes.PermissionDenied, "Get a new SVID")
-	w.ahead.Store(0)
-	// An entry that has the power for longer still counts.
-	older := w.downstreamEntry(t, "/below", func(e *adminv1.Entry) {
-		e.Selectors = []string{"k8s:cluster:" + cluster, "k8s:ns:other"}
-	})
-	w.state.Install(func(s *storetest.Snapshot) { s.Entries[older.Id].PowerSince = time.Now().Add(-time.Hour) })
-	if _, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
-		t.Error(err)
-	}
-}
-
-// Below featurelevel.PowerSince, no change of an entry gives power to earlier SVIDs.
-func TestNoPowerByAChangeWhileUpgrading(t *testing.T) {
-	w := newUpperCluster(t, atLevel(2))
-	ctx, admin := servertest.Context(t), w.admin(t)
-	below := w.downstreamEntry(t, "/below")
-	plain := w.createEntry(t, &adminv1.Entry{
-		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:x"}, SpiffeId: "spiffe://example.org/x",
-	})
-	ending := w.adminEntry(t, "/boss", identity.AdminReader, func(e *adminv1.Entry) {
-		e.ExpiresAt = timestamppb.New(time.Now().Add(time.Minute))
-	})
-	w.ahead.Store(int64(2 * time.Minute))
-	ending.ExpiresAt = nil
-	plain.Downstream = true
-	for _, e := range []*adminv1.Entry{ending, plain} {
-		_, err := admin.UpdateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "delete the entry and create a new one")
-		_, err = adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).UpdateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "delete the entry and create a new one")
-	}
-	below.Hint = "goes on"
-	if _, err := admin.UpdateEntry(ctx, below); err != nil {
-		t.Error(err)
-	}
-	w.state.ForceLevel(featurelevel.PowerSince)
-	for _, e := range []*adminv1.Entry{ending, plain} {
-		if _, err := admin.UpdateEntry(ctx, e); err != nil {
-			t.Error(err)
-		}
-	}
 }
 
 func TestDownstreamIsRateLimited(t *testing.T) {

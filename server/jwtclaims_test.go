@@ -15,15 +15,6 @@ import (
 	"countersign.io/countersign/server/servertest"
 )
 
-func TestJWTClaimsNeedLevel4(t *testing.T) {
-	w := newSecretsWorld(t, atLevel(3))
-	for _, e := range []*adminv1.Entry{{JwtClaims: []string{"a=b"}}, {JwtUnique: true}} {
-		e.Selectors, e.SpiffeId = []string{"k8s:ns:a"}, secretsTD+"/a"
-		servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), e)),
-			codes.FailedPrecondition, "JWT claims", "level 4")
-	}
-}
-
 func TestJWTClaims(t *testing.T) {
 	w := newProviderWorld(t)
 	issue := func() map[string]any {

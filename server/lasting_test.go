@@ -19,7 +19,6 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -207,7 +206,7 @@ func TestLastingKeyWhileBehind(t *testing.T) {
 // TestRenewRecordsLastingKey is an agent that was admitted by the release before: its key gets on record once, and no
 // other does.
 func TestRenewRecordsLastingKey(t *testing.T) {
-	w := newWorld(t, atLevel(2)).start(t)
+	w := newWorld(t).start(t)
 	a, cert := w.agent(t, "old", "node-1")
 	key, public := lastingKey(t)
 	other, otherPublic := lastingKey(t)
@@ -221,12 +220,6 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 		}
 		return svid
 	}
-	if got := renew(public); got.KeyOnRecord || got.KeyRefused != "" {
-		t.Errorf("below level %d: %v", featurelevel.LastingKeys, got)
-	}
-	if err := w.state.SetLevel(servertest.Context(t), featurelevel.LastingKeys); err != nil {
-		t.Fatal(err)
-	}
 	w.state.Log.Fail(fmt.Errorf("%w: no leader", identity.ErrUnavailable))
 	if got := renew(public); got.KeyOnRecord || got.KeyRefused != "" {
 		t.Errorf("without a leader: %v", got)
@@ -236,7 +229,7 @@ func TestRenewRecordsLastingKey(t *testing.T) {
 		t.Errorf("an older agent: %v", got)
 	}
 	if got := renew(public); !got.KeyOnRecord {
-		t.Errorf("at level %d: %v", featurelevel.LastingKeys, got)
+		t.Errorf("with a leader: %v", got)
 	}
 	revision := w.state.Revision()
 	if got := renew(public); !got.KeyOnRecord || w.state.Revision() != revision {

@@ -17,8 +17,8 @@ const (
 	memberKeysInterval = 5 * maintainInterval
 )
 
-// RunLeader runs the leader's tasks until ctx ends. Call it while this member leads. A brief overlap of two leaders
-// does no harm.
+// RunLeader runs the leader's tasks until ctx ends. Call it after AwaitLevel, while this member leads. A brief overlap
+// of two leaders does no harm.
 func (s *Server) RunLeader(ctx context.Context) error {
 	cleaner := providers.Cleaner{RPC: s.rpc, Providers: s.cfg.Providers.Store, State: s.cfg.State}
 	var wg sync.WaitGroup

@@ -12,7 +12,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/store"
 )
 
 // present logs in as a client does, with the tokens of the company. changes are as for idptest.Issuer.Token.
@@ -46,7 +45,7 @@ func (w *peopleWorld) wantRefusal(changes claims, code codes.Code, says ...strin
 }
 
 func TestJobTokenIsNoLogin(t *testing.T) {
-	w := newPeopleWorld(t, atLevel(4))
+	w := newPeopleWorld(t)
 	w.state.Must(w.addCompany(func(p *adminv1.Provider) { p.Audience = "console" }))
 	with, without := claims{"aud": "console"}, claims{"aud": "console", "nonce": nil}
 	w.wantLogin(without, "operator")
@@ -60,8 +59,6 @@ func TestJobTokenIsNoLogin(t *testing.T) {
 	w.wantLogin(with, "operator")
 
 	allow := func(p *adminv1.Provider) { p.Audience, p.Login.AllowNoNonce = "console", true }
-	servertest.WantCode(t, w.addCompany(allow), codes.FailedPrecondition, "level 5")
-	w.state.ForceLevel(store.Level)
 	w.state.Must(w.addCompany(allow))
 	conn := w.dialAdmin(t, w.mustLogIn(without))
 	w.wantRole(conn, "operator")
@@ -130,7 +127,7 @@ func TestRoleFromTheIDTokenOutlastsAnOutageOfUserInfo(t *testing.T) {
 }
 
 func TestRolesByDomainAndAddress(t *testing.T) {
-	w := newPeopleWorld(t, atLevel(4))
+	w := newPeopleWorld(t)
 	w.unbind("platform")
 	w.company.Behave(idptest.Google())
 	bind := func(b *adminv1.RoleBinding) error {
@@ -139,8 +136,6 @@ func TestRolesByDomainAndAddress(t *testing.T) {
 			&adminv1.PutRoleBindingRequest{Binding: b, Replace: true}))
 	}
 	staff := &adminv1.RoleBinding{Name: "staff", Domain: "example.org", Role: "reader"}
-	servertest.WantCode(t, bind(staff), codes.FailedPrecondition, "level 5")
-	w.state.ForceLevel(store.Level)
 	w.state.Must(bind(staff))
 	w.state.Must(bind(&adminv1.RoleBinding{Name: "kim", Email: "Kim@example.org", Role: "security"}))
 	for _, b := range []*adminv1.RoleBinding{

@@ -69,9 +69,11 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 // An old entry keeps working for the kube clusters and agents of its time, and for no later ones.
 func TestLooseEntriesGoOn(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, atLevel(2), func(c *Config) {
+	w := newWorld(t, func(c *Config) {
+		c.Level = 2 // so that the leader leaves the level alone while the test stores the old records
 		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
 	}).start(t)
+	w.state.ForceLevel(2)
 	w.stored(t, identity.Entry{
 		ID: "below", SPIFFEID: "spiffe://example.org/site-b",
 		Selectors: []identity.Selector{"unix:user:countersign", "agent:kind:join_token"}, Downstream: true,

@@ -155,18 +155,3 @@ func manyNames(n int) []string {
 	}
 	return out
 }
-
-func TestMintWithASubjectNeedsLevel3(t *testing.T) {
-	w := newWorld(t).start(t)
-	_, pub := servertest.NewKey(t)
-	c := adminv1.NewMintClient(dialWith(t, w.socket, insecure.NewCredentials()))
-	for i, want := range []codes.Code{codes.FailedPrecondition, codes.OK} {
-		w.state.ForceLevel(uint32(2 + i))
-		for _, req := range []*adminv1.MintX509Request{{CommonName: "db"}, {IpAddresses: []string{"127.0.0.1"}}} {
-			req.SpiffeId, req.PublicKey = "spiffe://example.org/db", pub
-			if _, err := c.MintX509(servertest.Context(t), req); status.Code(err) != want {
-				t.Errorf("level %d: %v, want %v", 2+i, err, want)
-			}
-		}
-	}
-}

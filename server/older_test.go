@@ -8,7 +8,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/store"
 )
 
 // withOlderTypes leaves only the methods of the released interfaces.
@@ -17,7 +16,7 @@ func withOlderTypes(c *Config) {
 }
 
 func TestOlderTypesAreServed(t *testing.T) {
-	w := newWorld(t, atLevel(store.Level), withOlderTypes).start(t)
+	w := newWorld(t, withOlderTypes).start(t)
 	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/a"})
 	w.registerCluster(t, seen)
 	agent, _ := w.agent(t, "a1", "node-1")
@@ -38,7 +37,7 @@ func TestWriteWithoutCaller(t *testing.T) {
 		"an outside program with our store":   {func(c *Config) { c.State = storeOf(c) }, nil},
 		"an outside program with older types": {withOlderTypes, nil},
 	} {
-		w := newWorld(t, atLevel(store.Level), c.edit)
+		w := newWorld(t, c.edit)
 		policy := &adminv1.SecretPolicy{Prefix: "shop/", Id: "spiffe://example.org/a", Can: []string{"read"}}
 		set := func(ctx context.Context) (any, error) { return w.srv.Secrets().SetSecretPolicy(ctx, policy) }
 		if _, err := set(t.Context()); !errors.Is(err, c.want) {

@@ -250,16 +250,3 @@ func verifyAsPeer(cert *tls.Certificate, roots x509bundle.Source) error {
 	_, _, err := x509svid.ParseAndVerify(cert.Certificate, roots)
 	return err
 }
-
-// An older member would stop at the commands.
-func TestRoleBindingsNeedLevel4(t *testing.T) {
-	w := newWorld(t, atLevel(3))
-	b := identity.RoleBinding{Name: "a", Provider: "company", Group: "a", Role: identity.AdminReader}
-	for _, err := range []error{
-		servertest.ErrOf(w.state.PutRoleBinding(t.Context(), b, false)), w.state.DeleteRoleBinding(t.Context(), "a"),
-	} {
-		if err == nil || !strings.Contains(err.Error(), "level 4") {
-			t.Errorf("got %v", err)
-		}
-	}
-}

@@ -77,25 +77,6 @@ func TestContainersOfOnePod(t *testing.T) {
 	servertest.WantCode(t, err, codes.Unauthenticated, "no other evidence")
 }
 
-func TestContainersAndGroupsNeedLevel4(t *testing.T) {
-	w := newWorld(t, atLevel(3), withSpecs).start(t)
-	ctx, conn := servertest.Context(t), w.asConn(t, identity.AdminOperator)
-	for _, sel := range []string{"docker:label:app:web", "unix:supplementary_gid:27", "k8s:container-name:a"} {
-		e := &adminv1.Entry{SpiffeId: "spiffe://example.org/a", Selectors: []string{"agent:kind:join_token", sel}}
-		_, err := adminv1.NewAdminClient(conn).CreateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "supplementary groups needs feature level")
-		_, err = adminv1.NewPreviewClient(conn).CreateEntry(ctx, e)
-		servertest.WantCode(t, err, codes.FailedPrecondition, "supplementary groups needs feature level")
-	}
-	w.registerCluster(t, seen)
-	_, cert := w.agent(t, "a1", "node-1")
-	r := w.issueOne(t, w.dial(t, cert),
-		&workloadv1.Evidence{Token: w.podToken(t, pod{}), ContainerId: strings.Repeat("a", 64)})
-	if r.Error != nil || slices.Contains(r.Selectors, "k8s:container-name:a") {
-		t.Errorf("an agent was given a selector that older members refuse: %v", r)
-	}
-}
-
 func certificateRequest(t *testing.T, account string) *identity.PodCertificateRequest {
 	_, pub := servertest.NewKey(t)
 	return &identity.PodCertificateRequest{

@@ -197,19 +197,6 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	servertest.WantCode(t, err, codes.PermissionDenied, "needs the role security")
 }
 
-func TestPreviewsAtLevel1(t *testing.T) {
-	w, ctx := newWorld(t, atLevel(1)).start(t), servertest.Context(t)
-	w.registerCluster(t)
-	preview := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials()))
-	_, err := preview.CreateEntry(ctx, &adminv1.Entry{
-		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:z"}, SpiffeId: "spiffe://example.org/z",
-		AdminRole: "reader",
-	})
-	servertest.WantCode(t, err, codes.FailedPrecondition)
-	_, err = preview.RotateSeal(ctx, &adminv1.Empty{})
-	servertest.WantCode(t, err, codes.FailedPrecondition)
-}
-
 // A preview counts the affected workloads.
 func TestPreviewsCountWorkloads(t *testing.T) {
 	w := newWorld(t).start(t)

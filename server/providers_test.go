@@ -56,13 +56,6 @@ func shopJobs() *adminv1.Entry {
 	}
 }
 
-func TestProvidersNeedLevel4(t *testing.T) {
-	w := worldWithoutProviders(t, atLevel(3))
-	servertest.WantCode(t, servertest.ErrOf(w.add(nil)), codes.FailedPrecondition, "level 4")
-	servertest.WantCode(t, servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), shopJobs())),
-		codes.FailedPrecondition, "level 4")
-}
-
 // add registers or replaces ci.
 func (w *providerWorld) add(edit func(*adminv1.Provider)) (*adminv1.Provider, error) {
 	p := &adminv1.Provider{Name: "ci", Issuer: w.ci.URL, CaPem: w.ci.CA, Require: []string{"repository_owner_id=4711"}}

@@ -55,6 +55,9 @@ func (s *Server) Ready() error {
 	if stale := s.cfg.Cluster.Staleness(); stale > s.cfg.MaxStaleness {
 		return s.explainStaleness(stale)
 	}
+	if err := s.checkLevel(); err != nil {
+		return err
+	}
 	// At a start, the state is current a moment before its watchers have processed it.
 	if !s.caughtUp.Load() {
 		if !s.issuance.VerifierCurrent() {

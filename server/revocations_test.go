@@ -14,7 +14,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -265,12 +264,6 @@ func TestRolesOfRevocations(t *testing.T) {
 	if err != nil || len(list.Revocations) != 1 || list.Revocations[0].Name != secretsTD+shop {
 		t.Errorf("a scoped admin lists %v, %v", list, err)
 	}
-}
-
-func TestRevocationsNeedLevel5(t *testing.T) {
-	w := &scopeWorld{peopleWorld: newPeopleWorld(t, atLevel(4))}
-	conn := dialWith(t, w.socket, insecure.NewCredentials())
-	servertest.WantCode(t, w.revoke(conn, &revoking{Id: secretsTD + "/web"}), codes.FailedPrecondition, "level 5")
 }
 
 func TestReportOfARevocation(t *testing.T) {

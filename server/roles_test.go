@@ -30,7 +30,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/store/storetest"
 )
 
 // roleOfRPC repeats the role that each RPC needs, so that a change must be made deliberately in two places.
@@ -575,30 +574,6 @@ func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
 	_, err := adminv1.NewAdminClient(w.dialAdmin(t, early)).Status(servertest.Context(t), &adminv1.Empty{})
 	servertest.WantCode(t, err, codes.PermissionDenied, "before that ID became an admin", "Get a new SVID",
 		"SVID for spiffe://")
-}
-
-// Without digests, the time tells which SVIDs are from before.
-func TestSVIDsFromBeforeGiveNoPowerAtLevel4(t *testing.T) {
-	w := newWorld(t, atLevel(4)).start(t)
-	early := w.certificate(t, "/ops/chief") // minted while it was a workload's ID like any other
-	e := w.adminEntry(t, "/ops/chief", identity.AdminSecurity)
-	call := func(c *tls.Certificate) error {
-		_, err := adminv1.NewAdminClient(w.dialAdmin(t, c)).Status(servertest.Context(t), &adminv1.Empty{})
-		return err
-	}
-	since := func(at time.Time) {
-		w.state.Install(func(s *storetest.Snapshot) { s.Entries[e.Id].PowerSince = at })
-	}
-	since(time.Now().Add(-time.Hour))
-	if err := call(early); err != nil {
-		t.Fatal(err)
-	}
-	since(time.Now().Add(time.Minute))
-	w.ahead.Store(int64(2 * time.Minute))
-	servertest.WantCode(t, call(early), codes.PermissionDenied, "before that ID became an admin", "Get a new SVID")
-	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" || e.Who.Role != "" {
-		t.Errorf("recorded as %+v", e)
-	}
 }
 
 // A cluster below may sign any name of the trust domain, and another trust domain its own: neither makes an admin.

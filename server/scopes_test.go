@@ -357,23 +357,3 @@ func TestScopedPagesNameNothingOutside(t *testing.T) {
 		t.Errorf("listed %v", names)
 	}
 }
-
-// A member of an earlier release stops at a command or field that it does not know, so none is proposed to it.
-func TestScopesNeedLevel5(t *testing.T) {
-	w := newPeopleWorld(t, atLevel(4))
-	conn, revision := dialWith(t, w.socket, insecure.NewCredentials()), w.state.Revision()
-	for _, err := range []error{
-		servertest.ErrOf(adminv1.NewScopesClient(conn).CreateScope(t.Context(), teamScope("shop"))),
-		servertest.ErrOf(w.roles.PutRoleBinding(t.Context(), &adminv1.PutRoleBindingRequest{
-			Binding: &adminv1.RoleBinding{Name: "a", Provider: "company", Group: "a", Role: "operator@shop"},
-		})),
-		servertest.ErrOf(w.admin(t).CreateEntry(t.Context(), &adminv1.Entry{
-			Selectors: []string{"agent:id:" + w.node.ID}, SpiffeId: secretsTD + "/a", AdminRole: "operator@shop",
-		})),
-	} {
-		servertest.WantCode(t, err, codes.FailedPrecondition, "level 5")
-	}
-	if w.state.Revision() != revision {
-		t.Error("something was proposed")
-	}
-}

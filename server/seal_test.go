@@ -178,7 +178,7 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 // TestDropSealRPC asks by the admin API, and for a preview.
 func TestDropSealRPC(t *testing.T) {
 	var state *storetest.State
-	w := newWorld(t, atLevel(2), sealed(t, &state), func(c *Config) {
+	w := newWorld(t, sealed(t, &state), func(c *Config) {
 		health := c.Cluster.Health
 		c.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) { // without the one that is gone
 			all, err := health(ctx)
@@ -189,9 +189,6 @@ func TestDropSealRPC(t *testing.T) {
 	servertest.Eventually(t, "the first key is on record", func() bool {
 		return len(state.SealTerms()) == 1 && state.SealTerms()[0].State == identity.SealActive
 	})
-	_, err := c.DropSeal(servertest.Context(t), &adminv1.Empty{})
-	servertest.WantCode(t, err, codes.FailedPrecondition, "every member runs this version")
-	state.ForceLevel(store.Level)
 	rotation, err := c.RotateSeal(servertest.Context(t), &adminv1.Empty{})
 	for err == nil {
 		_, err = rotation.Recv()

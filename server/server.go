@@ -117,7 +117,8 @@ type Server struct {
 	caughtUp atomic.Bool           // see Ready
 	started  chan struct{}         // see readyAfterStart
 
-	membersOrLevel retry.Signal // the member list or the feature level has changed
+	levelReached   chan struct{} // see AwaitLevel
+	membersOrLevel retry.Signal  // the member list or the feature level has changed
 }
 
 // New checks the configuration and starts nothing.
@@ -133,7 +134,7 @@ func New(cfg Config) (*Server, error) {
 	}
 	cfg.Probes.Monitor = cmp.Or(cfg.Probes.Monitor, new(probe.Monitor))
 	s := &Server{cfg: cfg, keeper: newKeeper(cfg.Keep, cfg.Log), health: health.NewServer()}
-	s.started = make(chan struct{})
+	s.started, s.levelReached = make(chan struct{}), make(chan struct{})
 	s.membersOrLevel = retry.NewSignal()
 	s.whole = resolveState(cfg.State)
 	if err := s.makeServices(); err != nil {
@@ -171,6 +172,7 @@ func (s *Server) Run(ctx context.Context) error {
 		g.Go(func() error { return ended(outer, x.srv.Serve(x.on)) })
 	}
 	// These parts retry their own failures as tasks, or cannot fail.
+	g.Go(func() error { s.reachOldestLevel(ctx); return nil })
 	g.Go(func() error { return s.directory.Run(ctx) })
 	g.Go(func() error { return s.insight.Run(ctx) })
 	g.Go(func() error { return s.clock.Run(ctx) })

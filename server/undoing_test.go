@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/store"
 )
 
 // newTwoIDWorld gives the process with uid 71 the IDs /web and /any.
@@ -258,17 +257,6 @@ func TestPersonIsBlockedByAddressBeforeTheFirstLogin(t *testing.T) {
 	w.wantRefusal(claims{"email": "Ann@example.org", "preferred_username": "u17"}, codes.PermissionDenied,
 		"no new SVID")
 	w.mustLogIn(claims{"sub": "2", "email": "bob@example.org", "preferred_username": "u18"})
-}
-
-func TestPersonBelowLevel6(t *testing.T) {
-	w := newRevocationWorld(t, atLevel(5))
-	ann := claims{"email": "ann@example.org", "preferred_username": "u17"}
-	w.mustLogIn(ann)
-	servertest.WantCode(t, w.revoke(w.root, &revoking{Person: "u17"}), codes.FailedPrecondition,
-		"Revoke ann_at_example.org instead")
-	w.ok(nil, w.revoke(w.root, &revoking{Person: "ann_at_example.org", Block: durationpb.New(time.Hour)}))
-	w.state.ForceLevel(store.Level)
-	w.wantRefusal(ann, codes.PermissionDenied, "no new SVID")
 }
 
 func TestReportListsHeldSecrets(t *testing.T) {

@@ -36,17 +36,14 @@ func TestUnknownTokensAreNotWritten(t *testing.T) {
 		c = &countedTokens{watchedState: cfg.State.(watchedState)}
 		cfg.State = c
 	}).start(t)
-	for _, level := range []uint32{1, 2} {
-		w.state.ForceLevel(level)
-		secret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
-		w.state.Install(func(s *storetest.Snapshot) { clear(s.JoinTokens) }) // it is forgotten
-		_, pub := servertest.NewKey(t)
-		_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
-		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
-		_, err = memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t),
-			&memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level})
-		servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
-	}
+	secret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
+	w.state.Install(func(s *storetest.Snapshot) { clear(s.JoinTokens) }) // it is forgotten
+	_, pub := servertest.NewKey(t)
+	_, err := attest(t, w.dial(t, nil), byJoin(secret, pub))
+	servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
+	_, err = memberv1.NewMemberClient(w.dial(t, nil)).Join(servertest.Context(t),
+		&memberv1.JoinRequest{Secret: secret, Id: "m2", Address: "10.0.0.2:8443", Level: store.Level})
+	servertest.WantCode(t, err, codes.Unauthenticated, "no such join token")
 	if n := c.n.Load(); n != 0 {
 		t.Errorf("%d writes", n)
 	}

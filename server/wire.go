@@ -99,7 +99,7 @@ func (s *Server) makeServices() (err error) {
 	s.rpc, err = rpc.New(rpc.Config{
 		Policy: s.access, Audit: tracked, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
 		Stored: s.storedNames, Limits: c.Limits, Operator: c.operator, Now: c.Now, Log: c.Log, Timer: c.Timer,
-		Tracer: c.Tracer, Scoped: s.scopes.Rules(),
+		Tracer: c.Tracer, Scoped: s.scopes.Rules(), AdmitChange: s.admitChange,
 	})
 	if err != nil {
 		return err

@@ -139,14 +139,6 @@ func (w *world) catchUp(t testing.TB) {
 	servertest.Eventually(t, "the server has caught up", func() bool { return w.followed.Load() > e.Revision })
 }
 
-// atLevel puts the cluster at an older level.
-func atLevel(level uint32) func(*Config) {
-	return func(c *Config) {
-		c.Level = level
-		storeOf(c).ForceLevel(level)
-	}
-}
-
 // allInContact says that every member has applied everything, so that an admin's role begins at once.
 func (w *world) allInContact(context.Context) (all []peers.MemberHealth, _ error) {
 	for _, m := range w.srv.cfg.Cluster.Members() {

@@ -102,10 +102,10 @@ func acknowledgeLoss(a *admin) {
 	}
 }
 
-// checkAlarms requires that no untouched log has raised one, and that check reports the others. The set is nil below
-// level 5.
+// checkAlarms requires that no untouched log has raised one, and that check reports the others. The set is nil until
+// the cluster has recovered from going back.
 func (w *world) checkAlarms() (set *anchor.Set) {
-	if w.level < 5 {
+	if w.level == 0 {
 		return nil
 	}
 	w.awaitRecovery(func() (err error) {
@@ -154,7 +154,7 @@ func (w *world) checkAudit() {
 		rules := audit.VerifyConfig{Roots: pool, TrustDomain: w.home.td, Whole: true}
 		if anchors != nil && !log.forked && !w.ledger.copied[log.member] && (i >= predecessors || hasHead) {
 			w.seen["logs compared with their heads"]++
-			if rules.Anchors = (&anchor.Rules{Set: anchors}); w.rewound.IsZero() && !w.plan.OldLevel {
+			if rules.Anchors = (&anchor.Rules{Set: anchors}); w.rewound.IsZero() {
 				rules.Roots = w.pool(anchors.Roots) // the cluster has kept them all
 			}
 		}

@@ -28,6 +28,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/peercred"
 	"countersign.io/countersign/internal/simulated"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/member"
 	"countersign.io/countersign/server/databases"
@@ -99,7 +100,7 @@ func (w *world) newCluster(domain, prefix string, size int) *cluster {
 		h := c.newHost(fmt.Sprint(prefix, i+1))
 		h.dir, h.lost = w.newFolder(h.name), i > 0
 		if w.plan.OldLevel && domain == homeDomain {
-			h.level--
+			h.level = max(h.level-1, featurelevel.Oldest)
 		}
 		c.members = append(c.members, h)
 	}

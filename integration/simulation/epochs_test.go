@@ -144,11 +144,9 @@ func (w *world) runBreak(b historyBreak) {
 		return nil
 	}))
 	expect("after the break", !loses)
-	if !w.plan.OldLevel {
-		severity := map[string]string{"snapshot": "warning", "recover": "notice", "restore": "notice"}[b.Cause]
-		w.sleep(2 * time.Second)
-		w.check(reported, h.checkLossReported(severity))
-	}
+	severity := map[string]string{"snapshot": "warning", "recover": "notice", "restore": "notice"}[b.Cause]
+	w.sleep(2 * time.Second)
+	w.check(reported, h.checkLossReported(severity))
 
 	// 4. Repeat what was lost. That also covers what the lost history has issued.
 	if loses {

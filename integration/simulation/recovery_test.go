@@ -81,9 +81,6 @@ func (w *world) recover() {
 		w.lostAnswer = false
 		return w.kube.register()
 	})
-	if w.plan.OldLevel && w.rewound.After(w.recovered) { // older members need an agent to tell them of a rollback
-		w.home.published = nil
-	}
 	w.check(ascending, w.await(failoverTime, w.home.checkSequence))
 	if w.rewound.After(w.recovered) {
 		w.check(available, w.await(atOnce, w.checkNewSVIDsCount))
@@ -302,7 +299,7 @@ func (w *world) restoreFederation(overdue bool) error {
 		if status.Code(err) == codes.NotFound || err == nil && f.Sequence == other.bundle.Sequence {
 			return nil
 		}
-		if overdue && excused && (w.plan.OldLevel || f.GetSequence() < other.bundle.Sequence) {
+		if overdue && excused && f.GetSequence() < other.bundle.Sequence {
 			w.notef("%s pins the bundle of %s again", c.td, other.td)
 			_, err = at.UpdateFederation(background, other.invitation())
 		}

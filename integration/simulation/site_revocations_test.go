@@ -11,7 +11,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 const (
@@ -24,7 +23,7 @@ const (
 // revokeAtHomeAndSite revokes an ID that both clusters issue: at the site and at home, at home alone, and at home and
 // the site. Home restarts first, which puts its marks far above the site's.
 func (w *world) revokeAtHomeAndSite() (undo func()) {
-	if w.level < featurelevel.Stamps {
+	if w.level == 0 {
 		return nil
 	}
 	defer w.occupyAdmin()()

@@ -37,7 +37,7 @@ type loot struct {
 	revokedBy []string // the facts of the revocations that would cover it
 	obtained  time.Time
 	expires   time.Time
-	// generations is false below level 5, where a record that is created again revives its SVIDs.
+	// generations is false if the cluster had not recovered since it began or went back.
 	generations  bool
 	mayHavePower bool // its ID may have been an admin's when it was issued
 	revoked      bool // its authority is
@@ -86,7 +86,7 @@ func (w *world) steal(x *workload, l loot, name string) {
 }
 
 func (w *world) keep(l loot) *loot {
-	l.obtained, l.generations = time.Now(), w.level >= 5
+	l.obtained, l.generations = time.Now(), w.level != 0
 	l.mayHavePower = !l.generations || w.model.isAdmin(w.model.may, l.id, period{from: w.trouble.horizon(x509TTL)})
 	w.loot = append(w.loot, &l)
 	return &l

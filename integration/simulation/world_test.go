@@ -57,7 +57,7 @@ type world struct {
 	stolen             map[string]*loot // by its certificate or token
 	ledger             ledger
 	trouble            trouble
-	level              uint32    // of the cluster, when it last recovered
+	level              uint32    // of the cluster, when it last recovered; 0: not since it began or went back
 	recovered, rewound time.Time // when the cluster last did, or was
 	verified           map[verification]bool
 	certified          map[string]time.Time // the start of the first SVID with a workload's key

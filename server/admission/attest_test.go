@@ -80,6 +80,7 @@ func withApplicant(t *testing.T, name string, test func(*testing.T, *applicant))
 			server, err := rpc.New(rpc.Config{
 				Policy: a, Audit: m.Audit, ReadBarrier: m.Cluster.ReadBarrier, Revision: m.State.Revision,
 				Now: m.Self.Now, Log: m.Self.Log,
+				AdmitChange: func(context.Context) error { return nil },
 			})
 			m.State.Must(err)
 			a.service = New(Config{

@@ -64,6 +64,7 @@ func TestTaintedAdminCannotReportALateTheft(t *testing.T) {
 		server, err := rpc.New(rpc.Config{
 			Policy: changePolicy{err: denial}, Audit: s.Audit, ReadBarrier: s.Cluster.ReadBarrier,
 			Revision: s.State.Revision, Now: s.Self.Now, Log: s.Self.Log,
+			AdmitChange: func(context.Context) error { return nil },
 		})
 		s.State.Must(err)
 		s.srv.cfg.RPC = server

@@ -163,7 +163,8 @@ func (s *Service) BeforeWrite(ctx context.Context) error {
 			return err
 		}
 		due := s.due()
-		if !due.holdsWrites() {
+		// Below that level, this write raises the level. The epoch stays due, and comes before the next write.
+		if !due.holdsWrites() || s.cfg.State.Level() < featurelevel.Epochs {
 			return nil
 		}
 		if !s.canBegin() {
@@ -180,7 +181,7 @@ func (s *Service) BeforeWrite(ctx context.Context) error {
 func (d dueEpoch) holdsWrites() bool { return d.cause != "" && !d.released }
 
 func (s *Service) canBegin() bool {
-	return s.cfg.State.Level() >= featurelevel.MicrosecondSequence && s.cfg.State.Bundle().Sequence > 0
+	return s.cfg.State.Level() >= featurelevel.Epochs && s.cfg.State.Bundle().Sequence > 0
 }
 
 // turnKey marks the context of the writes that begin an epoch.
@@ -208,8 +209,6 @@ func (s *Service) begin(ctx context.Context, due dueEpoch, now time.Time) (err e
 	}
 	switch {
 	case now.IsZero() && (due.jumped || due.cause == epoch.First):
-	case s.cfg.State.Level() < featurelevel.Epochs:
-		err = s.raiseAtLevel5(ctx, now)
 	default:
 		err = s.cfg.State.BeginEpoch(ctx, epoch.Break{Cause: due.cause, At: now})
 	}

@@ -15,12 +15,9 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-const levelSequence = featurelevel.MicrosecondSequence
-
 // started returns a member that was off for that long; zero: it starts for the first time.
-func started(t *testing.T, off time.Duration, level uint32) *rotor {
+func started(t *testing.T, off time.Duration) *rotor {
 	r := &rotor{Member: newest.Member(t).WithAuthorities()}
-	r.State.ForceLevel(level)
 	source := Source{Uptime: r.Uptime, Keep: func(time.Time) error { return nil }}
 	if off != 0 {
 		source.Seen = r.Now.Add(-off)
@@ -53,22 +50,20 @@ func TestSequenceAfterAStartOrAPause(t *testing.T) {
 	}
 	for name, c := range map[string]struct {
 		off    time.Duration
-		level  uint32
 		before func(*rotor)
 		raised bool
 	}{
-		"the first start":          {0, levelSequence, func(r *rotor) { r.run(time.Hour) }, false},
-		"a restart":                {time.Second, levelSequence, func(*rotor) {}, true},
-		"a day without power":      {24 * time.Hour, levelSequence, func(*rotor) {}, true},
-		"an hour without a leader": {time.Second, levelSequence, func(r *rotor) { r.run(time.Hour) }, true},
-		"a pause":                  {0, levelSequence, func(r *rotor) { r.Now = r.Now.Add(time.Minute) }, true},
-		"a clock that catches up":  {0, levelSequence, func(r *rotor) { r.Jump(time.Hour) }, true},
-		"a clock that is set back": {0, levelSequence, func(r *rotor) { r.Jump(-time.Hour) }, false},
-		"older members":            {time.Second, levelSequence - 1, func(*rotor) {}, false},
-		"a leader that soon fails": {time.Second, levelSequence, follow(checkInterval), true},
-		"a leader that has lasted": {time.Second, levelSequence, follow(2 * followTime), false},
+		"the first start":          {0, func(r *rotor) { r.run(time.Hour) }, false},
+		"a restart":                {time.Second, func(*rotor) {}, true},
+		"a day without power":      {24 * time.Hour, func(*rotor) {}, true},
+		"an hour without a leader": {time.Second, func(r *rotor) { r.run(time.Hour) }, true},
+		"a pause":                  {0, func(r *rotor) { r.Now = r.Now.Add(time.Minute) }, true},
+		"a clock that catches up":  {0, func(r *rotor) { r.Jump(time.Hour) }, true},
+		"a clock that is set back": {0, func(r *rotor) { r.Jump(-time.Hour) }, false},
+		"a leader that soon fails": {time.Second, follow(checkInterval), true},
+		"a leader that has lasted": {time.Second, follow(2 * followTime), false},
 	} {
-		r := started(t, c.off, c.level)
+		r := started(t, c.off)
 		want := r.State.Bundle().Sequence
 		c.before(r)
 		if c.raised {
@@ -82,7 +77,7 @@ func TestSequenceAfterAStartOrAPause(t *testing.T) {
 
 func TestSequenceGoesByTheMajority(t *testing.T) {
 	for _, wrong := range []time.Duration{year, -year} {
-		r := started(t, time.Second, levelSequence)
+		r := started(t, time.Second)
 		r.Crowd(nil)
 		want := uint64(r.Now.UnixMicro())
 		r.Jump(wrong)
@@ -94,7 +89,7 @@ func TestSequenceGoesByTheMajority(t *testing.T) {
 
 // Without a trusted clock the sequence jumps once, and follows the clock later.
 func TestSequenceWaitsForATrustedClock(t *testing.T) {
-	apart, alone := started(t, time.Second, levelSequence), started(t, year, levelSequence)
+	apart, alone := started(t, time.Second), started(t, year)
 	apart.Crowd(map[string]time.Duration{"m2": year}, "m3")
 	for name, c := range map[string]struct {
 		*rotor
@@ -115,7 +110,7 @@ func TestSequenceWaitsForATrustedClock(t *testing.T) {
 }
 
 func TestSequenceAheadOfTheClockStillJumps(t *testing.T) {
-	r := started(t, time.Second, levelSequence)
+	r := started(t, time.Second)
 	ahead := uint64(r.Now.Add(time.Hour).UnixMicro())
 	r.State.Must(r.State.RaiseSequence(t.Context(), ahead))
 	if got, err := r.lead(); err != nil || got != ahead+identity.RecoveredBy {
@@ -139,7 +134,7 @@ func (r *rotor) writeTwice(ctx context.Context) {
 }
 
 func TestEpochBeginsBeforeAWrite(t *testing.T) {
-	r := started(t, 0, featurelevel.Epochs)
+	r := started(t, 0)
 	sequence := r.State.Bundle().Sequence
 	r.writeTwice(t.Context())
 	r.wantEpochs("at the first start", epoch.First)
@@ -151,8 +146,20 @@ func TestEpochBeginsBeforeAWrite(t *testing.T) {
 	r.wantEpochs("after a pause", epoch.First, epoch.Pause)
 }
 
+// A cluster that is too old for epochs may have been put back as well, so its first epoch must not be left for later.
+func TestEpochWaitsOnlyForTheLevel(t *testing.T) {
+	r := started(t, time.Second)
+	r.State.ForceLevel(featurelevel.Epochs - 1)
+	r.writeTwice(t.Context())
+	r.wantEpochs("below the level")
+
+	r.State.ForceLevel(featurelevel.Oldest)
+	r.writeTwice(t.Context())
+	r.wantEpochs("after the level has risen", epoch.Restart)
+}
+
 func TestWritesDoNotWaitForTheTime(t *testing.T) {
-	r := started(t, time.Second, featurelevel.Epochs)
+	r := started(t, time.Second)
 	r.Crowd(map[string]time.Duration{"m2": year}, "m3")
 	r.writeTwice(t.Context())
 	r.wantEpochs("while the clocks differ", epoch.Restart)

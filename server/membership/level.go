@@ -26,6 +26,36 @@ type levelSurvey struct {
 	silent          []string // the members whose level is unknown
 	holders         []string // the members with cluster.hold_level
 	heldSince       time.Time
+	quorum          bool // a majority of the voters has answered
+}
+
+// next returns the level that a cluster rises to by itself, which is not above have if it must stay.
+//
+// Neither a hold nor a silent member keeps a cluster below featurelevel.Oldest. Upgraded members do not serve there, so
+// one dead member would otherwise turn a rolling upgrade into an outage. Every release that may run beside this one
+// supports that level. If a silent member is older still, it stops when it returns, and the quorum does not need it.
+func (v levelSurvey) next(have uint32) uint32 {
+	held := len(v.holders) > 0 && have > featurelevel.NewCluster
+	switch {
+	case !held && len(v.silent) == 0:
+		return v.lowest
+	case v.quorum && v.lowest >= featurelevel.Oldest:
+		return featurelevel.Oldest
+	}
+	return have
+}
+
+// askLevels polls the members. It works on a follower too.
+func (s *Service) askLevels(ctx context.Context) (levelSurvey, error) {
+	all, err := s.cfg.Cluster.Health(ctx)
+	if err != nil {
+		return levelSurvey{}, err
+	}
+	// After the barrier a follower, too, knows the current level and any member that has joined meanwhile.
+	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
+		return levelSurvey{}, err
+	}
+	return s.surveyLevels(all), nil
 }
 
 func (s *Service) surveyLevels(all []peers.MemberHealth) levelSurvey {
@@ -35,9 +65,17 @@ func (s *Service) surveyLevels(all []peers.MemberHealth) levelSurvey {
 	}
 	// A member that joined during the poll was not asked. Join refuses later ones, because it checks the level twice.
 	var ids []string
+	var voters, answers int
 	for _, m := range s.cfg.Cluster.Members() {
 		ids = append(ids, m.ID)
+		if m.Voter {
+			voters++
+			if _, answered := infos[m.ID]; answered {
+				answers++
+			}
+		}
 	}
+	v.quorum = answers >= peers.Quorum(voters)
 	for _, h := range all {
 		ids = append(ids, h.ID)
 	}
@@ -59,37 +97,32 @@ func (s *Service) surveyLevels(all []peers.MemberHealth) levelSurvey {
 	return v
 }
 
-// RaiseLevel raises the cluster's level to the highest that all members know, unless one of them holds it. The level
-// never falls, because log entries cannot be withdrawn.
+// RaiseLevel raises the cluster's level as far as its members allow; see levelSurvey.next. The level never falls,
+// because log entries cannot be withdrawn.
 func (s *Service) RaiseLevel(ctx context.Context) error {
 	if s.cfg.State.Level() >= s.cfg.Level {
 		return nil
 	}
-	all, err := s.cfg.Cluster.Health(ctx)
+	v, err := s.askLevels(ctx)
 	if err != nil {
 		return err
 	}
-	v, have := s.surveyLevels(all), s.cfg.State.Level()
-	held := len(v.holders) > 0 && have > featurelevel.NewCluster
-	if held || len(v.silent) > 0 || v.lowest <= have {
-		return nil
+	have := s.cfg.State.Level()
+	if next := v.next(have); next > have {
+		return s.setLevel(ctx, next)
 	}
-	return s.setLevel(ctx, v.lowest)
+	return nil
 }
 
 // FinishUpgrade raises the cluster's level in spite of a hold.
 func (s *Service) FinishUpgrade(
 	ctx context.Context, _ *adminv1.FinishUpgradeRequest,
 ) (*adminv1.FinishUpgradeResponse, error) {
-	all, err := s.cfg.Cluster.Health(ctx)
+	v, err := s.askLevels(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("finishing the upgrade: getting the members' status: %w", err)
-	}
-	// After the barrier a follower, too, knows the current level and any member that has joined meanwhile.
-	if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
 		return nil, fmt.Errorf("finishing the upgrade: %w", err)
 	}
-	v, have := s.surveyLevels(all), s.cfg.State.Level()
+	have := s.cfg.State.Level()
 	switch {
 	case have >= v.highest:
 		return &adminv1.FinishUpgradeResponse{PreviousLevel: have, Level: have}, nil

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
@@ -25,6 +26,7 @@ func upgrading(t *testing.T, level uint32, others ...*peers.MemberInfo) (*rotor,
 	var members []peers.MemberStatus
 	for i, info := range append([]*peers.MemberInfo{{Level: store.Level}}, others...) {
 		h := peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: fmt.Sprint("m", i+1)}, Reachable: info != nil}
+		h.Voter = true
 		if info != nil {
 			var err error
 			h.Info, err = info.Marshal()
@@ -70,6 +72,47 @@ func TestHoldAndFinish(t *testing.T) {
 				t.Errorf("FinishUpgrade = %v, %v at level %d, want the newest level", res, err, r.State.Level())
 			}
 		})
+	}
+}
+
+func TestNothingButAnOlderMemberKeepsTheLevelBelowTheOldest(t *testing.T) {
+	const low, oldest = featurelevel.Oldest - 4, featurelevel.Oldest
+	since := time.Unix(1e9, 0)
+	previous, ancient := &peers.MemberInfo{Level: oldest, HoldsLevelSince: since}, &peers.MemberInfo{Level: low}
+	upgraded := &peers.MemberInfo{Level: store.Level}
+	holding := &peers.MemberInfo{Level: store.Level, HoldsLevelSince: since}
+	for name, c := range map[string]struct {
+		m2, m3 *peers.MemberInfo
+		want   uint32
+	}{
+		"the previous release holds": {previous, previous, oldest},
+		"this release holds":         {holding, upgraded, oldest},
+		"nobody holds":               {upgraded, upgraded, store.Level},
+		"a member is down":           {upgraded, nil, oldest},
+		"a majority is silent":       {nil, nil, low},
+		"a member is too old":        {upgraded, ancient, low},
+		"the one that is up is old":  {ancient, nil, low},
+	} {
+		r, _ := upgrading(t, low, c.m2, c.m3)
+		if err := r.srv.RaiseLevel(t.Context()); err != nil || r.State.Level() != c.want {
+			t.Errorf("%s: the cluster goes to level %d (%v), want %d", name, r.State.Level(), err, c.want)
+		}
+	}
+}
+
+func TestLevelWaitsForAMemberThatSaysNothing(t *testing.T) {
+	for name, edit := range map[string]func([]peers.MemberHealth) []peers.MemberHealth{
+		"its status is damaged": func(all []peers.MemberHealth) []peers.MemberHealth {
+			all[1].Info = []byte("{")
+			return all
+		},
+		"it joined after the poll": func(all []peers.MemberHealth) []peers.MemberHealth { return all[:1] },
+	} {
+		r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: store.Level})
+		r.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) { return edit(all), nil }
+		if err := r.srv.RaiseLevel(t.Context()); err != nil || r.State.Level() != levelBefore {
+			t.Errorf("%s: the cluster goes to level %d (%v), want %d", name, r.State.Level(), err, levelBefore)
+		}
 	}
 }
 

@@ -210,11 +210,11 @@ var calls = map[string]Row{
 	},
 	adminv1.Admin_SaveBackup_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminSecurity,
-		Action: "admin.save_backup", Mode: AuditChange, Of: "backup",
+		Action: "admin.save_backup", Mode: AuditChange, Of: "backup", AnyLevel: true,
 	},
 	adminv1.BackupReceipts_ConfirmBackup_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminSecurity,
-		Action: "admin.confirm_backup", Mode: AuditChange, Of: "backup",
+		Action: "admin.confirm_backup", Mode: AuditChange, Of: "backup", AnyLevel: true,
 	},
 	// An auditor needs no right to change anything.
 	adminv1.Admin_QueryAudit_FullMethodName: {

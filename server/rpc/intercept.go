@@ -130,6 +130,9 @@ func (c *callStream) Context() context.Context { return c.ctx }
 func (s *Server) admitCall(ctx context.Context, a *callRecord, who Caller, method string,
 	req any) (c Call, set scope.Set, err error) {
 	c, err = s.authorize(ctx, &a.row, who, method)
+	if err == nil && a.row.Mode == AuditChange && !a.row.AnyLevel {
+		err = s.cfg.AdmitChange(ctx)
+	}
 	if err == nil {
 		err = s.confirmState(ctx, a.row.Leader)
 	}

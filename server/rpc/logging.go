@@ -18,7 +18,7 @@ var loggingCalls = map[string]Row{
 	},
 	adminv1.Logging_SetLogLevel_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminOnCall, Action: "admin.set_log_level", Mode: AuditChange,
-		Of: "log level",
+		Of: "log level", AnyLevel: true,
 		With: func(req any) audit.Details {
 			r := req.(*adminv1.SetLogLevelRequest)
 			return audit.Details{

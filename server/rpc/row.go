@@ -13,6 +13,8 @@ type Row struct {
 	Leader confirmation
 	Limit  limitClass
 	doors  map[Kind]authn.Door // where a kind's credential is judged, if that is not the usual door: see doorFor
+	// AnyLevel exempts an AuditChange from Config.AdmitChange, because it leaves the replicated state alone.
+	AnyLevel bool
 
 	Action  audit.Action
 	Mode    AuditMode

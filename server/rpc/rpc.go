@@ -62,6 +62,8 @@ type Config struct {
 	Audit  Audit
 	// ReadBarrier must return nil only once this member has applied every write that was acknowledged before.
 	ReadBarrier func(context.Context) error
+	// AdmitChange must refuse while the cluster's feature level is too low for this member to make changes.
+	AdmitChange func(context.Context) error
 	Revision    func() uint64 // of this member's state, for the record of a change
 	// Stored returns the SPIFFE IDs and patterns of the stored object that an admin's request refers to. found is
 	// false if it refers to an object that this member does not have. It must not block.
@@ -107,10 +109,10 @@ const (
 
 // New checks the configuration and starts nothing.
 func New(cfg Config) (*Server, error) {
-	if cfg.Policy == nil || cfg.Audit == nil || cfg.ReadBarrier == nil || cfg.Revision == nil || cfg.Now == nil ||
-		cfg.Log == nil {
-		return nil, fmt.Errorf("%w: cannot create the gRPC server, because Policy, Audit, ReadBarrier, Revision, Now "+
-			"or Log is not set. This is a bug in the calling program", identity.ErrInvalid)
+	if cfg.Policy == nil || cfg.Audit == nil || cfg.ReadBarrier == nil || cfg.AdmitChange == nil ||
+		cfg.Revision == nil || cfg.Now == nil || cfg.Log == nil {
+		return nil, fmt.Errorf("%w: cannot create the gRPC server, because Policy, Audit, ReadBarrier, AdmitChange, "+
+			"Revision, Now or Log is not set. This is a bug in the calling program", identity.ErrInvalid)
 	}
 	if cfg.Operator == nil {
 		cfg.Operator = rootOrSelf

@@ -74,6 +74,7 @@ func newWorldOn(t *testing.T, lc ListenConfig) *world {
 	w.srv, err = New(Config{
 		Policy: openPolicy{}, Audit: noAudit{}, Now: time.Now, Log: lc.Log,
 		ReadBarrier: func(context.Context) error { return nil }, Revision: func() uint64 { return 1 },
+		AdmitChange: func(context.Context) error { return nil },
 	})
 	if err != nil {
 		t.Fatal(err)

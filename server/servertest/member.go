@@ -77,6 +77,7 @@ func NewMember(t testing.TB) *Member {
 	r.RPC, err = rpc.New(rpc.Config{
 		Policy: struct{ rpc.Policy }{}, Audit: r.Audit, ReadBarrier: r.Cluster.ReadBarrier, Revision: r.State.Revision,
 		Now: r.Self.Now, Log: r.Self.Log,
+		AdmitChange: func(context.Context) error { return nil },
 	})
 	r.State.Must(err)
 	return r

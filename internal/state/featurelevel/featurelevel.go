@@ -18,6 +18,10 @@
 // The constants are untyped, because the exported constants of released packages are aliases of them.
 package featurelevel
 
+// Oldest is the lowest level at which a member serves. A member that finds its cluster below this level raises it, even
+// in spite of a hold. So the services take everything up to this level for granted.
+const Oldest = 9
+
 // Level 1 came with release 0.1.0.
 const (
 	// NewCluster is the level at which every log begins. No release stays there, so this level cannot be held.

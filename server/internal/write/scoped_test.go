@@ -86,6 +86,7 @@ func asOperatorOf(t *testing.T, scopes ...string) (context.Context, *teams) {
 	server, err := rpc.New(rpc.Config{
 		Policy: w, Audit: m.Audit, ReadBarrier: m.Cluster.ReadBarrier, Revision: m.State.Revision, Now: m.Self.Now,
 		Log: m.Self.Log, Scoped: map[string]scope.Rule{updateEntry: {}},
+		AdmitChange: func(context.Context) error { return nil },
 	})
 	w.Must(err)
 	w.path = New(w, Config{

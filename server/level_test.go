@@ -1,0 +1,66 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest"
+)
+
+// The test never calls RunLeader, so the member raises the level as a follower would.
+func TestMemberServesOnlyFromTheOldestLevel(t *testing.T) {
+	t.Parallel()
+	const low = featurelevel.Oldest - 1
+	var supported atomic.Uint32 // by the other member
+	supported.Store(low)
+	w := newWorld(t, func(c *Config) {
+		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
+			return servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
+				"m1": supports(featurelevel.Oldest), "m2": supports(featurelevel.Oldest),
+				"m3": supports(supported.Load()),
+			}), nil
+		}
+	})
+	w.state.ForceLevel(low)
+	w.state.Must(w.srv.authority.EnsureAuthorities(t.Context()))
+	ctx, stop := context.WithCancel(t.Context())
+	go func() { w.finished <- w.srv.Run(ctx) }()
+	defer func() { stop(); <-w.finished }()
+
+	servertest.Eventually(t, "the member says that the level is too low", func() bool {
+		err := w.srv.Ready()
+		return errors.Is(err, identity.ErrUnavailable) && strings.Contains(err.Error(), "feature level 8")
+	})
+	admin, revision := w.admin(t), w.state.Revision()
+	_, err := admin.CreateToken(t.Context(), &adminv1.CreateTokenRequest{Purpose: "agent"})
+	servertest.WantCode(t, err, codes.Unavailable, "upgrade or stop such members")
+	if got := w.state.Revision(); got != revision {
+		t.Errorf("the state went from revision %d to %d, want no change", revision, got)
+	}
+	if status, err := admin.ClusterStatus(t.Context(), &adminv1.Empty{}); err != nil || status.Level != low {
+		t.Errorf("ClusterStatus = %v, %v, want level %d", status, err, low)
+	}
+
+	supported.Store(featurelevel.Oldest)
+	servertest.Eventually(t, "the member is ready", func() bool { return w.srv.Ready() == nil })
+	if _, err := admin.CreateToken(t.Context(), &adminv1.CreateTokenRequest{Purpose: "agent"}); err != nil {
+		t.Errorf("at level %d: %v", w.state.Level(), err)
+	}
+}
+
+// supports makes a member hold the cluster's level, and say that it supports the given one.
+func supports(level uint32) func(*peers.MemberHealth) {
+	return func(h *peers.MemberHealth) {
+		h.Info = servertest.Info(func(i *peers.MemberInfo) { i.Level, i.HoldsLevelSince = level, time.Unix(1e9, 0) })
+	}
+}
