@@ -3,6 +3,7 @@ package audit
 import (
 	"bytes"
 	"crypto/x509"
+	"encoding/binary"
 	"os"
 	"path/filepath"
 	"strings"
@@ -34,6 +35,20 @@ func TestVerifyCopiesInEveryForm(t *testing.T) {
 	rep := verify(t, all, VerifyConfig{Roots: x509.NewCertPool()})
 	if len(rep.Faults) == 0 || !strings.Contains(rep.Faults[0].Detail, "the bundle lacks the root") {
 		t.Errorf("with another bundle: %+v", rep.Faults)
+	}
+}
+
+func TestVerifyNamesUTF16WithoutAMark(t *testing.T) {
+	all, s := signedLog(t)
+	path := filepath.Join(t.TempDir(), "copy.jsonl")
+	for _, order := range []binary.AppendByteOrder{binary.LittleEndian, binary.BigEndian} {
+		if err := os.WriteFile(path, textfiletest.UTF16(string(bytes.Join(all, nil)), order), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		_, err := VerifyFiles([]string{path}, VerifyConfig{Roots: s.roots})
+		if err == nil || !strings.Contains(err.Error(), "UTF-16 without a byte-order mark") {
+			t.Errorf("%v: %v, want an error that names the encoding", order, err)
+		}
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"bytes"
 	"crypto/sha256"
-	"encoding/binary"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -15,9 +14,6 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-
-	"golang.org/x/text/encoding"
-	"golang.org/x/text/encoding/unicode"
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/textfile"
@@ -130,12 +126,12 @@ func (v *Verifier) plainFile(name string, f *os.File, at readPosition) (readPosi
 			return at, fmt.Errorf("verifying the log: %w", err)
 		}
 		lines = io.NewSectionReader(f, at.offset, max(0, end-at.offset))
-		if !v.c.Whole && utf16Of(bufio.NewReader(io.NewSectionReader(f, 0, 4))) != nil {
-			lines = f // its last byte may be a zero that belongs to the text
-		}
 	}
 	if !v.c.Whole {
-		lines = v.fromUTF16(lines)
+		var err error
+		if lines, err = v.decodeCopy(name, f, lines); err != nil {
+			return at, err
+		}
 	}
 	return v.read(name, lines, at)
 }
@@ -183,25 +179,23 @@ func (v *Verifier) compressedFile(name string, f *os.File, at readPosition) (rea
 	return at, nil
 }
 
-// fromUTF16 converts a log that the > of Windows PowerShell saved. It passes any other log unchanged.
-func (v *Verifier) fromUTF16(r io.Reader) io.Reader {
-	in := bufio.NewReader(r)
-	if wide := utf16Of(in); wide != nil {
-		v.r.Resaved = true
-		return wide.NewDecoder().Reader(in)
+// decodeCopy converts a log that the > of Windows PowerShell saved. It passes any other log unchanged. lines is the
+// file without the zeros at its end, or the file itself if that is a pipe.
+func (v *Verifier) decodeCopy(name string, f *os.File, lines io.Reader) (io.Reader, error) {
+	in := bufio.NewReader(lines)
+	head, _ := in.Peek(2) // a read error comes again at the next read
+	if string(head) == "{\x00" || string(head) == "\x00{" {
+		return nil, fmt.Errorf("%s is UTF-16 without a byte-order mark. Save it as UTF-8", name)
 	}
-	return in
-}
+	if !textfile.IsUTF16(head) {
+		return in, nil
+	}
 
-func utf16Of(in *bufio.Reader) encoding.Encoding {
-	head, _ := in.Peek(4) // a read error comes again at the next read
-	switch textfile.UTF16Order(head) {
-	case binary.LittleEndian:
-		return unicode.UTF16(unicode.LittleEndian, unicode.UseBOM)
-	case binary.BigEndian:
-		return unicode.UTF16(unicode.BigEndian, unicode.UseBOM)
+	v.r.Resaved = true
+	if lines == io.Reader(f) {
+		return textfile.NewReader(in), nil
 	}
-	return nil
+	return textfile.NewReader(f), nil // the last byte may be a zero that belongs to the text
 }
 
 // Hash returns a line's hash in hex, as the next record holds it.

@@ -240,7 +240,7 @@ func (d *decoder) list(n *yaml.Node, v reflect.Value, path string) {
 func setScalar(n *yaml.Node, v reflect.Value, path string) error {
 	switch {
 	case v.Type() == reflect.TypeFor[time.Duration]():
-		x, err := duration(n, path)
+		x, err := durationOf(n, path)
 		v.SetInt(int64(x))
 		return err
 	case v.Kind() == reflect.String:

@@ -7,6 +7,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/parse/typed"
 )
 
@@ -81,7 +82,7 @@ func takesAnyNumber(path string) bool {
 	return path == "version" || path == "backup.keep" || isSize(path)
 }
 
-func duration(n *yaml.Node, path string) (time.Duration, error) {
+func durationOf(n *yaml.Node, path string) (time.Duration, error) {
 	mayBeNever := path == "cluster.remove_dead_after" || path == "cluster.forget_agents_after"
 	switch {
 	case mayBeNever && typed.Word(n.Value) == "never":
@@ -92,5 +93,5 @@ func duration(n *yaml.Node, path string) (time.Duration, error) {
 		return 0, errors.New("0 does not disable this setting. Use a duration such as 1h, or remove the line to get " +
 			"the default")
 	}
-	return typed.Duration(n.Value)
+	return duration.Parse(n.Value)
 }

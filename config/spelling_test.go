@@ -21,7 +21,7 @@ func either(text string) (any, error) {
 func TestSpellingsWithOneMeaning(t *testing.T) {
 	const s, a = goodServer, "version: 1\nattest: {join_token_file: /j}\n"
 	for _, row := range [][2]string{
-		{s + "x509_ttl: 1d\njwt_ttl: 1 hour", s + "x509_ttl: 24h\njwt_ttl: 1h"},
+		{s + "x509_ttl: 1d\njwt_ttl: 60m", s + "x509_ttl: 24h\njwt_ttl: 1h"},
 		{s + "cluster: {remove_dead_after: Never}", s + "cluster: {remove_dead_after: -1s}"},
 		{s + "audit: {stdout: 'True', file: {max_size: 2MiB}}", s + "audit: {stdout: true, file: {max_size: 2097152}}"},
 		{s + "traces: {sample_ratio: 50%}", s + "traces: {sample_ratio: 0.5}"},

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/text/auditwords"
 )
 
@@ -62,7 +62,7 @@ func loadAudit(ctx context.Context, r request) (any, error) {
 			continue
 		}
 		t, err := time.Parse(time.RFC3339, text)
-		if d, notAgo := typed.Duration(text); notAgo == nil {
+		if d, notAgo := duration.Parse(text); notAgo == nil {
 			t = time.Now().Add(-d)
 		} else if err != nil {
 			return nil, fmt.Errorf(

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/parse/duration"
 )
 
 // pageRows is the length of every paged list.
@@ -184,7 +184,7 @@ func (r request) lookBack(byDefault time.Duration) (time.Duration, error) {
 	if text == "" {
 		return byDefault, nil
 	}
-	d, err := typed.Duration(text)
+	d, err := duration.Parse(text)
 	if err != nil || d <= 0 {
 		return 0, fmt.Errorf("%w: since %.40q must be a positive duration, such as 24h", identity.ErrInvalid, text)
 	}

@@ -63,7 +63,7 @@ func (s *serviceRow) Rate(count uint64) string {
 	case perSecond*60 >= 1:
 		return roughly(perSecond*60) + "/min"
 	case s.Period < time.Hour:
-		return number(count) + " in " + duration(s.Period)
+		return number(count) + " in " + roughDuration(s.Period)
 	}
 	return roughly(perSecond*3600) + "/h"
 }
@@ -89,7 +89,7 @@ func (s *serviceRow) Latency(percentile int) string {
 	case s.Responses.Total() == 0:
 		return "–"
 	case d >= identity.LatencyBounds[len(identity.LatencyBounds)-1]:
-		return "≥ " + duration(d)
+		return "≥ " + roughDuration(d)
 	case d >= time.Second:
 		return roughly(d.Seconds()) + " s"
 	}

@@ -57,7 +57,7 @@ func (s *session) enter(link string) (*http.Cookie, *failure) {
 		return nil, &failure{"This link has been used", "The link works only once. To get a second tab, open any " +
 			"link from the first tab. If you did not use the link yourself, stop the console now.", newLink}
 	case wallClock().Sub(s.made) >= LinkLife:
-		return nil, &failure{"This link has expired", "It was valid for " + duration(LinkLife) + ".", newLink}
+		return nil, &failure{"This link has expired", "It was valid for " + roughDuration(LinkLife) + ".", newLink}
 	}
 	s.entered, s.active = true, wallClock()
 	return &http.Cookie{
@@ -99,7 +99,7 @@ func (s *session) wait(ctx context.Context) error {
 		s.mu.Unlock()
 		if left <= 0 {
 			return fmt.Errorf("%w. A console session expires after %s without use, or %s after it starts",
-				ErrSessionEnded, duration(idleLife), duration(maxLife))
+				ErrSessionEnded, roughDuration(idleLife), roughDuration(maxLife))
 		}
 		if !retry.Sleep(ctx, left) {
 			return ctx.Err()

@@ -4,6 +4,7 @@ import (
 	"embed"
 	"fmt"
 	"html/template"
+	"math/big"
 	"net/url"
 	"regexp"
 	"strconv"
@@ -12,6 +13,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/dustin/go-humanize"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -27,7 +29,7 @@ func parseTemplates(now func() time.Time) (*template.Template, error) {
 	return template.New("").Funcs(pageFuncs()).Funcs(template.FuncMap{
 		"text":     visible,                                                // {{text .Name}}
 		"ago":      func(t any) template.HTML { return timeTag(t, now()) }, // "3 min ago" or "in 2 days"
-		"duration": duration,                                               // "90 min"
+		"duration": roughDuration,                                          // "90 min"
 		"number":   number,                                                 // "10,000"
 		"plural":   plural,                                                 // {{plural 2 "entry" "entries"}}
 		"link":     link,                                                   // href="{{link "identity" "id" .ID}}"
@@ -79,16 +81,16 @@ func timeTag(v any, now time.Time) template.HTML {
 	if t.IsZero() {
 		return "–"
 	}
-	words := duration(now.Sub(t)) + " ago"
+	words := roughDuration(now.Sub(t)) + " ago"
 	if t.After(now) {
-		words = "in " + duration(t.Sub(now))
+		words = "in " + roughDuration(t.Sub(now))
 	}
 	return template.HTML(fmt.Sprintf(`<time datetime="%s" title="%[1]s">%s</time>`,
 		t.UTC().Format(time.RFC3339), words))
 }
 
-// duration rounds a time.Duration or a Duration down to one unit.
-func duration(v any) string {
+// roughDuration rounds a time.Duration or a Duration down to one unit.
+func roughDuration(v any) string {
 	d, _ := v.(time.Duration)
 	if p, ok := v.(*durationpb.Duration); ok {
 		d = p.AsDuration()
@@ -106,11 +108,10 @@ func duration(v any) string {
 
 // number groups the digits of an integer of any type.
 func number(n any) string {
-	s := fmt.Sprint(n)
-	for i := len(s) - 3; i > 0 && s[i-1] != '-'; i -= 3 {
-		s = s[:i] + "," + s[i:]
+	if whole, ok := new(big.Int).SetString(fmt.Sprint(n), 10); ok {
+		return humanize.BigComma(whole)
 	}
-	return s
+	return fmt.Sprint(n)
 }
 
 func plural(n any, one, many string) string {

@@ -107,8 +107,9 @@ func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 	if len(raw) > MaxDocument {
 		return nil, fmt.Errorf("the document has more than %d bytes", MaxDocument)
 	}
-	if text, err := textfile.Decode(raw); err == nil { // otherwise one of the next checks fails
-		raw = text
+	raw, err := textfile.Decode(raw)
+	if err != nil {
+		return nil, fmt.Errorf("the document is not UTF-8: %w", err)
 	}
 	if !utf8.Valid(raw) {
 		return nil, errors.New("the document is not UTF-8")

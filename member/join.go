@@ -60,8 +60,12 @@ func readJoinToken(ctx context.Context, c *config.Server) (node.Token, error) {
 	if err != nil {
 		return node.Token{}, fmt.Errorf("reading join_token_file: %w", err)
 	}
-	t, err := node.ParseToken(string(textfile.Value(raw)))
-	clear(raw)
+	defer clear(raw)
+	text, err := textfile.Value(raw)
+	if err != nil {
+		return node.Token{}, fmt.Errorf("%w: reading join_token_file %s: %w", identity.ErrInvalid, c.JoinTokenFile, err)
+	}
+	t, err := node.ParseToken(string(text))
 	if err != nil {
 		return node.Token{}, fmt.Errorf("reading join_token_file %s: %w", c.JoinTokenFile, err)
 	}

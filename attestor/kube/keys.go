@@ -371,7 +371,9 @@ func (s *keySource) get(ctx context.Context, client *http.Client, from string) (
 		return nil, fmt.Errorf("reading %s: %w", shown, err)
 	}
 	if len(b) <= maxJWKSBytes { // a longer one was cut off, and must stay too long
-		b = textfile.Value(b) // somebody may have uploaded it from an editor
+		if b, err = textfile.Value(b); err != nil { // somebody may have uploaded it from an editor
+			return nil, fmt.Errorf("reading %s: %w", shown, err)
+		}
 	}
 	return b, nil
 }

@@ -136,7 +136,8 @@ func takeCredentials(cfg *rest.Config) error {
 	}
 	if leaf == nil && cfg.BearerTokenFile != "" {
 		raw, err := readSmall(cfg.BearerTokenFile)
-		if err == nil && !bytes.Equal(textfile.Value(raw), bytes.TrimSpace(raw)) {
+		token, notText := textfile.Value(raw)
+		if err == nil && (notText != nil || !bytes.Equal(token, bytes.TrimSpace(raw))) {
 			return fmt.Errorf("the tokenFile %s %s", cfg.BearerTokenFile, notPlain)
 		}
 	}

@@ -67,7 +67,10 @@ func FindKey(file string, env func(string) string) (Key, error) {
 		return Key{}, fmt.Errorf("%w: reading the credentials for the bucket: %w", identity.ErrInvalid, err)
 	}
 	defer clear(raw)
-	text := textfile.Value(raw)
+	text, err := textfile.Value(raw)
+	if err != nil {
+		return Key{}, fmt.Errorf("%w: reading the credentials for the bucket in %s: %w", identity.ErrInvalid, file, err)
+	}
 	defer clear(text)
 	k := parseKey(text, profile)
 	if k.ID == "" || k.Secret == "" {

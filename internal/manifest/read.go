@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/parse/certfile"
+	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/parse/yamlfile"
 )
 
@@ -181,7 +181,7 @@ func (p *parser) value(f field, n *yaml.Node, to reflect.Value, record any) {
 		*v = p.Time(n)
 	case *time.Duration:
 		var err error
-		if *v, err = typed.Duration(p.Text(n)); err != nil {
+		if *v, err = duration.Parse(p.Text(n)); err != nil {
 			p.Bad(n, "%s: %.200v", f.name, err)
 		}
 	case *[]byte:

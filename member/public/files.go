@@ -84,7 +84,11 @@ func readEABKey(path string) ([]byte, error) {
 		return nil, err
 	}
 	defer clear(raw)
-	text := strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(string(textfile.Value(raw)))
+	value, err := textfile.Value(raw)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	text := strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(string(value))
 	key, err := base64.RawURLEncoding.DecodeString(text)
 	if err != nil || len(key) == 0 {
 		return nil, fmt.Errorf("%s does not contain a base64 key. The file must contain only the HMAC key that the "+

@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/othermesh"
 	"countersign.io/countersign/internal/mesh/postquantum"
+	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/mesh"
 )
 
@@ -82,7 +83,7 @@ func misspelt(name string) string {
 	name = strings.ToLower(name)
 	best, least := "", 3
 	for _, known := range podAnnotations {
-		d := distance(name, known)
+		d := typed.Distance(name, known)
 		if len(name) >= enough && strings.HasPrefix(known, name) || name == known+"ion" {
 			d = 1
 		}
@@ -91,25 +92,6 @@ func misspelt(name string) string {
 		}
 	}
 	return best
-}
-
-// distance is Levenshtein's.
-func distance(a, b string) int {
-	row := make([]int, len(b)+1)
-	for j := range row {
-		row[j] = j
-	}
-	for i := range len(a) {
-		diagonal := row[0]
-		row[0]++
-		for j := range len(b) {
-			if a[i] != b[j] {
-				diagonal++
-			}
-			diagonal, row[j+1] = row[j+1], min(diagonal, row[j]+1, row[j+1]+1)
-		}
-	}
-	return row[len(b)]
 }
 
 // check refuses what would collide with the proxy, or get around it.

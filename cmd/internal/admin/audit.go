@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/text/auditwords"
 )
 
@@ -71,7 +71,7 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, []string, error
 		if x.value == "" {
 			continue
 		}
-		d, notAgo := typed.Duration(x.value)
+		d, notAgo := duration.Parse(x.value)
 		if notAgo == nil {
 			*x.to = timestamppb.New(now.Add(-d))
 			continue
@@ -80,7 +80,7 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, []string, error
 		if err != nil {
 			err = fmt.Errorf("%w: %s %q must be a time such as 2027-01-31T12:00:00Z, or how long ago, such as 2h or 1d",
 				identity.ErrInvalid, x.name, x.value)
-			if !errors.Is(notAgo, typed.ErrNotDuration) {
+			if !errors.Is(notAgo, duration.ErrSyntax) {
 				err = fmt.Errorf("%w (%v)", err, notAgo)
 			}
 			return nil, nil, err

@@ -7,10 +7,10 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"strconv"
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -260,15 +260,7 @@ func backupTable(r backups.Report) cli.Table {
 	return t
 }
 
-func bytesOf(n int64) string {
-	if n < 10<<10 {
-		return strconv.FormatInt(n, 10) + " bytes"
-	}
-	if n < 10<<20 {
-		return fmt.Sprintf("%.1f KiB", float64(n)/(1<<10))
-	}
-	return fmt.Sprintf("%.1f MiB", float64(n)/(1<<20))
-}
+func bytesOf(n int64) string { return humanize.IBytes(uint64(max(n, 0))) }
 
 func stateRows(s *backups.StateReport) [][]string {
 	row := func(counts ...string) []string { return []string{"", strings.Join(counts, ", ")} }

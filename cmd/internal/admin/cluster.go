@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
@@ -250,7 +251,7 @@ func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {
 			row[4] = "-"
 		}
 		if m.DiskTotal > 0 {
-			row[9] = fmt.Sprintf("%s (%d%%)", size(m.DiskFree), m.DiskFree*100/m.DiskTotal)
+			row[9] = fmt.Sprintf("%s (%d%%)", humanize.IBytes(m.DiskFree), m.DiskFree*100/m.DiskTotal)
 		}
 		if m.StartedAt != nil {
 			row[10] = time.Since(m.StartedAt.AsTime()).Round(time.Second).String()
@@ -258,16 +259,4 @@ func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {
 		t.Rows = append(t.Rows, row)
 	}
 	return t
-}
-
-// size formats a number of bytes with a unit.
-func size(n uint64) string {
-	f, unit := float64(n), "B"
-	for _, next := range []string{"KiB", "MiB", "GiB", "TiB"} {
-		if f < 1024 {
-			break
-		}
-		f, unit = f/1024, next
-	}
-	return strconv.FormatFloat(f, 'f', 1, 64) + " " + unit
 }

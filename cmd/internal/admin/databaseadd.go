@@ -260,8 +260,10 @@ func readPassword(path string, stdin io.Reader) (raw []byte, err error) {
 		return nil, err
 	}
 	// A longer file was cut off, and must stay too long.
-	if text, err := textfile.Decode(raw); err == nil && len(raw) <= dbcreds.MaxPassword+2 {
-		raw = text
+	if len(raw) <= dbcreds.MaxPassword+2 {
+		if raw, err = textfile.Decode(raw); err != nil {
+			return nil, fmt.Errorf("%w: reading the password: %w", identity.ErrInvalid, err)
+		}
 	}
 	raw = bytes.TrimSuffix(bytes.TrimSuffix(raw, []byte("\n")), []byte("\r"))
 	if err := dbcreds.CheckPassword(string(raw)); err != nil {

@@ -172,7 +172,10 @@ func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
 		if err != nil {
 			return nil, fmt.Errorf("reading the invite: %w", err)
 		}
-		arg = string(textfile.Value(raw))
+		if raw, err = textfile.Value(raw); err != nil {
+			return nil, fmt.Errorf("%w: reading the invite: %w", identity.ErrInvalid, err)
+		}
+		arg = string(raw)
 	}
 	return federation.ParseInvite(strings.TrimSpace(arg))
 }
@@ -403,14 +406,14 @@ func ago(t *timestamppb.Timestamp) string {
 	if t == nil {
 		return "-"
 	}
-	return time.Since(t.AsTime()).Round(time.Second).String() + " ago"
+	return prose.Ago(t.AsTime(), time.Now())
 }
 
 func in(t *timestamppb.Timestamp) string {
 	if t == nil {
 		return "-"
 	}
-	return "in " + max(0, time.Until(t.AsTime())).Round(time.Second).String()
+	return "in " + prose.Duration(max(0, time.Until(t.AsTime())))
 }
 
 func relationshipTable(f *adminv1.FederationRelationship) cli.Table {

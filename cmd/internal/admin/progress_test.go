@@ -18,7 +18,7 @@ func TestProgress(t *testing.T) {
 	p.last = p.last.Add(-time.Hour)
 	p.at(50<<20, 100<<20)
 	p.end()
-	if got := b.String(); !strings.HasPrefix(got, "saving: 50.0 MiB of 100.0 MiB, ") || strings.Count(got, "\n") != 1 ||
+	if got := b.String(); !strings.HasPrefix(got, "saving: 50 MiB of 100 MiB, ") || strings.Count(got, "\n") != 1 ||
 		strings.ContainsAny(got, "\r\x1b") {
 		t.Errorf("in a pipe: %q", got)
 	}

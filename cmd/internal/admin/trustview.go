@@ -54,7 +54,7 @@ func rotationTable(r *adminv1.Rotation, now time.Time) (t cli.Table) {
 	add("Kind", r.Kind)
 	add("Phase", r.Phase)
 	add(currentStep(r))
-	add("Since", timeCell(r.PhaseAt)+" ("+prose.Duration(now.Sub(r.PhaseAt.AsTime()))+" ago)")
+	add("Since", timeCell(r.PhaseAt)+" ("+prose.Ago(r.PhaseAt.AsTime(), now)+")")
 	t.Rows = slices.Concat(t.Rows, limitRows(r, now), gateRows(r.Gate, r.Deadline, now))
 	if r.Problem != "" {
 		t.Rows = append(t.Rows, adviceRows("Problem:", r.Problem)...)

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/parse/typed"
 )
 
@@ -73,7 +74,7 @@ func readerOf(name, kind string) respell {
 	always := func(f func(string) string) respell { return func(s string) (string, error) { return f(s), nil } }
 	switch {
 	case kind == "duration":
-		return readWith(typed.Duration)
+		return readWith(duration.Parse)
 	case kind == "bool":
 		return readWith(typed.Bool)
 	case name == "lines": // scripts may pass what only Go's own parser reads, such as 010

@@ -143,10 +143,14 @@ func validateCommand(w *workload) *cobra.Command {
 			if len(data) > identity.MaxTokenBytes {
 				return fmt.Errorf("%w: the token is larger than %d bytes", identity.ErrInvalid, identity.MaxTokenBytes)
 			}
+			token, err := textfile.Value(data)
+			if err != nil {
+				return fmt.Errorf("%w: reading the token: %w", identity.ErrInvalid, err)
+			}
 			ctx, cancel := context.WithTimeout(cmd.Context(), w.timeout)
 			defer cancel()
 			return w.connect(ctx, func(c *workloadapi.Client) error {
-				svid, err := c.ValidateJWTSVID(ctx, string(textfile.Value(data)), audience)
+				svid, err := c.ValidateJWTSVID(ctx, string(token), audience)
 				if err != nil {
 					return err
 				}

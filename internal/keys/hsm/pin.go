@@ -18,7 +18,10 @@ func (u URI) ReadPIN() ([]byte, error) {
 		return nil, fmt.Errorf("%w cannot be read: pin-source: %w", ErrPIN, err)
 	}
 	defer clear(raw)
-	pin := pinOf(raw)
+	pin, err := pinOf(raw)
+	if err != nil {
+		return nil, fmt.Errorf("%w cannot be read: %s: %w", ErrPIN, u.PINSource, err)
+	}
 	defer clear(pin)
 	if len(pin) == 0 {
 		return nil, fmt.Errorf("%w is missing: %s is empty", ErrPIN, u.PINSource)
@@ -28,12 +31,14 @@ func (u URI) ReadPIN() ([]byte, error) {
 
 // pinOf returns the PIN in a file. It decodes only UTF-16, whose zero bytes no tool can have put into a PIN. Any other
 // byte may be a part of it, even a byte-order mark if the token was set up from the same file. There is no second
-// guess, because a token locks itself after a few wrong PINs.
-func pinOf(raw []byte) []byte {
-	if bytes.IndexByte(raw, 0) >= 0 {
-		if text, err := textfile.Decode(raw); err == nil {
-			raw = text
-		}
+// guess, and a file that cannot be decoded is not tried, because a token locks itself after a few wrong PINs.
+func pinOf(raw []byte) ([]byte, error) {
+	text, err := textfile.Decode(raw)
+	if err != nil {
+		return nil, err
 	}
-	return bytes.TrimRight(raw, "\r\n")
+	if bytes.IndexByte(raw, 0) >= 0 {
+		raw = text
+	}
+	return bytes.TrimRight(raw, "\r\n"), nil
 }

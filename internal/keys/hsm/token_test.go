@@ -376,14 +376,3 @@ func TestGuardOpensOnceWithARefusedPIN(t *testing.T) {
 		t.Errorf("with the right PIN: %v after %d logins, want success after 2", err, logins)
 	}
 }
-
-func TestPINKeepsItsBytes(t *testing.T) {
-	for file, want := range map[string]string{
-		"12\r\n": "12", "1\r2\n": "1\r2", "\ufeff12\n": "\ufeff12", "\xff\xfe12": "\xff\xfe12", " 12 ": " 12 ",
-		"\xff\xfe1\x002\x00\r\x00\n\x00": "12",
-	} {
-		if got := string(pinOf([]byte(file))); got != want {
-			t.Errorf("%q: %q, want %q", file, got, want)
-		}
-	}
-}

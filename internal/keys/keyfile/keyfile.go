@@ -33,7 +33,10 @@ func Decode(file []byte) (key []byte, ok bool) {
 	if len(file) > MaxBytes {
 		return nil, false
 	}
-	text := textfile.Value(file)
+	text, err := textfile.Value(file)
+	if err != nil {
+		return nil, false
+	}
 
 	digits := bytes.Join(bytes.Fields(text), nil) // od and xxd separate the digits, and wrap lines
 	defer clear(digits)

@@ -376,7 +376,11 @@ func readSecret(path string, private bool) (string, error) {
 		return "", fmt.Errorf("%w: %v", ErrUnavailable, err)
 	}
 	defer clear(raw)
-	s := string(textfile.Value(raw))
+	text, err := textfile.Value(raw)
+	if err != nil {
+		return "", fmt.Errorf("%w: %s: %w", ErrInvalid, path, err)
+	}
+	s := string(text)
 	if s == "" || strings.ContainsFunc(s, func(r rune) bool { return r <= ' ' || r >= 0x7f }) {
 		return "", fmt.Errorf("%w: the content of %s is invalid. The file must contain exactly one token, in "+
 			"printable ASCII without spaces",

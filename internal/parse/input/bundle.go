@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -64,7 +65,11 @@ func outOfDate(certs []*x509.Certificate, chain bool, now time.Time) (err error)
 	return err
 }
 
-func isJSON(raw []byte) bool { return bytes.HasPrefix(textfile.Value(raw), []byte("{")) }
+// isJSON looks at the first visible ASCII character, so that JSON which cannot be decoded is not reported as bad PEM.
+func isJSON(raw []byte) bool {
+	first := slices.IndexFunc(raw, func(b byte) bool { return b > ' ' && b <= '~' })
+	return first >= 0 && raw[first] == '{'
+}
 
 // ParseRoots reads the X.509 authorities (DER) from PEM or a SPIFFE bundle. Any fault fails the whole bundle, because
 // half a bundle would verify only half of the members. The exception is damage that encoding/pem skips: see
@@ -76,7 +81,11 @@ func ParseRoots(raw []byte) ([][]byte, error) {
 	}
 	parse := rootsFromPEM
 	if isJSON(raw) {
-		parse, raw = rootsFromSPIFFE, textfile.Value(raw)
+		text, err := textfile.Value(raw)
+		if err != nil {
+			return nil, fmt.Errorf("%w: reading the bundle: %v", identity.ErrInvalid, err)
+		}
+		parse, raw = rootsFromSPIFFE, text
 	}
 	roots, err := parse(raw)
 	if err != nil {

@@ -49,6 +49,15 @@ func TestFilesInEveryForm(t *testing.T) {
 	if _, err := ReadJSON(save(t, []byte("\xff\xfe{"))); err == nil || !strings.Contains(err.Error(), "UTF-16") {
 		t.Errorf("half of UTF-16: %v", err)
 	}
+	unmarked := []byte("{\x00}\x00")
+	_, jsonErr := ReadJSON(save(t, unmarked))
+	_, tokenErr := ReadToken(save(t, unmarked))
+	_, bundleErr := ParseRoots(unmarked)
+	for reader, err := range map[string]error{"ReadJSON": jsonErr, "ReadToken": tokenErr, "ParseRoots": bundleErr} {
+		if err == nil || !strings.Contains(err.Error(), "UTF-16 without a byte-order mark") {
+			t.Errorf("%s: %v, want an error that names the encoding", reader, err)
+		}
+	}
 }
 
 func TestOutOfDate(t *testing.T) {

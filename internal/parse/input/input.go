@@ -52,7 +52,13 @@ func ReadJSON(path string) ([]byte, error) {
 // ReadToken reads a file with one token, and returns the token without the white space around it.
 func ReadToken(path string) ([]byte, error) {
 	raw, err := ReadFile(path, identity.MaxTokenBytes)
-	return textfile.Value(raw), err
+	if err != nil {
+		return nil, err
+	}
+	if raw, err = textfile.Value(raw); err != nil {
+		return nil, fmt.Errorf("%w: %s: %v", identity.ErrInvalid, path, err)
+	}
+	return raw, nil
 }
 
 // Read reads a small file an operator named; "-" is standard input, "" nothing.

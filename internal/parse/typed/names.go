@@ -101,7 +101,7 @@ func Nearest(s string, names []string) (near []string) {
 	}
 	best := 1 + len(s)/6
 	for _, name := range names {
-		switch d := distance(s, Fold(name)); {
+		switch d := Distance(s, Fold(name)); {
 		case d < best:
 			best, near = d, []string{name}
 		case d == best:
@@ -123,8 +123,8 @@ func Nearest(s string, names []string) (near []string) {
 	return near
 }
 
-// distance counts the letters that are added, dropped, changed or swapped with a neighbour.
-func distance(a, b string) int {
+// Distance is the edit distance. It counts the letters that are added, dropped, changed or swapped with a neighbour.
+func Distance(a, b string) int {
 	d := make([][]int, len(a)+1)
 	for i := range d {
 		d[i] = make([]int, len(b)+1)

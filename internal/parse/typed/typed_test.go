@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 )
 
 // rows checks pairs of a text and its value, or a part of its error after "!".
@@ -22,20 +21,6 @@ func rows[T any](t *testing.T, read func(string) (T, error), pairs ...string) {
 
 func total(f func(string) string) func(string) (string, error) {
 	return func(s string) (string, error) { return f(s), nil }
-}
-
-func TestDuration(t *testing.T) {
-	rows(t, Duration,
-		"1m", "1m0s", "0", "0s", "-1s", "-1s", "1d", "24h0m0s", "1.5d", "36h0m0s", "2 Weeks", "336h0m0s",
-		"1 hour", "1h0m0s", " 1H 30min ", "1h30m0s", "1H30M", "1h30m0s", "1d12h", "36h0m0s", "500 MS", "500ms",
-		"1\u00a0h", "1h0m0s", "-1d", "-24h0m0s",
-		"3600", "!Write 3600s (1h) if you mean seconds", "30", "!Write 30s if", "1M", "!minutes or months",
-		"1d1M", "!minutes or months", "1 month", "!Use days", "1y", "!365d", "", "!expected a duration",
-		"-", "!expected a duration", "h", "!expected a duration", "1h30", "!expected a duration",
-		"1,5h", "!expected a duration", "1.2.3d", "!expected a",
-		"1 1h", "!expected a duration", "1h 1d", "!expected a duration", "1:30", "!expected a duration",
-		"never", "!expected a duration", "106752d", "!too long", "106751d 24h", "!too long",
-		"99999999999999999999w", "!too long")
 }
 
 func TestNumbers(t *testing.T) {
@@ -84,17 +69,10 @@ func TestNames(t *testing.T) {
 }
 
 func FuzzValues(f *testing.F) {
-	for _, s := range []string{"1h30m", "1.5 days", "3600", "64MiB", "0443", "Example.org/web", "106751d 23h"} {
+	for _, s := range []string{"3600", "64MiB", "0443", "Example.org/web"} {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
-		d, err := Duration(s)
-		if old, notGo := time.ParseDuration(s); notGo == nil && (err != nil || d != old) {
-			t.Errorf("%q: %v, %v; Go reads %v", s, d, err, old)
-		}
-		if again, err := Duration(Format(d)); err != nil || again != d {
-			t.Errorf("%v reads back as %v, %v", d, again, err)
-		}
 		_, _ = Bytes(s)
 		_ = Address(s, "1")
 		if id := ID(s); ID(id) != id {

@@ -233,7 +233,10 @@ func ReadBeside(bundleFile string) ([][]byte, error) {
 	}
 	var hashes [][]byte
 	if err == nil {
-		hashes, err = decode(textfile.Value(raw))
+		raw, err = textfile.Value(raw)
+	}
+	if err == nil {
+		hashes, err = decode(raw)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot read the list of revoked keys in %s (%v). Copy the file again from the "+

@@ -26,7 +26,7 @@ func Parse(value []byte) (Object, error) {
 	if json.Unmarshal(value, &fields) == nil && fields != nil {
 		return fields, nil
 	}
-	text, err := textfile.Decode(value)
+	text, err := textfile.Decode(withMark(value))
 	if err != nil {
 		return nil, fmt.Errorf("the secret's value cannot be read as JSON: %w", err)
 	}
@@ -44,6 +44,20 @@ func Parse(value []byte) (Object, error) {
 			"or a wrong quote, and store the corrected value", 1+bytes.Count(text, []byte("\n")))
 	}
 	return fields, nil
+}
+
+// withMark adds the byte-order mark to UTF-16 that lacks one. A stored secret cannot be saved again like a file, and
+// workloads rely on its fields. JSON begins with two ASCII characters, which show the byte order (RFC 4627, section 3).
+func withMark(value []byte) []byte {
+	ascii := func(c byte) bool { return c >= '\t' && c < utf8.RuneSelf }
+	switch {
+	case len(value) < 4:
+	case ascii(value[0]) && value[1] == 0 && ascii(value[2]) && value[3] == 0:
+		return slices.Concat([]byte("\xff\xfe"), value)
+	case value[0] == 0 && ascii(value[1]) && value[2] == 0 && ascii(value[3]):
+		return slices.Concat([]byte("\xfe\xff"), value)
+	}
+	return value
 }
 
 // Has reports whether a field exists and is not null.

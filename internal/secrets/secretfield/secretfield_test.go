@@ -32,6 +32,8 @@ func TestSavedFiles(t *testing.T) {
 		{inUTF16(binary.LittleEndian, "\ufeff"+file), password},
 		{inUTF16(binary.BigEndian, "\ufeff"+file), password},
 		{inUTF16(binary.LittleEndian, file), password},
+		{inUTF16(binary.BigEndian, file), password},
+		{inUTF16(binary.LittleEndian, "\ufeff\ufeff{\"a\": \"\ufffd\"}"), "\ufffd"},
 		{"{\"a\": \"x\", \"note\": \"\xe4\"}", "x"},
 		{"{\"a\": [\r\n1]}", "[\r\n1]"},
 	} {
@@ -42,15 +44,15 @@ func TestSavedFiles(t *testing.T) {
 }
 
 var badValues = map[string]string{
-	"s3cret":                    "not a JSON object",
-	"// s3cret\n{}":             "not valid JSON at line 1",
-	"[\n{}]":                    "not a JSON object",
-	"null":                      "not a JSON object",
-	`["s3cret"]`:                "not a JSON object",
-	"{\r\n\"a\":\"s3cret\",}":   "not valid JSON at line 2",
-	`{"a":"s3cret`:              "not valid JSON at line 1",
-	"{\"a\":\"s3cret\xe4\"}":    "not UTF-8",
-	"\xff\xfe\x00\x00{\x00\x00": "UTF-32",
+	"s3cret":                        "not a JSON object",
+	"// s3cret\n{}":                 "not valid JSON at line 1",
+	"[\n{}]":                        "not a JSON object",
+	"null":                          "not a JSON object",
+	`["s3cret"]`:                    "not a JSON object",
+	"{\r\n\"a\":\"s3cret\",}":       "not valid JSON at line 2",
+	`{"a":"s3cret`:                  "not valid JSON at line 1",
+	"{\"a\":\"s3cret\xe4\"}":        "not UTF-8",
+	"\xff\xfe\x00\x00{\x00\x00\x00": "UTF-32",
 }
 
 func TestBadValues(t *testing.T) {

@@ -44,6 +44,9 @@ func Duration(d time.Duration) string {
 	return Count(int64(d.Round(unit)/unit), name, name+"s")
 }
 
+// Ago describes a past time, such as "42 minutes ago". A time after now comes from another clock, and counts as now.
+func Ago(t, now time.Time) string { return Duration(max(now.Sub(t), 0)) + " ago" }
+
 // suggestion matches a suggested command, which is its first group. A backtick within the shell's single quotes does
 // not end the command. The first alternative skips a value in double quotes, because someone else may have chosen that
 // value, and must not be able to make it look like our advice. Its closing quote is optional, because a long

@@ -191,7 +191,10 @@ func Current() (string, error) {
 		return "", nil
 	}
 	raw, err := durable.ReadPrivateFile(path, maxFile)
-	name := string(textfile.Value(raw))
+	if err == nil {
+		raw, err = textfile.Value(raw)
+	}
+	name := string(raw)
 	if err == nil && CheckName(name) != nil {
 		err = errors.New("the file does not contain a valid context name")
 	}

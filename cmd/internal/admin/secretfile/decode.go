@@ -18,7 +18,10 @@ const maxDepth = 100
 
 // decode returns a file's documents. JSON has its own decoder, because YAML's differs in escapes and long keys.
 func decode(data []byte) (documents []*yaml.Node, isJSON bool, err error) {
-	if data, err = textfile.Decode(data); err != nil || !utf8.Valid(data) {
+	if data, err = textfile.Decode(data); err != nil {
+		return nil, false, fmt.Errorf("the file is not text in UTF-8 or UTF-16: %w", err)
+	}
+	if !utf8.Valid(data) {
 		return nil, false, errors.New("the file is not text in UTF-8 or UTF-16. Convert it to UTF-8")
 	}
 	if err := yamlfile.CheckDensity(data); err != nil {

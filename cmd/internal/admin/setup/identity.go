@@ -36,7 +36,10 @@ func (a *Answers) checkName() error {
 	}
 
 	raw, err := input.ReadFile(a.nameFile(), 4096)
-	a.found.name = strings.TrimSpace(string(textfile.Value(raw)))
+	if err == nil {
+		raw, err = textfile.Value(raw)
+	}
+	a.found.name = string(raw)
 	if a.ReplaceToken || a.found.name == a.Name || errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -84,7 +87,8 @@ func (a *Answers) renamed() bool { return a.found.name != "" && a.found.name != 
 
 // hasUnknownPin reports whether the token pins none of the roots that the agent has saved.
 func (a *Answers) hasUnknownPin() bool {
-	t, err := node.ParseToken(strings.TrimSpace(string(textfile.Value(a.token))))
+	text, _ := textfile.Value(a.token) // a token that is not text does not parse
+	t, err := node.ParseToken(string(text))
 	return err == nil && len(a.found.pins) > 0 && !slices.Contains(a.found.pins, t.Pin)
 }
 

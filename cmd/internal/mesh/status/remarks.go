@@ -70,7 +70,7 @@ func doubtOfUnknownIDs(callers []string) string {
 func noteOfForgottenJobs(since, now time.Time) string {
 	when := "before the member's last start"
 	if !since.IsZero() {
-		when = "more than " + ago(since, now)
+		when = "more than " + prose.Ago(since, now)
 	}
 	return "Jobs may be missing, because the member does not remember those that ended " + when + ". Before you " +
 		"rely on step 2, wait until each CronJob has run again, or check its annotations yourself"

@@ -138,7 +138,7 @@ func TestVerdicts(t *testing.T) {
 		"young records":     {func(w *world) { w.Now = w.Traffic[0].First.Add(time.Minute) }, Unknown, "just started"},
 		"short window":      {func(w *world) { w.Since = time.Minute }, Unknown, "below 1h"},
 		"silent member":     {func(w *world) { w.Gaps = []string{"member ca-2 is away"} }, Unknown, "ca-2 is away"},
-		"young member":      {logOf(time.Hour), Ready, "records that begin 60m ago"},
+		"young member":      {logOf(time.Hour), Ready, "records that begin 1 hour ago"},
 		"member's log lost": {logOf(time.Second), Unknown, "just started"},
 		"plain caller":      {func(w *world) { w.unjoined("old") }, Blocked, "label namespace old "},
 		"folded callers":    {func(w *world) { w.plain(identity.Folded) }, Blocked, `permissive-ports: "80"`},

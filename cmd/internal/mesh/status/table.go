@@ -158,8 +158,8 @@ func (p *page) calls(title string, calls []*Call, column string, result func(*Ca
 		if c.Settled != "" {
 			text += "; " + settledText(c.Settled)
 		}
-		p.row(2, c.From, strings.TrimSpace(c.To+" "+c.HTTP), portText(c.Port), countText(c), ago(c.Last, p.now),
-			cmp.Or(text, "-"))
+		p.row(2, c.From, strings.TrimSpace(c.To+" "+c.HTTP), portText(c.Port), countText(c),
+			prose.Ago(c.Last, p.now), cmp.Or(text, "-"))
 	}
 	p.more(len(calls))
 }
@@ -287,7 +287,7 @@ func (p *page) step(n *Namespace, title, goal string, s *Step) {
 	verdict := "Done."
 	switch {
 	case s.Verdict == Ready:
-		verdict = "Ready for " + goal + ", based on traffic records that begin " + ago(n.RecordsSince, p.now) +
+		verdict = "Ready for " + goal + ", based on traffic records that begin " + prose.Ago(n.RecordsSince, p.now) +
 			". Calls that happen less often may be missing."
 	case s.Verdict == Blocked:
 		verdict = "Not ready for " + goal + ":"
@@ -323,17 +323,6 @@ func (p *page) obstacles(list []Obstacle) {
 		}
 	}
 	p.more(len(list))
-}
-
-func ago(t, now time.Time) string {
-	switch d := max(now.Sub(t), 0); {
-	case d < time.Minute:
-		return fmt.Sprintf("%ds ago", d/time.Second)
-	case d < 2*time.Hour:
-		return fmt.Sprintf("%dm ago", d/time.Minute)
-	default:
-		return fmt.Sprintf("%dh ago", d/time.Hour)
-	}
 }
 
 func portText(port uint16) string {

@@ -116,7 +116,11 @@ func readToken(ctx context.Context, path string) (node.Token, error) {
 	if err != nil {
 		return node.Token{}, fmt.Errorf("reading attest.join_token_file: %w", err)
 	}
-	t, err := node.ParseToken(string(textfile.Value(raw)))
+	text, err := textfile.Value(raw)
+	if err != nil {
+		return node.Token{}, fmt.Errorf("%w: reading attest.join_token_file %s: %w", identity.ErrInvalid, path, err)
+	}
+	t, err := node.ParseToken(string(text))
 	if err != nil {
 		return node.Token{}, fmt.Errorf("reading attest.join_token_file %s: %w", path, err)
 	}

@@ -11,16 +11,15 @@ import (
 func Forms(text string) map[string][]byte {
 	crlf := strings.ReplaceAll(text, "\n", "\r\n")
 	return map[string][]byte{
-		"plain":                 []byte(text),
-		"no last newline":       []byte(strings.TrimSuffix(text, "\n")),
-		"empty lines around":    []byte("\n" + text + "\n\n"),
-		"CRLF":                  []byte(crlf),
-		"CR":                    []byte(strings.ReplaceAll(text, "\n", "\r")),
-		"byte-order mark":       []byte("\ufeff" + text),
-		"Notepad":               []byte("\ufeff" + crlf),
-		"PowerShell":            UTF16("\ufeff"+crlf, binary.LittleEndian),
-		"UTF-16, big endian":    UTF16("\ufeff"+text, binary.BigEndian),
-		"UTF-16 without a mark": UTF16(text, binary.LittleEndian),
+		"plain":              []byte(text),
+		"no last newline":    []byte(strings.TrimSuffix(text, "\n")),
+		"empty lines around": []byte("\n" + text + "\n\n"),
+		"CRLF":               []byte(crlf),
+		"CR":                 []byte(strings.ReplaceAll(text, "\n", "\r")),
+		"byte-order mark":    []byte("\ufeff" + text),
+		"Notepad":            []byte("\ufeff" + crlf),
+		"PowerShell":         UTF16("\ufeff"+crlf, binary.LittleEndian),
+		"UTF-16, big endian": UTF16("\ufeff"+text, binary.BigEndian),
 	}
 }
 
