@@ -77,7 +77,6 @@ func acmeRuleFlags(cmd *cobra.Command) func(*adminv1.ACMEAccount) error {
 	ttl := f.Duration("ttl", 0, "lifetime of the account's certificates, up to 168h (24h for a new account)")
 	clients := f.Uint32("clients", 0, "how many clients may register with the binding key, up to 100 (1 for a new "+
 		"account)")
-	cli.AllowEmpty(cmd, "dns", "ip", "common-name")
 	return func(x *adminv1.ACMEAccount) error {
 		if f.Changed("ttl") && *ttl == 0 || f.Changed("clients") && *clients == 0 {
 			return fmt.Errorf("%w: the value 0 is not allowed. --ttl and --clients must be above 0",
@@ -152,12 +151,13 @@ once, and works until --clients clients have joined. Anyone who has the key can 
 func (a *admin) acmeUpdate() *cobra.Command {
 	cmd := a.declare(&cobra.Command{
 		Use: "update NAME", Short: "Change an account's names, challenges, lifetime or number of clients",
-		Long:    "Change only the settings whose flags are given. --dns, --ip and --challenge replace the whole list.",
+		Long: `Change only the settings whose flags are given. --dns, --ip and --challenge replace the whole list.
+An empty value, as in --ip '', removes the DNS names, the addresses or the common name.`,
 		Example: "  countersign acme account update shop --dns '*.shop.example.org' --dns shop.example.org",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeACME,
 	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated ACME account NAME"})
 	setRules := acmeRuleFlags(cmd)
-	cli.AllowClearing(cmd, "challenge")
+	cli.AllowClearing(cmd, "dns", "ip", "common-name")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		rules := []string{"dns", "ip", "common-name", "challenge", "ttl", "clients"}
 		if !slices.ContainsFunc(rules, cmd.Flags().Changed) {

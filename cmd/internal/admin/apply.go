@@ -120,7 +120,6 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 	f.BoolVar(&o.Unlisted, "unlisted", false, "also report the stored records that are not in the files")
 	f.BoolVar(&o.Untried, "untried", false,
 		"register Kubernetes clusters even if their API servers cannot be reached yet")
-	cli.AllowEmpty(cmd, "owner", "take-from")
 	cmd.Args = cobra.NoArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		o.AsApply = isDryRun(cmd)
@@ -212,7 +211,6 @@ The exit code is 0 if the files are valid, and 2 if they are not.`,
 	fileFlags(cmd, &paths, &allowEmpty)
 	cmd.Flags().StringVar(&domain, "trust-domain", "",
 		"the cluster's trust domain (default the one that most records name)")
-	cli.AllowEmpty(cmd, "trust-domain")
 	return cmd
 }
 

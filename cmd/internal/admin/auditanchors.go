@@ -112,7 +112,6 @@ A later loss raises a new alarm. This command needs the role security.`,
 	}
 	cmd.Flags().Uint64Var(&req.Log, "log", 0, "the log's number, from the alarm")
 	cmd.Flags().StringVar(&req.Reason, "reason", "", "why the records were lost")
-	cli.AllowEmpty(cmd, "reason")
 	_ = cmd.MarkFlagRequired("log")
 	_ = cmd.MarkFlagRequired("reason")
 	return cmd

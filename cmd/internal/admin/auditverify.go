@@ -90,7 +90,6 @@ Changes to records that are newer than both the last checkpoint and the last sto
 	cmd.Flags().BoolVar(&collected, "collected", false,
 		"the file is from a log collector: allow duplicate records, and restarts of the chain by a member without "+
 			"audit files")
-	cli.AllowEmpty(cmd, "anchors", "bundle")
 	return cmd
 }
 

@@ -102,7 +102,6 @@ have lost data in a restart refuses to save a backup.`,
 		"overwrite FILE if it exists; an unconfirmed backup never overwrites a confirmed one")
 	save.Flags().StringVarP(&file, "config", "c", "",
 		"configuration file with backup.credentials_file, if FILE is in a bucket")
-	cli.AllowEmpty(save, "config")
 	return save
 }
 
@@ -219,7 +218,6 @@ is checked. With the key (--key, or backup.key in the configuration), verify the
 	}, behaviour{files: readsFiles})
 	inspect.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, such as file:/media/key/kek")
 	inspect.Flags().StringVarP(&file, "config", "c", "", "configuration file whose backup.key decrypts the backup")
-	cli.AllowEmpty(inspect, "key", "config")
 	return inspect
 }
 

@@ -58,7 +58,6 @@ func (a *admin) declare(cmd *cobra.Command, b behaviour) *cobra.Command {
 	if b.ignore != nil {
 		cmd.Flags().StringSliceVar(b.ignore, "ignore", nil,
 			"do not wait for this agent, member or downstream cluster (repeatable)")
-		cli.AllowEmpty(cmd, "ignore")
 	}
 	if b.prompt != nil {
 		b.prompt.addFlag(cmd)

@@ -94,7 +94,6 @@ func bundleShow(a *admin) *cobra.Command {
 	cmd.Flags().BoolVar(&withSPIRE, "with-spire", false,
 		"include SPIRE's keys during a migration (for workloads and federated trust domains, never for an agent's "+
 			"bundle_file)")
-	cli.AllowEmpty(cmd, "format")
 	_ = cmd.RegisterFlagCompletionFunc("format",
 		cobra.FixedCompletions([]string{"pem", "jwks", "spiffe"}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
@@ -319,7 +318,6 @@ replaced, and the stored JWT keys are kept.`,
 	}, behaviour{dryRun: ownPreview, strict: byCommand})
 	cmd.Flags().StringVar(&file, "file", "", "the file with the new bundle; - is standard input")
 	cmd.Flags().StringVar(&format, "format", "spiffe", "the file's format: spiffe or pem")
-	cli.AllowEmpty(cmd, "file", "format")
 	return cmd
 }
 

@@ -86,7 +86,6 @@ otherwise 0. If this machine's server.yaml is not the one that the package insta
 		"configuration of the member on this machine, whose files are examined (default "+config.DefaultServerFile+
 			" if it can be read)")
 	cmd.Flags().StringSliceVar(&ignore, "ignore", nil, "hide the findings of this check, such as kek (repeatable)")
-	cli.AllowEmpty(cmd, "config", "ignore")
 	return cmd
 }
 

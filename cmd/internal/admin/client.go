@@ -39,7 +39,6 @@ func (a *admin) flags(cmd *cobra.Command) {
 	cmd.PersistentFlags().DurationVar(&a.timeout, "timeout", 15*time.Second, "timeout for each request")
 	cmd.PersistentFlags().BoolVar(&a.stale, "stale", false,
 		"read this member's local state without asking the leader; it may be out of date")
-	cli.AllowEmpty(cmd, "socket")
 	a.out.Flag(cmd)
 }
 
@@ -131,5 +130,4 @@ func (a *admin) remoteFlags(cmd *cobra.Command) {
 	f.StringVar(&a.target.Bundle, "svid-bundle", "", "with --svid FILE: the trust bundle, PEM")
 	f.StringVar(&a.target.As, "as", "",
 		"with --member: the SPIFFE ID to use, if the Workload API gives you several (default the first)")
-	cli.AllowEmpty(cmd, "context", "member", "svid", "svid-key", "svid-bundle", "as")
 }

@@ -68,7 +68,6 @@ apply as for any command. It stops when you interrupt it, after 30 idle minutes,
 	cmd.Flags().Uint16Var(&port, "port", 0, "port on 127.0.0.1 (default a free one)")
 	cmd.Flags().BoolVar(&noOpen, "no-open", false, "only print the link")
 	cmd.Flags().StringSliceVar(&ignore, "ignore", nil, "hide the findings of this check, such as kek (repeatable)")
-	cli.AllowEmpty(cmd, "ignore")
 	return cmd
 }
 

@@ -52,8 +52,6 @@ and waits. It exits on errors that waiting cannot fix, such as a wrong cluster n
 		"also follow SPIRE's resources, with these settings: a member's kubernetes.spire section, as YAML or JSON")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
-	cli.AllowEmpty(run, "kubeconfig", "cluster", "leader-election", "subjects", "mesh", "spire", "log-level",
-		"log-format")
 	_ = run.MarkFlagRequired("cluster") // fails only for an undefined flag
 	cli.Service(run)
 	cmd.AddCommand(run, webhookCommand())
@@ -82,7 +80,6 @@ with mesh.webhook.hostNetwork, for an API server that cannot reach the addresses
 	f.StringVar(&c.Mesh, "mesh", "", "the settings: a member's kubernetes.mesh section, as YAML or JSON")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
-	cli.AllowEmpty(cmd, "kubeconfig", "namespace", "mesh", "log-level", "log-format")
 	_ = cmd.MarkFlagRequired("namespace") // these fail only for an undefined flag
 	_ = cmd.MarkFlagRequired("mesh")
 	cli.Service(cmd)

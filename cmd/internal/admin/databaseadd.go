@@ -121,7 +121,6 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 	f.BoolVar(&req.Replace, "replace", false, "replace all settings and the password of a database that was added")
 	f.BoolVar(&req.Moved, "moved", false, "with --replace: the new address is the same server, with its logins")
 	f.BoolVar(&req.SkipLoginTest, "skip-login-test", false, skipLoginTestUsage)
-	cli.AllowEmpty(cmd, "engine", "address", "database", "user", "group", "password-file", "ca-file")
 	_ = cmd.RegisterFlagCompletionFunc("engine", cobra.FixedCompletions(
 		[]string{dbcreds.PostgreSQL, dbcreds.MariaDB, dbcreds.MySQL}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
@@ -222,7 +221,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 	f.Int32Var(&d.MaxLoginsPerIdentity, "max-logins-per-identity", 0, "how many logins a SPIFFE ID may have")
 	f.BoolVar(&req.Moved, "moved", false, "the new address is the same server, with its logins")
 	f.BoolVar(&req.SkipLoginTest, "skip-login-test", false, skipLoginTestUsage)
-	cli.AllowEmpty(cmd, "address", "database", "group", "password-file", "ca-file")
+	cli.AllowClearing(cmd, "ca-file")
 	return cmd
 }
 

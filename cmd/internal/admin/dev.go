@@ -87,7 +87,6 @@ To start over, stop dev and delete its directory. docs/start/develop.md is the g
 	f.String("health", dev.DefaultHealth, "address of the member's /live and /ready")
 	f.String("agent-health", dev.DefaultAgentHealth, "address of the agent's /live and /ready")
 	f.StringVar(&d.LogLevel, "log", "error", "debug, info, warn or error")
-	cli.AllowEmpty(cmd, "data", "agent-socket", "trust-domain", "listen", "health", "agent-health", "log")
 	cli.AllowEmptyArguments(cmd)
 	return cmd
 }

@@ -55,7 +55,7 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	p.DurationVar(&f.x509, "x509-ttl", 0, "lifetime of X.509-SVIDs (default the trust domain's)")
 	p.DurationVar(&f.jwt, "jwt-ttl", 0, "lifetime of JWT-SVIDs (default the trust domain's)")
 	p.StringArrayVar(&f.e.JwtClaims, "jwt-claim", nil,
-		"`NAME=VALUE`, a further claim of JWT-SVIDs; needs the role security (repeatable; '' removes all)")
+		"`NAME=VALUE`, a further claim of JWT-SVIDs; needs the role security (repeatable)")
 	p.BoolVar(&f.e.JwtUnique, "jwt-unique", false, "give each JWT-SVID a unique jti claim, which turns off caching "+
 		"in agents")
 	p.StringSliceVar(&f.e.DnsNames, "dns", nil, "DNS name in the certificate, or a template (repeatable)")
@@ -77,8 +77,6 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 	p.BoolVar(&f.e.Downstream, "downstream", false,
 		"the identity is a downstream CA cluster, which may request an intermediate CA certificate (preview)")
 	p.DurationVar(&f.after, "expires-in", 0, "the entry expires after this time")
-	cli.AllowEmpty(cmd, "dns", "common-name", "ip", "hint", "federates-with", "keep-default", "admin-role")
-	cli.AllowClearing(cmd, "jwt-claim")
 	_ = cmd.RegisterFlagCompletionFunc("admin-role",
 		cobra.FixedCompletions([]string{"reader", "on-call", "operator", "security"},
 			cobra.ShellCompDirectiveNoFileComp))
@@ -151,13 +149,16 @@ func entryUpdate(a *admin) *cobra.Command {
 		Use: "update ENTRY-ID", Short: "Change the named fields of an entry", Args: cobra.ExactArgs(1),
 		Long: `Change the named fields of an entry. A flag that takes a list replaces the whole list: --selector drops every
 selector that you do not repeat, and the entry then matches more workloads. --add-selector and --remove-selector keep
-the other selectors.`,
+the other selectors.
+
+An empty value, as in --dns '', removes the field. That works for --dns, --common-name, --ip, --hint, --federates-with,
+--keep-default, --admin-role and --jwt-claim.`,
 		Example: `  countersign entry update 7C2E4FKQ3MZA --x509-ttl 30m --dns web.prod.svc,web.prod.svc.cluster.local
   countersign entry update 7C2E4FKQ3MZA --add-selector k8s:cluster:main --strict
   countersign entry update 7C2E4FKQ3MZA --remove-selector unix:uid:1000 --add-selector unix:user:app --dry-run`,
 		ValidArgsFunction: a.completeEntries,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := checkSelectorEdits(cmd, add, remove); err != nil {
+			if err := checkSelectorEdits(add, remove); err != nil {
 				return err
 			}
 			f.complete()
@@ -193,8 +194,8 @@ the other selectors.`,
 	cmd.Flags().StringSliceVar(&remove, "remove-selector", nil, "a selector to remove (repeatable)")
 	cmd.MarkFlagsMutuallyExclusive("selector", "add-selector")
 	cmd.MarkFlagsMutuallyExclusive("selector", "remove-selector")
-	cli.AllowEmpty(cmd, "remove-selector")
-	cli.AllowClearing(cmd, "selector")
+	cli.AllowClearing(cmd, "dns", "common-name", "ip", "hint", "federates-with", "keep-default", "admin-role",
+		"jwt-claim")
 	_ = cmd.RegisterFlagCompletionFunc("add-selector", completeSelectors)
 	_ = cmd.RegisterFlagCompletionFunc("remove-selector", completeSelectors)
 	return cmd
@@ -208,10 +209,7 @@ func completeSelectors(*cobra.Command, []string, string) ([]string, cobra.ShellC
 	return out, cobra.ShellCompDirectiveNoSpace | cobra.ShellCompDirectiveNoFileComp
 }
 
-func checkSelectorEdits(cmd *cobra.Command, add, remove []string) error {
-	if cmd.Flags().Changed("remove-selector") && len(remove) == 0 { // it may be empty only beside other values
-		return fmt.Errorf("%w: --remove-selector is empty (expected type:name:value)", identity.ErrInvalid)
-	}
+func checkSelectorEdits(add, remove []string) error {
 	if i := slices.IndexFunc(add, func(s string) bool { return slices.Contains(remove, s) }); i >= 0 {
 		return fmt.Errorf("%w: selector %q is both added and removed", identity.ErrInvalid, add[i])
 	}

@@ -78,7 +78,6 @@ over a channel that both sides trust.`,
 
 func profileFlag(cmd *cobra.Command, into *string, usage string) {
 	cmd.Flags().StringVar(into, "profile", "", usage)
-	cli.AllowEmpty(cmd, "profile")
 	_ = cmd.RegisterFlagCompletionFunc("profile",
 		cobra.FixedCompletions([]string{identity.ProfileSPIFFE, identity.ProfileWeb},
 			cobra.ShellCompDirectiveNoFileComp))
@@ -208,7 +207,6 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 		cmd.ValidArgsFunction = a.completeFederations
 		cmd.Flags().StringVar(&invite, "invite", "",
 			"take all settings and the bundle from this new invite token; - is standard input")
-		cli.AllowEmpty(cmd, "invite")
 	}
 	f := cmd.Flags()
 	f.StringVar(&req.Url, "url", "", "HTTPS URL of the partner's bundle endpoint")
@@ -216,7 +214,6 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 	f.StringVar(&req.EndpointId, "endpoint-id", "", "with https_spiffe: the SPIFFE ID of the bundle endpoint")
 	f.StringVar(&bundleFile, "bundle-file", "",
 		"the partner's current bundle, in SPIFFE format (JWKS); - is standard input")
-	cli.AllowEmpty(cmd, "url", "endpoint-id", "bundle-file")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req.TrustDomain, req.DryRun = args[0], isDryRun(cmd)
 		if bundleFile != "" {

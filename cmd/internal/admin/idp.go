@@ -123,7 +123,6 @@ See docs/admin/login.md.`,
 			"docs/previews/instances-and-tpms.md (preview)")
 	f.BoolVar(&req.Replace, "replace", false, "replace a provider of the same name; repeat all its flags")
 	f.BoolVar(&req.KeyReplaced, "key-replaced", false, keyReplacedHelp)
-	cli.AllowEmpty(cmd, "preset", "issuer", "audience", "claim", "jwks-file", "jwks-url", "ca-file")
 	people.add(cmd)
 	return cmd
 }
@@ -153,8 +152,6 @@ func (l *loginFlags) add(cmd *cobra.Command) {
 	f.BoolVar(&l.settings.AllowNoNonce, "allow-no-nonce", false,
 		"with --client-id: accept logins without a nonce (login --device), even if the issuer also issues tokens to "+
 			"CI jobs")
-	cli.AllowEmpty(cmd, "client-id", "groups-claim", "name-claim", "client-secret")
-	cli.AllowClearing(cmd, "scope")
 	cmd.MarkFlagsMutuallyExclusive("client-id", "audience")
 	cmd.MarkFlagsMutuallyExclusive("client-id", "outlive")
 }
@@ -166,13 +163,11 @@ func (l *loginFlags) apply(cmd *cobra.Command, p *adminv1.Provider) error {
 		return nil
 	}
 	for _, name := range []string{
-		"client-id", "groups-claim", "name-claim", "scope", "session-ttl", "redirect-port", "client-secret",
-		"allow-no-nonce",
+		"groups-claim", "name-claim", "scope", "session-ttl", "redirect-port", "client-secret", "allow-no-nonce",
 	} {
 		if cmd.Flag(name).Changed {
-			return fmt.Errorf("%w: --%s applies only to a provider that people log in with, so it requires a "+
-				"non-empty --client-id",
-				identity.ErrInvalid, name)
+			return fmt.Errorf("%w: --%s applies only to a provider that people log in with, so it requires "+
+				"--client-id", identity.ErrInvalid, name)
 		}
 	}
 	return nil

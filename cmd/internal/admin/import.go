@@ -66,7 +66,6 @@ translate a server.conf or agent.conf into a member's or an agent's configuratio
 	f.BoolVar(&o.KeepUpstream, "keep-upstream", false,
 		"copy the upstream authority from --config, for use once SPIRE's last CA certificate has expired")
 	f.StringVar(&domain, "trust-domain", "", "refuse a file of any other trust domain")
-	cli.AllowEmpty(cmd, "file", "config", "admin-role", "work-dir", "trust-domain")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		switch {
 		case (entries == "") == (conf == ""):
@@ -150,7 +149,6 @@ the ID /ns/NAMESPACE/sa/SERVICE unless --service names another.
 	f.StringArrayVar(&o.Peers, "peer", nil,
 		"NAME=TRUST-DOMAIN: the trust domain of a peer, or of another partition (repeatable)")
 	f.StringArrayVar(&o.Services, "service", nil, "[NAMESPACE/]NAME=SPIFFE-ID: the ID of one service (repeatable)")
-	cli.AllowEmpty(cmd, "trust-domain", "namespace", "partition")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if len(paths) == 0 || domain == "" {
 			return importer.Invalid("both -f (a file of Consul intentions) and --trust-domain are required")

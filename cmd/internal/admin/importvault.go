@@ -4,7 +4,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/admin/vaultimport"
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/internal/importer"
 )
 
@@ -34,7 +33,6 @@ then read and list what its roles allowed. docs/migrate/from-vault.md has the sc
 		"the --owner with which you apply the output, so that a repeated import replaces its earlier policies")
 	f.BoolVar(&o.IgnoreAudiences, "ignore-audiences", false,
 		"also translate roles that require an audience; tokens for the other accepted audiences gain their access")
-	cli.AllowEmpty(cmd, "file", "existing", "trust-domain", "owner")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if file == "" || existing == "" || domain == "" || len(o.Auth) == 0 || len(o.Mounts) == 0 {

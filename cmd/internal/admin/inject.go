@@ -8,7 +8,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
@@ -76,7 +75,6 @@ The namespace's label countersign.io/mesh still decides between permissive and s
 		"the proxy's image, which is the agent's")
 	cmd.Flags().StringVar(&keyFile, "hook-key", "", "a `FILE` with a secret from which the hooks' paths are derived, "+
 		"so that the output is reproducible")
-	cli.AllowEmpty(cmd, "image", "hook-key")
 	return cmd
 }
 

@@ -68,7 +68,6 @@ node. docs/install/kubernetes.md says how to find them, what to do if they are s
 	}
 	v.add(cmd.Flags())
 	cmd.Flags().StringVarP(&o.Namespace, "namespace", "n", "countersign", "namespace of the members and agents")
-	cli.AllowEmpty(cmd, "namespace")
 	return cmd
 }
 
@@ -141,7 +140,6 @@ docs/reference/chart-values.md. The command does not contact a cluster, and the 
 		"print the namespace too, with the Pod Security label that its pods need")
 	f.BoolVar(&o.CRDs, "crds", true, "include the CustomResourceDefinitions")
 	f.BoolVar(&o.Test, "test", false, "print only a test pod that fetches an SVID from its volume, as helm test does")
-	cli.AllowEmpty(cmd, "trust-domain", "namespace", "kube-version")
 	return cmd
 }
 

@@ -50,7 +50,6 @@ func (f *intentionFlags) add(a *admin, cmd *cobra.Command) {
 	p.DurationVar(&f.after, "expires-in", 0, "the intention expires after this time; 0: never")
 	p.StringVar(&f.manager, "managed-by", "", "the tool that manages the intention; anyone who changes it manually "+
 		"gets a warning")
-	cli.AllowEmpty(cmd, "note", "managed-by")
 }
 
 // merge copies the flags that were given.
@@ -221,6 +220,7 @@ func intentionUpdate(a *admin) *cobra.Command {
 	var f intentionFlags
 	cmd := a.declare(&cobra.Command{
 		Use: "update INTENTION-ID", Short: "Change the named fields of an intention", Args: cobra.ExactArgs(1),
+		Long: "Change the named fields of an intention. An empty note, as in --note '', removes the note.",
 		Example: `  countersign intention update 7C2E4F --shadow=false
   countersign intention update 7C2E4F --port 5432,5433 --expires-in 0`,
 		ValidArgsFunction: a.completeIntentions,
@@ -249,6 +249,7 @@ func intentionUpdate(a *admin) *cobra.Command {
 		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, done: "Updated intention NAME",
 	})
 	f.add(a, cmd)
+	cli.AllowClearing(cmd, "note")
 	return cmd
 }
 

@@ -27,7 +27,6 @@ func (a *admin) asksAboutCall(cmd *cobra.Command, show func(*adminv1.ExplainInte
 	p.Var(&onceFlag{&req.Method}, "method", "the method of an HTTP request; it needs --path")
 	p.Var(&onceFlag{&req.Path}, "path", "the path of the HTTP request, as it is sent; it needs --method")
 	p.StringArrayVar(&headers, "header", nil, "a header of the HTTP request, NAME=VALUE (repeatable)")
-	cli.AllowEmpty(cmd, "port", "method", "path") // only a value of spaces gets past onceFlag
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if req.From == "" || req.To == "" {
 			return fmt.Errorf("%w: both --from and --to are required", identity.ErrInvalid)

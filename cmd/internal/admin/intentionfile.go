@@ -41,7 +41,6 @@ that revision. Intentions that the file does not mention stay: list them under d
 func ruleFileFlag(cmd *cobra.Command) *string {
 	path := new(string)
 	cmd.Flags().VarP(&onceFlag{path}, "file", "f", "a file of intentions, or - for standard input")
-	cli.AllowEmpty(cmd, "file") // only a value of spaces gets past onceFlag
 	_ = cmd.MarkFlagFilename("file", "yaml", "yml", "json")
 	return path
 }

@@ -92,7 +92,6 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 	f.BoolVar(&untried, "untried", false, "register the cluster even if its API server cannot be reached yet")
 	f.BoolVar(&k.Replace, "replace", false, "replace a cluster of the same name")
 	f.BoolVar(&k.KeyReplaced, "key-replaced", false, keyReplacedHelp)
-	cli.AllowEmpty(add, "audience", "jwks-file", "jwks-url", "ca-file", "kubeconfig", "agent-account", "default-id")
 	list := a.declare(&cobra.Command{
 		Use: "list", Short: "List the registered Kubernetes clusters and their status", Args: cobra.NoArgs,
 		Long: `List the registered Kubernetes clusters, and whether each member can verify the tokens of their pods. In

@@ -34,7 +34,6 @@ func (b *bothSides) add(cmd *cobra.Command) {
 	f.StringVar(&b.membersIn, "members-in", "",
 		"reach the members through kubectl exec in this kubectl `context`, instead of directly")
 	f.StringVar(&b.membersNamespace, "members-namespace", "countersign", "with --members-in: the members' namespace")
-	cli.AllowEmpty(cmd, "kube-context", "namespace", "members-in", "members-namespace")
 }
 
 // run connects to the members, and gives f the CA's pin and the registration of that name, which may be nil.
@@ -163,7 +162,6 @@ that you do not give again. That includes an image or its tag, so give the new o
 	f.DurationVar(&o.TokenLife, "token-ttl", 0,
 		"lifetime of the members' token, and so the longest outage from which the cluster recovers by itself "+
 			"(default 14 days)")
-	cli.AllowEmpty(cmd, "server", "api-server", "api-server-name", "ca-file", "default-id")
 	cmd.MarkFlagsMutuallyExclusive("default-id", "no-default-id")
 	return cmd
 }

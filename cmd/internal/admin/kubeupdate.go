@@ -37,10 +37,8 @@ Members of release 0.5.0 or earlier do not detect that.`,
 	audience := f.String("audience", "", "the audience that service account tokens must have")
 	defaultID := f.String("default-id", "", "path template for pods without an entry")
 	noDefaultID := f.Bool("no-default-id", false, "a pod without an entry has no identity")
-	cli.AllowEmpty(cmd, "agent-account", "audience", "default-id")
 	cmd.MarkFlagsMutuallyExclusive("default-id", "no-default-id")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		// An empty value changes nothing, so that an unset variable in a script cannot shut out all agents.
 		if len(*accounts) == 0 && *audience == "" && *defaultID == "" && !*noDefaultID {
 			return fmt.Errorf("%w: nothing to change. Use --agent-account, --audience, --default-id or "+
 				"--no-default-id", identity.ErrInvalid)

@@ -82,7 +82,6 @@ this machine trusts. Later logins need no arguments.`,
 	f.BoolVar(&cfg.Downstream, "downstream", false, "allow logging in to a downstream cluster (preview)")
 	f.BoolVar(&noOpen, "no-open", false, "print the login link without opening a browser")
 	f.DurationVar(&cfg.Timeout, "timeout", 15*time.Second, "how long a request to a member or the provider may take")
-	cli.AllowEmpty(cmd, "context", "ca-pin", "bundle-url", "idp")
 	cmd.MarkFlagsMutuallyExclusive("ca-pin", "bundle-url")
 	_ = cmd.RegisterFlagCompletionFunc("context", completeContexts)
 	return cmd
@@ -209,7 +208,6 @@ A copy of the key would keep its role until the session ends, or until its role 
 		},
 	}
 	cmd.Flags().StringVar(&name, "context", "", "the context to log out of (default the selected one)")
-	cli.AllowEmpty(cmd, "context")
 	_ = cmd.RegisterFlagCompletionFunc("context", completeContexts)
 	return cmd
 }

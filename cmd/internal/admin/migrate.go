@@ -96,7 +96,6 @@ Repeat the command to change a setting, or to repair the link.`,
 		"an ID in SPIRE's admin_ids, for which this cluster must not sign (repeatable)")
 	f.BoolVar(&wait, "wait", false, "return only when nodes can move")
 	f.BoolVar(&req.DryRun, "dry-run", false, "change nothing: ask SPIRE, and show which keys would be exchanged")
-	cli.AllowEmpty(cmd, "address", "spire-svid", "admin-id")
 	return cmd
 }
 

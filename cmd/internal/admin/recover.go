@@ -39,7 +39,6 @@ docs/operate/cluster.md says what to do before and after.`,
 	}, behaviour{files: changesFiles})
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of the member")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "the member's name, to confirm without a prompt")
-	cli.AllowEmpty(cmd, "config", "confirm")
 	_ = cmd.MarkFlagRequired("config")
 	return cmd
 }

@@ -77,7 +77,6 @@ cluster, in conflict with the restored one.`,
 	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
 	restoreCmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml",
 		"configuration file of the member to restore")
-	cli.AllowEmpty(restoreCmd, "key", "config")
 	return restoreCmd
 }
 
@@ -137,7 +136,6 @@ Without FILE, it tests the newest backup in backup.dir, whichever member made it
 	}, behaviour{files: readsFiles})
 	cmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of a member")
-	cli.AllowEmpty(cmd, "key", "config")
 	return cmd
 }
 

@@ -80,7 +80,6 @@ For a provider without groups, such as Google, give --domain or --email instead 
 	f.StringVar(&b.Role, "role", "", "reader, on-call, operator or security")
 	a.scopeFlag(cmd, "scope", "limit the role (reader or operator) to this scope instead of the whole trust domain")
 	f.BoolVar(&req.Replace, "replace", false, "replace a binding of the same name")
-	cli.AllowEmpty(cmd, "idp", "group", "domain", "role")
 	for _, name := range []string{"idp", "role"} {
 		_ = cmd.MarkFlagRequired(name) // fails only for an undefined flag
 	}

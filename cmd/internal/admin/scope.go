@@ -103,7 +103,6 @@ func addScopeLists(cmd *cobra.Command) (merge func(into *adminv1.Scope)) {
 	for _, l := range scopeLists() {
 		cmd.Flags().StringSliceVarP(l.of(given), l.flag, map[string]string{"selector": "s"}[l.flag], nil, l.usage)
 	}
-	cli.AllowEmpty(cmd, "secrets", "dns")
 	_ = cmd.RegisterFlagCompletionFunc("selector", completeSelectors)
 	return func(into *adminv1.Scope) {
 		for _, l := range scopeLists() {
@@ -146,7 +145,7 @@ rights at once. Records that they created are kept.`,
 		Example: "  countersign scope update shop --secrets shop/,transit/shop", ValidArgsFunction: a.completeScopes,
 	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated scope NAME"})
 	merge := addScopeLists(cmd)
-	cli.AllowClearing(cmd, "id", "selector")
+	cli.AllowClearing(cmd, "id", "selector", "secrets", "dns")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.callScopes(cmd, func(ctx context.Context, c adminv1.ScopesClient) error {
 			s, err := c.GetScope(ctx, &adminv1.ScopeRequest{Name: args[0]})

@@ -96,7 +96,6 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 	f.StringVar(&opts.Name, "name", "", "the name for a single output of vault kv get, which holds no path")
 	f.DurationVar(&ttl, "ttl", 0, "the new versions expire after this time at the latest (default no limit)")
 	f.BoolVar(&replace, "overwrite", false, "add a version to secrets that exist with another value")
-	cli.AllowEmpty(cmd, "prefix", "namespace", "name")
 	return cmd
 }
 

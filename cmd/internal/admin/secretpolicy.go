@@ -206,7 +206,6 @@ The exit code is 0 if it may, and 6 if it may not.`,
 	cmd.PreRunE = nil // the capability list is about a prefix, which is no name
 	cmd.Flags().StringArrayVar(&req.Ids, "id", nil, "the workload's SPIFFE ID (repeatable, if it has several)")
 	cmd.Flags().StringVar(&req.Capability, "can", "read", "the capability to check")
-	cli.AllowEmpty(cmd, "can")
 	completeCapabilities(cmd)
 	return cmd
 }

@@ -99,7 +99,6 @@ The command warns if the value is one line that ends in a newline, or lacks a JS
 	cmd.Flags().DurationVar(&ttl, "ttl", 0, "this version expires after this time (default never)")
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0,
 		"store only if this is the newest version; 0: only if the secret does not exist")
-	cli.AllowEmpty(cmd, "file")
 	return cmd
 }
 

@@ -55,7 +55,6 @@ token, or, without one, begins a new cluster. docs/reference/settings.md lists t
 		},
 	}
 	run.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file")
-	cli.AllowEmpty(run, "config")
 	cli.Service(run)
 	return run
 }

@@ -30,7 +30,6 @@ type namePrompt struct {
 
 func (p *namePrompt) addFlag(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&p.given, "confirm", "", "the "+p.kind+"'s name, to confirm without a prompt")
-	cli.AllowEmpty(cmd, "confirm")
 }
 
 func (p *namePrompt) ask(cmd *cobra.Command, name string) error {

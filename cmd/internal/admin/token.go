@@ -119,7 +119,6 @@ A token never replaces an agent. If an agent already has the --name, a note says
 	create.Flags().StringVar(&name, "name", "", "a name for the token and its agent, such as the machine's")
 	create.Flags().StringArrayVar(&labels, "label", nil,
 		"`KEY=VALUE` that entries can select as agent:label:KEY:VALUE (repeatable)")
-	cli.AllowEmpty(create, "kube-node", "write", "name")
 	list, revoke := a.tokenList(), a.tokenRevoke()
 	cmd.AddCommand(cli.BareValue(create), list, revoke, a.showFromList(list,
 		recordKind{noun: "join token", example: "token show web-1", complete: revoke.ValidArgsFunction}))

@@ -37,7 +37,6 @@ func (d *Debug) Flags(cmd *cobra.Command) {
 	cmd.Flags().DurationVar(&d.Duration, "duration", diagnostics.DefaultDuration,
 		"how long to profile the CPU, 1s to 10m")
 	cmd.Flags().StringVar(&d.file, "write", "", "the .tar.gz `FILE` to save, or - for standard output")
-	AllowEmpty(cmd, "write")
 }
 
 // WriteJSON writes what -o json prints.

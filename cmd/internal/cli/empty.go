@@ -16,15 +16,9 @@ const (
 	gotEmpty       = "got-empty" // a list's parser has dropped an empty value
 )
 
-// AllowEmpty lets flags have an empty value. All others reject one, because it usually comes from an unset variable,
-// and a missing filter or selector makes a command show, change or grant more.
-func AllowEmpty(cmd *cobra.Command, flags ...string) {
-	for _, name := range flags {
-		mark(cmd.Flag(name), allowsEmpty)
-	}
-}
-
-// AllowClearing lets list flags have an empty value as their only one, which then stands for the empty list.
+// AllowClearing lets flags have an empty value as their only one, which removes what the flag sets. The command's help
+// must say so. All other flags reject an empty value, because it usually comes from an unset variable, and a command
+// that lacks a filter, a pin or a context shows more, checks less or reaches another cluster.
 func AllowClearing(cmd *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		mark(cmd.Flag(name), allowsClearing)
@@ -58,7 +52,7 @@ func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) 
 		}
 	}
 	cmd.Flags().Visit(func(f *pflag.Flag) {
-		if f.Annotations[allowsEmpty] == nil && isEmpty(f) {
+		if isEmpty(f) {
 			err = fmt.Errorf("--%s is empty. Give it a value, or omit the flag", f.Name)
 		}
 	})
@@ -67,12 +61,13 @@ func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) 
 
 func isEmpty(f *pflag.Flag) bool {
 	blank := func(value string) bool { return strings.TrimSpace(value) == "" }
+	mayClear := f.Annotations[allowsClearing] != nil
 	list, isList := f.Value.(pflag.SliceValue)
 	if !isList {
-		return blank(f.Value.String())
+		return !mayClear && blank(f.Value.String())
 	}
 
-	values, mayClear := list.GetSlice(), f.Annotations[allowsClearing] != nil
+	values := list.GetSlice()
 	if f.Value.Type() == "stringArray" {
 		clears := mayClear && len(values) == 1
 		return !clears && slices.ContainsFunc(values, blank)

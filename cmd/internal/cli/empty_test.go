@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// emptyValuesTool has flags of each type that declare nothing, that allow empty values, and that allow clearing.
+// emptyValuesTool has flags of each type that declare nothing, and that allow clearing.
 func emptyValuesTool() *cobra.Command {
 	root := &cobra.Command{Use: "tool"}
 	add := func(use string, args cobra.PositionalArgs) *cobra.Command {
@@ -18,13 +18,12 @@ func emptyValuesTool() *cobra.Command {
 	}
 
 	cmd := add("update", cobra.MaximumNArgs(1))
-	for _, prefix := range []string{"new-", "allowed-", "cleared-"} {
+	for _, prefix := range []string{"new-", "cleared-"} {
 		cmd.Flags().String(prefix+"text", "", "")
 		cmd.Flags().StringSlice(prefix+"list", nil, "")
 		cmd.Flags().StringArray(prefix+"array", nil, "")
 	}
-	AllowEmpty(cmd, "allowed-text", "allowed-list", "allowed-array")
-	AllowClearing(cmd, "cleared-list", "cleared-array")
+	AllowClearing(cmd, "cleared-text", "cleared-list", "cleared-array")
 
 	add("show", cobra.ExactArgs(1))
 	add("set", cobra.MatchAll(cobra.ExactArgs(1), NoEmptyArgument))
@@ -45,8 +44,7 @@ func TestEmptyValues(t *testing.T) {
 		{[]string{"update", "--new-array="}, "--new-array"},
 		{[]string{"update", "--new-array=a", "--new-array= "}, "--new-array"},
 
-		{[]string{"update", "--allowed-text=", "--allowed-list=a", "--allowed-list=", "--allowed-array="}, ""},
-		{[]string{"update", "--cleared-list=", "--cleared-array="}, ""},
+		{[]string{"update", "--cleared-text=", "--cleared-list=", "--cleared-array="}, ""},
 		{[]string{"update", "--cleared-list=a", "--cleared-list="}, "--cleared-list"},
 		{[]string{"update", "--cleared-array=a", "--cleared-array="}, "--cleared-array"},
 

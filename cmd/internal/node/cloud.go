@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/run/cloud"
 	"countersign.io/countersign/identity"
 )
@@ -27,7 +26,6 @@ func cloudCommand() *cobra.Command {
 	c.connectionFlags(cmd)
 	c.direct.flags(cmd, cmd.PersistentFlags())
 	cmd.PersistentFlags().StringVar(&c.id, "id", "", "the SPIFFE ID to use (default the caller's first identity)")
-	cli.AllowEmpty(cmd, "id")
 	_ = cmd.RegisterFlagCompletionFunc("id", c.completeIDs)
 	cmd.AddCommand(c.aws(), c.google(), c.azure())
 	return cmd
@@ -84,7 +82,6 @@ AWS CLI and SDKs expect from a credential_process. docs/previews/cloud-logins.md
 	f.StringVar(&role.Region, "region", "",
 		"the region whose STS to ask (default $AWS_REGION, $AWS_DEFAULT_REGION, or the global endpoint)")
 	f.StringVar(&role.URL, "sts-url", "", "the URL of STS, instead of the region's (default $AWS_ENDPOINT_URL_STS)")
-	cli.AllowEmpty(cmd, "role-arn", "audience", "session-name", "region", "sts-url")
 	return cmd
 }
 
@@ -104,7 +101,6 @@ docs/previews/cloud-logins.md is the guide.`,
 	}
 	cmd.Flags().StringVar(&audience, "audience", "",
 		"an audience of the pool's provider (default $GOOGLE_EXTERNAL_ACCOUNT_AUDIENCE, which the libraries set)")
-	cli.AllowEmpty(cmd, "audience")
 	return cmd
 }
 
@@ -128,6 +124,5 @@ docs/previews/cloud-logins.md is the guide.`,
 		},
 	}
 	cmd.Flags().StringVar(&audience, "audience", cloud.AzureAudience, "the audience of the federated credential")
-	cli.AllowEmpty(cmd, "audience")
 	return cmd
 }

@@ -65,7 +65,6 @@ If the program trusts 127.0.0.1, add the option source=127.0.0.6, or else every 
 		"the agent's socket as Envoy sees it, unix:///PATH (default as for other commands)")
 	f.StringVar(&b.ID, "id", "", "the SPIFFE ID to use (default the workload's first identity)")
 	f.StringVar(&b.Admin, "admin", "", "`unix:/PATH` of Envoy's admin interface (default off)")
-	cli.AllowEmpty(cmd, "endpoint", "id", "admin")
 	return cmd
 }
 
@@ -105,7 +104,6 @@ and makes it deny everything while there are no valid intentions.`,
 	f.DurationVar(&c.Timeout, "timeout", 10*time.Second, "how long to wait for the intentions at startup")
 	f.StringVar(&at, "endpoint", "", endpointHelp)
 	f.StringVar(&c.ID, "id", "", "the destination's SPIFFE ID (default the workload's first identity)")
-	cli.AllowEmpty(cmd, "out", "endpoint", "id")
 	cli.Service(cmd)
 	return cmd
 }

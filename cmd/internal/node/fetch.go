@@ -100,7 +100,6 @@ func fetchX509(w *workload) *cobra.Command {
 	}
 	cmd.Flags().StringVar(&dir, "write", "",
 		"write svid.pem, key.pem and bundle.pem of the default identity into this directory")
-	cli.AllowEmpty(cmd, "write")
 	d.flags(cmd, cmd.Flags())
 	return cmd
 }
@@ -133,7 +132,6 @@ func fetchJWT(w *workload) *cobra.Command {
 	}
 	cmd.Flags().StringSliceVar(&audience, "audience", nil, "the token's audience (repeatable)")
 	cmd.Flags().StringVar(&id, "id", "", "only this SPIFFE ID (default all)")
-	cli.AllowEmpty(cmd, "audience")
 	_ = cmd.RegisterFlagCompletionFunc("id", w.completeIDs)
 	d.flags(cmd, cmd.Flags())
 	return cmd

@@ -61,7 +61,6 @@ and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or 
 	cmd.Flags().BoolVar(&once, "once", false, "write the files once and exit, without reloading any program")
 	cmd.Flags().StringVar(&w.endpoint, "endpoint", "", endpointHelp)
 	cmd.Flags().DurationVar(&w.timeout, "timeout", time.Minute, "how long --once waits for the identity")
-	cli.AllowEmpty(cmd, "config", "endpoint")
 	cli.Service(cmd)
 	return cmd
 }

@@ -61,7 +61,6 @@ already knows keep working. SIGTERM or SIGINT closes the listener and lets open 
 		"how long open connections may continue at shutdown; 0 closes them at once")
 	f.StringVar(&log.Level, "log", "info", "log level: debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "log format: text or json")
-	cli.AllowEmpty(cmd, "listen", "health", "endpoint", "log", "log-format")
 	cli.Service(cmd)
 	return cmd
 }

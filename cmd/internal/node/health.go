@@ -73,7 +73,6 @@ func healthCommand() *cobra.Command {
 	cmd.Flags().StringVar(&addr, "address", "127.0.0.1:8081",
 		`the agent's health address; if nothing listens at the default, "countersign dev" is tried`)
 	cmd.Flags().DurationVar(&wait, "wait", 0, "how long to wait for the agent to become ready, such as 1m")
-	cli.AllowEmpty(cmd, "address")
 	out.Flag(cmd)
 	return cmd
 }

@@ -64,7 +64,6 @@ docs/secrets/kubernetes.md#encrypt-kubernetes-own-secrets has the set-up.`,
 	f.StringVar(&agent, "endpoint", "", endpointHelp)
 	f.StringVar(&clusterCA, "cluster-ca", kubeadmCA,
 		"the API server's CA certificate; members use it to check that they do not run in the cluster being encrypted")
-	cli.AllowEmpty(cmd, "key", "listen", "endpoint", "cluster-ca")
 	cli.Service(cmd)
 	return cmd
 }

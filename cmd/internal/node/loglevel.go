@@ -50,6 +50,5 @@ command, which uses a socket in state_dir.`,
 	out.Flag(cmd)
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "the agent's configuration file")
 	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at most 24h")
-	cli.AllowEmpty(cmd, "config")
 	return cmd
 }

@@ -100,7 +100,6 @@ The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment
 	}
 	p.flags(cmd, "info")
 	cmd.Flags().StringVar(&p.Mesh.Pod, "mesh", "", "the pod's settings as `JSON` (set by sidecar injection)")
-	cli.AllowEmpty(cmd, "mesh")
 	cli.Service(cmd)
 	return cmd
 }
@@ -200,7 +199,6 @@ it is not found.`,
 		"when a secret changes or is withdrawn: warn, exit, none, or a signal as in signal:HUP")
 	cmd.Flags().DurationVar(&wanted.Spread, "spread", 0,
 		"delay --on-change for a new version by a random time up to this, so that replicas do not stop together")
-	cli.AllowEmpty(cmd, "secret-dir", "on-change")
 	cli.AllowEmptyArguments(cmd)
 	return cmd
 }
@@ -253,7 +251,6 @@ func (p *proxyFlags) flags(cmd *cobra.Command, logLevel string) {
 		"how long open connections may continue at shutdown; 0 closes them at once")
 	f.StringVar(&p.log.Level, "log", logLevel, "log level: debug, info, warn or error")
 	f.StringVar(&p.log.Format, "log-format", "text", "log format: text or json")
-	cli.AllowEmpty(cmd, "endpoint", "id", "health", "metrics", "metrics-reader", "log", "log-format")
 }
 
 func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {

@@ -48,7 +48,6 @@ the CA cluster), and serves the SPIFFE Workload API on a Unix socket. docs/refer
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "configuration file")
 	cmd.Flags().StringVar(&devPods, "insecure-dev-pods", "",
 		"development only: directory of pod tokens; a process acts as the pod whose token $COUNTERSIGN_DEV_POD names")
-	cli.AllowEmpty(cmd, "config", "insecure-dev-pods")
 	cli.Service(cmd)
 	return cmd
 }

@@ -251,7 +251,6 @@ func secretPutCommand(w *workload) *cobra.Command {
 	cmd.Flags().DurationVar(&ttl, "ttl", 0, "how long until the version expires (default no expiry)")
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "write only if this is the newest version; with 0, only if "+
 		"the secret has no version")
-	cli.AllowEmpty(cmd, "file")
 	return cmd
 }
 

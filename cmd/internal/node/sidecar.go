@@ -64,8 +64,6 @@ see docs/identities/ci-jobs.md.`,
 		"serve Envoy's SDS also to clients that do not send the metadata workload.spiffe.io")
 	f.StringVar(&level, "log", "info", "log level: debug, info, warn or error")
 	f.StringVar(&format, "log-format", "text", "log format: text or json")
-	cli.AllowEmpty(cmd, "servers", "trust-domain", "bundle-file", "ca-pin", "socket", "health", "key-type", "log",
-		"log-format")
 	cli.Service(cmd)
 	return cmd
 }

@@ -30,6 +30,5 @@ docs/previews/instances-and-tpms.md is the guide.`,
 	out.Flag(cmd)
 	cmd.Flags().StringVar(&prover.Device, "device", config.DefaultTPMDevice,
 		"the TPM's device, or the Unix socket of swtpm")
-	cli.AllowEmpty(cmd, "device")
 	return cli.BareValue(cmd)
 }

@@ -74,14 +74,11 @@ func transitKeyCommand(w *workload, operation string) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the input from this file (default standard input)")
-	cli.AllowEmpty(cmd, "file")
 	switch operation {
 	case "encrypt", "decrypt":
 		cmd.Flags().StringVar(&bound, "context", "", "associated data, which must be the same for encrypt and decrypt")
-		cli.AllowEmpty(cmd, "context")
 	case "verify":
 		cmd.Flags().StringVar(&req.Proof, "proof", "", "the signature or the HMAC")
-		cli.AllowEmpty(cmd, "proof")
 	}
 	return cmd
 }

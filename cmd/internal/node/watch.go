@@ -84,7 +84,6 @@ To reload a server after each change, use --signal with --pid-file, or --run, wh
 	cmd.Flags().StringVar(&re.Run, "run", "", "run this shell command after each change of the files")
 	cmd.Flags().StringVar(&re.Signal, "signal", "", "send this signal, such as HUP, after each change of the files")
 	cmd.Flags().StringVar(&re.PIDFile, "pid-file", "", "PID file of the process that gets the signal")
-	cli.AllowEmpty(cmd, "write", "files", "run", "signal", "pid-file")
 	return cmd
 }
 
@@ -170,6 +169,5 @@ func validateCommand(w *workload) *cobra.Command {
 	}
 	w.flags(cmd)
 	cmd.Flags().StringVar(&audience, "audience", "", "the audience that the token must have")
-	cli.AllowEmpty(cmd, "audience")
 	return cmd
 }

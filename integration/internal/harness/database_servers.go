@@ -307,8 +307,13 @@ func (s *SQLServer) Has(user string) bool {
 
 // Add returns the arguments of database add. Later flags win.
 func (s *SQLServer) Add(name string, flags ...string) []string {
+	return append(s.AddWithoutCA(name, "--ca-file", s.File("ca.pem")), flags...)
+}
+
+// AddWithoutCA is like Add, but does not name the server's CA.
+func (s *SQLServer) AddWithoutCA(name string, flags ...string) []string {
 	return append([]string{
 		"database", "add", name, "--engine", s.Engine, "--address", s.address, "--database", "shop", "--user", "broker",
-		"--group", oddGroup, "--ca-file", s.File("ca.pem"), "--password-file", s.File("password"),
+		"--group", oddGroup, "--password-file", s.File("password"),
 	}, flags...)
 }

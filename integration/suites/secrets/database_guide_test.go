@@ -186,12 +186,12 @@ func (g *guide) setUp() (replica *harness.SQLServer) {
 	g.shell.Sh("sed -i '1i %s' %s", strings.TrimSpace(guideBlock(g.DBWorld, "reject")), db.File("replica/pg_hba.conf"))
 	replica.Root("SELECT pg_reload_conf()")
 
-	flags := []string{"--ca-file", "", "--no-tls", "--strict", "-o", "json"}
-	out := g.MustAdmin(append(db.Add("shop", flags...), "--user", "countersign", "--group", "shop_app")...)
+	flags := []string{"--no-tls", "--strict", "-o", "json"}
+	out := g.MustAdmin(append(db.AddWithoutCA("shop", flags...), "--user", "countersign", "--group", "shop_app")...)
 	if strings.Contains(out, "replicas") || strings.Contains(out, "--act-as-group") {
 		g.T.Errorf("adding the application's group prints %s, want no advice", out)
 	}
-	g.Shows(true, "all reject", append(db.Add("shop-owner", flags...),
+	g.Shows(true, "all reject", append(db.AddWithoutCA("shop-owner", flags...),
 		"--user", "countersign_owner", "--group", "shop_owner", "--act-as-group")...)
 	g.MustAdmin("database", "rotate", "shop")
 	g.MustAdmin("database", "rotate", "shop-owner")

@@ -29,7 +29,7 @@ func newJobWorld(t *testing.T, engine string) (*harness.Broker, *harness.DBWorld
 
 func addShop(w *harness.DBWorld, flags ...string) string {
 	w.T.Helper()
-	return w.MustAdmin(append(w.Db.Add("shop", "--group", "app", "--ca-file", "", "--no-tls"), flags...)...)
+	return w.MustAdmin(append(w.Db.AddWithoutCA("shop", "--group", "app", "--no-tls"), flags...)...)
 }
 
 const asJob = "countersign-agent exec --secret 'database/shop#url=URL' "

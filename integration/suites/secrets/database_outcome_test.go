@@ -148,7 +148,7 @@ func warnsOfASharedGroup(w *harness.DBWorld) {
 	w.Shows(false, warning, w.Db.Add("staging", "-o", "json")...) // a second name for the same database
 
 	for _, host := range []string{"127.0.0.1", "localhost"} {
-		add := w.Db.Add("staging", "--replace", "--database", "staging", "--ca-file", "", "--no-tls",
+		add := w.Db.AddWithoutCA("staging", "--replace", "--database", "staging", "--no-tls",
 			"--address", net.JoinHostPort(host, w.Db.Port()))
 		w.Refuses(warning, append(add, "--strict")...)
 		w.MustAdmin(add...)

@@ -108,8 +108,8 @@ func (p *procedures) job(name, command string) string {
 func (p *procedures) moveToTwoGroups() {
 	p.runFile("owner-group.sql")
 	p.Db.Ask(p.root, "ALTER ROLE countersign_owner PASSWORD $$"+harness.BrokerPassword+"$$")
-	p.MustAdmin(p.Db.Add("shop-owner", "--user", "countersign_owner", "--group", "shop_owner", "--act-as-group",
-		"--ca-file", "", "--no-tls")...)
+	p.MustAdmin(p.Db.AddWithoutCA("shop-owner", "--user", "countersign_owner", "--group", "shop_owner",
+		"--act-as-group", "--no-tls")...)
 	p.shell.Allow("database/shop-owner", "read")
 	p.runFile("move.sql")
 }

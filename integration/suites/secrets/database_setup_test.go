@@ -225,7 +225,7 @@ func worksWithAnEventTrigger(w *harness.DBWorld) {
 	w.Ended(l, session)
 
 	// A login that will own objects does without default privileges, unless that would give PUBLIC more.
-	owning := w.Db.Add("shop", "--group", "app", "--ca-file", "", "--no-tls", "--replace", "--act-as-group=false")
+	owning := w.Db.AddWithoutCA("shop", "--group", "app", "--no-tls", "--replace", "--act-as-group=false")
 	w.Db.Ask(root, "ALTER DEFAULT PRIVILEGES FOR ROLE app REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
 	w.Refuses("public.note()", owning...)
 	w.Db.Ask(root, "ALTER DEFAULT PRIVILEGES FOR ROLE app GRANT EXECUTE ON FUNCTIONS TO PUBLIC")

@@ -49,7 +49,7 @@ func testDatabase(w *harness.DBWorld) {
 	harness.WriteFile(t, db.File("wrong"), []byte("not the password"))
 	w.Refuses("rejected the management account's user name or password",
 		db.Add("shop", "--password-file", db.File("wrong"))...)
-	w.Refuses("certificate", db.Add("shop", "--ca-file", "")...)
+	w.Refuses("certificate", db.AddWithoutCA("shop")...)
 	w.Refuses("nobody", db.Add("shop", "--group", "nobody")...)
 	if db.Root("CREATE ROLE app"); db.Engine == dbcreds.PostgreSQL {
 		db.Root("ALTER ROLE app LOGIN") // whoever can switch to the group may set its password
@@ -59,9 +59,9 @@ func testDatabase(w *harness.DBWorld) {
 	db.Root("GRANT app TO broker WITH ADMIN OPTION")
 	w.Refuses("keep access after its lease expires", db.Add("shop", "--group", "app")...)
 	refusesPowerfulGroups(w)
-	w.MustAdmin(db.Add("shop", "--ca-file", "", "--no-tls")...)
+	w.MustAdmin(db.AddWithoutCA("shop", "--no-tls")...)
 	endsUnknownLogins(w)
-	w.MustAdmin(db.Add("alias", "--ca-file", "", "--no-tls", "--address", "localhost:"+db.Port())...)
+	w.MustAdmin(db.AddWithoutCA("alias", "--no-tls", "--address", "localhost:"+db.Port())...)
 	w.Refuses("same management account", "database", "rotate", "shop")
 	w.MustAdmin("database", "delete", "alias", "--confirm", "alias", "--abandon")
 	w.MustAdmin(db.Add("shop", "--replace", "--connections", "2", "--max-logins-per-identity", "1")...)
