@@ -143,7 +143,7 @@ type Backup struct {
 	// a directory, or s3://BUCKET/PREFIX?endpoint=https://HOST&region=REGION; empty: none
 	Dir   string        `yaml:"dir"`
 	Every time.Duration `yaml:"every"` // how often a backup is made, 1m to 365d
-	Keep  int           `yaml:"keep"`  // how many backups are kept
+	Keep  int           `yaml:"keep"`  // how many scheduled backups are kept
 	Key   string        `yaml:"key"`   // URI of the key that opens backups; default: the value of seal.key
 	// newest, or the name of a file in dir: a pod of kubernetes.stateful_set that would begin a new cluster restores
 	// the lost one from this backup instead

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"slices"
 	"time"
 
 	"countersign.io/countersign/audit"
@@ -45,21 +44,6 @@ func (m *member) noteBackup(revision uint64) {
 	if err := m.data.SaveBackupRevision(revision); err != nil {
 		m.log.Warn("the backup is complete, but its revision could not be recorded in the data directory", "error", err)
 	}
-}
-
-// backUpRevocations makes the schedule save a backup if an authority was revoked since the newest one. Restoring that
-// one would bring the authority back.
-func (m *member) backUpRevocations(ctx context.Context) {
-	_ = m.store.Watch(ctx, func(changes []identity.Change) { // it ends only when the member stops
-		if !slices.ContainsFunc(changes, func(c identity.Change) bool { return c.Bundle || c.Reset }) {
-			return
-		}
-		for _, a := range m.store.Authorities() {
-			if a.State == identity.AuthorityRevoked {
-				m.backups.Require(a.Revision)
-			}
-		}
-	})
 }
 
 // saveBackup writes a backup of this member's state as of now.

@@ -47,19 +47,17 @@ func (m *member) compromiseJWT(t *testing.T) (revoked identity.Authority) {
 func TestRevocationIsBackedUp(t *testing.T) {
 	c := testConfig(t)
 	c.Backup.Dir = shortDir(t)
-	m, _, stop := startMember(t, c)
-	m.saveTo(t, filepath.Join(c.Backup.Dir, "countersign-ca-1-"+time.Now().UTC().Format("20060102T150405Z")+".backup"))
-	stop()
-	m, _, _ = startMember(t, c) // its next regular backup is a day away
+	m, _, _ := startMember(t, c)
+	until(t, "the first backup is made", func() bool { return m.backups.Covered() > 0 }) // the next is a day away
 	revoked := m.compromiseJWT(t)
 	until(t, "a backup follows", func() bool { return m.backups.Covered() >= revoked.Revision })
-	newest, err := backups.Newest(t.Context(), c)
+	newest, err := backups.Choose(t.Context(), c, "")
 	if err != nil {
 		t.Fatal(err)
 	}
 	other := testConfig(t)
 	other.Backup.Key = c.Backup.Key
-	res, err := dirOf(t, other).Restore(t.Context(), other, newest, time.Now(), nil)
+	res, err := dirOf(t, other).Restore(t.Context(), other, newest.Path, time.Now(), nil)
 	if err != nil || len(res.Trusted) != 2 || strings.Contains(strings.Join(res.Trusted, " "), revoked.ID) {
 		t.Errorf("restoring it: %+v, %v", res, err)
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/backup"
+	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft/disk"
 )
@@ -88,6 +89,9 @@ func TestBackupOfDiscardedHistoryCoversNothing(t *testing.T) {
 	h := backup.Header{TrustDomain: m.td.Name(), Member: c.Name, Level: 1, CreatedAt: at, Revision: 1000}
 	err = backup.Save(t.Context(), f, kek, h, m.data.Keyring, 0, func(io.Writer) error { return nil })
 	if err := errors.Join(err, f.Close()); err != nil {
+		t.Fatal(err)
+	}
+	if err := m.data.SaveOwnBackups(backups.Owned{Names: []string{filepath.Base(f.Name())}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []uint64{1000, 0} { // after a restart, and after the last steps of a rebuild

@@ -217,9 +217,12 @@ func (f *former) restoreBackup(ctx context.Context, d *datadir.Dir) error {
 	}
 	path := at.Path(f.c.Backup.Restore)
 	if f.c.Backup.Restore == config.RestoreNewest {
-		if path, err = backups.Newest(ctx, f.c); err != nil {
+		choice, err := backups.Choose(ctx, f.c, "")
+		if err != nil {
 			return err
 		}
+		path = choice.Path
+		f.log.Info("chose the backup with the newest data", "file", path, "passed_over", choice.Explain())
 	}
 	res, err := d.Restore(ctx, f.c, path, time.Now(), nil)
 	if err != nil {
@@ -228,8 +231,8 @@ func (f *former) restoreBackup(ctx context.Context, d *datadir.Dir) error {
 	h, s := res.Backup.Header, res.State
 	f.log.Warn("restored the cluster from a backup; repeat all later changes, especially bans, evictions and "+
 		"revocations of compromised authorities",
-		"file", path, "made", h.CreatedAt, "by", h.Member, "entries", s.Entries, "agents", s.Agents,
-		"banned_agents", s.Banned, "trusted_authorities", res.Trusted)
+		"file", path, "made", h.CreatedAt, "confirmed", h.Confirmed, "by", h.Member, "entries", s.Entries,
+		"agents", s.Agents, "banned_agents", s.Banned, "trusted_authorities", res.Trusted)
 	return nil
 }
 

@@ -303,7 +303,7 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	})
 	if m.backups != nil {
 		g.Go(func() error { return m.backups.Run(ctx) })
-		g.Go(func() error { m.backUpRevocations(ctx); return nil })
+		g.Go(func() error { m.backUpKeys(ctx); return nil })
 	}
 	if m.publisher != nil {
 		g.Go(func() error { m.publisher.Run(ctx); return nil })

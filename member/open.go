@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/internal/levelhold"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server"
@@ -259,14 +258,8 @@ func (m *member) replicate(ctx context.Context) error {
 		Probes:       m.probeSettings(),
 		Debug:        m.debug,
 	})
-	if b := c.Backup; err == nil && b.Dir != "" {
-		var at backups.Location
-		if at, err = backups.Locate(b); err == nil {
-			m.backups = backups.NewSchedule(backups.ScheduleConfig{
-				Location: at, Member: c.Name, Every: b.Every, Keep: b.Keep, MaxCovered: m.backedUp.Load(),
-				Save: m.saveBackup, Record: m.recordBackup, RisksCredential: m.backupRisksCredential, Log: m.log,
-			})
-		}
+	if err == nil {
+		m.backups, err = m.newBackupSchedule()
 	}
 	return err
 }

@@ -22,7 +22,7 @@ func TestRehearse(t *testing.T) {
 	c := testConfig(t)
 	m, w, _ := startMember(t, c)
 	c.Backup.Dir, c.Backup.Key = filepath.Join(m.testDir(), "back[ups]"), "file:"+filepath.Join(m.testDir(), "kek")
-	if _, err := backups.Newest(t.Context(), c); !errors.Is(err, identity.ErrNotFound) {
+	if _, err := backups.Choose(t.Context(), c, ""); !errors.Is(err, identity.ErrNotFound) {
 		t.Errorf("without any: %v", err)
 	}
 	if err := os.Mkdir(c.Backup.Dir, 0o700); err != nil {
@@ -38,8 +38,8 @@ func TestRehearse(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(c.Backup.Dir, "other.backup"), []byte("none"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := backups.Newest(t.Context(), c); got != newest {
-		t.Fatalf("the newest is %s, %v", got, err)
+	if got, err := backups.Choose(t.Context(), c, ""); got.Path != newest {
+		t.Fatalf("the newest is %s, %v", got.Path, err)
 	}
 	// One that was killed has left this.
 	if err := os.MkdirAll(filepath.Join(m.testDir(), rehearsalDir, "data", "raft"), 0o700); err != nil {
@@ -132,11 +132,11 @@ func TestRestoreFromABucket(t *testing.T) {
 	if err := errors.Join(m.saveBackup(t.Context(), upload), upload.Commit()); err != nil {
 		t.Fatal(err)
 	}
-	newest, err := backups.Newest(t.Context(), c)
-	if err != nil || newest != at.Path(name) {
-		t.Fatalf("the newest is %s, %v", newest, err)
+	newest, err := backups.Choose(t.Context(), c, "")
+	if err != nil || newest.Path != at.Path(name) {
+		t.Fatalf("the newest is %s, %v", newest.Path, err)
 	}
-	res, err := Rehearse(t.Context(), c, newest, nil)
+	res, err := Rehearse(t.Context(), c, newest.Path, nil)
 	if err != nil || res.Backup.State.Entries != 3 {
 		t.Errorf("rehearsed: %+v, %v", res, err)
 	}

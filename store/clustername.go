@@ -3,6 +3,8 @@ package store
 import (
 	"crypto/sha256"
 	"encoding/binary"
+	"fmt"
+	"io"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -16,6 +18,30 @@ func (s *Store) ClusterName() revocation.Cluster {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	return s.view.name
+}
+
+// InspectClusterName returns the ClusterName in a snapshot. It is faster than Inspect, because it decodes no other
+// record.
+func InspectClusterName(r io.Reader) (revocation.Cluster, error) {
+	in := newSnapshotReader(r)
+	if _, err := in.header(); err != nil {
+		return 0, fmt.Errorf("inspecting a snapshot: %w", err)
+	}
+	var name revocation.Cluster
+	err := in.each(func(k kind, key string, value []byte) error {
+		if k != clusterTable.kind {
+			return nil
+		}
+		c, err := clusterTable.decode([]byte(key), value)
+		if err == nil {
+			name = c.Name
+		}
+		return err
+	})
+	if err != nil {
+		return 0, fmt.Errorf("inspecting a snapshot: %w", err)
+	}
+	return name, nil
 }
 
 // Stamp is ca.Config.Stamp.

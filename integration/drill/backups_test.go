@@ -70,7 +70,7 @@ func (d *drill) restore() {
 	m.run("install -d -o countersign -g countersign -m 700 " + dataDir)
 	m.writePrivate(dataDir+"/revocations.json", revoked, "countersign")
 	m.writePrivate("/tmp/saved.backup", backup, "countersign")
-	m.run(d.manual.command("operate/restore: restore FILE -c /etc", "FILE", "saved.backup"))
+	m.run(d.manual.command("operate/restore: restore DIR -c /etc", "DIR", "saved.backup"))
 	d.startMember(m)
 	if d.plan.has("database") {
 		d.checkReports("database resume")

@@ -6,9 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"slices"
 	"strings"
-	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -163,62 +161,3 @@ func sizeOf(f io.Seeker) (int64, error) {
 	}
 	return size, err
 }
-
-// Newest finds the backup of the newest state in backup.dir, whichever member made it. It compares revisions, which
-// grow with each write and each restore. But a new cluster counts from one again, and the folder may hold backups of an
-// earlier cluster. So if the times contradict the revisions, the operator must choose.
-func Newest(ctx context.Context, c *config.Server) (string, error) {
-	if c.Backup.Dir == "" {
-		return "", fmt.Errorf("%w: cannot look for the newest backup, because backup.dir is not set. Specify a "+
-			"backup file", identity.ErrInvalid)
-	}
-	at, err := Locate(c.Backup)
-	if err != nil {
-		return "", err
-	}
-	names, err := at.list(ctx)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return "", err
-	}
-	names = slices.DeleteFunc(names, func(name string) bool {
-		return !strings.HasSuffix(strings.TrimSuffix(name, "/"), backupSuffix)
-	})
-	newest, latest := "", ""
-	var best, last backup.Header
-	for _, name := range names {
-		h, err := HeaderOf(ctx, at, name)
-		switch {
-		case errors.Is(err, fs.ErrNotExist): // its member has just made another
-			continue
-		case err != nil:
-			return "", fmt.Errorf("cannot read %s, which may be the newest backup (%w). Specify the backup to use, "+
-				"or move the unreadable file away",
-				at.Path(name), err)
-		case h.TrustDomain != c.TrustDomain:
-			continue // damaged, or of another trust domain
-		}
-		if newest == "" || h.Revision > best.Revision ||
-			h.Revision == best.Revision &&
-				(h.Confirmed && !best.Confirmed || h.Confirmed == best.Confirmed && h.CreatedAt.After(best.CreatedAt)) {
-			newest, best = name, h
-		}
-		if h.Confirmed && h.CreatedAt.After(last.CreatedAt) { // an unconfirmed backup may hold an old state
-			latest, last = name, h
-		}
-	}
-	if newest == "" {
-		return "", fmt.Errorf("%w: %s (backup.dir) has no intact backup of trust domain %s (%s checked)",
-			identity.ErrNotFound, at.Path(""), c.TrustDomain, prose.Count(len(names), "backup", "backups"))
-	}
-	if last.Revision < best.Revision && last.CreatedAt.After(best.CreatedAt.Add(maxClockSkew)) {
-		return "", fmt.Errorf("%w: cannot tell which backup is the newest, because the backups may be from two "+
-			"clusters. Found %s (revision %d, made %s) and %s (revision %d, made %s). Specify the backup to use, or "+
-			"move the other cluster's backups away",
-			identity.ErrPrecondition, at.Path(newest), best.Revision, best.CreatedAt.UTC().Format(time.RFC3339),
-			at.Path(latest), last.Revision, last.CreatedAt.UTC().Format(time.RFC3339))
-	}
-	return at.Path(newest), nil
-}
-
-// maxClockSkew is how much members' clocks may differ without a backup being taken for another cluster's.
-const maxClockSkew = 5 * time.Minute

@@ -40,7 +40,7 @@ func TestBackupsInABucket(t *testing.T) {
 		return backup.Save(ctx, w, key, h, ring, 0, func(io.Writer) error { return nil })
 	}
 	backups := newSchedule(at, c.Name, time.Hour, 2, save, nil, slog.New(slog.DiscardHandler))
-	if err := backups.attempt(t.Context(), now); err == nil || !strings.Contains(err.Error(), "credentials") {
+	if err := backups.attemptAt(t.Context(), now); err == nil || !strings.Contains(err.Error(), "credentials") {
 		t.Errorf("without credentials: %v", err)
 	}
 	if err := os.WriteFile(c.Backup.CredentialsFile,
@@ -56,7 +56,7 @@ func TestBackupsInABucket(t *testing.T) {
 	for range 3 {
 		revision++
 		now = now.Add(time.Hour)
-		if err := backups.attempt(t.Context(), now); err != nil {
+		if err := backups.attemptAt(t.Context(), now); err != nil {
 			t.Fatal(err)
 		}
 		made = append(made, "prod/"+backups.name(now))
@@ -66,12 +66,16 @@ func TestBackupsInABucket(t *testing.T) {
 	if got := s.Names(); !slices.Equal(got, want) {
 		t.Errorf("the bucket has %v, want %v", got, want)
 	}
-	if wait := newSchedule(at, c.Name, time.Hour, 2, nil, nil, nil).firstDelay(t.Context()); wait < 55*time.Minute {
+	restarted := newSchedule(at, c.Name, time.Hour, 2, nil, nil, nil)
+	restarted.owner = backups.owner
+	if wait := restarted.resume(t.Context()); wait < 55*time.Minute {
 		t.Errorf("after a restart the next one comes after %v", wait)
 	}
-	newest, err := Newest(t.Context(), c)
-	if err != nil || newest != at.Path(backups.name(now)) {
-		t.Fatalf("the newest is %s, %v", newest, err)
+	c.Backup.Key = key.URI()
+	for _, path := range []string{"", c.Backup.Dir, at.Path(backups.name(now))} {
+		if choice, err := Choose(t.Context(), c, path); err != nil || choice.Path != at.Path(backups.name(now)) {
+			t.Fatalf("for %q it chooses %s, %v", path, choice.Path, err)
+		}
 	}
 	s.Fault = func(r *http.Request) string {
 		if r.Method == http.MethodPut {
@@ -79,7 +83,7 @@ func TestBackupsInABucket(t *testing.T) {
 		}
 		return ""
 	}
-	err = backups.attempt(t.Context(), now.Add(time.Hour))
+	err = backups.attemptAt(t.Context(), now.Add(time.Hour))
 	if err == nil || !strings.Contains(err.Error(), "QuotaExceeded") || strings.Contains(err.Error(), secret) {
 		t.Errorf("a full bucket: %v", err)
 	}
@@ -118,7 +122,8 @@ func TestBucketThatHangsUp(t *testing.T) {
 		}
 		// the member has just started
 		again := newSchedule(at, "ca-1", time.Hour, 2, save, nil, slog.New(slog.DiscardHandler))
-		if err := again.attempt(t.Context(), now); err != nil {
+		again.owner.Owned.Names = slices.Clone(made)
+		if err := again.attemptAt(t.Context(), now); err != nil {
 			t.Fatal(err)
 		}
 		made = append(made, again.name(now))
@@ -131,8 +136,8 @@ func TestBucketThatHangsUp(t *testing.T) {
 		}
 		return ""
 	}
-	if got, err := Newest(t.Context(), c); err == nil || !strings.Contains(err.Error(), made[1]) {
-		t.Errorf("the newest is %q, %v, though %s cannot be read", got, err, made[1])
+	if got, err := Choose(t.Context(), c, ""); err == nil || !strings.Contains(err.Error(), made[1]) {
+		t.Errorf("the newest is %q, %v, though %s cannot be read", got.Path, err, made[1])
 	}
 	backUp()
 	if got := s.Names(); !slices.Equal(got, made) {

@@ -130,7 +130,7 @@ type appendOnly struct{ Location }
 func (appendOnly) remove(context.Context, string) error { return errors.New("access denied") }
 
 func TestFailureToPruneCausesNoFurtherBackup(t *testing.T) {
-	s := newScheduled(t, 4)
+	s := newScheduled(t, 5)
 	s.at, s.keep = appendOnly{s.at}, 1
 	s.Schedule.record = func(string, error) {
 		if len(s.waits) == 3 {
@@ -139,7 +139,7 @@ func TestFailureToPruneCausesNoFurtherBackup(t *testing.T) {
 	}
 
 	// The only short delay is that before the backup which was required.
-	want := []time.Duration{6 * time.Hour, 6 * time.Hour, time.Second, 6 * time.Hour}
+	want := []time.Duration{6 * time.Hour, 6 * time.Hour, time.Second, 6*time.Hour - time.Second, 6 * time.Hour}
 	if got := s.delays(t); !slices.Equal(got, want) {
 		t.Errorf("delays = %v, want %v", got, want)
 	}

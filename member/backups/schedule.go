@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -20,12 +19,12 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 )
 
-// Schedule makes backups periodically and keeps the newest. Each member runs its own schedule.
+// Schedule makes backups periodically and on request, and keeps the newest. Each member runs its own schedule.
 type Schedule struct {
 	at     Location
 	member string
 	every  time.Duration
-	keep   int // complete backups of this member
+	keep   int // scheduled backups of this member
 	save   func(context.Context, io.Writer) error
 	log    *slog.Logger
 	record func(file string, err error) // called after each attempt
@@ -45,19 +44,23 @@ type Schedule struct {
 	since  time.Time // start of the running or hung attempt; zero if there is none
 	fault  error     // of the last try
 	next   time.Time // of the next try, if the last one failed
-	newest time.Time // of the newest complete backup; zero if there is none
+	newest dated     // the newest complete backup of either kind; zero if there is none
 	// onlyPruning says that the last try stored its backup, so that its fault is about the older ones.
 	onlyPruning bool
 	// covered is a revision that the newest backup includes, and required one that it should include.
 	covered, required uint64
 	interrupt         context.CancelFunc // ends the current wait for the next backup; may be nil
 
-	read map[string]backup.Header // cached headers by name; only retain uses it
+	// The rest belongs to resume, and then to the one attempt that may run at a time.
+	owner     Owner
+	adoptUpTo *uint64                  // the state's revision at the start; nil if it is unknown or not needed
+	read      map[string]backup.Header // cached headers by name
 }
 
 const (
-	backupTimeFormat = "20060102T150405Z"
-	backupSuffix     = ".backup"
+	// pauseFactor makes the pause between triggered backups a multiple of their duration, so that a script that creates
+	// many keys does not keep the member busy with backups.
+	pauseFactor = 4
 	// A backup holds on to the state as it was at its beginning, and the state's file grows meanwhile.
 	minTimeout, maxTimeout = 5 * time.Minute, time.Hour
 	hangGrace              = 5 * time.Second
@@ -68,7 +71,8 @@ type ScheduleConfig struct {
 	Location Location
 	Member   string // part of each file's name
 	Every    time.Duration
-	Keep     int                                    // how many complete backups of this member stay
+	Keep     int                                    // how many scheduled backups of this member stay
+	Owner    Owner                                  // says which backups the schedule may delete
 	Save     func(context.Context, io.Writer) error // writes one backup
 	Record   func(file string, err error)           // called after each attempt
 	Log      *slog.Logger
@@ -87,32 +91,45 @@ func NewSchedule(c ScheduleConfig) *Schedule {
 		now: time.Now, sleep: retry.Sleep, jitter: func(most time.Duration) time.Duration { return rand.N(most + 1) },
 		create: c.Location.Create, limit: max(min(c.Every, maxTimeout), minTimeout), grace: hangGrace,
 		maxCovered: c.MaxCovered, risksCredential: c.RisksCredential,
+		owner: c.Owner, read: map[string]backup.Header{},
 	}
 }
 
 // Run makes backups until ctx ends. A failure does not stop the member; it is logged and reported by Health.
 func (s *Schedule) Run(ctx context.Context) error {
-	wait := s.firstDelay(ctx)
+	wait := s.resume(ctx)
+	due := s.now().Add(wait) // of the next scheduled backup, which triggered ones do not postpone
+	wait += s.jitter(min(s.every/10, 20*time.Second))
 	retries := newRetries(s.every)
-	for tried := uint64(0); s.waitUntilDue(ctx, wait, tried); {
+	pause := time.Second // names have a resolution of one second
+	for tried := uint64(0); s.waitUntilDue(ctx, wait, pause, tried); {
 		s.mu.Lock()
 		tried = s.required
 		s.mu.Unlock()
 		at := s.now()
-		err := s.attempt(ctx, at)
+		next := s.backupAt(at, kindScheduled)
+		if at.Before(due) {
+			next = s.backupAt(at, kindTriggered)
+		}
+		err := s.attempt(ctx, next)
 		if ctx.Err() != nil {
 			return nil
 		}
 
 		s.mu.Lock()
-		stored := s.newest.Equal(at)
+		stored := s.newest.name == next.name
 		s.mu.Unlock()
 
+		now := s.now()
+		pause = min(max(pauseFactor*now.Sub(at), time.Second), maxRetry)
 		if err == nil || stored {
 			// Another backup would not repair a failure to prune, and would only fill the storage.
 			retries = newRetries(s.every)
-			// Jitter spreads out the backups of members that started together.
-			wait = s.every - s.jitter(s.every/10)
+			if next.kind == kindScheduled {
+				// Jitter spreads out the backups of members that started together.
+				due = now.Add(s.every - s.jitter(s.every/10))
+			}
+			wait = max(due.Sub(now), 0)
 		} else {
 			wait = retries.next(errors.Is(err, errMayBeStored) || (s.risksCredential != nil && s.risksCredential(err)))
 		}
@@ -124,7 +141,7 @@ func (s *Schedule) Run(ctx context.Context) error {
 		}
 		s.mu.Unlock()
 
-		s.record(s.at.Path(s.name(at)), err)
+		s.record(s.at.Path(next.name), err)
 		switch {
 		case err != nil && stored:
 			s.log.Error("old backups could not be removed after a scheduled backup",
@@ -137,7 +154,7 @@ func (s *Schedule) Run(ctx context.Context) error {
 	return nil
 }
 
-// Require asks for a backup now, unless the newest one includes the revision. The state must have reached it.
+// Require triggers a backup, unless the newest one includes the revision. The state must have reached it.
 func (s *Schedule) Require(revision uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -154,9 +171,9 @@ func (s *Schedule) Covered() uint64 {
 	return s.covered
 }
 
-// waitUntilDue waits for the delay, or until a backup is required. tried is the revision that was required at the last
-// attempt: if that failed, the retry keeps its delay. It reports whether ctx lasted.
-func (s *Schedule) waitUntilDue(ctx context.Context, delay time.Duration, tried uint64) bool {
+// waitUntilDue waits for the delay, or until a backup is required and the pause has passed. tried is the revision that
+// was required at the last attempt: if that failed, the retry keeps its delay. It reports whether ctx lasted.
+func (s *Schedule) waitUntilDue(ctx context.Context, delay, pause time.Duration, tried uint64) bool {
 	waiting, interrupt := context.WithCancel(ctx)
 	defer interrupt()
 	s.mu.Lock()
@@ -168,39 +185,58 @@ func (s *Schedule) waitUntilDue(ctx context.Context, delay time.Duration, tried 
 			return elapsed
 		}
 	}
-	return s.sleep(ctx, time.Second) // names have a resolution of one second
+	return s.sleep(ctx, pause)
 }
 
-// firstDelay returns the wait before this run's first backup. A restart neither skips a backup nor adds one.
-func (s *Schedule) firstDelay(ctx context.Context) time.Duration {
+// resume finds the member's earlier backups, and returns the time until a scheduled one is due. A restart neither skips
+// a backup nor adds one. Other files under the member's name do not count, because they may be of another CA.
+func (s *Schedule) resume(ctx context.Context) time.Duration {
 	ctx, cancel := context.WithTimeout(ctx, s.limit/4)
 	defer cancel()
-	list, err := s.listComplete(ctx)
-	due := s.now()
-	if err == nil && len(list) > 0 {
-		at := list[len(list)-1].at
-		due = at.Add(s.every)
-		h, _ := HeaderOf(ctx, s.at, list[len(list)-1].name) // an unreadable backup covers nothing
-		s.mu.Lock()
-		s.newest, s.covered = at, min(h.Revision, s.maxCovered)
-		s.mu.Unlock()
+	s.prepareAdoption(ctx)
+	s.adopt(ctx)
+	own, others, _ := s.listComplete(ctx) // after an error, the first backup is due and reports it
+	if len(others) > 0 {
+		s.log.Info("backups under this member's name were not made from its data directory, so it never deletes them",
+			"count", len(others), "newest", s.at.Path(others[len(others)-1].name))
+	}
+	if len(own) == 0 {
+		return 0
+	}
+
+	newest := own[len(own)-1]
+	h, _ := HeaderOf(ctx, s.at, newest.name) // an unreadable backup covers nothing
+	s.mu.Lock()
+	s.newest, s.covered = newest, min(h.Revision, s.maxCovered)
+	s.mu.Unlock()
+
+	scheduled := ofKind(own, kindScheduled)
+	if len(scheduled) == 0 {
+		return 0
 	}
 	// A backup dated in the future means that a clock was or is wrong.
-	return min(max(due.Sub(s.now()), 0), s.every) + s.jitter(min(s.every/10, 20*time.Second))
+	due := scheduled[len(scheduled)-1].at.Add(s.every)
+	return min(max(due.Sub(s.now()), 0), s.every)
 }
 
 // Newest returns the interval between backups and the time of the newest, which is zero if there is none.
 func (s *Schedule) Newest() (every time.Duration, at time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.every, s.newest
+	return s.every, s.newest.at
+}
+
+func (s *Schedule) newestName() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.newest.name
 }
 
 // FindNewest returns the name of the newest backup that the schedule has made or found, or "" if there was none yet.
 // It fails if that backup is no longer there.
 func (s *Schedule) FindNewest(ctx context.Context) (string, error) {
-	_, newest := s.Newest()
-	if newest.IsZero() {
+	before := s.newestName()
+	if before == "" {
 		return "", nil
 	}
 	names, err := s.at.list(ctx)
@@ -208,9 +244,8 @@ func (s *Schedule) FindNewest(ctx context.Context) (string, error) {
 		return "", err
 	}
 
-	_, latest := s.Newest() // a backup that was made meanwhile may have replaced the one before
-	name := s.name(latest)
-	if latest.Equal(newest) && !slices.Contains(names, name) {
+	name := s.newestName() // a backup that was made meanwhile may have replaced the one before
+	if name == before && !slices.Contains(names, name) {
 		return "", probe.Certain.On(fmt.Errorf("the newest backup, %s, is missing. Check that its volume is mounted, "+
 			"and that nothing else deletes backups. If it is lost, restart the member to make a new one",
 			s.at.Path(name)))
@@ -237,19 +272,19 @@ func (s *Schedule) Health() error {
 			"attempt follows the backup at %s): %w", next, s.fault)
 	}
 	newest := "there is no earlier backup"
-	if !s.newest.IsZero() {
-		newest = "the newest backup is from " + s.newest.UTC().Format(time.RFC3339)
+	if s.newest.name != "" {
+		newest = "the newest backup is from " + s.newest.at.UTC().Format(time.RFC3339)
 	}
 	return fmt.Errorf("the last scheduled backup failed (%s; the next attempt is at %s): %w", newest, next, s.fault)
 }
 
 // attempt makes one backup and gives up if that stalls for limit. A file system can hang for ever, whatever the context
 // says, so another goroutine writes the file. When time is up, attempt releases the state even if that goroutine hangs.
-func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
+func (s *Schedule) attempt(ctx context.Context, b dated) error {
 	s.mu.Lock()
 	hangs := s.since
 	if hangs.IsZero() {
-		s.since = at
+		s.since = b.at
 	}
 	s.mu.Unlock()
 	if !hangs.IsZero() {
@@ -265,7 +300,7 @@ func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
 	defer stop()
 	open, done := make(chan struct{}), make(chan error, 1)
 	go func() {
-		err := s.writeFile(ctx, at, open, r)
+		err := s.writeFile(ctx, b, open, r)
 		s.mu.Lock()
 		s.since = time.Time{}
 		s.mu.Unlock()
@@ -295,15 +330,13 @@ func (s *Schedule) attempt(ctx context.Context, at time.Time) error {
 
 // writeFile writes content into one backup and then removes surplus backups. It closes open when it is ready to read
 // content. After an error all earlier backups are still there.
-func (s *Schedule) writeFile(
-	ctx context.Context, at time.Time, open chan<- struct{}, content *io.PipeReader,
-) (err error) {
+func (s *Schedule) writeFile(ctx context.Context, b dated, open chan<- struct{}, content *io.PipeReader) (err error) {
 	defer func() { content.CloseWithError(err) }()
-	ours := func(name string) bool { _, ok := s.timeOf(name); return ok }
+	ours := func(name string) bool { _, ok := s.parseName(name); return ok }
 	if err := s.at.prepare(ctx, ours); err != nil {
 		return err
 	}
-	name := s.name(at)
+	name := b.name
 	f, err := s.create(ctx, name, false)
 	if errors.Is(err, identity.ErrExists) {
 		return nil // a backup was already made in this second
@@ -319,132 +352,22 @@ func (s *Schedule) writeFile(
 		}
 		return fmt.Errorf("writing %s: %w", s.at.Path(name), err)
 	}
+
+	// The name is recorded first. A crash then leaves a name without a file, which does no harm, whereas a file without
+	// its name would never be deleted.
+	s.saveOwned(append(s.owner.Owned.Names, name))
 	if err := f.Commit(); err != nil {
+		if errors.Is(err, identity.ErrExists) { // somebody else has taken the name meanwhile
+			s.saveOwned(s.owner.Owned.Names[:len(s.owner.Owned.Names)-1])
+		}
 		return s.markIfStored(ctx, name, err)
 	}
+	h, _ := HeaderOf(ctx, s.at, name) // credentials that may only write leave it empty
 	s.mu.Lock()
-	s.newest = at
+	s.newest, s.covered = b, max(s.covered, h.Revision)
 	s.mu.Unlock()
-	s.log.Info("scheduled backup made", "file", s.at.Path(name))
-	return s.retain(ctx, name)
-}
+	s.log.Info("scheduled backup made", "file", s.at.Path(name), "triggered", b.kind == kindTriggered)
 
-func (s *Schedule) name(at time.Time) string {
-	return "countersign-" + s.member + "-" + at.UTC().Format(backupTimeFormat) + backupSuffix
+	s.adopt(ctx) // if the storage was unavailable at the start
+	return s.retain(ctx, b)
 }
-
-// dated is a complete backup of this member.
-type dated struct {
-	name string
-	at   time.Time
-}
-
-// listComplete lists the backups that have their final name, oldest first.
-func (s *Schedule) listComplete(ctx context.Context) ([]dated, error) {
-	list, err := s.at.list(ctx)
-	if err != nil {
-		return nil, err
-	}
-	var out []dated
-	for _, name := range list {
-		if at, ok := s.timeOf(name); ok {
-			out = append(out, dated{name, at})
-		}
-	}
-	slices.SortFunc(out, func(a, b dated) int { return a.at.Compare(b.at) })
-	return out, nil
-}
-
-// timeOf parses only this member's backup names. The folder may also hold other files and other members' backups.
-func (s *Schedule) timeOf(name string) (time.Time, bool) {
-	rest, ok := strings.CutPrefix(name, "countersign-"+s.member+"-")
-	if !ok {
-		return time.Time{}, false
-	}
-	if rest, ok = strings.CutSuffix(rest, backupSuffix); !ok {
-		return time.Time{}, false
-	}
-	at, err := time.Parse(backupTimeFormat, rest)
-	return at, err == nil && s.name(at) == name
-}
-
-// retain removes surplus backups. It keeps the newest confirmed backups up to the configured number, and fills the
-// remaining room with unconfirmed ones, so these never push out a confirmed one. It always keeps the backup just made.
-// It also keeps any backup with a higher revision than that one: the member's folder was then rolled back, as with a
-// virtual machine, and the backup may be the only copy of what was lost.
-func (s *Schedule) retain(ctx context.Context, made string) error {
-	list, err := s.listComplete(ctx)
-	if err != nil || len(list) <= s.keep {
-		return err
-	}
-	at, _ := s.timeOf(made)
-	headers, err := s.headers(ctx, list)
-	if err != nil {
-		s.log.Warn("some backups cannot be read, so no old backups were deleted; cleanup is retried after the next "+
-			"backup",
-			"error", err)
-		return nil
-	}
-	var lost []dated
-	kinds := map[bool][]dated{} // confirmed or not, the oldest first
-	// All others were made earlier. One with a later date comes from a wrong clock and would never expire, so it counts
-	// as the oldest.
-	for _, later := range []bool{true, false} {
-		for _, t := range list {
-			switch h := headers[t.name]; {
-			case t.at.After(at) != later:
-			// pods have the same names everywhere, and may have the same share
-			case h.TrustDomain != "" && h.TrustDomain != headers[made].TrustDomain:
-			case h.Revision > headers[made].Revision:
-				lost = append(lost, t)
-			default:
-				kinds[h.Confirmed] = append(kinds[h.Confirmed], t)
-			}
-		}
-	}
-	if len(lost) > 0 {
-		s.log.Warn("earlier backups have newer data than this member, and are kept until it catches up; check "+
-			"whether its data directory was rolled back",
-			"newest", s.at.Path(lost[len(lost)-1].name))
-	}
-	room := max(s.keep-len(kinds[true]), 0)
-	if slices.ContainsFunc(kinds[false], func(t dated) bool { return t.name == made }) {
-		room = max(room, 1)
-	}
-	var errs []error
-	for _, t := range slices.Concat(allButLast(lost, s.keep), allButLast(kinds[true], s.keep),
-		allButLast(kinds[false], room)) {
-		if err := s.at.remove(ctx, t.name); err != nil {
-			errs = append(errs, fmt.Errorf("removing an old backup: %w", err))
-			continue
-		}
-		s.log.Info("old backup removed", "file", s.at.Path(t.name))
-	}
-	return errors.Join(errs...)
-}
-
-// headers returns the backups' headers by name. It reads each only once, as there may be thousands. An error means that
-// a bucket did not answer; it is then unknown which backups are safe to remove.
-func (s *Schedule) headers(ctx context.Context, list []dated) (map[string]backup.Header, error) {
-	out, known := make(map[string]backup.Header, len(list)), make(map[string]backup.Header, len(list))
-	var unavailable error
-	for _, t := range list {
-		h, ok := s.read[t.name]
-		if !ok && unavailable == nil {
-			var err error
-			h, err = HeaderOf(ctx, s.at, t.name)
-			ok = err == nil
-			if errors.Is(err, identity.ErrUnavailable) {
-				unavailable = err
-			}
-		}
-		if out[t.name] = h; ok {
-			known[t.name] = h
-		}
-	}
-	s.read = known
-	return out, unavailable
-}
-
-// allButLast returns list without its last keep elements.
-func allButLast(list []dated, keep int) []dated { return list[:max(len(list)-keep, 0)] }

@@ -87,6 +87,7 @@ func TestScheduleKeepsTheNewest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	s.owner.Owned.Names = []string{"countersign-ca-1-20200101T000000Z.backup"}
 	if err := s.Run(context.Background()); err != nil {
 		t.Fatal(err)
 	}
@@ -119,6 +120,7 @@ func TestScheduleAfterARestart(t *testing.T) {
 		"long ago":          {"countersign-ca-1-20260102T024405Z.backup", 0},
 		"in the future":     {"countersign-ca-1-20280102T024405Z.backup", time.Hour},
 		"another member's":  {"countersign-ca-2-20270102T024405Z.backup", 0},
+		"a triggered one":   {"countersign-ca-1-20270102T024405Z-keys.backup", 0},
 		"an unfinished one": {".countersign-ca-1-20270102T024405Z.backup.1.tmp", 0},
 	} {
 		s := newScheduled(t, 0)
@@ -126,6 +128,7 @@ func TestScheduleAfterARestart(t *testing.T) {
 			t.Fatal(err)
 		}
 		if c.newest != "" {
+			s.owner.Owned.Names = []string{c.newest}
 			if err := os.WriteFile(filepath.Join(s.dir, c.newest), nil, 0o600); err != nil {
 				t.Fatal(err)
 			}
@@ -158,8 +161,8 @@ func TestScheduleKeepsConfirmed(t *testing.T) {
 	key, ring := newKeys(t)
 	for name, c := range map[string]struct {
 		keep int
-		// one after the other: "c" confirmed, "u" not, "o" another trust domain's of that name, "+" and "-" the clock
-		// is set a year ahead or back, "d" the newest is damaged, "<" the member's folder is put back by four backups
+		// one after the other: "c" confirmed, "u" not, "+" and "-" the clock is set a year ahead or back, "d" the
+		// newest is damaged, "<" the member's state is put back by four backups
 		made  string
 		files string // the remaining backups, in order of creation
 	}{
@@ -180,7 +183,6 @@ func TestScheduleKeepsConfirmed(t *testing.T) {
 		"a state of before, for long":     {2, "cccccc<cc", "cccc"},
 		"a state of before, no leader":    {2, "cccccc<uu", "ccuu"},
 		"it has caught up":                {2, "cccc<<cccccccc", "cc"},
-		"two clusters with one folder":    {2, "cococococ", "ococ"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newScheduled(t, 0)
@@ -213,12 +215,9 @@ func TestScheduleKeepsConfirmed(t *testing.T) {
 						TrustDomain: "example.org", Member: "ca-1", CreatedAt: s.clock, Revision: revision,
 						Confirmed: what != 'u',
 					}
-					if what == 'o' {
-						h.TrustDomain = "other.org"
-					}
 					return backup.Save(ctx, w, key, h, ring, 0, func(io.Writer) error { return nil })
 				}
-				if err := s.attempt(context.Background(), s.clock); err != nil {
+				if err := s.attemptAt(context.Background(), s.clock); err != nil {
 					t.Fatal(err)
 				}
 				kind[s.name(s.clock)], order = string(what), append(order, s.name(s.clock))
@@ -318,7 +317,7 @@ func TestScheduleClockStepsBack(t *testing.T) {
 	}
 	s.clock = s.clock.Add(-24 * time.Hour)
 	made := s.name(s.clock)
-	if err := s.attempt(context.Background(), s.clock); err != nil {
+	if err := s.attemptAt(context.Background(), s.clock); err != nil {
 		t.Fatal(err)
 	}
 	if got := s.names(t); len(got) != 3 || !slices.Contains(got, made) {
@@ -360,7 +359,7 @@ func testScheduleGivesUp(t *testing.T) {
 		}
 	}
 	begun := s.clock
-	err := s.attempt(context.Background(), begun)
+	err := s.attemptAt(context.Background(), begun)
 	if err == nil || !strings.Contains(err.Error(), "no progress for 50ms") ||
 		!strings.Contains(err.Error(), "is stuck") || released != 1 {
 		t.Fatalf("%v, let go of %d", err, released)
@@ -369,7 +368,7 @@ func testScheduleGivesUp(t *testing.T) {
 	if err := s.Health(); err == nil || !strings.Contains(err.Error(), "running since 2027-01-02T03:04:05Z") {
 		t.Errorf("health: %v", err)
 	}
-	if err := s.attempt(context.Background(), s.clock); err == nil ||
+	if err := s.attemptAt(context.Background(), s.clock); err == nil ||
 		!strings.Contains(err.Error(), "started at 2027-01-02T03:04:05Z is stuck") || calls != 1 {
 		t.Errorf("another one: %v, after %d", err, calls)
 	}
@@ -382,8 +381,8 @@ func testScheduleGivesUp(t *testing.T) {
 		_, err := w.Write([]byte("whole"))
 		return err
 	}, s.at.Create, time.Minute
-	for err = s.attempt(context.Background(), s.clock); err != nil &&
-		strings.Contains(err.Error(), "is stuck"); err = s.attempt(context.Background(), s.clock) {
+	for err = s.attemptAt(context.Background(), s.clock); err != nil &&
+		strings.Contains(err.Error(), "is stuck"); err = s.attemptAt(context.Background(), s.clock) {
 		time.Sleep(time.Millisecond) // until the old one has gone
 	}
 	if got := s.names(t); err != nil || len(got) != 1 {
@@ -412,7 +411,16 @@ func newSchedule(at Location, member string, every time.Duration, keep int, save
 	record func(string, error), log *slog.Logger) *Schedule {
 	return NewSchedule(ScheduleConfig{
 		Location: at, Member: member, Every: every, Keep: keep, Save: save, Record: record, Log: log,
+		Owner: Owner{SaveOwned: func(Owned) error { return nil }},
 	})
+}
+
+// name returns the name of a scheduled backup.
+func (s *Schedule) name(at time.Time) string { return s.backupAt(at, kindScheduled).name }
+
+// attemptAt makes a scheduled backup.
+func (s *Schedule) attemptAt(ctx context.Context, at time.Time) error {
+	return s.attempt(ctx, s.backupAt(at, kindScheduled))
 }
 
 func TestRequiredBackup(t *testing.T) {
@@ -462,7 +470,7 @@ func TestSlowBackupCompletes(t *testing.T) {
 			}
 			return nil
 		}
-		if err := s.attempt(t.Context(), s.clock); err != nil || len(s.names(t)) != 1 {
+		if err := s.attemptAt(t.Context(), s.clock); err != nil || len(s.names(t)) != 1 {
 			t.Errorf("attempt = %v and leaves %v, want one backup", err, s.names(t))
 		}
 	})

@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
+	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/seal"
 )
@@ -42,6 +43,7 @@ import (
 //	compromised.json  the keys that this member has seen revoked as compromised
 //	revocations.json  the revocations of SVIDs that it has seen, until they expire
 //	backup.json       a revision of the present history that a backup includes
+//	own-backups.json  the backups that were made from this folder, which are the only ones that the member deletes
 //	left              the member left its cluster: the rest is forgotten at the next start, see left.go
 //	raft/, state/     the log and the state
 //
@@ -289,6 +291,9 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 		return err
 	}
 	if err := d.SaveIssued(map[string]time.Time{}); err != nil { // it has signed nothing, and knows it
+		return err
+	}
+	if err := d.SaveOwnBackups(backups.Owned{}); err != nil {
 		return err
 	}
 	return d.saveMember(d.member)

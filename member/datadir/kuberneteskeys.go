@@ -5,6 +5,7 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/backup"
 	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secret"
@@ -12,12 +13,16 @@ import (
 )
 
 // kubernetesRescue says what to do about lost versions of a key that Kubernetes uses. They are younger than the backup,
-// and so are their seeds, which gives the deadline.
-func kubernetesRescue(made, now time.Time) string {
-	deadline := made.Add(secretcopy.SeedTime).UTC()
+// and so are their seeds, which gives the deadline. That does not hold for a backup that no leader has confirmed.
+func kubernetesRescue(h backup.Header, now time.Time) string {
+	deadline := h.CreatedAt.Add(secretcopy.SeedTime).UTC()
 	when := "before " + deadline.Format(time.RFC3339) + ". From that time (24 hours after the backup), the API " +
 		"servers may start"
-	if !now.Before(deadline) {
+	switch {
+	case !h.Confirmed:
+		when = "immediately. The time left is unknown, because 24 hours after the first change that the backup " +
+			"lacks, the API servers may start"
+	case !now.Before(deadline):
 		when = "immediately. At " + deadline.Format(time.RFC3339) + " (24 hours after the backup), the API servers " +
 			"may have started"
 	}

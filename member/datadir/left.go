@@ -29,7 +29,8 @@ func (d *Dir) clearIfLeft(ctx context.Context) error {
 		return dryrun.ErrStopped
 	}
 	for _, name := range []string{"member.json", "raft", "state", "keyring", "member.key", "authorities.json",
-		damagedAuthorities, "issued.json", "clock.json", "backup.json", "acme.journal", "applied", leftFile} {
+		damagedAuthorities, "issued.json", "clock.json", "backup.json", "acme.journal", "applied", ownBackupsFile,
+		leftFile} {
 		if err := os.RemoveAll(d.File(name)); err != nil {
 			return fmt.Errorf("emptying the data directory after this member left the cluster: %w", err)
 		}

@@ -83,7 +83,7 @@ func (d *Dir) Restore(
 	if _, err := d.LoadRevocations(); err != nil {
 		return nil, err
 	}
-	rescue := kubernetesRescue(h.CreatedAt, now)
+	rescue := kubernetesRescue(h, now)
 	var keySteps []string
 	sum, authorities, err := backups.VerifyKeys(ctx, c, f, d.TrustDomain, p, func(key *secret.Sealed, r *seal.Keyring) {
 		keySteps = append(keySteps, d.kubernetesSteps(key, r, rescue)...)
@@ -191,6 +191,9 @@ func (d *Dir) writeRestored(
 	if err := d.SaveTime(made); err != nil {
 		return store.Summary{}, err
 	}
+	if err := d.SaveOwnBackups(backups.Owned{}); err != nil {
+		return store.Summary{}, err
+	}
 	// Without authorities.json the member has no certificate until it has its state; it needs none before, being alone.
 	// And it is no bootstrap: should raft/ be lost, it must not begin another cluster under this one's name.
 	raw, err := json.Marshal(memberFile{Version: 1, TrustDomain: c.TrustDomain, Name: c.Name})
@@ -216,7 +219,7 @@ func (d *Dir) DiscardRestore() error {
 
 // removeRestored removes the remains of an interrupted restore, except restoringFile.
 func (d *Dir) removeRestored() error {
-	for _, name := range []string{"raft", "raft.restoring", "state", "keyring", "authorities.json"} {
+	for _, name := range []string{"raft", "raft.restoring", "state", "keyring", "authorities.json", ownBackupsFile} {
 		if err := os.RemoveAll(d.File(name)); err != nil {
 			return err
 		}
@@ -245,7 +248,11 @@ func (d *Dir) restoreState(
 
 // nextSteps lists the steps that are left to the operator.
 func nextSteps(sum store.Summary, h backup.Header, startCommand string) []string {
-	at := h.CreatedAt.UTC().Format(time.RFC3339)
+	repeat := "Repeat the changes made since " + h.CreatedAt.UTC().Format(time.RFC3339) + ". Later"
+	if !h.Confirmed { // its member may have been cut off for any length of time, so the date would mislead
+		repeat = "Look in your audit log for the changes that the backup lacks, and repeat them. No leader confirmed " +
+			"the backup, so its data may be much older than the file. Missing"
+	}
 	save := "If a secret and its policy or entry are both newer than the backup, save the secret from a workload " +
 		"now. Workloads lose that secret once this member starts"
 	put := "Store again any secrets that were written after the backup"
@@ -262,9 +269,8 @@ func nextSteps(sum store.Summary, h backup.Header, startCommand string) []string
 			"days old, \"countersign status\" explains how to confirm that the clock is correct",
 		"Join the other members again, with empty data directories. Create a token for each: `countersign token " +
 			"create --server`",
-		fmt.Sprintf("Repeat the changes made since %s. Later bans, evictions, revocations, entries and rotations are "+
-			"lost (agents in the backup: %d, banned: %d)",
-			at, sum.Agents, sum.Banned),
+		fmt.Sprintf("%s bans, evictions, revocations, entries and rotations are lost (agents in the backup: %d, "+
+			"banned: %d)", repeat, sum.Agents, sum.Banned),
 		"Anything that was deleted after the backup is back, so delete it again: entries, intentions, admin roles, " +
 			"federations, secrets and secret policies",
 		"Replace any join tokens that you have handed out, because the restore invalidated all of them",

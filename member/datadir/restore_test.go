@@ -3,6 +3,7 @@ package datadir
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/internal/state/featurelevel"
@@ -15,6 +16,22 @@ func TestRestorePromisesCopiesOnlyWithEpochs(t *testing.T) {
 		if strings.Contains(steps, "workloads still have") != stay ||
 			strings.Contains(steps, "get its older value") == stay {
 			t.Errorf("at level %d, want steps for copies that stay: %t, got\n%s", level, stay, steps)
+		}
+	}
+}
+
+func TestRestoreNamesADateOnlyForAConfirmedBackup(t *testing.T) {
+	made := time.Date(2031, 3, 4, 5, 6, 7, 0, time.UTC)
+	for _, confirmed := range []bool{true, false} {
+		h := backup.Header{CreatedAt: made, Confirmed: confirmed}
+		for _, advice := range []string{
+			strings.Join(nextSteps(store.Summary{}, h, "start"), "\n"),
+			kubernetesRescue(h, made.Add(time.Hour)),
+			kubernetesRescue(h, made.Add(48*time.Hour)),
+		} {
+			if strings.Contains(advice, "2031-") != confirmed {
+				t.Errorf("want a date: %t, got\n%s", confirmed, advice)
+			}
 		}
 	}
 }

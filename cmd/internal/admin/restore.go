@@ -26,16 +26,19 @@ import (
 func backupRestore(a *admin) *cobra.Command {
 	var key, file string
 	restoreCmd := a.declare(&cobra.Command{
-		Use: "restore FILE -c FILE", Short: "Restore a lost cluster from a backup, on this machine",
+		Use: "restore DIR|FILE -c FILE", Short: "Restore a lost cluster from a backup, on this machine",
 		Args:        cobra.ExactArgs(1),
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Restore the cluster from a backup, on this machine, after all its members are lost. The configured data_dir must be
 absent, empty, or hold only the key encryption key (kek). If the backup's key was lost with the member, pass your saved
 copy with --key. The whole backup is verified before anything is written.
 
+DIR is a directory of backups, or their prefix in a bucket. The command chooses the backup with the newest data, which
+is not always the newest file, and says what it passed over. It refuses to choose between the backups of two clusters.
+
 No member of the lost cluster may be running, or start later with its old data directory. It would continue as the old
 cluster, in conflict with the restored one.`,
-		Example: `  countersign backup restore countersign.backup -c /etc/countersign/server.yaml
+		Example: `  countersign backup restore /var/lib/countersign-backup -c /etc/countersign/server.yaml
   countersign backup restore countersign.backup -c server.yaml --key file:/media/key/kek`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := config.LoadServer(file)
@@ -58,7 +61,11 @@ cluster, in conflict with the restored one.`,
 			if hasUnit {
 				d.StartCommand = "systemctl enable --now countersign"
 			}
-			res, err := d.Restore(cmd.Context(), c, args[0], time.Now(), readProgress(cmd))
+			choice, err := backups.Choose(cmd.Context(), c, args[0])
+			if err != nil {
+				return err
+			}
+			res, err := d.Restore(cmd.Context(), c, choice.Path, time.Now(), readProgress(cmd))
 			if err != nil {
 				return err
 			}
@@ -71,7 +78,11 @@ cluster, in conflict with the restored one.`,
 					"member's future backups, and would be lost together with data_dir")
 			}
 			a.confirm("Restored member %s in %s", res.Member, res.DataDir)
-			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return restoredTable(res) })
+			report := struct {
+				*datadir.Restored
+				PassedOver []backups.PassedOver `json:"passed_over,omitempty"`
+			}{res, choice.PassedOver}
+			return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return restoredTable(res, choice) })
 		},
 	}, behaviour{files: createsFiles})
 	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
@@ -80,8 +91,19 @@ cluster, in conflict with the restored one.`,
 	return restoreCmd
 }
 
-func restoredTable(r *datadir.Restored) cli.Table {
-	t := backupTable(r.Backup)
+// chosenTable describes a backup, and the files that were passed over for it.
+func chosenTable(r backups.Report, choice backups.Choice) cli.Table {
+	t := backupTable(r)
+	label := "passed over"
+	for _, phrase := range choice.Explain() {
+		t.Rows = append(t.Rows, []string{label, phrase})
+		label = ""
+	}
+	return t
+}
+
+func restoredTable(r *datadir.Restored, choice backups.Choice) cli.Table {
+	t := chosenTable(r.Backup, choice)
 	t.Rows = append(t.Rows, []string{"restored as", fmt.Sprintf("member %s in %s", r.Member, r.DataDir)},
 		[]string{"continues from", fmt.Sprintf("revision %d, bundle sequence %d", r.State.Revision, r.State.Sequence)})
 	for i, n := range r.Next {
@@ -95,13 +117,14 @@ func restoredTable(r *datadir.Restored) cli.Table {
 func backupRehearse(a *admin) *cobra.Command {
 	var key, file string
 	cmd := a.declare(&cobra.Command{
-		Use: "rehearse [FILE] -c FILE", Short: "Test that a backup can be restored, and show its age",
+		Use: "rehearse [DIR|FILE] -c FILE", Short: "Test that a backup can be restored, and show its age",
 		Args: cobra.MaximumNArgs(1),
 		Long: `Test that a backup can be restored. The command restores it into a temporary directory, starts an
 isolated member there, has that member sign under the cluster's authority, and removes the directory. It does not
 contact the running cluster.
 
-Without FILE, it tests the newest backup in backup.dir, whichever member made it.`,
+In DIR, or in backup.dir without an argument, it tests the backup that "backup restore" would choose. That is the one
+with the newest data, whichever member made it.`,
 		Example: `  countersign backup rehearse -c /etc/countersign/server.yaml
   kubectl exec -n countersign countersign-0 -- /countersign backup rehearse -c /etc/countersign/server.yaml`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -118,10 +141,12 @@ Without FILE, it tests the newest backup in backup.dir, whichever member made it
 			path := ""
 			if len(args) > 0 {
 				path = args[0]
-			} else if path, err = backups.Newest(cmd.Context(), c); err != nil {
+			}
+			choice, err := backups.Choose(cmd.Context(), c, path)
+			if err != nil {
 				return err
 			}
-			res, err := member.Rehearse(cmd.Context(), c, path, readProgress(cmd))
+			res, err := member.Rehearse(cmd.Context(), c, choice.Path, readProgress(cmd))
 			if err != nil {
 				return err
 			}
@@ -131,7 +156,11 @@ Without FILE, it tests the newest backup in backup.dir, whichever member made it
 						"useless. Keep a copy of %s elsewhere\n",
 					c.Backup.Key)
 			}
-			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return rehearsalTable(res) })
+			report := struct {
+				*member.Rehearsal
+				PassedOver []backups.PassedOver `json:"passed_over,omitempty"`
+			}{res, choice.PassedOver}
+			return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return rehearsalTable(res, choice) })
 		},
 	}, behaviour{files: readsFiles})
 	cmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
@@ -139,8 +168,8 @@ Without FILE, it tests the newest backup in backup.dir, whichever member made it
 	return cmd
 }
 
-func rehearsalTable(r *member.Rehearsal) cli.Table {
-	t := backupTable(r.Backup)
+func rehearsalTable(r *member.Rehearsal, choice backups.Choice) cli.Table {
+	t := chosenTable(r.Backup, choice)
 	t.Rows = append(t.Rows, []string{"age", (time.Duration(r.Age) * time.Second).String()},
 		[]string{
 			"restore test",

@@ -162,7 +162,7 @@ func TestAnsibleProduction(t *testing.T) {
 	f.checkProduction("ca-1", roots)
 
 	t.Log("After the loss of all members, the playbook joins the others to the restored one.")
-	f.run("admin", "ssh root@ca-1 'cat /var/lib/countersign-backup/*.backup' >newest.backup")
+	f.run("admin", "mkdir -p backups && scp 'root@ca-1:/var/lib/countersign-backup/*.backup' backups")
 	for _, name := range fleetMembers {
 		f.build(name)
 	}

@@ -130,7 +130,7 @@ func (f *fleet) checkRestoring() {
 	for _, name := range fleetMembers {
 		f.build(name)
 	}
-	f.run("admin", "cp $(ls -t backups/* | sed -n 1p) newest.backup; "+pasteWrongKey)
+	f.run("admin", pasteWrongKey)
 
 	f.t.Log("After a failed restore, the next block creates no CA.")
 	f.blockFails(restore[0], "decrypt")
@@ -150,6 +150,9 @@ func (f *fleet) checkRestoring() {
 	if !strings.Contains(steps, "systemctl enable --now countersign\n") || strings.Contains(steps, "server run") ||
 		strings.Contains(steps, "Kubernetes API") {
 		f.t.Error("want a step that starts the service, and none for server run or Kubernetes")
+	}
+	if !strings.Contains(strings.ToLower(steps), "passed over") {
+		f.t.Error("want the restore to name the other members' backups, which it passed over")
 	}
 	f.typeBlocks(restore[1])
 }

@@ -24,7 +24,6 @@ END
 one "export COUNTERSIGN_ADMIN_SOCKET=$PWD/admin.sock"
 start 'countersign server run -c server.yaml'
 soon 'countersign entry create -s k8s:ns:shop --id spiffe://example.org/kept'
-fill NAME last.backup
 one "countersign backup save 's3://$BUCKET/prod/last.backup?endpoint=https://$HOST&region=us-east-1' -c server.yaml"
 stop
 rm -r data
