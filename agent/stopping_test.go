@@ -6,7 +6,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 func TestStreamsLearnThatTheAgentStops(t *testing.T) {
@@ -20,6 +19,5 @@ func TestStreamsLearnThatTheAgentStops(t *testing.T) {
 		if !errors.Is(err, errcode.ErrAgentStopping) {
 			t.Fatalf("%s: got %v, want the error of a stopping agent", name, err)
 		}
-		oldtext.AgentStopping.Check(t, err.Error())
 	}
 }

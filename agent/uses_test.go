@@ -119,7 +119,7 @@ func TestTaintReplacesEverything(t *testing.T) {
 		var before int
 		c.locked(func() { before = len(c.acks) })
 		began := time.Now()
-		c.rotate(next, true, spread)
+		c.rotate(next, true, spread/turnPatience) // the member gives no turn
 		time.Sleep(time.Millisecond)
 		if s := a.cache.Stats(); s.Renewed == workloads {
 			t.Error("all were replaced at once")

@@ -84,17 +84,6 @@ func TestFirstCardShowsAMemberThatIsDown(t *testing.T) {
 	}
 }
 
-func TestOlderMemberListsIdentitiesBySearch(t *testing.T) {
-	withRig(t, func(r *rig) {
-		r.member.set("ListIdentities", status.Error(codes.Unimplemented, "unknown"))
-		r.member.set("Search", &adminv1.SearchResponse{Groups: []*adminv1.SearchResponse_Group{
-			{Kind: "identity", Hits: []*adminv1.SearchResponse_Hit{{Name: serviceID(1)}}},
-		}})
-		r.enter()
-		r.expect(200, serviceID(1), r.base+"search?wait=1")
-	})
-}
-
 func TestUnusedIsSaidOnlyIfAllMembersAnswer(t *testing.T) {
 	for _, gaps := range [][]string{nil, {"member m2 is silent"}} {
 		p := pageViewer(t)(func(_ string, _, res proto.Message) error {

@@ -11,16 +11,14 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 func TestScopedReaderIsNotSentForAWiderRole(t *testing.T) {
 	const refusal = "ListAgents needs the role reader"
 	reworded := errcode.Received(errcode.Of(errcode.ErrClusterWideCall), "other words")
 	for err, asks := range map[error]bool{
-		status.Error(codes.PermissionDenied, refusal):                                    true,
-		status.Error(codes.PermissionDenied, refusal+": "+oldtext.ClusterWideCall.Words): false,
-		api.ToStatus(fmt.Errorf("%w: %w", identity.ErrDenied, reworded)):                 false,
+		status.Error(codes.PermissionDenied, refusal):                    true,
+		api.ToStatus(fmt.Errorf("%w: %w", identity.ErrDenied, reworded)): false,
 	} {
 		if f := explain(err); strings.Contains(f.Todo, "Ask") != asks {
 			t.Errorf("%v: got %+v, want the advice to ask for a role: %t", err, f, asks)

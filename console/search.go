@@ -6,8 +6,6 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"google.golang.org/grpc/codes"
-
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 )
@@ -63,10 +61,7 @@ func loadSearch(ctx context.Context, r request) (any, error) {
 		res, err := adminv1.NewLiveClient(r.conn).ListIdentities(ctx,
 			&adminv1.ListIdentitiesRequest{After: r.field("after"), Limit: pageRows})
 		out.All = identityList{res, r.pager("search", "after", res.GetNext())}
-		if codeOf(err) != codes.Unimplemented {
-			return out, err
-		}
-		out.Text = "spiffe://" // an older member can only search
+		return out, err
 	}
 	res, err := adminv1.NewInsightClient(r.conn).Search(ctx, &adminv1.SearchRequest{Text: out.Text, Limit: searchHits})
 	if err != nil {

@@ -31,7 +31,7 @@ func kubeStates(admin adminv1.AdminClient, keep time.Duration) *cached[[]*adminv
 		if err != nil {
 			return nil, fmt.Errorf("getting the status of the Kubernetes clusters: %w", api.FromStatus(err))
 		}
-		return res.Statuses, nil // empty from a member of the previous release
+		return res.Statuses, nil
 	})
 }
 

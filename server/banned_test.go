@@ -19,7 +19,6 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
@@ -73,7 +72,6 @@ func TestBanIsOfTheMachine(t *testing.T) {
 		t.Fatal(err)
 	}
 	said := strings.Join(preview.Effects, "\n")
-	oldtext.BanSpreads.Check(t, said)
 	if !strings.Contains(said, out[0].ID+" would be shut out too") ||
 		strings.Contains(said, in[0].ID) {
 		t.Errorf("the preview says:\n%s", said)

@@ -18,7 +18,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/servertest"
@@ -365,7 +364,6 @@ func TestScopedApply(t *testing.T) {
 	diff, err := reader.send(next, pruning(), true)
 	w.ok(diff, err)
 	for _, c := range diff.Changes {
-		oldtext.NeedsRole.Then(c.NeedsRole).Check(t, c.Refusal)
 		if !c.GetOnlyLacksRole() {
 			t.Errorf("a reader's diff in its scope has %v, want a change that lacks only the role", c)
 		}

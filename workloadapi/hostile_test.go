@@ -27,7 +27,6 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 // raw is a client that speaks HTTP/2 as badly as it wants.
@@ -745,7 +744,6 @@ func TestShutdown(t *testing.T) {
 	if got, want := api.ErrorToWire(err).Reason, errcode.Of(errcode.ErrAgentStopping); got != want {
 		t.Errorf("the stream ended with the reason %q, want %q", got, want)
 	}
-	oldtext.AgentStopping.Check(t, err.Error())
 	eventually(t, "nothing is counted", func() bool {
 		f.server.admit.mu.Lock()
 		defer f.server.admit.mu.Unlock()

@@ -1,6 +1,7 @@
 package relay
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"testing"
@@ -10,7 +11,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/oldtext"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 func TestDenialsAtOnceAndSumsByTheMinute(t *testing.T) {
@@ -33,7 +34,9 @@ func TestDenialsAtOnceAndSumsByTheMinute(t *testing.T) {
 		if r.Report(r.svid, "late", 1, nil, true) != errStopping {
 			t.Error("a stopped agent takes reports")
 		}
-		oldtext.AgentStopping.Check(t, errStopping.Error()) // it also ends a proxy's watch of its rules
+		if !errors.Is(errStopping, errcode.ErrAgentStopping) { // it also ends a proxy's watch of its rules
+			t.Errorf("the error %q lacks the code of a stopping agent", errStopping)
+		}
 	})
 }
 

@@ -58,6 +58,7 @@ func TestRereadsCountOnceAcrossARestart(t *testing.T) {
 
 func TestRereadsOfManySecretsFold(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
+		r.restart() // without a member, so that all counts are in the file
 		const reads = 10000
 		for i := range reads {
 			r.CountReread(r.svid, fmt.Sprint("s", i), 1)

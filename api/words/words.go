@@ -17,8 +17,8 @@ import (
 // Outside follows the name of a destination without a proxy.
 const Outside = " (outside)"
 
-// AgentState says how an agent stands in the cluster. An older member knows only its own agents, so it cannot say
-// that one is away.
+// AgentState says how an agent stands in the cluster. Only the calls that list or get agents ask all members, so
+// the agents in other answers have no State, and one that is not connected to this member may not be away.
 func AgentState(g *adminv1.Agent) string {
 	switch {
 	case g.State != "":

@@ -68,7 +68,7 @@ func (q *inquiry) authority() error {
 		return UnknownAuthorityError(q.p.ID.String())
 	}
 	why := fmt.Sprintf("the certificate of %s was not issued by a member of this cluster "+
-		"under an authority that it vouches for", q.p.ID)
+		"under a CA that the cluster still trusts", q.p.ID)
 	if identity.IsPerson(q.p.ID) {
 		why += ", so the session has ended. To log in again, run: `countersign login`"
 	}

@@ -3,16 +3,12 @@ package manifest
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/idle"
 )
 
@@ -72,12 +68,8 @@ func Apply(ctx context.Context, conn grpc.ClientConnInterface, records []Record,
 }
 
 func endOfStream(err error) error {
-	switch {
-	case errors.Is(err, io.EOF):
+	if errors.Is(err, io.EOF) {
 		return nil
-	case status.Code(err) == codes.Unimplemented:
-		return fmt.Errorf("%w: this member runs an older version, which does not support apply, diff or export. To "+
-			"see the versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	return err
 }

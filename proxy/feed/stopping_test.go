@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 func TestAgentThatStopsIsAway(t *testing.T) {
@@ -27,7 +26,6 @@ func TestAgentThatStopsIsAway(t *testing.T) {
 		want   string
 	}{
 		"it stops":             {api.ToStatus(fmt.Errorf("%w: %w", identity.ErrUnavailable, reworded)), FaultAway},
-		"one of 0.5.0 stops":   {status.Error(codes.Unavailable, oldtext.AgentStopping.Words), FaultAway},
 		"it reaches no member": {status.Error(codes.Unavailable, "no member answers"), FaultRulesDue},
 	} {
 		socket := filepath.Join(t.TempDir(), "s")

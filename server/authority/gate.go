@@ -368,8 +368,7 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 			g.wait(time.Time{}, id, "the downstream cluster is not connected")
 		case !p.ReportsUse:
 			g.wait(time.Time{}, id,
-				"the downstream cluster runs an older version, which does not report whether it has SVIDs from the "+
-					"old authority")
+				"the downstream cluster has not reported whether it has SVIDs from the old authority")
 		case p.SVIDs > 0:
 			g.wait(time.Time{}, id, "the downstream cluster still has valid SVIDs from the old authority")
 		default:
@@ -426,8 +425,7 @@ func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest t
 		g.timed = g.timed || !p.Connected || !p.ReportsUse || p.SVIDs > 0 || !until.IsZero()
 		g.pass()
 	case p.Connected:
-		g.wait(bound, rec.ID, "the agent runs an older version, which does not report whether it has SVIDs from the "+
-			"old authority")
+		g.wait(bound, rec.ID, "the agent has not reported whether it has SVIDs from the old authority")
 	case known:
 		g.wait(bound, rec.ID, "the agent has not been connected to any member since %s",
 			p.Seen.UTC().Format(time.RFC3339))

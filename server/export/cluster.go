@@ -202,8 +202,6 @@ func (r *remoteLog) gap(err error) string {
 		return what + "it did not answer"
 	}
 	switch st := status.Convert(err); st.Code() {
-	case codes.Unimplemented:
-		return what + "it runs an older version. Run this command on that member"
 	case codes.Unavailable:
 		return what + "it did not answer (" + rpc.ShortText(st.Message()) + ")"
 	default:

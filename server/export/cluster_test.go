@@ -225,7 +225,6 @@ func TestQueryNamesMissingMembers(t *testing.T) {
 			return ctx.Err()
 		})
 		c.add("nofiles").cfg.Audit = new(audit.Log)
-		c.serve("old", grpc.NewServer())
 		slow := c.members["slow"]
 		slow.cfg.Audit = queryFunc(func(ctx context.Context, q audit.Query, each func([]byte) error) error {
 			for range 4 * silence / time.Second { // a long search without a match is no silence
@@ -244,7 +243,6 @@ func TestQueryNamesMissingMembers(t *testing.T) {
 			"member down: its records are missing: it did not answer",
 			"member hung: its records are missing: it did not answer for 5s",
 			"member nofiles: its records are missing: reading the audit log",
-			"member old: its records are missing: it runs an older version",
 			"member wary: its records are missing: a is not on the list")
 
 		alone := &cluster{t: t, members: map[string]*member{"a": c.members["b"]}}

@@ -14,7 +14,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
@@ -249,7 +248,6 @@ func TestSealRotates(t *testing.T) {
 		p.Done != 2 || p.Total != 3 {
 		t.Errorf("progress %v, %v", p, err)
 	}
-	oldtext.SealWaitsFor.Check(t, p.GetDetail())
 	if n, detail, err := s.members[1].beginRotation(context.Background()); err != nil || n != 5 ||
 		!strings.Contains(detail, "already") {
 		t.Errorf("rotating at once at another: %d, %q, %v", n, detail, err)

@@ -111,7 +111,7 @@ func TestWorkloadsAreToldWhenABlockEnds(t *testing.T) {
 			}
 			return []*identity.Entry{{ID: "e"}}, true
 		}
-		p := r.open("agent", &nodev1.Hello{})
+		p := r.connect("agent")
 		for _, how := range []string{"expired", "deleted", "lifted"} {
 			block := revocation.Record{ID: web, BlockUntil: time.Now().Add(time.Minute)}
 			blocked.Store(true)
@@ -144,6 +144,11 @@ func TestARevokedSVIDProvesNothing(t *testing.T) {
 			t.Fatal(got)
 		}
 		r.revoke(revocation.Record{ID: db})
+		for _, p := range []*peer{thief, owner} {
+			if m := p.next(); len(m.GetRevocations().GetRecords()) != 1 {
+				t.Fatalf("%s got %v, want the revocation", p.name, m)
+			}
+		}
 		r.add(db)
 		for _, got := range []*nodev1.Rules{thief.next().GetRules(), thief.subscribe(db, nil, proofs...)} {
 			if !strings.Contains(got.GetRefused(), "revoked") {

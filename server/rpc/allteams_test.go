@@ -7,7 +7,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 // The console tells the two refusals apart by their code, and advises a wider role only for the second.
@@ -17,9 +16,6 @@ func TestOnlyARefusalForTheScopeSaysAllTeams(t *testing.T) {
 		_, err := new(Server).limitOf(reader, Caller{}, "ListAgents", need)
 		if !errors.Is(err, identity.ErrDenied) || errors.Is(err, errcode.ErrClusterWideCall) != want {
 			t.Fatalf("a call for the role %s: got %v, want a denial, and as a cluster-wide call: %t", need, err, want)
-		}
-		if want {
-			oldtext.ClusterWideCall.Check(t, err.Error())
 		}
 	}
 }

@@ -121,7 +121,7 @@ func (e *entry) copies() (ids []string, all []*secretv1.Copy) {
 // The read is then repeated like a failed one, which keeps the member's finding current.
 func (e *entry) takeStates(ids []string, asked []*secretv1.Copy, states []secretv1.CopyState) (troubled bool) {
 	e.copyStates = nil
-	if len(ids) == 0 || len(states) != len(ids) { // a refusal, or a member of an earlier release
+	if len(ids) == 0 || len(states) != len(ids) { // a refusal
 		return false
 	}
 	e.copyStates = map[string]secretv1.CopyState{}

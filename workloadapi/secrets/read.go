@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
@@ -28,8 +27,6 @@ const (
 )
 
 var (
-	errOldMembers = fmt.Errorf("%w: the members are too old to support secrets. Upgrade all members",
-		identity.ErrUnavailable)
 	errAnswer = fmt.Errorf("%w: cannot read the secret, because the member's response does not match the agent's "+
 		"request. This is probably a bug in Countersign", identity.ErrUnavailable)
 )
@@ -59,9 +56,6 @@ func (s *Store) ask(ctx context.Context, c caller, since uint64, once bool, slow
 	ctx, cancel := context.WithTimeout(ctx, readLimit)
 	defer cancel()
 	err := s.source.Ask(ctx, c.attest, since, once, slow, q)
-	if api.Code(err) == codes.Unimplemented {
-		return errOldMembers
-	}
 	if err = api.FromStatus(err); errors.Is(err, identity.ErrWrongTime) { // it may be the member's clock
 		return fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
 	}

@@ -327,8 +327,6 @@ func TestOutage(t *testing.T) {
 		r.Store.mu.Unlock()
 		b.end <- identity.ErrUnavailable // its last SVID has ended
 		b.want("", identity.ErrDenied)
-		r.with(func() { r.down = status.Error(codes.Unimplemented, "unknown service") })
-		r.wantGet("other", "a", "", errOldMembers)
 	})
 }
 

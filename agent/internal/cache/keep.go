@@ -61,7 +61,7 @@ func (w *Workload) noteEnded(res *Result) {
 // maxSiblings bounds Workload.siblings: with more, the next change replaces all SVIDs.
 const maxSiblings = 256
 
-// noteFingerprints makes the SVIDs of a response ones that may be kept. A member of 0.4.0 gives no fingerprints.
+// noteFingerprints makes the SVIDs of a response ones that may be kept.
 func (w *Workload) noteFingerprints(res *Result) {
 	if res.LeftOut == nil && len(w.siblings) <= maxSiblings && !slices.Contains(res.Fingerprints, 0) {
 		w.fingerprints = res.Fingerprints

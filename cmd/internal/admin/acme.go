@@ -104,14 +104,6 @@ func acmeRuleFlags(cmd *cobra.Command) func(*adminv1.ACMEAccount) error {
 	}
 }
 
-// warnOfIgnoredRules tells when a member of an earlier release has dropped the fields that it does not know.
-func warnOfIgnoredRules(cmd *cobra.Command, asked, stored *adminv1.ACMEAccount) {
-	if asked.CommonName != stored.GetCommonName() || len(asked.IpAddresses) > 0 && len(stored.GetIpAddresses()) == 0 {
-		warn(cmd, "this member runs an older version, so it ignored --ip and --common-name. Upgrade every member, "+
-			"then update the account. To see the versions, run: `countersign cluster status`")
-	}
-}
-
 func (a *admin) acmeCreate() *cobra.Command {
 	x := &adminv1.ACMEAccount{}
 	cmd := a.declare(&cobra.Command{
@@ -141,7 +133,6 @@ once, and works until --clients clients have joined. Anyone who has the key can 
 			if err != nil {
 				return err
 			}
-			warnOfIgnoredRules(cmd, x, res.Account)
 			return a.printBinding(cmd, res)
 		})
 	}
@@ -177,7 +168,6 @@ An empty value, as in --ip '', removes the DNS names, the addresses or the commo
 			if err != nil {
 				return err
 			}
-			warnOfIgnoredRules(cmd, asked, x)
 			if warn(cmd, x.Warnings...); x.ManagedBy != "" {
 				warn(cmd, "the account is managed by "+x.ManagedBy+", which may undo this change")
 			}

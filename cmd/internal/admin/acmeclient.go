@@ -44,11 +44,6 @@ func listACMEClients(ctx context.Context, c adminv1.ACMEClient, args []string) (
 	}
 	out := &adminv1.ACMEClientList{}
 	for _, x := range accounts {
-		if x.ClientCount > 0 && (len(x.Clients) == 0 || x.Clients[0].Name == "") {
-			return nil, fmt.Errorf("%w: this member runs an older version, which cannot list ACME clients. To see an "+
-				"account's clients, run: `countersign acme account show %s`",
-				identity.ErrPrecondition, shellword.Quote(x.Name))
-		}
 		out.Clients = append(out.Clients, x.Clients...)
 	}
 	return out, nil

@@ -133,11 +133,7 @@ eviction, the workloads keep running.`,
 
 // printAgents prints an answer, and says why the state of any of its agents is unknown.
 func (a *admin) printAgents(cmd *cobra.Command, answer any, agents ...*adminv1.Agent) error {
-	i := slices.IndexFunc(agents, func(g *adminv1.Agent) bool { return words.AgentState(g) == "unknown" })
-	if i >= 0 && agents[i].State == "" {
-		warn(cmd, "this member runs an older version, so it cannot tell whether an agent "+
-			"is connected to another member")
-	} else if i >= 0 {
+	if i := slices.IndexFunc(agents, func(g *adminv1.Agent) bool { return g.State == "unknown" }); i >= 0 {
 		cli.Messagef(cmd.ErrOrStderr(), "warning: member %s did not answer, so agents connected to it have the state "+
 			"unknown. To check the members, run: `countersign cluster status`",
 			strings.Join(agents[i].SilentMembers, ", "))
@@ -155,10 +151,10 @@ func agentTable(agents ...*adminv1.Agent) cli.Table {
 		if g.Connected {
 			bundle = fmt.Sprint(g.AckedBundleSequence)
 		}
-		if g.Version != "" || g.AckedRevision > 0 { // an older member reports neither, nor the workloads
+		if g.Version != "" || g.AckedRevision > 0 {
 			workloads, acked = fmt.Sprint(g.Workloads), fmt.Sprint(g.AckedRevision)
 		}
-		state := words.AgentState(g)
+		state := g.State
 		if g.DisconnectedAt != nil {
 			state += " since " + timeCell(g.DisconnectedAt)
 		}

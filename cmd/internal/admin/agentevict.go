@@ -86,7 +86,7 @@ func (a *admin) previewEvictions(cmd *cobra.Command,
 
 // addEviction merges the report about one agent into that of all. Its sentences say "the agent", so each gets the ID.
 func addEviction(all, one *adminv1.PreviewResponse, id string) {
-	if one == nil { // from an older member
+	if one == nil { // the member sent no report
 		return
 	}
 	label := ownPart(id) + ": "

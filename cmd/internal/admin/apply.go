@@ -142,20 +142,6 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 		if len(answer.GetFaults()) > 0 {
 			return a.reportFaults(cmd, answer.Faults, err)
 		}
-		if scope != "" && strings.Contains(fmt.Sprint(err), fmt.Sprintf("owner %q", o.Owner)) {
-			return fmt.Errorf("%w: this member runs an older version, which does not support --scope. Upgrade the "+
-				"members first", identity.ErrPrecondition)
-		}
-		if err == nil && o.Unlisted && !answer.UnlistedKnown {
-			const older = "this member runs an older version, which ignores --unlisted"
-			if dry { // no records would read as an answer
-				return fmt.Errorf("%w: %s", identity.ErrPrecondition, older)
-			}
-			warn(cmd, older)
-		}
-		if faults, cause := faultsOfApply(answer); o.AsApply && cause != nil { // an older member ignores AsApply
-			return a.reportFaults(cmd, faults, cause)
-		}
 		err = a.reportChanges(cmd, answer, dry, err)
 		if err == nil && diff && len(answer.Changes) > 0 {
 			return &exit.Error{Code: cli.ExitDiffers, Err: errors.New("the cluster differs from the files")}

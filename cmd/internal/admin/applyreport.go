@@ -15,9 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/internal/text/prose"
 )
@@ -74,24 +72,6 @@ func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse,
 		}
 	}
 	return cmp.Or(err, printErr)
-}
-
-// faultsOfApply lists what a diff only notes, but an apply fails on: a mass deletion, and the changes that the caller
-// may not make. A dry run of apply must fail as the real command would. The cause is nil if there is no fault.
-func faultsOfApply(answer *adminv1.ApplyResponse) (faults []string, cause error) {
-	for _, w := range warningsOf(answer) {
-		if w.Name == string(warning.MassDelete) {
-			faults, cause = append(faults, w.Text), identity.ErrInvalid
-		}
-	}
-	for _, c := range answer.GetChanges() {
-		if c.NeedsRole != "" {
-			why := cmp.Or(c.Refusal, "this change needs the role "+c.NeedsRole)
-			faults = append(faults, cmp.Or(c.Place, c.Change+" "+c.Name)+": "+why)
-			cause = identity.ErrDenied
-		}
-	}
-	return faults, cause
 }
 
 // report is an answer as lines for people.
@@ -175,7 +155,7 @@ func details(c *adminv1.RecordChange) (lines []string) {
 		lines = append(lines, "loss: "+text)
 	}
 	needs := "needs the role " + c.NeedsRole
-	if errcode.OnlyLacksRole(c.OnlyLacksRole, c.NeedsRole, c.Refusal) {
+	if c.GetOnlyLacksRole() {
 		lines = append(lines, "this change "+needs)
 	} else if c.NeedsRole != "" { // the role is not the whole reason, as for a record outside the caller's scope
 		lines = append(lines, "this change "+needs+"; "+errtext.Reword(c.Refusal))

@@ -13,7 +13,7 @@ import (
 
 func TestReport(t *testing.T) {
 	answer := &adminv1.ApplyResponse{
-		Warnings: []string{"of an older member"},
+		Warnings: []string{"without a name"},
 		Unlisted: []*adminv1.UnlistedRecord{{Kind: "intentions", Name: "allow from a to b", Key: "K"}},
 		Changes: []*adminv1.RecordChange{{
 			Change: "update", Kind: "entries", Name: "web", Place: "f:1:1", NeedsRole: "security", Refusal: "no",
@@ -36,7 +36,7 @@ Not in the files: intention allow from a to b (K, no owner)
 		"markdown": `### Rejected by '--strict': 0 to create, 1 to update, 0 to delete, 0 unchanged
 **Warnings that stop '--strict'**
 '''text
-of an older member
+without a name
 f:1:1: x [one]
 '''
 **Changes**
@@ -70,7 +70,7 @@ intention allow from a to b (K, no owner)
 		if got != want || !errors.Is(err, identity.ErrPrecondition) {
 			t.Errorf("%s: got %v and\n%s\nwant\n%s", format, err, got, want)
 		}
-		if errOut.String() != "warning: of an older member\nwarning: f:1:1: x [one]\nwarning: f:1:1: z [three]\n" {
+		if errOut.String() != "warning: without a name\nwarning: f:1:1: x [one]\nwarning: f:1:1: z [three]\n" {
 			t.Errorf("%s: got the warnings\n%s", format, errOut.String())
 		}
 	}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -187,14 +186,6 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 				}
 				return incomplete
 			})
-		}
-		if status.Code(err) == codes.Unimplemented {
-			missing("the member runs an older version that shows only its own audit records. Query the other members " +
-				"too")
-			if q.Follow && incomplete != nil {
-				return incomplete
-			}
-			err = ownRecords(ctx, conn, q, own)
 		}
 		return cmp.Or(err, incomplete)
 	})

@@ -3,14 +3,11 @@ package admin
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"strconv"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
@@ -22,9 +19,6 @@ import (
 
 // maxAnchorBytes is room for the roots of a rotation every hour for ten years.
 const maxAnchorBytes = 128 << 20
-
-var errNoAnchors = errors.New("the member runs an older version, which does not keep past roots or audit log hashes. " +
-	"To get the current roots instead, run: `countersign bundle show --format pem`")
 
 func (a *admin) auditAnchors() *cobra.Command {
 	return &cobra.Command{
@@ -54,15 +48,10 @@ func (a *admin) fetchAnchors(cmd *cobra.Command) (*anchor.Set, error) {
 	err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		res, err = adminv1.NewAnchorsClient(conn).GetAnchors(ctx, &adminv1.Empty{},
 			grpc.MaxCallRecvMsgSize(maxAnchorBytes))
-		if status.Code(err) == codes.Unimplemented {
-			return nil
-		}
 		return err
 	})
 	if err != nil {
 		return nil, err
-	} else if res == nil {
-		return nil, errNoAnchors
 	}
 	set, err := anchor.Parse([]byte(res.Json))
 	if err != nil {

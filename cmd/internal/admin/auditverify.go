@@ -2,7 +2,6 @@ package admin
 
 import (
 	"cmp"
-	"context"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -173,20 +172,14 @@ func (a *admin) verify(cmd *cobra.Command, paths []string, c *audit.VerifyConfig
 func (a *admin) verifyOnline(cmd *cobra.Command, c *audit.VerifyConfig, unsigned bool) (audit.Report, error) {
 	if c.Anchors == nil { // before the log, which may only grow meanwhile
 		set, err := a.fetchAnchors(cmd)
-		if err != nil && !errors.Is(err, errNoAnchors) {
+		if err != nil {
 			return audit.Report{}, err
 		}
-		if set != nil {
-			c.Anchors = &anchor.Rules{Set: set, Live: true, Pinned: c.Roots != nil}
-		}
+		c.Anchors = &anchor.Rules{Set: set, Live: true, Pinned: c.Roots != nil}
 	}
 	if c.Roots == nil && !unsigned {
 		c.Roots = x509.NewCertPool()
-		if c.Anchors != nil {
-			c.Anchors.AddRoots(c.Roots)
-		} else if err := a.addBundle(cmd, c.Roots); err != nil {
-			return audit.Report{}, err
-		}
+		c.Anchors.AddRoots(c.Roots)
 	}
 	c.Whole = true
 	v, n := audit.NewVerifier(*c), 0
@@ -207,21 +200,6 @@ func (a *admin) verifyOnline(cmd *cobra.Command, c *audit.VerifyConfig, unsigned
 		return audit.Report{}, err
 	}
 	return rep, nil
-}
-
-// addBundle adds the present roots, for a member that keeps no earlier ones.
-func (a *admin) addBundle(cmd *cobra.Command, roots *x509.CertPool) error {
-	return a.call(cmd, func(ctx context.Context, client adminv1.AdminClient) error {
-		res, err := client.GetBundle(ctx, &adminv1.Empty{})
-		for _, der := range res.GetBundle().GetX509Authorities() {
-			cert, err := x509.ParseCertificate(der)
-			if err != nil {
-				return fmt.Errorf("parsing the bundle: %w", err)
-			}
-			roots.AddCert(cert)
-		}
-		return err
-	})
 }
 
 // firstRecord returns the number of the first record that the member serves, or 0.

@@ -13,9 +13,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 
-	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/cmd/internal/cli"
@@ -105,14 +103,11 @@ have lost data in a restart refuses to save a backup.`,
 	return save
 }
 
-// confirmBackup tells the member that a backup is stored. An older member has counted it already.
+// confirmBackup tells the member that a backup is stored.
 func (a *admin) confirmBackup(cmd *cobra.Command, h backup.Header) {
 	err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 		req := &adminv1.ConfirmBackupRequest{Revision: h.Revision}
 		_, err := adminv1.NewBackupReceiptsClient(conn).ConfirmBackup(ctx, req)
-		if api.Code(err) == codes.Unimplemented {
-			return nil
-		}
 		return err
 	})
 	if err != nil {

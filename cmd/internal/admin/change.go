@@ -49,8 +49,6 @@ type whoChanges struct {
 	Named  []*adminv1.Warning `json:"named_warnings"`
 }
 
-const olderMember = "this member runs an older version, which cannot report who gains or loses access"
-
 // change connects, has do make or preview one change, and prints the outcome with its effects.
 func (a *admin) change(cmd *cobra.Command, do func(context.Context, *client.Reporting) (outcome, error)) error {
 	return a.connect(cmd, func(ctx context.Context, plain *grpc.ClientConn) error {
@@ -77,7 +75,7 @@ func (a *admin) printChange(cmd *cobra.Command, out outcome, effects *adminv1.Pr
 		}
 	}
 	if effects == nil {
-		*out.warnings = append(*out.warnings, olderMember)
+		*out.warnings = append(*out.warnings, "the member did not report who gains or loses access")
 	}
 	warn(cmd, *out.warnings...)
 	if !out.preview {
@@ -101,7 +99,7 @@ type warned interface {
 	GetNamedWarnings() []*adminv1.Warning
 }
 
-// warningsOf also returns those of an older member. They have no names, and all of them stop --strict.
+// warningsOf also returns those of an answer that names none, such as one that a command has made. They stop --strict.
 func warningsOf(answer warned) []*adminv1.Warning {
 	all := slices.Clone(answer.GetNamedWarnings())
 	for _, text := range answer.GetWarnings() {

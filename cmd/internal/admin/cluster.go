@@ -247,9 +247,6 @@ func memberTable(s *adminv1.ClusterStatusResponse) cli.Table {
 		} else { // the member did not answer
 			row[4], row[5], row[6] = "-", "-", "-"
 		}
-		if m.Level > 0 && m.Version == "" { // an older member does not report its version
-			row[4] = "-"
-		}
 		if m.DiskTotal > 0 {
 			row[9] = fmt.Sprintf("%s (%d%%)", humanize.IBytes(m.DiskFree), m.DiskFree*100/m.DiskTotal)
 		}

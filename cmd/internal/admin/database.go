@@ -11,7 +11,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/errtext"
 )
 
@@ -134,14 +133,7 @@ them. The command can be repeated at any time.`,
 		Example: "  countersign database resume shop", ValidArgsFunction: a.completeDatabases,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
-				d, err := c.ResumeDatabase(ctx, &adminv1.DatabaseRequest{Name: args[0], EndUnknown: endUnknown})
-				// A member that knows the option always says how many logins it ends.
-				if err == nil && endUnknown && len(d.Warnings) == 0 {
-					return nil, fmt.Errorf("%w: this member is too old to support --end-unknown. The database was "+
-						"resumed, but logins created after the backup were not revoked. Upgrade the member, and run "+
-						"the command again", identity.ErrPrecondition)
-				}
-				return d, err
+				return c.ResumeDatabase(ctx, &adminv1.DatabaseRequest{Name: args[0], EndUnknown: endUnknown})
 			})
 		},
 	}, behaviour{done: "Resumed database NAME"})

@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/text/shellword"
 )
 
 func (a *admin) databaseAdd() *cobra.Command {
@@ -86,14 +85,6 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 			}
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
 				added, err := c.AddDatabase(ctx, req)
-				if err == nil && actAsGroup && !added.GetActAsGroup() {
-					return nil, fmt.Errorf("%w: this member is too old for --act-as-group, and has stored the "+
-						"database without it. Upgrade all members, and then run: `countersign database update %s "+
-						"--act-as-group`", identity.ErrPrecondition, shellword.Quote(d.Name))
-				}
-				if err == nil && added.MaxTtlSeconds < d.MaxTtlSeconds {
-					added.Warnings = append(added.Warnings, "this member is too old for --max-ttl, and has ignored it")
-				}
 				if err == nil && !req.Replace && d.Engine != dbcreds.PostgreSQL {
 					cli.Messagef(cmd.ErrOrStderr(), "note: %s", definerNote)
 				}
@@ -174,7 +165,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 					req.Update = append(req.Update, pair[1])
 				}
 			}
-			// Members up to 0.8.0 reject this field, but accept a password together with any other.
+			// A password is taken together with any other field, so it is named only if it comes alone.
 			if len(req.Update) == 0 && passwordFile != "" {
 				req.Update = []string{"password"}
 			}

@@ -10,8 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -46,7 +44,6 @@ needs the role operator without a scope. For an agent or a proxy, use countersig
 // debugMember uses one connection, so that all parts are of one member.
 func (a *admin) debugMember(cmd *cobra.Command, d *cli.Debug, add cli.AddPart) error {
 	var link *client.Link
-	var old bool
 	failure := d.Receive(cmd.Context(), a.timeout, add, func(ctx context.Context, add cli.AddPart) (err error) {
 		if link, err = a.target.Dial(ctx); err != nil {
 			return err
@@ -54,18 +51,16 @@ func (a *admin) debugMember(cmd *cobra.Command, d *cli.Debug, add cli.AddPart) e
 		if err := checkOutlasts(link.Expires(), d.Duration); err != nil {
 			return err
 		}
-		err = captureMember(ctx, link.Conn, d.Duration, add)
-		old = status.Code(err) == codes.Unimplemented
-		return link.Explain(err)
+		return link.Explain(captureMember(ctx, link.Conn, d.Duration, add))
 	})
 	if link == nil {
 		return failure
 	}
 	defer link.Close()
-	if failure != nil && !old {
+	if failure != nil {
 		return failure
 	}
-	// These come last, so that their work is not in the CPU profile. A member of 0.3.0 has nothing else.
+	// These come last, so that their work is not in the CPU profile.
 	ask := func(name string, call func(context.Context) (any, error)) error {
 		ctx, cancel := a.oneCall(cmd.Context())
 		defer cancel()
@@ -90,12 +85,12 @@ func (a *admin) debugMember(cmd *cobra.Command, d *cli.Debug, add cli.AddPart) e
 	if !cmd.Flag("timeout").Changed {
 		a.timeout = time.Minute // as for countersign check
 	}
-	return errors.Join(failure, ask(diagnostics.FindingsFile, func(ctx context.Context) (any, error) {
+	return ask(diagnostics.FindingsFile, func(ctx context.Context) (any, error) {
 		r := &check.Report{Examined: []string{}, Findings: []check.Finding{}}
 		err := r.AskMember(ctx, link.Conn)
 		r.SortAndFilter(nil)
 		return r, err
-	}))
+	})
 }
 
 // checkOutlasts refuses a capture that the expiry of the caller's SVID would cut off before the CPU profile.

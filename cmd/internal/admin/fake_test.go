@@ -73,11 +73,6 @@ func (fakeDatabases) ListDatabases(context.Context,
 	return &adminv1.ListDatabasesResponse{Databases: []*adminv1.Database{{Name: "shop"}}}, nil
 }
 
-// ResumeDatabase ignores EndUnknown, as older members do.
-func (fakeDatabases) ResumeDatabase(_ context.Context, r *adminv1.DatabaseRequest) (*adminv1.Database, error) {
-	return &adminv1.Database{Name: r.Name}, nil
-}
-
 func (fakeDatabases) ListLeases(_ context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
 	if r.Name != "shop" {
 		return nil, api.ToStatus(fmt.Errorf("%w: database %s", identity.ErrNotFound, r.Name))

@@ -91,13 +91,6 @@ See docs/admin/login.md.`,
 					return err
 				}
 				warn(cmd, res.Warnings...)
-				if sent, kept := p.GetLogin(), res.GetLogin(); sent.GetClientSecret() != kept.GetClientSecret() ||
-					sent.GetAllowNoNonce() != kept.GetAllowNoNonce() {
-					return fmt.Errorf("%w: the identity provider was added without --client-secret and "+
-						"--allow-no-nonce, because this member is too old to support them. Upgrade all members, and "+
-						"run the command again with --replace",
-						identity.ErrPrecondition)
-				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return providerTable(res) })
 			})
 		},

@@ -234,10 +234,6 @@ func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 	}
 	var warnings []string
 	for _, s := range p.steps {
-		if s.Effects == nil {
-			return fmt.Errorf("%w: --strict cannot check the changes for warnings: %s. Nothing was changed",
-				identity.ErrPrecondition, olderMember)
-		}
 		for _, w := range warningsOf(s.Effects) {
 			// A file may well be the manager of its rules.
 			managed := s.Old != nil && slices.Contains(rulefile.ManagedWarning(s.Old.ManagedBy), w.Text)

@@ -200,7 +200,7 @@ func kubeState(states []*adminv1.KubeClusterStatus, name string) string {
 const keyReplacedHelp = "with --replace: confirm that the private key that \"countersign check\" reports is no " +
 	"longer in use"
 
-// readCAFile lets only the certificates of the file leave this machine, because an older member would store the rest.
+// readCAFile lets only the certificates of the file leave this machine, because the rest may be a private key.
 func readCAFile(cmd *cobra.Command, path string) ([]byte, error) {
 	text, err := wholeCertificates("--ca-file", path)
 	if err != nil {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -85,18 +84,7 @@ func (b *bothSides) run(a *admin, cmd *cobra.Command, name string,
 		}
 		return err
 	})
-	return explainOldMember(cmp.Or(err, own))
-}
-
-// explainOldMember replaces the two ways in which members up to 0.3.0 refuse a join.
-func explainOldMember(err error) error {
-	if err != nil && (strings.Contains(err.Error(), `kubeconfig "joined": want in-cluster`) ||
-		strings.Contains(err.Error(), `unknown command "relay"`)) {
-		return fmt.Errorf("%w: the members run a release that does not support \"kube join\". Upgrade all members "+
-			"first",
-			identity.ErrPrecondition)
-	}
-	return err
+	return cmp.Or(err, own)
 }
 
 func kubeJoin(a *admin, version string) *cobra.Command {

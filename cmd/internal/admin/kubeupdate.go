@@ -25,8 +25,7 @@ stays as it is, including its keys and the members' token for a joined cluster.
 --agent-account replaces the whole list, so repeat the accounts of the running agents. Use --dry-run to see who would
 lose access.
 
-If someone else changes or deletes the registration at the same moment, this command fails and changes nothing.
-Members of release 0.5.0 or earlier do not detect that.`,
+If someone else changes or deletes the registration at the same moment, this command fails and changes nothing.`,
 		Example: `  countersign kube update prod --agent-account old/agent --agent-account new/agent
   countersign kube update edge --no-default-id --dry-run`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,

@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"errors"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -13,10 +12,8 @@ import (
 	"github.com/spf13/pflag"
 	"google.golang.org/protobuf/proto"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/clitest/clidoc"
-	"countersign.io/countersign/identity"
 )
 
 // These tests hold the whole command tree to what the head of docs/reference/commands.md promises. TestCommands covers
@@ -182,14 +179,5 @@ func TestHelpLabelsPreviews(t *testing.T) {
 		if got := strings.Count(head, "(preview)"); got != want {
 			t.Errorf("the help of %s has the label %d times, want %d:\n%s", path, got, want, head)
 		}
-	}
-}
-
-func TestApplyDryRunListsOnlyRefusedChanges(t *testing.T) {
-	got, cause := faultsOfApply(&adminv1.ApplyResponse{Changes: []*adminv1.RecordChange{
-		{Place: "a.yaml:1"}, {Place: "a.yaml:2", NeedsRole: "security", Refusal: "you may not"},
-	}})
-	if want := []string{"a.yaml:2: you may not"}; !slices.Equal(got, want) || !errors.Is(cause, identity.ErrDenied) {
-		t.Errorf("faults = %q with the cause %v, want %q and a denial", got, cause, want)
 	}
 }

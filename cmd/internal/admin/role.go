@@ -58,7 +58,6 @@ For a provider without groups, such as Google, give --domain or --email instead 
   countersign role bind alice --idp company --email alice@example.org --role security`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			b.Name, b.Role = args[0], scopedRole(cmd, "scope", typed.Word(b.Role))
-			// A member would refuse two as well, but an older one sees only the group.
 			if all := b.Group + b.Domain + b.Email; all == "" || all != cmp.Or(b.Group, b.Domain, b.Email) {
 				return fmt.Errorf("%w: give exactly one of --group, --domain and --email", identity.ErrInvalid)
 			}

@@ -77,7 +77,7 @@ func notCompared(ctx context.Context, cmd *cobra.Command, err error) error {
 		return err
 	}
 	switch status.Code(err) {
-	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument, codes.Unimplemented:
+	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument:
 		// The put fails for the same reason, and is then in the audit log under its own name.
 		return nil
 	default:

@@ -81,10 +81,6 @@ A token never replaces an agent. If an agent already has the --name, a note says
 				if err != nil {
 					return err
 				}
-				if res.Id == "" && (name != "" || len(labels) > 0) {
-					return fmt.Errorf("%w: this member runs an older version, which ignores --name and --label. "+
-						"Upgrade every member first", identity.ErrPrecondition)
-				}
 				for _, note := range res.Notes {
 					cli.Messagef(cmd.ErrOrStderr(), "note: %s", note)
 				}

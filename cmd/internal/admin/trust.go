@@ -404,7 +404,7 @@ func (a *admin) followRevocation(cmd *cobra.Command, req *adminv1.AuthorityReque
 	}
 	for _, r := range res.GetRotations() {
 		ended := r.Phase == string(identity.RotationDone) || r.Phase == string(identity.RotationRolledBack)
-		if !r.Taint || (ended && r.OldAuthority != req.Id) { // a member of release 0.5.0 begins no rotation
+		if !r.Taint || (ended && r.OldAuthority != req.Id) {
 			continue
 		}
 		printReason(cmd.ErrOrStderr(), r)

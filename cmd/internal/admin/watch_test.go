@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/testing/oldtext"
 )
 
 // endedWatches reports a rotation in its last phase, and ends each watch with the next of its errors.
@@ -46,14 +45,12 @@ func TestWatchOutlastsItsSVID(t *testing.T) {
 	go s.Serve(l)
 	t.Cleanup(s.Stop)
 	revoked := api.ToStatus(fmt.Errorf("%w: %w", identity.ErrDenied, errcode.ErrUntrustedAuthority))
-	revokedByOld := status.Error(codes.PermissionDenied, "it was not issued "+oldtext.UntrustedAuthority.Words)
 	expired := status.Error(codes.Unauthenticated, "the SVID has expired")
 	for name, c := range map[string]struct {
 		ends []error
 		code int
 	}{
 		"the rotation revokes it": {[]error{revoked}, cli.ExitOK},
-		"the member is of 0.5.0":  {[]error{revokedByOld}, cli.ExitOK},
 		"it has a successor":      {[]error{expired, revoked}, cli.ExitOK},
 		"it has no successor":     {[]error{expired}, cli.ExitDenied},
 		"it loses its role":       {[]error{status.Error(codes.PermissionDenied, "no role")}, cli.ExitDenied},

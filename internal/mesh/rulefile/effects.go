@@ -5,9 +5,6 @@ import (
 	"errors"
 	"io"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
@@ -38,9 +35,6 @@ func Judge(ctx context.Context, c adminv1.PreviewClient, steps []Step) error {
 	}
 	for i := 0; i < len(steps) && err == nil; i++ {
 		steps[i].Effects, err = stream.Recv()
-	}
-	if status.Code(err) == codes.Unimplemented {
-		return nil
 	}
 	return err
 }

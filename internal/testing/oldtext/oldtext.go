@@ -29,44 +29,16 @@ const (
 	Lacks      Match = "not contain"
 )
 
-// Later releases read a code or a field instead of these texts, so only the programs up to 0.5.0 depend on them.
-var (
-	AgentStopping = Text{
-		"the agent is stopping", Contains, "proxies and programs with the SDK, up to 0.5.0",
-		"they report an agent that is shutting down as one that cannot reach a member",
-	}
-	JoinLapsed = Text{
-		"the join has lapsed", Contains, "agents and proxies up to 0.5.0",
-		"each call to a new address waits for its whole timeout while a joined cluster's token is expired",
-	}
-	ClusterWideCall = Text{
-		"the call concerns all teams, so a role in a scope does not count", Contains, "the console up to 0.5.0",
-		"it tells the admin of a scope to ask for a higher role, which would not help",
-	}
-	UntrustedAuthority = Text{
-		"under an authority that it vouches for", Contains, "the commands that watch a rotation, up to 0.5.0",
-		"they fail when the rotation succeeds, because its last step revokes the SVID of the remote admin",
-	}
-	// NeedsRole must be followed by the role.
-	NeedsRole = Text{
-		"needs the role ", Contains, "countersign diff up to 0.5.0",
-		"it names the missing role twice for each change",
-	}
-	SealWaitsFor = Text{
-		"waiting for", Contains, "the seal commands up to 0.5.0",
-		"it lists the members that lack the new data key twice",
-	}
-	// BanSpreads stands between the agent and the reason.
-	BanSpreads = Text{
-		" would be shut out too: ", Contains, "the command that bans an agent, in 0.2.0",
-		"it does not name the other agents that the ban affects",
-	}
-)
+// JoinLapsed is matched where an agent ends a proxy's stream, because no code travels with that error.
+var JoinLapsed = Text{
+	"the join has lapsed", Contains, "proxies, also of this release",
+	"they make calls wait for an answer that cannot come",
+}
 
 // OwnerWithScope must not be followed by OWNER@SCOPE and a closing quote in an error of Apply. That is how members
 // without scopes refuse the option, and they send no code.
 var OwnerWithScope = Text{
-	`owner "`, Lacks, "countersign apply and countersign diff with --scope, also of this release",
+	`owner "`, Lacks, "countersign apply and countersign diff with --scope, up to 0.10.0",
 	"they replace the error with the claim that the member is too old for --scope",
 }
 

@@ -9,11 +9,6 @@ type rewording struct{ frozen, shown string }
 // rewordings lists the unclear texts that released programs match, with what is shown instead. Package oldtext says who
 // matches them. Any other text is changed where it is made.
 var rewordings = []rewording{
-	{
-		"the call concerns all teams, so a role in a scope does not count",
-		"this operation needs a cluster-wide role, but your role is limited to a scope",
-	},
-	{"under an authority that it vouches for", "under a CA that the cluster still trusts"},
 	{"no entry matches the workload; it has [", "no entry matches the workload. Its selectors are ["},
 	{"the join has lapsed", "the members' access to the Kubernetes cluster is no longer valid"},
 	{"it is locked, and stays because ", "the login is locked, but cannot be dropped yet because "},

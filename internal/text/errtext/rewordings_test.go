@@ -12,8 +12,7 @@ import (
 // The tests of oldtext's entries show that the product still makes these texts.
 func TestOnlyWhatReleasesMatchIsReworded(t *testing.T) {
 	matched := []oldtext.Text{
-		oldtext.ClusterWideCall, oldtext.UntrustedAuthority, oldtext.NoEntry, oldtext.JoinLapsed, oldtext.LeaseWaits,
-		oldtext.Managed,
+		oldtext.NoEntry, oldtext.JoinLapsed, oldtext.LeaseWaits, oldtext.Managed,
 	}
 	for _, r := range rewordings {
 		words := strings.ReplaceAll(r.frozen, "%v", "shop")

@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/dependencies"
@@ -104,9 +103,8 @@ func (f Findings) AddTo(x *checkup.Report) {
 func merge(x *checkup.Report, part *memberv1.CheckFindings) {
 	x.Omitted = max(x.Omitted, int(part.Omitted))
 	for _, found := range part.Findings {
-		found.Subject = subject.OfReceived(found)
 		same := func(f *adminv1.Finding) bool {
-			return f.Where == found.Where && f.What == found.What && f.Subject.GetKey() == found.Subject.Key
+			return f.Where == found.Where && f.What == found.What && f.Subject.GetKey() == found.Subject.GetKey()
 		}
 		if !slices.ContainsFunc(x.Findings, same) {
 			x.Findings = append(x.Findings, found)

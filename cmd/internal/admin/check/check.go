@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/internal/text/prose"
 )
 
@@ -96,11 +95,12 @@ func (r *Report) AskMember(ctx context.Context, conn grpc.ClientConnInterface) e
 func (r *Report) merge(all []*adminv1.Finding) {
 	known := r.Findings
 	for _, f := range all {
-		about := subject.OfReceived(f)
+		about := f.GetSubject()
 		found := Finding{
 			Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo,
-			Command: commandFor(f.Check, f.Command), Subject: Subject{about.Kind, about.Key, about.Name},
-			kind: f.Cause.GetKind(), key: f.Cause.GetKey(),
+			Command: commandFor(f.Check, f.Command),
+			Subject: Subject{about.GetKind(), about.GetKey(), about.GetName()},
+			kind:    f.Cause.GetKind(), key: f.Cause.GetKey(),
 		}
 		if !slices.Contains(known, found) {
 			r.Findings = append(r.Findings, found)

@@ -18,7 +18,7 @@ import (
 // Reporting is a connection on which a change reports who gains and who loses. It is for one call at a time.
 type Reporting struct {
 	grpc.ClientConnInterface
-	// Effects is the last report. It is nil if there was none, as from a member of an older release.
+	// Effects is the last report. It is nil if there was none.
 	Effects *adminv1.PreviewResponse
 	mode    string
 }

@@ -175,9 +175,6 @@ func (m *members) callOne(ctx context.Context, conn *failover.Conn,
 	}
 	err := f(ctx, adminv1.NewLoginClient(conn))
 	switch code := status.Code(err); {
-	case code == codes.Unimplemented:
-		return fmt.Errorf("%w: the member at %s runs a version that does not support logins. Upgrade it",
-			identity.ErrPrecondition, conn.Address)
 	case code == codes.Unavailable, code == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: asking the member at %s: %s",
 			identity.ErrUnavailable, conn.Address, identity.Printable(status.Convert(err).Message()))

@@ -178,7 +178,7 @@ func (im Importer) Write(ctx context.Context, steps []Step) error {
 	return nil
 }
 
-// Try fails if the member would refuse one of the puts of Write. It passes at a member that is too old to tell.
+// Try fails if the member would refuse one of the puts of Write.
 func (im Importer) Try(ctx context.Context, preview adminv1.PreviewClient, steps []Step) error {
 	_, _, err := im.each(ctx, "trying", steps, func(req *secretv1.PutRequest) error {
 		raw, err := proto.Marshal(req)
@@ -190,9 +190,6 @@ func (im Importer) Try(ctx context.Context, preview adminv1.PreviewClient, steps
 			&adminv1.TryRequest{Method: adminv1.Secrets_PutSecret_FullMethodName, Request: raw})
 		return err
 	})
-	if status.Code(err) == codes.Unimplemented {
-		return nil
-	}
 	return err
 }
 

@@ -66,7 +66,7 @@ func doubtOfUnknownIDs(callers []string) string {
 		"gone for good, exclude its calls with a shorter --since"
 }
 
-// noteOfForgottenJobs takes the zero time if the member is too old to say since when it remembers Jobs.
+// noteOfForgottenJobs takes the zero time if the member does not say since when it remembers Jobs.
 func noteOfForgottenJobs(since, now time.Time) string {
 	when := "before the member's last start"
 	if !since.IsZero() {

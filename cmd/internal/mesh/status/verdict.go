@@ -79,7 +79,7 @@ func (x *index) openedAfterRollouts(n *Namespace, caller *adminv1.MeshWorkload, 
 	})
 }
 
-// rolledOutBefore is false if the member is too old to say when the workload's earlier pods were gone.
+// rolledOutBefore is false if the member does not say when the workload's earlier pods were gone.
 func rolledOutBefore(w *adminv1.MeshWorkload, t time.Time) bool {
 	return w.RolledOutAt != nil && t.After(api.TimeFromWire(w.RolledOutAt))
 }

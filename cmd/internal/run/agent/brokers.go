@@ -11,8 +11,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
@@ -86,10 +84,6 @@ func (b *brokerVerdicts) watch(ctx context.Context, chain []*x509.Certificate, t
 			if answered(refusal); refusal != nil && !errors.Is(refusal, identity.ErrUnavailable) {
 				cancel()
 			}
-		}
-		if status.Code(err) == codes.Unimplemented { // a member of release 8e56fc6e, which has no such check
-			answered(nil)
-			<-ctx.Done()
 		}
 		retry.Sleep(ctx, verdictPause)
 	})

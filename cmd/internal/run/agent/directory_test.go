@@ -40,20 +40,18 @@ func (m directoryMember) Recv() (*meshv1.ResolveResponse, error) {
 }
 
 func TestDirectoryPausesAfterAFailure(t *testing.T) {
-	for code, want := range map[codes.Code]string{codes.Unimplemented: "too old", codes.Unavailable: "no rights"} {
-		synctest.Test(t, func(t *testing.T) {
-			d, began := newDirectory(slog.Default()), time.Now()
-			for range 20 {
-				d.follow(t.Context(), directoryMember{err: status.Error(code, "no rights")})
-			}
-			if took := time.Since(began); took < time.Minute || took > 20*d.pause.Max {
-				t.Errorf("20 tries took %v", took)
-			}
-			if problem, _ := d.Problem(); !strings.Contains(problem, want) || len(d.notes()) != 1 {
-				t.Errorf("the problem is %q, the notes are %q", problem, d.notes())
-			}
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		d, began := newDirectory(slog.Default()), time.Now()
+		for range 20 {
+			d.follow(t.Context(), directoryMember{err: status.Error(codes.Unavailable, "no rights")})
+		}
+		if took := time.Since(began); took < time.Minute || took > 20*d.pause.Max {
+			t.Errorf("20 tries took %v", took)
+		}
+		if problem, _ := d.Problem(); !strings.Contains(problem, "no rights") || len(d.notes()) != 1 {
+			t.Errorf("the problem is %q, the notes are %q", problem, d.notes())
+		}
+	})
 }
 
 func TestDirectoryLeavesAMemberWhoseProblemLasts(t *testing.T) {
