@@ -397,7 +397,9 @@ func (c *cluster) state() *nodev1.SyncResponse {
 		st.Members.Addresses = append(st.Members.Addresses, m.addr)
 	}
 	capability.OfMember(st)
-	return &nodev1.SyncResponse{Revision: c.revision, Message: &nodev1.SyncResponse_State{State: st}}
+	return &nodev1.SyncResponse{
+		Revision: c.revision, BundleSequence: c.bundle.Sequence, Message: &nodev1.SyncResponse_State{State: st},
+	}
 }
 
 func (m *member) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1.SyncResponse]) error {

@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/agent/internal/trust"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/state/epoch"
@@ -10,7 +9,7 @@ import (
 // sawPush notes the position of a push.
 func (a *Agent) sawPush(m *nodev1.SyncResponse) {
 	a.store.SawPush(epoch.Position{
-		Sequence: max(m.GetBundleSequence(), link.SequenceOf(m)),
+		Sequence: m.GetBundleSequence(),
 		Revision: max(m.GetRevision(), m.GetRules().GetRevision()),
 	})
 }

@@ -30,7 +30,7 @@ const (
 
 	noAddressHint = "check that the pod can resolve the full name. A name never allows the address of a pod, " +
 		"Service or node, or a loopback, link-local or cloud metadata address. To confirm a new address, the node's " +
-		"agent must reach a member that is newer than 0.6.0"
+		"agent must reach a member"
 )
 
 // host is the DNS name of a destination outside the mesh. It is immutable. With neither flag, it is only what the

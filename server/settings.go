@@ -23,7 +23,7 @@ type sharedSetting struct {
 	consequence string
 }
 
-// machineRootsSetting has a digest as its value. A member without one runs 0.6.0 or earlier, or lacks "x509pop".
+// machineRootsSetting has a digest as its value. A member without one lacks "x509pop", which is reported.
 const machineRootsSetting = "x509pop.ca_file"
 
 var sharedSettings = []sharedSetting{
@@ -49,10 +49,6 @@ var sharedSettings = []sharedSetting{
 	{vaultlogin.AccountTokensSetting, checkup.Warning, vaultLoginsDiffer},
 	{vaultlogin.ProvidersSetting, checkup.Warning, vaultLoginsDiffer},
 	{"vault_api.kv_mounts", checkup.Warning, "Which secret a Vault client reads depends on which member it reaches"},
-}
-
-// sharedLifetimes are compared only between the members that report them. Those of older releases do not.
-var sharedLifetimes = []sharedSetting{
 	{"x509_ttl", checkup.Warning, "How long an X.509-SVID lasts depends on which member signs it"},
 	{"jwt_ttl", checkup.Warning, "How long a JWT-SVID lasts depends on which member signs it"},
 	{"ca.ttl", checkup.Notice, "How long the next authority lasts depends on which member is the leader"},
@@ -69,7 +65,7 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 	ids := slices.DeleteFunc(slices.Sorted(maps.Keys(x.Infos)), func(id string) bool {
 		return x.Infos[id].Settings == nil
 	})
-	for _, s := range slices.Concat(sharedSettings, sharedLifetimes) {
+	for _, s := range sharedSettings {
 		value := func(id string) string { return x.Infos[id].Settings[s.name] }
 		shown := func(id string) string { return cmp.Or(rpc.ShortText(value(id)), "not set") }
 		// The model is a member that has the setting, because the usual mistake is to leave it out.
@@ -77,9 +73,8 @@ func examineSettings(_ context.Context, x *checkup.Report) {
 		if model < 0 {
 			continue
 		}
-		mayBeUnknown := s.name == machineRootsSetting || slices.Contains(sharedLifetimes, s)
 		for _, id := range ids {
-			unknown := mayBeUnknown && value(id) == ""
+			unknown := s.name == machineRootsSetting && value(id) == ""
 			portClosed := strings.HasPrefix(s.name, "vault_api.") && x.Infos[id].Settings["vault_api"] == ""
 			if value(id) != value(ids[model]) && !unknown && !portClosed {
 				x.Put(finding.Finding{

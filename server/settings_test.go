@@ -29,7 +29,6 @@ func TestExamineSettings(t *testing.T) {
 		"unknown roots":        {roots, settings{}, nil},
 		"another lifetime":     {settings{"x509_ttl": "1h"}, settings{"x509_ttl": "12h"}, []string{"warning member b"}},
 		"the same lifetime":    {settings{"jwt_ttl": "5m"}, settings{"jwt_ttl": "5m"}, nil},
-		"an unknown lifetime":  {settings{}, settings{"x509_ttl": "12h", "jwt_ttl": "5m"}, nil},
 		"of a later version":   {settings{"unknown": "set"}, settings{}, nil},
 	} {
 		x := &checkup.Report{Infos: map[string]peers.MemberInfo{}}

@@ -36,8 +36,8 @@ const (
 	// pauseAfter divides an authority's lifetime into the pause between the end of a rotation and the next scheduled
 	// one.
 	pauseAfter = 12
-	// replaceRate is how many SVIDs of a tainted authority each member should replace per second where agents get no
-	// turns (see package push): if they or their member are of release 0.3.0.
+	// replaceRate is how many SVIDs of a tainted authority each member should replace per second at least. It sets the
+	// period in a tainted bundle, which bounds how long an agent waits for its turn (see package push).
 	replaceRate = 300
 	maxSpread   = 10 * time.Minute
 )

@@ -33,8 +33,8 @@ func (s *Service) Dependencies(
 	return all
 }
 
-// probeFails reports whether the leader's probe already has a finding for a partner. It has none if the leader runs
-// release 0.6.0, or can read the bundle but has not stored it.
+// probeFails reports whether the leader's probe already has a finding for a partner. It has none if the leader has not
+// answered, or can read the bundle but has not stored it.
 func (s *Service) probeFails(ctx context.Context, trustDomain string) bool {
 	leader, _, err := s.leader()
 	id := probe.ID{Kind: probe.Federation, Name: trustDomain}

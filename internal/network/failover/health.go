@@ -4,9 +4,7 @@ import (
 	"context"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/status"
 )
 
 // CurrentService is the name under which a member's gRPC health service says whether the member is ready and has just
@@ -14,11 +12,11 @@ import (
 const CurrentService = "countersign.current"
 
 // Check asks a member whether it is current, or for the service "" whether it is ready. Both results are false if it
-// does not answer. Releases up to 0.5.0 do not know CurrentService, so such a member counts as current.
+// does not answer.
 func Check(ctx context.Context, conn grpc.ClientConnInterface, service string) (yes, no bool) {
 	resp, err := healthv1.NewHealthClient(conn).Check(ctx, &healthv1.HealthCheckRequest{Service: service})
 	if err != nil {
-		return status.Code(err) == codes.NotFound, false
+		return false, false
 	}
 	yes = resp.Status == healthv1.HealthCheckResponse_SERVING
 	return yes, !yes
@@ -35,7 +33,7 @@ func Watch(ctx context.Context, conn grpc.ClientConnInterface, report func(curre
 	}
 	for {
 		resp, err := stream.Recv()
-		if err != nil || !report(resp.Status != healthv1.HealthCheckResponse_NOT_SERVING) {
+		if err != nil || !report(resp.Status == healthv1.HealthCheckResponse_SERVING) {
 			return err
 		}
 	}

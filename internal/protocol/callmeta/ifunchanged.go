@@ -11,7 +11,7 @@ import (
 
 const unchangedHeader = "countersign-if-unchanged"
 
-// IfUnchanged returns the context for such a call. A member of release 0.5.0 or earlier ignores the requirement.
+// IfUnchanged returns the context for such a call.
 func IfUnchanged(ctx context.Context) context.Context {
 	return metadata.AppendToOutgoingContext(ctx, unchangedHeader, "true")
 }

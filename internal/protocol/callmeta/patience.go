@@ -8,8 +8,7 @@ import (
 )
 
 // This file lets an urgent caller say how long a member should wait for the others to accept a connection.
-// The list of agents honours any limit, and the status of the cluster the limit zero. A member of 0.4.0 waits as
-// usual.
+// The list of agents honours any limit, and the status of the cluster the limit zero.
 
 const waitHeader = "countersign-patience"
 

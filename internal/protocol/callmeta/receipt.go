@@ -9,7 +9,7 @@ import (
 )
 
 // This file keeps a backup from counting before it is stored. A member cannot see that the client's disk is full,
-// so the client promises to confirm the backup. Earlier releases promise nothing, and theirs count once they are sent.
+// so the client promises to confirm the backup. Without that promise, a backup counts once it is sent.
 
 const receiptHeader = "countersign-backup-receipt"
 

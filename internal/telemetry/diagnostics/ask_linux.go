@@ -50,8 +50,8 @@ func choose(all []process, pid int) ([]process, error) {
 	}
 	switch {
 	case len(all) == 0:
-		return nil, fmt.Errorf("%w: no running agent or proxy found (releases up to 0.3.0 do not support this "+
-			"command). Run the command on the same machine or in the same container as the agent or proxy",
+		return nil, fmt.Errorf("%w: no running agent or proxy found. Run the command on the same machine or in "+
+			"the same container as the agent or proxy",
 			identity.ErrUnavailable)
 	case pid == 0 && all[0].pid != all[len(all)-1].pid:
 		return nil, fmt.Errorf("%w: several agents or proxies are running here. Select one with --pid: %s",
@@ -62,8 +62,7 @@ func choose(all []process, pid int) ([]process, error) {
 	}
 	chosen := slices.DeleteFunc(slices.Clone(all), func(p process) bool { return p.pid != pid })
 	if len(chosen) == 0 {
-		return nil, fmt.Errorf("%w: process %d is not an agent or proxy, or runs release 0.3.0 or older. Use --pid "+
-			"with one of these: %s",
+		return nil, fmt.Errorf("%w: process %d is not an agent or proxy. Use --pid with one of these: %s",
 			identity.ErrUnavailable, pid, strings.Join(names, ", "))
 	}
 	return chosen, nil

@@ -85,6 +85,7 @@ func newCluster(t *testing.T, fault Fault, caller Caller) *Cluster {
 		check(t, err)
 		c.serve(t, name, cert)
 	}
+	leaderless()(c) // both members are current
 	return c
 }
 

@@ -13,7 +13,7 @@ import (
 
 // RunFollower checks a caller of failover.Members.Follow. Its Ask must keep a stream open until the test ends.
 func RunFollower(t *testing.T, caller Caller) {
-	healthy, olderRelease := leaderless(), func(*Cluster) {}
+	healthy := leaderless()
 	hangs := func(c *Cluster) { c.frozen.Store(true) }
 	// The search for another member begins two to three seconds after the hang, and the hung member keeps it going.
 	hangsDuringRestart := func(takes time.Duration) func(*Cluster) {
@@ -29,9 +29,7 @@ func RunFollower(t *testing.T, caller Caller) {
 		asked        []string
 	}{
 		"healthy":                  {healthy, healthy, []string{first}},
-		"older release":            {olderRelease, olderRelease, []string{first}},
 		"hangs":                    {healthy, hangs, []string{first, second}},
-		"older release hangs":      {olderRelease, hangs, []string{first, second}},
 		"hangs, other restarts":    {healthy, hangsDuringRestart(3500 * time.Millisecond), []string{first, second}},
 		"hangs, other stays down":  {healthy, hangsDuringRestart(time.Hour), []string{first}},
 		"loses the leader":         {healthy, leaderless(first), []string{first, second}},

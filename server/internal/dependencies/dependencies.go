@@ -206,8 +206,8 @@ func (l List) Context(ctx context.Context) context.Context {
 	return context.WithValue(ctx, listKey{}, l)
 }
 
-// StateAt returns the state of a dependency at a member. It is empty for a member of release 0.6.0, which has no
-// probes, so a check must still report what that member has recorded.
+// StateAt returns the state of a dependency at a member. It is empty for a member that has not answered,
+// so a check must still report what that member has recorded.
 func StateAt(ctx context.Context, id probe.ID, member string) string {
 	l, _ := ctx.Value(listKey{}).(List)
 	for _, d := range l {

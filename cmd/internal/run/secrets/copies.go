@@ -41,7 +41,7 @@ func (r *receipts) current() map[string]string {
 func (s *Supply) uses() []*secretv1.Use {
 	all := s.env.Request().Uses
 	for _, use := range all {
-		// An agent of 0.5.0 does not know that the other encodings leave no NUL byte.
+		// The other encodings leave no NUL byte, so any value fits into a variable.
 		use.Variable = use.Encoding == "" || use.Encoding == secrettemplate.Raw
 	}
 	return append(all, s.folder.Request().Uses...)

@@ -112,7 +112,7 @@ func (s *Supply) postpone(ctx context.Context, name string) {
 	}
 }
 
-// watchReplaced tells Supply.keep when a version has ended. An agent of 0.4.0 never says so.
+// watchReplaced tells Supply.keep when a version has ended.
 func (s *Supply) watchReplaced(ctx context.Context, name, receipt string) {
 	req := &secretv1.WatchRequest{
 		Names: []string{name}, Receipts: map[string]string{name: receipt},
