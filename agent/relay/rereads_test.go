@@ -58,8 +58,8 @@ func TestRereadsCountOnceAcrossARestart(t *testing.T) {
 
 func TestRereadsOfManySecretsFold(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
-		r.restart() // without a member, so that all counts are in the file
 		const reads = 10000
+		r.member.Close() // so that no report leaves before the restart
 		for i := range reads {
 			r.CountReread(r.svid, fmt.Sprint("s", i), 1)
 		}
