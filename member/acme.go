@@ -27,7 +27,7 @@ var _ interface{ IdleTimeout() time.Duration } = acmePort{}
 
 // acmeSettings gives every member the accounts, also one without the port.
 func (m *member) acmeSettings() server.ACME {
-	s := server.ACME{Store: replicatedState{m.store, m.store.Writer(m.node)}, Dial: m.dialKept}
+	s := server.ACME{Dial: m.dialKept}
 	s.Journal = acmeport.JournalFile(m.data.File("acme.journal"))
 	if c := m.c.ACMEServer; c.Listen != "" {
 		s.Directory = "https://" + c.Host() + acmeport.DirectoryPath

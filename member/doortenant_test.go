@@ -19,9 +19,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
 )
 
@@ -380,7 +380,7 @@ func (x *tenant) takeLeases() {
 		if c.cert == nil || c.cert.Leaf == nil || strings.Contains(c.cert.Leaf.URIs[0].Path, identity.ReservedPath) {
 			continue
 		}
-		c.lease = x.putLease(dbcreds.NewID(), revocation.OfCertificate(spiffeid.RequireFromURI(c.cert.Leaf.URIs[0]),
+		c.lease = x.putLease(dblogin.NewID(), revocation.OfCertificate(spiffeid.RequireFromURI(c.cert.Leaf.URIs[0]),
 			c.cert.Leaf))
 	}
 }

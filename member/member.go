@@ -29,7 +29,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/memberfiles"
 	"countersign.io/countersign/internal/keys/hsm"
@@ -39,6 +38,7 @@ import (
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/simulated"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/probe"
@@ -59,6 +59,7 @@ import (
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
 )
 
@@ -80,7 +81,7 @@ type member struct {
 	pods      *kube.Verifier
 	audit     *audit.Log
 	tls       mtls.Config
-	port      *server.Listener
+	port      *rpc.Listener
 	admin     net.Listener
 	node      *raft.Node
 	server    *server.Server
@@ -101,7 +102,7 @@ type member struct {
 	bind         func(network, address string) (net.Listener, error)
 	bindAdmin    func(path string) (net.Listener, error)
 	highestLevel uint32
-	openDatabase func(context.Context, dbcreds.Target, string) (databases.Session, error) // nil: with the drivers
+	openDatabase func(context.Context, dblogin.Target, string) (databases.Session, error) // nil: with the drivers
 	dialKube     func(ctx context.Context, network, address string) (net.Conn, error)     // nil: as client-go does
 
 	simulatedUptime   func() time.Duration // nil: the kernel's
@@ -207,7 +208,7 @@ func newMember(c *config.Server, log *slog.Logger) *member {
 		c:    c, log: log, hooks: newHooks(), started: time.Now(), rival: make(chan error, 1),
 		refusals: refusals{self: c.Name}, openKMS: kmskey.Open,
 		timings: newTimings(), origins: origins.New(c.SharedPrefixes(), log),
-		bind: net.Listen, bindAdmin: server.ListenAdmin, highestLevel: store.Level,
+		bind: net.Listen, bindAdmin: rpc.ListenAdmin, highestLevel: store.Level,
 	}
 }
 

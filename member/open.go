@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/member/internal/levelhold"
 	"countersign.io/countersign/raft"
@@ -20,6 +19,7 @@ import (
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
 )
 
@@ -82,7 +82,7 @@ func (m *member) open(ctx context.Context) error {
 		TrustDomain: m.td, Certificate: m.certificate, Bundle: m.store.Bundle, Authorities: m.store.Authorities,
 		MemberKeys: m.memberKeys, Now: m.hooks.now,
 	}
-	m.port, err = server.NewListener(server.ListenConfig{
+	m.port, err = rpc.NewListener(rpc.ListenConfig{
 		TCP: m.tcp, TLS: mtls.Server(m.tls), Downstream: m.isDownstream, Admin: m.isAdmin, Log: m.log,
 		Session: m.hasSession, Origins: m.origins, Starting: m.isStarting, Distrusted: m.noteDistrust,
 	})
@@ -144,17 +144,6 @@ type replicatedState struct {
 	*store.Writer
 }
 
-// NamesCallers implements adapt.Ours.
-func (replicatedState) NamesCallers() {}
-
-// completeState is all that the services need. What the server gets must be converted to it, so that the build fails if
-// the store lacks a method or a wrapper hides one.
-type completeState interface {
-	server.State
-	adapt.Store
-	adapt.Ours
-}
-
 // replicate starts raft, and makes what writes through it.
 func (m *member) replicate(ctx context.Context) error {
 	c := m.c
@@ -213,17 +202,15 @@ func (m *member) replicate(ctx context.Context) error {
 		Ports: server.Ports{
 			Agents: m.port.Agents(), Guests: m.port.Guests(), Admins: m.port.Admins(), Candidates: m.port.Candidates(),
 			Admin: m.admin, AdminRoles: m.adminRoles(), Timer: m.timings.work,
-			Limits: server.Limits{Origins: m.origins},
+			Limits: rpc.Limits{Origins: m.origins},
 		},
 		Issuing: server.Issuing{
-			Pods: m.pods, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
+			Pods: m.pods, Verifier: m.pods,
+			X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, ForgetAgentsAfter: max(0, c.Cluster.ForgetAgentsAfter),
 			MeshCluster: c.Kubernetes.MeshCluster(), WIT: c.Drafts.WIT, MaxSecretTTL: c.MaxSecretTTL,
 		},
 		NodeVerifiers: m.nodeVerifiers,
-		Nodes:         replicatedState{m.store, m.store.Writer(m.node)},
-		Providers:     server.Providers{Store: replicatedState{m.store, m.store.Writer(m.node)}, Verifier: m.pods},
 		ACME:          m.acmeSettings(),
-		Migration:     replicatedState{m.store, m.store.Writer(m.node)},
 		Disk: server.Disk{
 			Keep: m.saveKnown, IssuedUntil: m.data.IssuedUntil(m.log), KeepIssued: m.data.SaveIssued,
 			Clock: clock.Source{
@@ -249,7 +236,7 @@ func (m *member) replicate(ctx context.Context) error {
 				Enabled: true, Manual: c.CA.Rotation == config.RotationManual, Quick: m.quickRotation,
 			},
 		},
-		State:   completeState(replicatedState{m.store, m.store.Writer(m.node)}),
+		State:   replicatedState{m.store, m.store.Writer(m.node)},
 		Cluster: m.cluster(), CA: m.ca, Audit: m.audit,
 		Sealing: m.sealing(), Federation: fed, FetchExports: fetchExports, Home: m.homeConfig(),
 		Checks:       m.checks(),

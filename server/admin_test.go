@@ -20,6 +20,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store"
 )
@@ -398,7 +399,7 @@ func TestConfigIsChecked(t *testing.T) {
 			t.Errorf("error %q does not name %s", err, field)
 		}
 	}
-	if _, err := NewListener(ListenConfig{}); err == nil {
+	if _, err := rpc.NewListener(rpc.ListenConfig{}); err == nil {
 		t.Error("a listener of nothing")
 	}
 }

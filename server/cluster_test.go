@@ -156,7 +156,7 @@ func TestReadsAreLinearizable(t *testing.T) {
 	w := newWorld(t, c.config).start(t)
 	a := w.admin(t)
 	ctx := servertest.Context(t)
-	stale := metadata.AppendToOutgoingContext(ctx, MetadataStale, "true")
+	stale := metadata.AppendToOutgoingContext(ctx, rpc.MetadataStale, "true")
 	read := map[string]func(context.Context) error{
 		"entries": func(ctx context.Context) error { _, err := a.ListEntries(ctx, &adminv1.ListRequest{}); return err },
 		"kube clusters": func(ctx context.Context) error {

@@ -15,9 +15,10 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
@@ -31,10 +32,20 @@ import (
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/insight"
 	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/internal/anchors"
+	"countersign.io/countersign/server/internal/apply"
+	"countersign.io/countersign/server/internal/copies"
+	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/internal/joined"
+	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
+	"countersign.io/countersign/server/internal/revocations"
+	"countersign.io/countersign/server/internal/scopes"
+	"countersign.io/countersign/server/internal/sites"
+	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
@@ -44,10 +55,11 @@ import (
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/transit"
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Server needs. Federation, Home, Providers and ACME are optional. In Self, Now defaults to
+// Config is what a Server needs. Federation, Home and ACME are optional. In Self, Now defaults to
 // time.Now and MaxStaleness to X509TTL.
 type Config struct {
 	peers.Self
@@ -56,23 +68,17 @@ type Config struct {
 	Disk
 	State   State
 	Cluster peers.Cluster
-	CA      *ca.CA
+	CA      *ca.CA // must refuse the IDs that have power in SPIRE during a migration
 	// Audit records every decision before it takes effect. A decision that cannot be recorded is not carried out.
 	Audit      Audit
 	Authority  Authorities
 	Sealing    membership.Sealing
 	Federation partners.Settings
 	Home       home.Settings
-	Providers  Providers
 	ACME       ACME
 
 	// NodeVerifiers turn on kinds of node attestation besides join tokens and Kubernetes tokens. They are optional.
 	NodeVerifiers []node.Verifier
-	// Nodes is optional. Without it, join tokens cannot be listed or revoked, and cloud instances are forgotten as late
-	// as other agents.
-	Nodes NodeStore
-	// Migration is optional, and turns on the migration from SPIRE. CA must refuse the IDs that have power there.
-	Migration migration.Store
 	// Checks are further parts of countersign check, which the owner of the Server implements.
 	Checks []checkup.Check
 	// Development is for countersign dev. It drops the notices and warnings that only matter in production.
@@ -82,28 +88,12 @@ type Config struct {
 	// Debug is optional. It is what countersign debug saves besides the profiles.
 	Debug diagnostics.Source
 	// OpenDatabase is optional. It is databases.Config.Open.
-	OpenDatabase func(ctx context.Context, t dbcreds.Target, password string) (databases.Session, error)
+	OpenDatabase func(ctx context.Context, t dblogin.Target, password string) (databases.Session, error)
 	// Probes is optional.
 	Probes Probes
 }
 
-// NodeStore is a further part of the replicated state. The rules of State apply.
-type NodeStore interface {
-	operator.TokenStore
-	// ForgetListed is that of census.Config.
-	ForgetListed(ctx context.Context, now, before time.Time, ids []string) (int, error)
-}
-
-// Providers turns on identity providers and logins, if both fields are set.
-type Providers struct {
-	Store interface { // the replicated state, as State is
-		providers.Store
-		people.Store
-	}
-	Verifier *kube.Verifier // the one behind Pods, which Run runs
-}
-
-// ACME turns on ACME accounts, if Store is set.
+// ACME says how this member serves ACME accounts.
 type ACME = accounts.Settings
 
 // Authorities says how authorities are made and replaced. See authority.Config and authority.GatesConfig.
@@ -127,20 +117,21 @@ type Holders = holders.Settings
 
 // Ports says where calls arrive and who may make them.
 type Ports struct {
-	// These come from a Listener. Without Admins and Candidates, admins are served only on the socket.
+	// These come from an rpc.Listener. Without Admins and Candidates, admins are served only on the socket.
 	Agents, Guests, Admins, Candidates net.Listener
-	Admin                              net.Listener // from ListenAdmin
+	Admin                              net.Listener // from rpc.ListenAdmin
 	// AdminRoles names the admins of this member's configuration, in addition to those that entries make.
 	AdminRoles map[spiffeid.ID]identity.AdminRole
-	Limits     Limits
+	Limits     rpc.Limits
 	Timer      rpc.Timer // is told how long calls took; may be nil
 
 	operator func(uid uint32) bool // lets tests choose who may use the Admin socket
 }
 
-// Issuing holds the settings for agents and workloads. Only Pods is required.
+// Issuing holds the settings for agents and workloads. Only Pods and Verifier are required.
 type Issuing struct {
 	Pods               Pods
+	Verifier           *kube.Verifier // the one behind Pods, which Run runs
 	X509TTL, JWTTTL    time.Duration  // the CA's default lifetimes; 0: the defaults of package identity
 	X509PopRoots       *x509.CertPool // see admission.Config
 	X509PopKubeCluster string
@@ -174,24 +165,40 @@ type Disk struct {
 // identity.ErrUnavailable when there is no leader.
 type State interface {
 	access.State
+	accounts.Store
 	admission.State
-	authority.State
+	anchors.State
+	apply.State
 	authority.GateState
+	authority.State
 	census.State
 	clock.State
+	copies.State
 	databases.State
 	directory.State
+	effects.State
+	export.State
 	home.State
 	insight.State
-	issuance.Records
 	issuance.State
+	joined.State
+	losses.State
 	membership.State
+	migration.Store
 	operator.State
+	operator.TokenStore
 	partners.State
+	people.Store
+	providers.Store
 	push.State
+	revocations.State
 	rules.State
+	scopes.State
 	secrets.State
+	sites.State
+	transit.State
 	usage.State
+	write.State
 	// Watch calls f with a Reset at once, and then with every change, in order, once reads show it. It returns when ctx
 	// ends.
 	Watch(ctx context.Context, f func([]identity.Change)) error
@@ -199,12 +206,14 @@ type State interface {
 
 // Pods verifies the tokens of pods and watches the pods. *kube.Verifier implements it.
 type Pods interface {
+	authn.PodWatch
 	directory.Kube
 	issuance.Pods
-	issuance.PodWatch
 	operator.Pods
 	// Ended reports whether a pod has ended, also if Run did not report that.
 	Ended(context.Context, *kube.Claims) (bool, error)
+	// SameKeys is that of joined.Config.
+	SameKeys(*identity.KubeCluster) string
 	// SetInterest sets the labels and owners that entries name, by kube cluster.
 	SetInterest(map[string]identity.Interest)
 	// Run reports each pod that ends or whose facts change, until ctx ends.
@@ -213,6 +222,7 @@ type Pods interface {
 
 // Audit is the audit log. *audit.Log implements it.
 type Audit interface {
+	anchors.Files
 	rpc.Audit
 	export.Audit
 	insight.Audit
@@ -235,6 +245,7 @@ func (c *Config) checkRequired() error {
 	need(c.CA != nil, "CA")
 	need(c.State != nil, "State")
 	need(c.Pods != nil, "Pods")
+	need(c.Verifier != nil, "Verifier")
 	cl := c.Cluster
 	need(cl.Staleness != nil && cl.Members != nil && cl.Health != nil && cl.AddMember != nil &&
 		cl.RemoveMember != nil && cl.TransferLeader != nil && cl.ReadBarrier != nil, "Cluster")

@@ -52,7 +52,7 @@ func (s *Server) dependencies() (all []probe.Dependency) {
 }
 
 func (s *Server) kubeDependencies() (all []probe.Dependency) {
-	verifier := s.cfg.Providers.Verifier
+	verifier := s.cfg.Verifier
 	if verifier == nil {
 		return nil
 	}

@@ -25,13 +25,14 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authority"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 )
 
 func newUpperCluster(t *testing.T, edits ...func(*Config)) *world {
 	t.Helper()
 	var w *world
-	w = newWorldOn(t, ListenConfig{
+	w = newWorldOn(t, rpc.ListenConfig{
 		Downstream: func(id spiffeid.ID) bool { _, ok := w.state.Downstream(id.String()); return ok },
 	}, edits...)
 	return w.start(t)

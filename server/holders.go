@@ -14,8 +14,6 @@ func (s *Server) newHolders() *holders.List {
 	for _, e := range c.Federation.Endpoints {
 		l.Endpoints[e.Profile] = e.URL
 	}
-	if c.ACME.Store != nil {
-		l.Accounts = c.ACME.Store.ACMEAccounts
-	}
+	l.Accounts = c.State.ACMEAccounts
 	return l
 }

@@ -194,7 +194,7 @@ func TestRestoredMembersCopyNoSecretAsTheLostCluster(t *testing.T) {
 	w.state.Must(err)
 	w.state.Must(verifier.SetClusters(w.state.KubeClusters()))
 	member := &Server{cfg: w.srv.cfg, secrets: w.srv.secrets}
-	member.cfg.Providers.Verifier = verifier
+	member.cfg.Verifier = verifier
 
 	sel := []identity.Selector{"k8s:cluster:main", "k8s:ns:shop", "k8s:sa:api"}
 	_, _, err = member.ReadForSync(t.Context(), "SecretSync main/shop/key", sel, "shop/key", "")

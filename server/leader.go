@@ -20,7 +20,7 @@ const (
 // RunLeader runs the leader's tasks until ctx ends. Call it after AwaitLevel, while this member leads. A brief overlap
 // of two leaders does no harm.
 func (s *Server) RunLeader(ctx context.Context) error {
-	cleaner := providers.Cleaner{RPC: s.rpc, Providers: s.cfg.Providers.Store, State: s.cfg.State}
+	cleaner := providers.Cleaner{RPC: s.rpc, Providers: s.cfg.State, State: s.cfg.State}
 	var wg sync.WaitGroup
 	for _, run := range []func(context.Context){
 		s.makeAuthorities,

@@ -18,11 +18,8 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/servertest"
 )
-
-var _ issuance.PodSpecs = (*kube.Verifier)(nil) // wire.go finds it by a type assertion
 
 // specPods stands in for the lookups of whole pods. A container's name is the first digit of its ID.
 type specPods struct{ testPods }

@@ -69,7 +69,7 @@ func TestPrivateKeyInCAFile(t *testing.T) {
 	w.state.Must(servertest.ErrOf(w.state.PutProvider(t.Context(), oldProvider, true)))
 	want("as an earlier release stored it", 2, 2)
 
-	cleaner := providers.Cleaner{RPC: w.srv.rpc, Providers: w.srv.cfg.Providers.Store, State: w.srv.cfg.State}
+	cleaner := providers.Cleaner{RPC: w.srv.rpc, Providers: w.srv.cfg.State, State: w.srv.cfg.State}
 	w.state.Must(cleaner.Clean(t.Context()))
 	want("after the cleaning", 0, 2)
 	revision := w.state.Revision()

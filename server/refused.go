@@ -13,14 +13,14 @@ import (
 	"countersign.io/countersign/server/secrets"
 )
 
-func (s *Server) newRefused() *refused.Tracker {
+func (s *Server) newRefused(m *missingParts) *refused.Tracker {
 	c := &s.cfg
-	return refused.New(refused.Config{
+	return refused.New(demand(m, refused.Config{
 		State: c.State, HomeCluster: c.Home.Cluster, HomeAccounts: c.Home.AgentAccounts,
 		Uptime: s.clock.Uptime, Now: c.Now, Agents: c.State.AllAgents,
 		HasIdentity: s.hasIdentity, HasSecret: s.hasSecret,
 		IsWaiting: func(ids []string, name string) bool { return s.secrets.IsWaiting(ids, name) },
-	})
+	}))
 }
 
 func (s *Server) hasIdentity(sel []identity.Selector) bool {

@@ -20,6 +20,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -168,7 +169,7 @@ func TestCheckNamesEvictedAndWipedMachines(t *testing.T) {
 func TestCheckNamesAnAgentThatDistrustsTheMember(t *testing.T) {
 	var w *world
 	noted := make(chan struct{}, 8)
-	w = newWorldOn(t, ListenConfig{Distrusted: func(from netip.Addr) {
+	w = newWorldOn(t, rpc.ListenConfig{Distrusted: func(from netip.Addr) {
 		w.srv.NoteDistrust(from)
 		noted <- struct{}{}
 	}})

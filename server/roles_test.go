@@ -543,7 +543,7 @@ func TestAdminsWaitForATurn(t *testing.T) {
 
 // A caller with an SVID and no role stays a stranger whatever its ALPN, so its connections give way to others.
 func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
-	w := newWorldOn(t, ListenConfig{MaxStrangers: 2}).start(t)
+	w := newWorldOn(t, rpc.ListenConfig{MaxStrangers: 2}).start(t)
 	admin := w.as(t, identity.AdminReader)
 	if _, err := admin.Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 		t.Fatal(err)

@@ -193,7 +193,7 @@ func TestAgentsThatAreRefused(t *testing.T) {
 
 func TestGuestsAreRateLimited(t *testing.T) {
 	w := newWorld(t, func(c *Config) {
-		c.Limits = Limits{GuestRate: 0.001, GuestBurst: 3, TotalRate: 1e6, TotalBurst: 1e6}
+		c.Limits = rpc.Limits{GuestRate: 0.001, GuestBurst: 3, TotalRate: 1e6, TotalBurst: 1e6}
 	}).start(t)
 	_, cert := w.agent(t, "a1", "")
 	conn := w.dial(t, nil)
@@ -211,7 +211,7 @@ func TestGuestsAreRateLimited(t *testing.T) {
 
 // Each SVID is a record in the audit log: one agent must not fill it.
 func TestAgentsAreRateLimited(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Limits = Limits{AgentRate: 0.001, AgentBurst: 8} }).start(t)
+	w := newWorld(t, func(c *Config) { c.Limits = rpc.Limits{AgentRate: 0.001, AgentBurst: 8} }).start(t)
 	_, greedy := w.agent(t, "a1", "")
 	_, other := w.agent(t, "a2", "")
 	for i := range 3 {

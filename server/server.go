@@ -68,20 +68,19 @@ import (
 
 // Server is one member's services.
 type Server struct {
-	cfg   Config
-	whole *wholeState // see resolveState
+	cfg Config
 
 	access     *access.Service
 	rpc        *rpc.Server
 	clock      *clock.Service
 	ledger     *usage.Ledger
 	partners   *partners.Service
-	providers  *providers.Service // nil without Config.Providers
+	providers  *providers.Service
 	scopes     *scopes.Service
-	people     *people.Service // likewise
+	people     *people.Service
 	issuance   *issuance.Service
 	brokers    *brokers.Service
-	accounts   *accounts.Service // nil without Config.ACME
+	accounts   *accounts.Service
 	admission  *admission.Service
 	push       *push.Service
 	directory  *directory.Service
@@ -98,17 +97,17 @@ type Server struct {
 	databases  *databases.Service
 	home       *home.Service
 	holders    *holders.List
-	joined     *joined.Service      // nil without whole
-	manifests  *apply.Service       // nil without whole
-	revoking   *revocations.Service // likewise
-	sites      *sites.Service       // likewise
+	joined     *joined.Service
+	manifests  *apply.Service
+	revoking   *revocations.Service
+	sites      *sites.Service
 	membership *membership.Service
 	census     *census.Service
-	migration  *migration.Service // nil without Config.Migration
+	migration  *migration.Service
 	authority  *authority.Service
 	insight    *insight.Service
-	anchors    *anchors.Service // nil without whole
-	losses     *losses.Service  // likewise
+	anchors    *anchors.Service
+	losses     *losses.Service
 
 	keeper   *keeper
 	health   *health.Server
@@ -121,7 +120,7 @@ type Server struct {
 	membersOrLevel retry.Signal  // the member list or the feature level has changed
 }
 
-// New checks the configuration and starts nothing.
+// New makes every service, and starts nothing. It fails if the configuration or any service lacks a part.
 func New(cfg Config) (*Server, error) {
 	if err := cfg.checkRequired(); err != nil {
 		return nil, fmt.Errorf("creating the server: %w", err)
@@ -136,8 +135,9 @@ func New(cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, keeper: newKeeper(cfg.Keep, cfg.Log), health: health.NewServer()}
 	s.started, s.levelReached = make(chan struct{}), make(chan struct{})
 	s.membersOrLevel = retry.NewSignal()
-	s.whole = resolveState(cfg.State)
-	if err := s.makeServices(); err != nil {
+	var missing missingParts
+	err := s.makeServices(&missing)
+	if err := errors.Join(err, missing.err()); err != nil {
 		return nil, fmt.Errorf("creating the server: %w", err)
 	}
 	s.registerServices()
@@ -240,7 +240,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 		facts = facts || c.Reset || c.OldEntry.NamesFacts() || c.NewEntry.NamesFacts()
 		banned = banned || c.AgentGone || c.Provider != ""
 		clusters = clusters || c.KubeCluster != "" || c.Reset
-		if s.providers != nil && (c.Provider != "" || c.Reset) {
+		if c.Provider != "" || c.Reset {
 			s.providers.Load()
 		}
 		if c.Revocation != "" || c.Reset {

@@ -81,9 +81,6 @@ func (t trials) Try(ctx context.Context, in *adminv1.TryRequest) (*adminv1.Previ
 
 func (s *Server) newTrials() trials {
 	t := trials{s.rpc, map[string]trial{}}
-	if s.whole == nil {
-		return t // a State that does not know package txn would make the change
-	}
 	s.addSecretTrials(t)
 	addTrial(t, adminv1.Upgrades_FinishUpgrade_FullMethodName, s.membership.FinishUpgrade,
 		func(*adminv1.FinishUpgradeRequest) string {
@@ -93,52 +90,42 @@ func (s *Server) newTrials() trials {
 		func(r *adminv1.CreateTokenRequest) string {
 			return "a join token would be created for one " + r.Purpose
 		})
-	if s.cfg.Nodes != nil {
-		addTrial(t, adminv1.JoinTokens_RevokeJoinToken_FullMethodName,
-			operator.Tokens{Service: s.operator, Store: s.cfg.Nodes}.RevokeJoinToken,
-			says[*adminv1.RevokeJoinTokenRequest]("join token %s would be revoked"))
-	}
-	if s.people != nil {
-		addTrial(t, adminv1.Roles_PutRoleBinding_FullMethodName, s.people.PutRoleBinding,
-			func(r *adminv1.PutRoleBindingRequest) string {
-				return "role binding " + r.Binding.GetName() + " would give the role " + r.Binding.GetRole()
-			})
-		addTrial(t, adminv1.Roles_DeleteRoleBinding_FullMethodName, s.people.DeleteRoleBinding,
-			says[*adminv1.DeleteRoleBindingRequest]("role binding %s would be deleted, and its sessions would end"))
-	}
-	if s.scopes != nil {
-		addTrial(t, adminv1.Scopes_CreateScope_FullMethodName, s.scopes.CreateScope,
-			says[*adminv1.Scope]("scope %s would be created"))
-		addTrial(t, adminv1.Scopes_UpdateScope_FullMethodName, s.scopes.UpdateScope,
-			says[*adminv1.Scope]("scope %s would be updated"))
-		addTrial(t, adminv1.Scopes_DeleteScope_FullMethodName, s.scopes.DeleteScope,
-			says[*adminv1.ScopeRequest]("scope %s would be deleted"))
-	}
-	if s.revoking != nil {
-		addTrial(t, adminv1.Revocations_CreateRevocation_FullMethodName, s.revoking.CreateRevocation,
-			func(*adminv1.CreateRevocationRequest) string { return "a revocation would be created" })
-		addTrial(t, adminv1.Revocations_DeleteRevocation_FullMethodName, s.revoking.DeleteRevocation,
-			says[*adminv1.RevocationRequest]("the revocation of %s would be deleted"))
-	}
-	if s.accounts != nil {
-		addTrial(t, adminv1.ACME_CreateACMEAccount_FullMethodName, s.accounts.CreateACMEAccount,
-			func(r *adminv1.CreateACMEAccountRequest) string {
-				return "ACME account " + r.Account.GetName() + " would be created"
-			})
-		addTrial(t, adminv1.ACME_UpdateACMEAccount_FullMethodName, s.accounts.UpdateACMEAccount,
-			says[*adminv1.ACMEAccount]("ACME account %s would be updated"))
-		addTrial(t, adminv1.ACME_RekeyACMEAccount_FullMethodName, s.accounts.RekeyACMEAccount,
-			func(r *adminv1.RekeyACMEAccountRequest) string {
-				if r.KeepClients {
-					return "ACME account " + r.Name + " would get a new key, and keep its clients"
-				}
-				return "ACME account " + r.Name + " would get a new key, and its clients would have to join again"
-			})
-		addTrial(t, adminv1.ACME_DeleteACMEAccount_FullMethodName, s.accounts.DeleteACMEAccount,
-			says[*adminv1.DeleteACMEAccountRequest]("ACME account %s would be deleted"))
-		addTrial(t, adminv1.ACME_RemoveACMEClient_FullMethodName, s.accounts.RemoveACMEClient,
-			says[*adminv1.RemoveACMEClientRequest]("the client would be removed from ACME account %s"))
-	}
+	addTrial(t, adminv1.JoinTokens_RevokeJoinToken_FullMethodName,
+		operator.Tokens{Service: s.operator, Store: s.cfg.State}.RevokeJoinToken,
+		says[*adminv1.RevokeJoinTokenRequest]("join token %s would be revoked"))
+	addTrial(t, adminv1.Roles_PutRoleBinding_FullMethodName, s.people.PutRoleBinding,
+		func(r *adminv1.PutRoleBindingRequest) string {
+			return "role binding " + r.Binding.GetName() + " would give the role " + r.Binding.GetRole()
+		})
+	addTrial(t, adminv1.Roles_DeleteRoleBinding_FullMethodName, s.people.DeleteRoleBinding,
+		says[*adminv1.DeleteRoleBindingRequest]("role binding %s would be deleted, and its sessions would end"))
+	addTrial(t, adminv1.Scopes_CreateScope_FullMethodName, s.scopes.CreateScope,
+		says[*adminv1.Scope]("scope %s would be created"))
+	addTrial(t, adminv1.Scopes_UpdateScope_FullMethodName, s.scopes.UpdateScope,
+		says[*adminv1.Scope]("scope %s would be updated"))
+	addTrial(t, adminv1.Scopes_DeleteScope_FullMethodName, s.scopes.DeleteScope,
+		says[*adminv1.ScopeRequest]("scope %s would be deleted"))
+	addTrial(t, adminv1.Revocations_CreateRevocation_FullMethodName, s.revoking.CreateRevocation,
+		func(*adminv1.CreateRevocationRequest) string { return "a revocation would be created" })
+	addTrial(t, adminv1.Revocations_DeleteRevocation_FullMethodName, s.revoking.DeleteRevocation,
+		says[*adminv1.RevocationRequest]("the revocation of %s would be deleted"))
+	addTrial(t, adminv1.ACME_CreateACMEAccount_FullMethodName, s.accounts.CreateACMEAccount,
+		func(r *adminv1.CreateACMEAccountRequest) string {
+			return "ACME account " + r.Account.GetName() + " would be created"
+		})
+	addTrial(t, adminv1.ACME_UpdateACMEAccount_FullMethodName, s.accounts.UpdateACMEAccount,
+		says[*adminv1.ACMEAccount]("ACME account %s would be updated"))
+	addTrial(t, adminv1.ACME_RekeyACMEAccount_FullMethodName, s.accounts.RekeyACMEAccount,
+		func(r *adminv1.RekeyACMEAccountRequest) string {
+			if r.KeepClients {
+				return "ACME account " + r.Name + " would get a new key, and keep its clients"
+			}
+			return "ACME account " + r.Name + " would get a new key, and its clients would have to join again"
+		})
+	addTrial(t, adminv1.ACME_DeleteACMEAccount_FullMethodName, s.accounts.DeleteACMEAccount,
+		says[*adminv1.DeleteACMEAccountRequest]("ACME account %s would be deleted"))
+	addTrial(t, adminv1.ACME_RemoveACMEClient_FullMethodName, s.accounts.RemoveACMEClient,
+		says[*adminv1.RemoveACMEClientRequest]("the client would be removed from ACME account %s"))
 	return t
 }
 

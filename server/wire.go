@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/x509"
 	"strings"
-	"time"
 
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
@@ -19,7 +18,6 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/secret"
@@ -53,6 +51,7 @@ import (
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/syncs"
+	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/logging"
 	"countersign.io/countersign/server/membership"
@@ -67,108 +66,91 @@ import (
 )
 
 // makeServices makes each service after the ones that it uses. The few calls in the other direction are closures.
-func (s *Server) makeServices() (err error) {
+// Every configuration passes through demand.
+func (s *Server) makeServices(m *missingParts) (err error) {
 	c, cluster := &s.cfg, s.cfg.Cluster.View()
-	whole := s.whole
-	writes, handedOut := s.newPaths()
-	var provided issuance.Providers
-	if p := c.Providers; p.Store != nil && p.Verifier != nil {
-		s.providers = providers.New(providers.Config{
-			MemberID:    c.MemberID,
-			TrustDomain: c.TrustDomain, Store: p.Store, State: c.State, Verifier: p.Verifier, Log: c.Log,
-			Writes: writes,
-		})
-		provided = s.providers
-	}
-	s.access, err = access.New(access.Config{
+	writes := write.New(c.State, demand(m, write.Config{
+		RPC: func() *rpc.Server { return s.rpc }, Planner: func() *effects.Planner { return s.planner },
+		ReadBarrier: cluster.ReadBarrier, TrustDomain: c.TrustDomain, Now: c.Now,
+	}))
+	s.providers = providers.New(demand(m, providers.Config{
+		MemberID:    c.MemberID,
+		TrustDomain: c.TrustDomain, Store: c.State, State: c.State, Verifier: c.Verifier, Log: c.Log,
+		Writes: writes,
+	}))
+	s.access, err = access.New(demand(m, access.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, AdminRoles: c.AdminRoles, Pods: c.Pods,
-		Providers: c.Providers.Store, ACME: c.ACME.Store, LooseForProvider: s.providers.Loose,
-	})
+		LooseForProvider: s.providers.Loose,
+	}))
 	if err != nil {
 		return err
 	}
 	admitted := admittedMembers{s.access}
-	var scoped scopes.State
-	if whole != nil {
-		scoped = whole
-		s.scopes = scopes.New(scopes.Config{
-			TrustDomain: c.TrustDomain, State: scoped, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
-		})
-	}
+	s.scopes = scopes.New(demand(m, scopes.Config{
+		TrustDomain: c.TrustDomain, State: c.State, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
+	}))
 	tracked := trackedAudit{c.Audit, s}
-	s.rpc, err = rpc.New(rpc.Config{
+	s.rpc, err = rpc.New(demand(m, rpc.Config{
 		Policy: s.access, Audit: tracked, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
 		Stored: s.storedNames, Limits: c.Limits, Operator: c.operator, Now: c.Now, Log: c.Log, Timer: c.Timer,
 		Tracer: c.Tracer, Scoped: s.scopes.Rules(), AdmitChange: s.admitChange,
-	})
+	}))
 	if err != nil {
 		return err
 	}
-	s.clock = clock.New(clock.Config{
+	s.clock = clock.New(demand(m, clock.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, HealthUntil: cluster.HealthUntil, Source: c.Clock,
 		Jumped:    func() { s.authority.WakeRotations(); s.databases.Reconsider() },
 		Confirmed: func() { s.authority.WakeRotations(); s.authority.WakeUpstream(); s.databases.Reconsider() },
-	})
-	s.ledger = usage.NewLedger(usage.Config{
+	}))
+	s.ledger = usage.NewLedger(demand(m, usage.Config{
 		State: c.State, Until: c.IssuedUntil, Keep: c.KeepIssued, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Now: c.Now,
-	})
-	s.partners, err = partners.New(partners.Config{
+	}))
+	s.partners, err = partners.New(demand(m, partners.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
 		Federation: c.Federation, Writes: writes, ClusterLevel: c.State.Level, Probes: c.Probes.Monitor,
-	})
+	}))
 	if err != nil {
 		return err
 	}
 	s.holders = s.newHolders()
-	var ordering *issuance.Accounts
-	if a := c.ACME.Store; a != nil {
-		ordering = &issuance.Accounts{
-			Get: a.ACMEAccount, List: a.ACMEAccounts, Check: s.access.CheckACMEAccount, RecordHeld: s.ledger.RecordHeld,
-		}
-	}
-	s.issuance = issuance.New(issuance.Config{
+	ordering := new(demand(m, issuance.Accounts{
+		Get: c.State.ACMEAccount, List: c.State.ACMEAccounts,
+		Check: s.access.CheckACMEAccount, RecordHeld: s.ledger.RecordHeld,
+	}))
+	s.issuance = issuance.New(demand(m, issuance.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Pods: c.Pods, Access: s.access,
 		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Authorities: c.State.Authorities,
-		Providers: provided, Accounts: ordering, PodSpecs: adapt.PodSpecsOf(c.Pods),
+		Providers: s.providers, Accounts: ordering,
 		Federated: func(who rpc.Call, results []*workloadv1.X509Result) []*workloadv1.Bundle {
 			return s.push.FederatedFor(who, results)
 		},
-	})
-	if store := c.Providers.Store; s.providers != nil {
-		s.people = people.New(people.Config{
-			Self: c.Self, Store: store, Providers: store, Verifier: s.providers, Scopes: scoped,
-			Issue: s.issuance.IssuePerson, Admit: s.rpc.Admit, Writes: writes,
-			Revocations: adapt.StateOf(c.State).Revocations,
-		})
-	}
-	s.brokers = brokers.New(brokers.Config{
+	}))
+	s.people = people.New(demand(m, people.Config{
+		Self: c.Self, Store: c.State, Providers: c.State, Verifier: s.providers, Scopes: c.State,
+		Issue: s.issuance.IssuePerson, Admit: s.rpc.Admit, Writes: writes,
+		Revocations: c.State.Revocations,
+	}))
+	s.brokers = brokers.New(demand(m, brokers.Config{
 		RPC: s.rpc, Credentials: s.access.Credentials(), Authorities: c.State.Authorities, Now: c.Now,
-	})
-	if ordering != nil {
-		var contacts accounts.Contacts
-		if whole != nil {
-			contacts = whole
-		}
-		s.accounts = accounts.New(accounts.Config{
-			Self: c.Self, Settings: c.ACME, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
-			Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: handedOut,
-			Contacts: contacts,
-		})
-	}
-	s.refused = s.newRefused()
-	s.admission = admission.New(admission.Config{
+	}))
+	s.accounts = accounts.New(demand(m, accounts.Config{
+		Self: c.Self, Settings: c.ACME, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
+		Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: writes,
+		Store: c.State,
+	}))
+	s.refused = s.newRefused(m)
+	s.admission = admission.New(demand(m, admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
 		AgentCount: c.State.AgentCount, KeepsAgents: s.keepsAgents,
 		Verifiers: s.nodeVerifiers(), X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
 		ReadBarrier: cluster.ReadBarrier,
-	})
-	if s.whole != nil {
-		s.losses = losses.New(losses.Config{
-			State: s.whole, ReadBarrier: c.Cluster.View().ReadBarrier, Now: c.Now, Uptime: s.clock.Uptime, Log: c.Log,
-		})
-	}
-	s.push = push.New(push.Config{
+	}))
+	s.losses = losses.New(demand(m, losses.Config{
+		State: c.State, ReadBarrier: cluster.ReadBarrier, Now: c.Now, Uptime: s.clock.Uptime, Log: c.Log,
+	}))
+	s.push = push.New(demand(m, push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners,
 		Ready:  s.readyAfterStart,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
@@ -177,7 +159,7 @@ func (s *Server) makeServices() (err error) {
 		AgentHasSeen: func(ctx context.Context, agent string, revision, sequence uint64) {
 			s.census.FollowRollback(ctx, agent, revision, sequence)
 		},
-	})
+	}))
 	s.nodeCerts = &nodecerts.Checker{
 		MemberID: c.MemberID, Roots: s.machineRoots(), Ask: s.push.NodeCertificates, Agent: c.State.Agent,
 	}
@@ -186,62 +168,56 @@ func (s *Server) makeServices() (err error) {
 		homeCluster = h.Cluster
 		homeNamespace, _, _ = strings.Cut(h.API.ConfigMapName(), "/")
 	}
-	s.directory = directory.New(directory.Config{
+	s.directory = directory.New(demand(m, directory.Config{
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
 		Members: cluster, FetchExports: c.FetchExports, HomeCluster: homeCluster, HomeNamespace: homeNamespace,
 		KernelLacks:  s.push.KernelLacks,
 		Enforcements: func(ctx context.Context) ([]usage.Enforcement, []string) { return s.rules.Enforcements(ctx) },
-	})
-	s.gather = gather.New(gather.Config{
+	}))
+	s.gather = gather.New(demand(m, gather.Config{
 		Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checksForOtherMember, Probes: c.Probes.Monitor,
-	})
-	if whole != nil {
-		s.planner = effects.New(effects.Config{
-			Self: c.Self, State: whole, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
-			Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier, Development: c.Development,
-			KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
-			Leases:         c.State.Leases,
-			ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
-				return s.databases.ListLeases(ctx, r)
-			},
-			ListDatabases: func(ctx context.Context,
-				r *adminv1.ListDatabasesRequest) (*adminv1.ListDatabasesResponse, error) {
-				return s.databases.ListDatabases(ctx, r)
-			},
-		})
-	}
-	if pods := adapt.KeyComparerOf(c.Pods); pods != nil && whole != nil {
-		s.joined = joined.New(joined.Config{
-			Self: c.Self, State: whole, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Record: s.rpc.Record,
-			SameKeys: pods.SameKeys, MembersNamespace: c.Home.Namespace,
-		})
-	}
-	s.operator = operator.New(operator.Config{
+	}))
+	s.planner = effects.New(demand(m, effects.Config{
+		Self: c.Self, State: c.State, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
+		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier, Development: c.Development,
+		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
+		Leases:         c.State.Leases,
+		ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
+			return s.databases.ListLeases(ctx, r)
+		},
+		ListDatabases: func(ctx context.Context,
+			r *adminv1.ListDatabasesRequest) (*adminv1.ListDatabasesResponse, error) {
+			return s.databases.ListDatabases(ctx, r)
+		},
+	}))
+	s.joined = joined.New(demand(m, joined.Config{
+		Self: c.Self, State: c.State, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Record: s.rpc.Record,
+		SameKeys: c.Pods.SameKeys, MembersNamespace: c.Home.Namespace,
+	}))
+	s.operator = operator.New(demand(m, operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
 		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.joined,
 		Gather: s.gather,
-		Health: operator.Health{
+		Health: demand(m, operator.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
 			Census: func(ctx context.Context) census.Result {
 				return s.census.Take(withoutSilent(ctx, c.MemberID, cluster), identity.AuthorityX509, "")
 			},
-		},
-	})
-	s.rules = rules.New(rules.Config{
+		}),
+	}))
+	s.rules = rules.New(demand(m, rules.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CurrentMember: admitted.CurrentMember,
 		Planner: s.planner, Writes: writes, Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
 		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents,
-	})
-	if whole != nil {
-		s.copies = copies.New(copies.Config{Self: c.Self, State: whole, Cluster: cluster})
-	}
-	s.secrets = secrets.New(secrets.Config{
+	}))
+	s.copies = copies.New(demand(m, copies.Config{Self: c.Self, State: c.State, Cluster: cluster}))
+	s.secrets = secrets.New(demand(m, secrets.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope:   secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		ProveUntil: s.issuance.ProveUntil, Writes: handedOut, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
+		ProveUntil: s.issuance.ProveUntil, Writes: writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
 		ProveForVault: s.issuance.ProveForVault,
-		Reserved: secrets.Reserved{
+		Reserved: demand(m, secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
 				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {
 				return s.transit.Use(ctx, p, req)
@@ -249,105 +225,94 @@ func (s *Server) makeServices() (err error) {
 			Logins: func(ctx context.Context, g secrets.Grant, have string) (*secretv1.Secret, bool, error) {
 				return s.databases.Login(ctx, g, have)
 			},
-		},
-	})
-	s.databases = databases.New(databases.Config{
+		}),
+	}))
+	s.databases = databases.New(demand(m, databases.Config{
 		Self: c.Self, State: c.State, Secrets: s.secrets, Clock: s.clock, ExpectedIDs: s.issuance.ExpectedIDs,
 		CheckHolder: s.access.Credentials().CheckRecords, PodEnded: c.Pods.Ended, Note: c.Audit.Note,
 		Open: c.OpenDatabase, Probes: c.Probes.Monitor,
-	})
-	if whole != nil && s.providers != nil {
-		s.manifests = apply.New(whole, apply.Config{
-			Self: c.Self, RPC: s.rpc, Note: c.Audit.Note, ReadBarrier: cluster.ReadBarrier, Planner: s.planner,
-			Access: s.access, Operator: s.operator, Partners: s.partners, Providers: s.providers, Writes: writes,
-			Accounts: s.accounts, People: s.people, Scopes: s.scopes,
-		})
-	}
-	s.transit = transit.New(transit.Config{
+	}))
+	s.manifests = apply.New(c.State, demand(m, apply.Config{
+		Self: c.Self, RPC: s.rpc, Note: c.Audit.Note, ReadBarrier: cluster.ReadBarrier, Planner: s.planner,
+		Access: s.access, Operator: s.operator, Partners: s.partners, Providers: s.providers, Writes: writes,
+		Accounts: s.accounts, People: s.people, Scopes: s.scopes,
+	}))
+	s.transit = transit.New(demand(m, transit.Config{
 		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets, Copies: s.copies,
 		ReadBarrier: cluster.ReadBarrier,
-	})
+	}))
 	logs := &logsearch.Logs{TrustDomain: c.TrustDomain, Now: c.Now, HasLogins: s.people.HasLogins}
-	s.export = export.New(export.Config{
+	s.export = export.New(demand(m, export.Config{
 		Self: c.Self, Audit: c.Audit, Cluster: cluster, CurrentMember: admitted.CurrentMember, Backup: c.Backup,
-		Agents: c.State, Logs: logs,
-	})
+		State: c.State, Logs: logs,
+	}))
 	logs.Query = s.export.QueryCluster
-	if whole != nil {
-		s.anchors = anchors.New(anchors.Config{
-			Self: c.Self, State: whole, Files: adapt.AuditFilesOf(c.Audit), ReadBarrier: cluster.ReadBarrier,
-		})
-		s.sites = sites.New(sites.Config{
-			Self: c.Self, State: whole, Cluster: cluster, Ready: s.Ready, Connect: c.Authority.ConnectUpstream,
-			AdminRoles: c.AdminRoles, Enforcers: s.rules.Enforcers, Record: s.rpc.Record,
-			Downstreams: s.holders.Downstreams,
-		})
-		s.revoking = revocations.New(revocations.Config{
-			Self: c.Self, State: whole, Writes: writes, Logs: logs,
-			TimeOnRecord: s.clock.TimeOnRecord, Enforcers: s.rules.Enforcers,
-			Sites: s.sites.Enforcement, Holders: s.holders,
-		})
-	}
-	s.home, err = home.New(home.Config{
+	s.anchors = anchors.New(demand(m, anchors.Config{
+		Self: c.Self, State: c.State, Files: c.Audit, ReadBarrier: cluster.ReadBarrier,
+	}))
+	s.sites = sites.New(demand(m, sites.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, Ready: s.Ready, Connect: c.Authority.ConnectUpstream,
+		AdminRoles: c.AdminRoles, Enforcers: s.rules.Enforcers, Record: s.rpc.Record,
+		Downstreams: s.holders.Downstreams,
+	}))
+	s.revoking = revocations.New(demand(m, revocations.Config{
+		Self: c.Self, State: c.State, Writes: writes, Logs: logs,
+		TimeOnRecord: s.clock.TimeOnRecord, Enforcers: s.rules.Enforcers,
+		Sites: s.sites.Enforcement, Holders: s.holders,
+	}))
+	s.home, err = home.New(demand(m, home.Config{
 		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home, KubeClusters: c.State.KubeClusters,
 		Operator: kubedrift.Guard{Operator: s.operator, State: c.State}, ReadBarrier: cluster.ReadBarrier,
-	})
+	}))
 	if err != nil {
 		return err
 	}
-	s.membership, err = membership.New(membership.Config{
+	s.membership, err = membership.New(demand(m, membership.Config{
 		Self: c.Self, State: c.State, Cluster: &c.Cluster, RPC: s.rpc, Access: admitted, Clock: s.clock,
 		Ledger: s.ledger, Home: s.home, Sealing: c.Sealing, Ready: s.Ready,
-	})
+	}))
 	if err != nil {
 		return err
 	}
-	var forgetListed func(context.Context, time.Time, time.Time, []string) (int, error)
-	if c.Nodes != nil {
-		forgetListed = c.Nodes.ForgetListed
-	}
-	s.census, err = census.New(census.Config{
+	s.census, err = census.New(demand(m, census.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: admitted, Clock: s.clock,
 		Ledger: s.ledger, Push: s.push, Open: c.Authority.Open, ForgetAfter: c.ForgetAgentsAfter,
 		Downstreams:  func(id string) []usage.Party { return s.authority.Downstreams(id) },
-		ForgetListed: forgetListed, BeforeForget: s.databases.ForgetAgents,
-	})
+		BeforeForget: s.databases.ForgetAgents,
+	}))
 	if err != nil {
 		return err
 	}
-	s.insight = insight.New(insight.Config{
+	s.insight = insight.New(demand(m, insight.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: admitted, Census: s.census.Take,
 		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance,
 		Withheld: s.issuance.Withheld, ServedIDs: s.issuance.ServedIDs, CheckSecret: s.secrets.CheckSecretAccess,
-		Activity: adapt.AuditOf(c.Audit).Activity,
-		Logs:     logs, Credentials: s.access.Credentials(),
-	})
-	if c.Migration != nil {
-		s.migration = migration.New(migration.Config{
-			Self: c.Self, Store: c.Migration, CA: c.CA, Record: s.rpc.Record, KnownTime: s.clock.KnownTime,
-			Agents: s.access.ActiveAgents, Census: s.census.Take, ACME: s.accounts.Uses,
-		})
-	}
-	s.authority, err = authority.New(authority.Config{
+		Logs: logs, Credentials: s.access.Credentials(),
+	}))
+	s.migration = migration.New(demand(m, migration.Config{
+		Self: c.Self, Store: c.State, CA: c.CA, Record: s.rpc.Record, KnownTime: s.clock.KnownTime,
+		Agents: s.access.ActiveAgents, Census: s.census.Take, ACME: s.accounts.Uses,
+	}))
+	s.authority, err = authority.New(demand(m, authority.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Clock: s.clock, Ready: s.Ready,
 		ReadBarrier: cluster.ReadBarrier,
 		Keys: &authority.Keys{
 			Self: c.Self, KeySettings: c.Authority.KeySettings,
 			Seal: c.Sealing.Seal, SealTerm: c.Sealing.TermOf, SealedBefore: s.membership.SealedBefore,
 		},
-		Gates: authority.NewGates(authority.GatesConfig{
+		Gates: authority.NewGates(demand(m, authority.GatesConfig{
 			Self: c.Self, State: c.State, Clock: s.clock, Access: s.access, Census: s.census, Ledger: s.ledger,
 			PublishAhead: c.Authority.PublishAhead, Uploaded: c.Authority.Uploaded, Settle: c.Authority.Settle,
 			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.holders,
-		}),
+		})),
 		Upstream: c.Authority.Upstream, Rotating: c.Authority.Rotating, RootSettle: c.Authority.RootSettle,
 		Probes: c.Probes.Monitor, Names: c.Authority.Names, Health: cluster.Health,
-	})
+	}))
 	return err
 }
 
 // admittedMembers spares members' calls a second round trip to the leader. The interceptor has checked the list of
-// members, and the released services ask again because they can also be served without it.
+// members, and the services ask again so that they do not depend on the rows of their calls.
 type admittedMembers struct{ *access.Service }
 
 func (a admittedMembers) CurrentMember(_ context.Context, c rpc.Caller) (string, error) {
@@ -495,27 +460,19 @@ func (s *Server) registerServices() {
 		memberv1.RegisterRefreshingServer(g, peer)
 		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
 		memberv1.RegisterSecretReadsServer(g, secretAPIs{secretCalls: s.secrets})
-		if s.copies != nil {
-			memberv1.RegisterCopiesServer(g, s.copies)
-		}
+		memberv1.RegisterCopiesServer(g, s.copies)
 		memberv1.RegisterGatherServer(g, s.gather)
 		memberv1.RegisterAuditLogServer(g, auditAPIs{exportCalls: s.export})
 		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.insight})
-		if s.accounts != nil {
-			memberv1.RegisterACMEPeersServer(g, s.accounts)
-		}
+		memberv1.RegisterACMEPeersServer(g, s.accounts)
 		memberv1.RegisterServedServer(g, insightAPIs{insightCalls: s.insight})
 		secretv1.RegisterBrokerServer(g, secretAPIs{secretCalls: s.secrets})
 		memberv1.RegisterImportsServer(g, meshAPIs{directoryCalls: s.directory})
 		meshv1.RegisterDirectoryServer(g, meshAPIs{directoryCalls: s.directory})
 		downstreamv1.RegisterDownstreamServer(g, downstreamAPI{authorityCalls: s.authority})
-		if s.sites != nil {
-			downstreamv1.RegisterRevocationsServer(g, s.sites)
-			memberv1.RegisterSitesServer(g, s.sites)
-		}
-		if s.people != nil {
-			adminv1.RegisterLoginServer(g, s.people)
-		}
+		downstreamv1.RegisterRevocationsServer(g, s.sites)
+		memberv1.RegisterSitesServer(g, s.sites)
+		adminv1.RegisterLoginServer(g, s.people)
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 	}
 	admin := &adminAPIs{
@@ -529,9 +486,7 @@ func (s *Server) registerServices() {
 	debug := debugging.Service{Collector: diagnostics.NewCollector(s.cfg.Debug, s.cfg.Log)}
 	for _, g := range []rpc.GRPC{s.rpc.Socket, s.rpc.Admins, s.rpc.Candidates} {
 		adminv1.RegisterAdminServer(g, admin)
-		if s.cfg.Nodes != nil {
-			adminv1.RegisterJoinTokensServer(g, operator.Tokens{Service: s.operator, Store: s.cfg.Nodes})
-		}
+		adminv1.RegisterJoinTokensServer(g, operator.Tokens{Service: s.operator, Store: s.cfg.State})
 		adminv1.RegisterFederationServer(g, admin)
 		adminv1.RegisterTrustServer(g, admin)
 		adminv1.RegisterMintServer(g, admin)
@@ -551,28 +506,14 @@ func (s *Server) registerServices() {
 		adminv1.RegisterInsightServer(g, insightAPIs{insightCalls: s.insight})
 		adminv1.RegisterLiveServer(g, insightAPIs{insightCalls: s.insight})
 		adminv1.RegisterMeshServer(g, meshAPIs{directoryCalls: s.directory})
-		if s.accounts != nil {
-			adminv1.RegisterACMEServer(g, s.accounts)
-		}
-		if s.migration != nil {
-			adminv1.RegisterMigrationsServer(g, s.migration)
-		}
-		if s.scopes != nil {
-			adminv1.RegisterScopesServer(g, s.scopes)
-		}
-		if s.anchors != nil {
-			adminv1.RegisterAnchorsServer(g, s.anchors)
-		}
-		if s.revoking != nil {
-			adminv1.RegisterRevocationsServer(g, s.revoking)
-		}
-		if s.manifests != nil {
-			adminv1.RegisterManifestsServer(g, s.manifests)
-		}
-		if s.providers != nil {
-			adminv1.RegisterProvidersServer(g, s.providers)
-			adminv1.RegisterRolesServer(g, s.people)
-		}
+		adminv1.RegisterACMEServer(g, s.accounts)
+		adminv1.RegisterMigrationsServer(g, s.migration)
+		adminv1.RegisterScopesServer(g, s.scopes)
+		adminv1.RegisterAnchorsServer(g, s.anchors)
+		adminv1.RegisterRevocationsServer(g, s.revoking)
+		adminv1.RegisterManifestsServer(g, s.manifests)
+		adminv1.RegisterProvidersServer(g, s.providers)
+		adminv1.RegisterRolesServer(g, s.people)
 		healthv1.RegisterHealthServer(g, healthService{s.health, s.refreshHealth})
 		reflection.Register(g)
 	}

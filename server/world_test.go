@@ -38,7 +38,6 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/distrust"
@@ -63,7 +62,7 @@ type world struct {
 	state    *storetest.State
 	ca       *ca.CA
 	pods     testPods
-	port     *Listener
+	port     *rpc.Listener
 	srv      *Server
 	socket   string
 	kubeKey  crypto.Signer // of the kube cluster's tokens: ECDSA, or RSA as most real ones
@@ -109,11 +108,6 @@ type watchedState struct {
 	upTo *atomic.Uint64
 }
 
-var _ adapt.Store = watchedState{}
-
-// NamesCallers makes the server as strict as that of a member.
-func (watchedState) NamesCallers() {}
-
 func (s watchedState) Watch(ctx context.Context, f func([]identity.Change)) error {
 	return s.State.Watch(ctx, func(changes []identity.Change) {
 		f(changes)
@@ -149,10 +143,10 @@ func (w *world) allInContact(context.Context) (all []peers.MemberHealth, _ error
 
 // newWorld returns a member at the newest level.
 func newWorld(t testing.TB, edits ...func(*Config)) *world {
-	return newWorldOn(t, ListenConfig{}, edits...)
+	return newWorldOn(t, rpc.ListenConfig{}, edits...)
 }
 
-func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
+func newWorldOn(t testing.TB, lc rpc.ListenConfig, edits ...func(*Config)) *world {
 	t.Helper()
 	w := &world{
 		td: spiffeid.RequireTrustDomainFromString("example.org"), log: &lockedBuffer{}, audit: &servertest.Audit{},
@@ -190,10 +184,10 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 	lc.Log = log
 	lc.Admin = func(id spiffeid.ID) bool { return w.srv.access.IsAdmin(id) }
 	lc.Session = func(c rpc.Caller) bool { return w.srv.HasSession(c) }
-	w.port, err = NewListener(lc)
+	w.port, err = rpc.NewListener(lc)
 	must(err)
 	w.socket = filepath.Join(privateDir(t), "admin.sock")
-	admin, err := ListenAdmin(w.socket)
+	admin, err := rpc.ListenAdmin(w.socket)
 	must(err)
 	cfg := Config{
 		Self: peers.Self{
@@ -204,12 +198,10 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 		Ports: Ports{
 			Agents: w.port.Agents(), Guests: w.port.Guests(), Admins: w.port.Admins(),
 			Candidates: w.port.Candidates(), Admin: admin,
-			Limits: Limits{GuestRate: 1e6, GuestBurst: 1e6, TotalRate: 1e6, TotalBurst: 1e6},
+			Limits: rpc.Limits{GuestRate: 1e6, GuestBurst: 1e6, TotalRate: 1e6, TotalBurst: 1e6},
 		},
-		CA: w.ca, Issuing: Issuing{Pods: w.pods},
-		State:     watchedState{servertest.CountedSweeps{State: w.state, N: &w.sweeps}, &w.followed},
-		Providers: Providers{Store: w.state, Verifier: v}, Nodes: w.state, ACME: ACME{Store: w.state},
-		Migration: w.state,
+		CA: w.ca, Issuing: Issuing{Pods: w.pods, Verifier: v},
+		State: watchedState{servertest.CountedSweeps{State: w.state, N: &w.sweeps}, &w.followed},
 		Cluster: peers.Cluster{
 			Staleness: func() time.Duration { return time.Duration(w.stale.Load()) },
 			Members: func() []peers.MemberStatus {
@@ -231,7 +223,8 @@ func newWorldOn(t testing.TB, lc ListenConfig, edits ...func(*Config)) *world {
 			Health:         w.allInContact,
 		},
 		Sealing: membership.Sealing{
-			Seal: servertest.FakeSeal, Keyring: func() ([]byte, error) { return []byte("the keyring"), nil },
+			Seal: servertest.FakeSeal, Open: servertest.FakeUnseal,
+			Keyring: func() ([]byte, error) { return []byte("the keyring"), nil },
 		},
 		Authority: Authorities{KeySettings: authority.KeySettings{Open: servertest.FakeOpen}},
 		Disk:      Disk{Keep: func() error { w.kept.Add(1); return nil }},

@@ -24,9 +24,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/peercred"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/simulated"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/simnet"
@@ -174,7 +174,7 @@ func (h *host) start() {
 		},
 		Now:    h.clock.now,
 		Uptime: func() time.Duration { return time.Since(epoch) },
-		OpenDatabase: func(ctx context.Context, _ dbcreds.Target, password string) (databases.Session, error) {
+		OpenDatabase: func(ctx context.Context, _ dblogin.Target, password string) (databases.Session, error) {
 			return w.openDatabase(ctx, p.net, password)
 		},
 		Level: h.level, SnapshotAfter: w.plan.SnapshotAfter,

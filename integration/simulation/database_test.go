@@ -16,7 +16,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/server/databases"
 )
@@ -72,7 +72,7 @@ func (w *world) openDatabase(ctx context.Context, from *simnet.Host, password st
 	s := &session{w: w, from: from}
 	return s, s.try(ctx, func(d *database) error {
 		if password != d.password {
-			return dbcreds.ErrPassword
+			return dblogin.ErrPassword
 		}
 		return nil
 	})
@@ -105,22 +105,22 @@ func (s *session) do(ctx context.Context, statement func(*database)) error {
 }
 
 func (s *session) Claim(ctx context.Context, id string) error {
-	return s.do(ctx, func(d *database) { s.claimed, d.claims[dbcreds.Username(id)] = id, s })
+	return s.do(ctx, func(d *database) { s.claimed, d.claims[dblogin.Username(id)] = id, s })
 }
 
-func (s *session) Create(ctx context.Context, l dbcreds.Login) error {
+func (s *session) Create(ctx context.Context, l dblogin.Login) error {
 	return s.do(ctx, func(d *database) {
 		made := &login{id: s.claimed, password: l.Password}
 		if s.w.trouble.skew == 0 {
 			made.expires = time.Now().Add(l.Life)
 		}
-		d.logins[dbcreds.Username(s.claimed)] = made
+		d.logins[dblogin.Username(s.claimed)] = made
 	})
 }
 
 func (s *session) Disable(ctx context.Context, id string) error {
 	return s.do(ctx, func(d *database) {
-		if l := d.logins[dbcreds.Username(id)]; l != nil {
+		if l := d.logins[dblogin.Username(id)]; l != nil {
 			l.disabled = true
 		}
 	})
@@ -128,10 +128,10 @@ func (s *session) Disable(ctx context.Context, id string) error {
 
 func (s *session) Drop(ctx context.Context, id string) error {
 	return s.do(ctx, func(d *database) {
-		if creator := d.claims[dbcreds.Username(id)]; creator != nil {
+		if creator := d.claims[dblogin.Username(id)]; creator != nil {
 			creator.closed = true
 		}
-		delete(d.logins, dbcreds.Username(id))
+		delete(d.logins, dblogin.Username(id))
 		s.w.seen["logins dropped"]++
 	})
 }
@@ -176,7 +176,7 @@ func isolateDatabase(w *world, _ *host, _ *rand.Rand) func() {
 
 func (d *database) settings() *adminv1.AddDatabaseRequest {
 	return &adminv1.AddDatabaseRequest{Password: []byte(d.password), Database: &adminv1.Database{
-		Name: databaseName, Engine: dbcreds.PostgreSQL, Address: d.ip + ":5432", Database: "shop", User: "broker",
+		Name: databaseName, Engine: dblogin.PostgreSQL, Address: d.ip + ":5432", Database: "shop", User: "broker",
 		Group: "app", NoTls: true, TtlSeconds: int64(loginTTL.Seconds()),
 	}}
 }
@@ -296,4 +296,32 @@ func (w *world) checkLogins(p period) error {
 		}
 	}
 	return nil
+}
+
+// The model has no rights, settings or objects, so the remaining methods find nothing.
+
+func (*session) CanCreate(context.Context) error                              { return nil }
+func (*session) Definers(context.Context) (map[string]string, error)          { return nil, nil }
+func (*session) ActAsGroup() error                                            { return errors.ErrUnsupported }
+func (*session) Extend(context.Context, string, time.Duration) error          { return errors.ErrUnsupported }
+func (*session) TimeLeft(context.Context) (map[string]time.Duration, error)   { return nil, nil }
+func (*session) HandOver(context.Context) (bool, error)                       { return false, nil }
+func (*session) OldestSessions(context.Context) (map[string]time.Time, error) { return nil, nil }
+func (*session) Owners(context.Context) ([]string, error)                     { return nil, nil }
+func (*session) Missing(context.Context, []string) ([]string, error)          { return nil, nil }
+func (*session) EndOrphanedSessions(context.Context) (bool, error)            { return false, nil }
+func (*session) Inspect(context.Context) (dblogin.Setup, error)               { return dblogin.Setup{}, nil }
+
+func (s *session) LockOut(ctx context.Context, id string) error { return s.Disable(ctx, id) }
+
+func (s *session) Retire(ctx context.Context, id string, _ bool) (string, error) {
+	return "", s.Drop(ctx, id)
+}
+
+func (*session) Compare(context.Context, string) (dblogin.Difference, error) {
+	return dblogin.NoDifference, nil
+}
+
+func (*session) CopySettings(context.Context, string) (dblogin.Difference, time.Time, error) {
+	return dblogin.OtherSettings, time.Time{}, errors.ErrUnsupported
 }

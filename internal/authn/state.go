@@ -14,12 +14,6 @@ import (
 // State is the part of the replicated state that a Checker reads. Package store documents the methods. None may wait
 // for the network.
 type State interface {
-	Records
-	Added
-}
-
-// Records is the part of State that access.State has. That is released, so a new method goes into Added.
-type Records interface {
 	Entry(id string) (*identity.Entry, bool)
 	Entries(after string, limit int) (page []*identity.Entry, next string)
 	AdminEntries(id string) []*identity.Entry
@@ -32,10 +26,6 @@ type Records interface {
 	Authorities() []identity.Authority
 	Members() []identity.Member
 	Level() uint32
-}
-
-// Added is the rest of State.
-type Added interface {
 	Scopes
 	Revocations() *revocation.Set
 	// Tagged must return at least the records that have the tag in the state as it is now.

@@ -46,7 +46,6 @@ var directories = map[string]struct {
 	"backup":      {libraries, "the backup file, and S3 buckets"},
 	"ca":          {libraries, "signing and linting SVIDs, external keys, and upstream authorities"},
 	"config":      {libraries, "the settings files of both programs"},
-	"dbcreds":     {libraries, "the released API for database logins"},
 	"deploy":      {libraries, "the Helm chart, images, packages and dashboards"},
 	"federation":  {libraries, "exchanging bundles with other trust domains"},
 	"intention":   {libraries, "deciding whether one service may call another"},
@@ -61,7 +60,6 @@ var directories = map[string]struct {
 	"internal":    {unlinked, "what several areas share, grouped by subject"},
 
 	"internal/simulated":   {services, "the hooks by which the simulation replaces networks and clocks"},
-	"internal/adapt":       {libraries, "what services need beyond their released interfaces"},
 	"internal/authn":       {libraries, "whether a credential still counts, and what lies within a scope"},
 	"internal/checks":      {libraries, "checks, findings and warnings that commands and members share"},
 	"internal/importer":    {libraries, "translating the configuration of other products"},

@@ -63,13 +63,13 @@ var rules = []rule{
 			"internal/keys/hsm internal/keys/vault": "seal ca/kmskey ca/upstream member",
 			"internal/keys/tpm":                     "member cmd/internal/node cmd/internal/run/agent",
 
-			"dbcreds internal/secrets/dblogin": "server member internal/adapt internal/simulated =cmd/internal/admin",
+			"internal/secrets/dblogin": "server member internal/simulated =cmd/internal/admin",
 			"secret": "server store member vaultapi workloadapi/secrets cmd " +
-				"internal/adapt internal/authn internal/checks internal/manifest internal/secrets",
+				"internal/authn internal/checks internal/manifest internal/secrets",
 		}),
 		planted: []string{
 			"store seal", "server/secrets seal", "controller ca", "server/authority ca/kmskey", "ca internal/keys/hsm",
-			"attestor internal/keys/tpm", "vaultapi dbcreds", "audit secret",
+			"attestor internal/keys/tpm", "vaultapi internal/secrets/dblogin", "audit secret",
 		},
 	},
 	{
@@ -81,7 +81,7 @@ var rules = []rule{
 			"=internal/simulated": "member",
 			"raft":                "store member =cmd/internal/admin", // some commands work on a stopped member's files
 			"backup":              "member =cmd/internal/admin",
-			"audit":               "server member internal/adapt internal/text/auditwords =cmd/internal/admin",
+			"audit":               "server member internal/text/auditwords =cmd/internal/admin",
 			"member":              "=cmd/internal/admin cmd/internal/run/dev cmd/internal/run/controller",
 		}),
 		planted: []string{
@@ -142,9 +142,9 @@ var rules = []rule{
 }
 
 const ofMembers = "member server store raft ca seal audit backup federation controller console vaultapi deploy " +
-	"dbcreds attestor/kube internal/keys/vault internal/keys/hsm internal/secrets/dblogin internal/checks/kubesettings"
+	"attestor/kube internal/keys/vault internal/keys/hsm internal/secrets/dblogin internal/checks/kubesettings"
 
-const core = "identity intention secret =ca seal audit backup store raft dbcreds internal/secrets/dblogin " +
+const core = "identity intention secret =ca seal audit backup store raft internal/secrets/dblogin " +
 	"internal/keys internal/state internal/authn/origin =internal/revocation"
 
 func leavesCore(from, to string) bool {

@@ -2,24 +2,10 @@ package conventions
 
 import (
 	"go/ast"
-	"path"
 	"slices"
 	"strings"
 	"testing"
 )
-
-// skipAuthorize lists the constructors that may use the exceptions of server/internal/write/adapt.go.
-var skipAuthorize = []string{
-	"server/needs.go", "server/operator/needs.go", "server/partners/partners.go", "server/rules/needs.go",
-	"server/secrets/needs.go",
-}
-
-// skipsWithoutPath reports whether a type is the Config of a constructor in skipAuthorize.
-func skipsWithoutPath(config string) bool {
-	return slices.ContainsFunc(skipAuthorize, func(file string) bool {
-		return config == path.Base(path.Dir(file))+".Config"
-	})
-}
 
 func TestHouseWritePath(t *testing.T) {
 	kinds := 0
@@ -28,16 +14,7 @@ func TestHouseWritePath(t *testing.T) {
 			continue
 		}
 		for n := range ast.Preorder(s.file) {
-			switch n := n.(type) {
-			case *ast.SelectorExpr:
-				exception := n.Sel.Name == "OrUnchecked" || n.Sel.Name == "TrustingOwner"
-				if exception && !slices.Contains(skipAuthorize, s.path) {
-					t.Errorf("%s: %s is only for released constructors", s.fset.Position(n.Pos()), n.Sel.Name)
-				}
-			case *ast.CompositeLit:
-				if skipsWithoutPath(name(n.Type)) && s.pkg == "server" && !setsField(n, "Writes") {
-					t.Errorf("%s: without Writes, this service would authorize no change", s.fset.Position(n.Pos()))
-				}
+			if n, ok := n.(*ast.CompositeLit); ok {
 				generic, ok := n.Type.(*ast.IndexExpr)
 				if ok && strings.TrimPrefix(name(generic.X), "write.") == "Kind" {
 					kinds++
@@ -58,4 +35,30 @@ func setsField(literal *ast.CompositeLit, field string) bool {
 		pair, ok := e.(*ast.KeyValueExpr)
 		return ok && name(pair.Key) == field
 	})
+}
+
+// A configuration that does not pass through demand could lack a part, such as the path that authorizes writes.
+func TestHouseWiringDemandsEveryPart(t *testing.T) {
+	demanded := map[ast.Node]bool{}
+	for _, s := range sources(t) {
+		if s.test || s.pkg != "server" {
+			continue
+		}
+		for n := range ast.Preorder(s.file) {
+			switch n := n.(type) {
+			case *ast.CallExpr:
+				if name(n.Fun) == "demand" {
+					demanded[n.Args[1]] = true
+				}
+			case *ast.CompositeLit:
+				isService := strings.HasSuffix(name(n.Type), "Config") && name(n.Type) != "probe.Config"
+				if isService && !demanded[n] {
+					t.Errorf("%s: pass this configuration through demand", s.fset.Position(n.Pos()))
+				}
+			}
+		}
+	}
+	if len(demanded) < 30 {
+		t.Errorf("found %d configurations, want at least 30", len(demanded))
+	}
 }

@@ -7,7 +7,7 @@ import (
 	"net"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/databases"
 )
@@ -20,7 +20,7 @@ type Machine struct {
 	Now         func() time.Time
 	Uptime      func() time.Duration
 	// OpenDatabase stands in for the drivers, which need a real server.
-	OpenDatabase func(ctx context.Context, t dbcreds.Target, password string) (databases.Session, error)
+	OpenDatabase func(ctx context.Context, t dblogin.Target, password string) (databases.Session, error)
 	// Upstream stands in for the configured upstream CA, which would wait for the operating system.
 	Upstream authority.Upstream
 	// Level is the highest level that the member admits to knowing.

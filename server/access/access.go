@@ -12,14 +12,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Self, State and Cluster are required. Without Pods, Providers or ACME, credentials
-// that rest on such a record are refused.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State   State
@@ -27,16 +25,8 @@ type Config struct {
 	// AdminRoles names the admins of this member's configuration, in addition to those that entries make.
 	AdminRoles map[spiffeid.ID]identity.AdminRole
 	Pods       authn.PodWatch
-	Providers  authn.Providers // nil: State, if that has the methods
-	ACME       ACMEAccounts
 	// LooseForProvider must say why an entry matches a whole tenant of its identity provider, or return "".
 	LooseForProvider func(*identity.Entry) string
-
-	// Deprecated: The Service reads these facts from State and Providers, and calls none of the functions.
-	CheckProviderOf         func(identity.Basis) error
-	NodeEnded, AgentUnknown func(identity.Basis) bool
-	BindingOf               func(rpc.Caller) *identity.RoleBinding
-	AdmitsInstance          func(*identity.Agent) bool
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.
@@ -48,12 +38,17 @@ type Cluster interface {
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
+	authn.State
+	authn.Providers
+	authn.Accounts
 	entryReader
 	powerReader
 	kubeStore
 	agentReader
 	clusterReader
 	guardReader
+	AgentsOfMachine(a *identity.Agent) []*identity.Agent
+	Revocation(key string) (*revocation.Record, bool)
 }
 
 type entryReader interface {
@@ -95,7 +90,7 @@ type clusterReader interface {
 
 // Service judges callers.
 type Service struct {
-	cfg         needs
+	cfg         Config
 	credentials *authn.Checker
 	guarded     atomic.Pointer[guardedIDs]
 }
@@ -105,14 +100,11 @@ func New(cfg Config) (*Service, error) {
 	if err := cfg.checkAdmins(); err != nil {
 		return nil, err
 	}
-	if cfg.Providers == nil {
-		cfg.Providers = adapt.StateOf(cfg.State)
-	}
-	s := &Service{cfg: resolve(cfg)}
+	s := &Service{cfg: cfg}
 	s.credentials = authn.New(authn.Config{
 		TrustDomain: cfg.TrustDomain, Now: cfg.Now, MaxStaleness: cfg.MaxStaleness, AdminRoles: cfg.AdminRoles,
-		State: adapt.CredentialsOf(cfg.State, cfg.ACME), Cluster: cfg.Cluster, Pods: cfg.Pods,
-		Providers: cfg.Providers, Accounts: cfg.ACME, CheckAccount: s.CheckACMEAccount,
+		State: cfg.State, Cluster: cfg.Cluster, Pods: cfg.Pods,
+		Providers: cfg.State, Accounts: cfg.State, CheckAccount: s.CheckACMEAccount,
 	})
 	return s, nil
 }
@@ -120,8 +112,7 @@ func New(cfg Config) (*Service, error) {
 // With returns a Service that judges by another state, such as the one after a planned change. looseForProvider
 // replaces that of Config, and must judge by the same state.
 func (s *Service) With(state State, looseForProvider func(*identity.Entry) string) *Service {
-	cfg := s.cfg.Config
+	cfg := s.cfg
 	cfg.State, cfg.LooseForProvider = state, looseForProvider
-	cfg.ACME = adapt.AccountsOf(state, cfg.ACME)
-	return &Service{cfg: resolve(cfg), credentials: s.credentials}
+	return &Service{cfg: cfg, credentials: s.credentials}
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/peers"
 )
@@ -18,7 +19,7 @@ func TestEvictedAgentIsToldWhatToDo(t *testing.T) {
 		"/countersign/agent/join/1": true, "/countersign/agent/kube/c1/node-1": false,
 	} {
 		a := identity.Agent{ID: "spiffe://example.org" + id}
-		err := GoneError(&a)
+		err := authn.GoneError(&a)
 		if !errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "must attest again") ||
 			strings.Contains(err.Error(), "join_token_file") != token {
 			t.Errorf("%s: %v", id, err)

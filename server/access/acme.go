@@ -11,12 +11,6 @@ import (
 // Whoever gets the binding key of an ACME account gets its ID, as if they had minted it. So an account never gives a
 // privileged ID, and gives a guarded one only if its keys went to the role security.
 
-// ACMEAccounts reads the ACME accounts.
-type ACMEAccounts interface {
-	ACMEAccount(name string) (*identity.ACMEAccount, bool)
-	ACMEAccounts() []identity.ACMEAccount
-}
-
 // CheckACMEAccount holds whatever the order in which the account, the admin and the guard were made.
 func (s *Service) CheckACMEAccount(a *identity.ACMEAccount) error {
 	if s.isPrivileged(a.SPIFFEID) {
@@ -42,10 +36,7 @@ func rekeyAdvice(a *identity.ACMEAccount) string {
 
 // checkGuardOfAccounts refuses a guard that would take the ID from the clients of an account.
 func (s *Service) checkGuardOfAccounts(p identity.Pattern) error {
-	if s.cfg.ACME == nil {
-		return nil
-	}
-	for _, a := range s.cfg.ACME.ACMEAccounts() {
+	for _, a := range s.cfg.State.ACMEAccounts() {
 		if keyedByOthers(&a) && slices.Contains(identity.PatternsOf(a.SPIFFEID), p) {
 			return fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because %s",
 				identity.ErrPrecondition, p, rekeyAdvice(&a))

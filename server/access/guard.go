@@ -80,8 +80,8 @@ func (s *Service) GuardsName(name string) bool {
 
 // guardRole reserves a request that could lead to a guarded secret. old is the stored entry that it touches, or nil.
 func (s *Service) guardRole(t touched, old *identity.Entry) verdict {
-	if t.account != "" && s.cfg.ACME != nil {
-		if a, ok := s.cfg.ACME.ACMEAccount(t.account); ok {
+	if t.account != "" {
+		if a, ok := s.cfg.State.ACMEAccount(t.account); ok {
 			t.id = a.SPIFFEID
 		}
 	}

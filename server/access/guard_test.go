@@ -78,7 +78,7 @@ func withGuard(t *testing.T) (*guardedState, *Service) {
 	g := &guardedState{State: m.State, defaultID: "/ns/{k8s:ns}"}
 	g.guard(t, guardedID, false)
 	g.guard(t, deniedID, true)
-	s, err := New(Config{Self: m.Self, State: g, ACME: g, Cluster: m.Cluster.View()})
+	s, err := New(Config{Self: m.Self, State: g, Cluster: m.Cluster.View()})
 	g.Must(err)
 	return g, s
 }
@@ -127,8 +127,6 @@ func TestWhichRequestsAGuardReserves(t *testing.T) {
 	}
 	g.guard(t, ordinaryID, false)
 	wantReserved(t, "an ID that has just been guarded", s.guardRole(touched{id: ordinaryID}, nil), true)
-	s.cfg.ACME = nil
-	wantReserved(t, "an account at a member without ACME", s.guardRole(touched{account: "pay"}, nil), false)
 }
 
 // The pods of the namespace pay have the guarded ID by default, unless an entry gives them another.

@@ -90,7 +90,7 @@ func TestWhoMayRestoreAMachine(t *testing.T) {
 }
 
 func TestSearchReadsEachEntryOnce(t *testing.T) {
-	s := &Service{cfg: needs{State: &guardedState{entry: entryFor(ordinaryID, "unix:uid:0")}}}
+	s := &Service{cfg: Config{State: &guardedState{entry: entryFor(ordinaryID, "unix:uid:0")}}}
 	read := 0
 	s.findEntry(func(*identity.Entry) bool {
 		read++

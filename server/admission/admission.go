@@ -35,7 +35,7 @@ type Config struct {
 	// Verifiers turn on kinds of attestation. Join tokens and Kubernetes tokens need none.
 	Verifiers []node.Verifier
 	// X509PopRoots, if not nil, is short for a node.X509PopVerifier among the Verifiers.
-	X509PopRoots *x509.CertPool
+	X509PopRoots *x509.CertPool `part:"optional"`
 	// X509PopKubeCluster is the kube cluster whose nodes those common names identify; empty: such agents serve no pods.
 	X509PopKubeCluster string
 	// ReadBarrier is that of peers.Cluster.

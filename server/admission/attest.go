@@ -19,7 +19,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
@@ -130,12 +129,12 @@ func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision u
 	// A banned node may have evidence of another kind, which must not readmit it. Only an operator's token does.
 	if a.Kind != node.KindJoin {
 		if other, ok := s.cfg.State.BannedWith(&a); ok {
-			return 0, access.BannedWithError(&a, other)
+			return 0, authn.BannedWithError(&a, other)
 		}
 		if a.KubeNode != "" && s.cfg.State.NodeBanned(a.KubeCluster, a.KubeNode) { // a ban made below level 3
 			return 0, fmt.Errorf(
 				"%w: an agent on node %q of Kubernetes cluster %q is banned. If you trust the node again, %s",
-				identity.ErrDenied, a.KubeNode, a.KubeCluster, access.NewTokenAdvice(&a))
+				identity.ErrDenied, a.KubeNode, a.KubeCluster, authn.NewTokenAdvice(&a))
 		}
 	}
 	// An old record without an account counts as the same, so that it needs no leader.

@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/state/featurelevel"
-	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
@@ -22,7 +22,7 @@ import (
 // errNotKnown is the only answer to a caller without an agent's key. It does not reveal whether the agent exists.
 var errNotKnown = fmt.Errorf("%w: no agent is registered with this ID and persistent key (key_file). Usually, the "+
 	"agent was evicted or offline for too long. To admit it again, %s",
-	identity.ErrUnauthenticated, access.NewTokenAdvice(nil))
+	identity.ErrUnauthenticated, authn.NewTokenAdvice(nil))
 
 // attestLasting lets in an agent that is on record with its key. It writes nothing: the record stays as it is.
 func (s *Service) attestLasting(ctx context.Context, r node.Request) (identity.Agent, error) {
@@ -98,7 +98,7 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 	other := fmt.Sprintf("agent %s is already registered with a different persistent key. Either its disk was "+
 		"replaced or its SVID was stolen. If the SVID was stolen, ban the agent with \"countersign agent ban ID\". "+
 		"Otherwise, %s. Then run: `countersign agent evict %s`",
-		a.ID, access.NewTokenAdvice(a), a.ID)
+		a.ID, authn.NewTokenAdvice(a), a.ID)
 	switch {
 	case a.Provider != "" && bytes.Equal(a.Key, key):
 		return true, "", nil

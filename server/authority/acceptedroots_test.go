@@ -39,7 +39,7 @@ func TestNewAuthorityListsOnlyAcceptedRoots(t *testing.T) {
 }
 
 // failingLeftRoots is a state that cannot store the record of a root.
-type failingLeftRoots struct{ fullState }
+type failingLeftRoots struct{ State }
 
 func (failingLeftRoots) PutLeftRoot(context.Context, identity.LeftRoot) error { return errLost }
 
@@ -91,7 +91,7 @@ func TestTheftOfAnAllowedRootIsRecordedOnce(t *testing.T) {
 
 	for _, step := range []struct {
 		name    string
-		state   fullState
+		state   State
 		err     error
 		allowed bool
 	}{

@@ -7,6 +7,7 @@ package authority
 
 import (
 	"context"
+	"iter"
 	"time"
 
 	"countersign.io/countersign/ca"
@@ -32,11 +33,9 @@ type Config struct {
 	Ready func() error
 	// ReadBarrier is that of peers.Cluster.
 	ReadBarrier func(ctx context.Context) error
-	// Deprecated: RPC judges the callers, and this function is not called.
-	CheckOrigin func(rpc.Caller) error
 
 	// Upstream signs the x509 authority; nil: the leader makes a root.
-	Upstream Upstream
+	Upstream Upstream `part:"optional"`
 	Rotating Rotating
 	// RootSettle is how long a new root must be in the bundle before it is used; 0: twice the bundle's refresh hint.
 	RootSettle time.Duration
@@ -66,6 +65,11 @@ type State interface {
 	authorityMaker
 	rotationStore
 	foreignStore
+	ACMEAccounts() []identity.ACMEAccount
+	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
+	Federations() []identity.Federation
+	LeftRoots() []identity.LeftRoot
+	PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
 }
 
 type powerReader interface {
@@ -136,7 +140,7 @@ type stopwatch interface {
 
 // Service serves the Trust and Downstream APIs, and runs the leader's loops for authorities.
 type Service struct {
-	cfg          needs
+	cfg          Config
 	stopping     chan struct{} // closed by Stop
 	rotations    rotations
 	shown        gateCache
@@ -152,10 +156,11 @@ func New(cfg Config) (*Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	n := resolve(cfg)
 	s := &Service{
-		trial: &chaintrial.Trial{Settings: n.Names, TrustDomain: n.TrustDomain.Name(), State: n.State, Now: n.Now},
-		cfg:   n, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
+		trial: &chaintrial.Trial{
+			Settings: cfg.Names, TrustDomain: cfg.TrustDomain.Name(), State: cfg.State, Now: cfg.Now,
+		},
+		cfg: cfg, stopping: make(chan struct{}), upstreamWake: retry.NewSignal(), downstreams: downstreams,
 		rotations: rotations{
 			wake: retry.NewSignal(), problem: map[identity.AuthorityKind]string{},
 			waits: map[identity.AuthorityKind]string{}, waiting: map[identity.AuthorityKind]int{},

@@ -133,7 +133,7 @@ func TestAckGate(t *testing.T) {
 			[]string{"m2=cannot use the new authority's key: ca.key names another key"},
 		},
 		{"this member has not the key", func(r *rotor, _ *identity.Authority) {
-			r.restartCensus(&r.srv.cfg.Config)
+			r.restartCensus(&r.srv.cfg)
 			r.State.EditAuthorities(func(a *identity.Authority) {
 				if a.State == identity.AuthorityPrepared {
 					a.SealedKey = []byte("sealed under a term that it has not")

@@ -22,10 +22,10 @@ type GatesConfig struct {
 	Ledger Ledger
 	// PublishAhead returns how long a new key must be published before it signs, for readers that poll; nil or 0: none
 	// do.
-	PublishAhead func(identity.AuthorityKind) time.Duration
+	PublishAhead func(identity.AuthorityKind) time.Duration `part:"optional"`
 	// Uploaded must return for how long a JWT key has been in the bucket that verifiers read, or why it may not be
 	// there; nil: there is no such bucket.
-	Uploaded func(keyID string) (time.Duration, error)
+	Uploaded func(keyID string) (time.Duration, error) `part:"optional"`
 	// SPIRELacks must say why workloads on SPIRE may not trust an authority yet; empty: they do, or there are none.
 	SPIRELacks func(*identity.Authority) string
 	// Settle is how long programs get to load what their agent has sent; at least ackSettle.

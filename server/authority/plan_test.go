@@ -88,7 +88,7 @@ func TestUpstreamThatKeepsItsOldSignerIsAskedRarely(t *testing.T) {
 }
 
 // failingDrop is a state that cannot discard an authority.
-type failingDrop struct{ fullState }
+type failingDrop struct{ State }
 
 func (failingDrop) DropAuthority(context.Context, time.Time, identity.AuthorityKind, string) error {
 	return errLost

@@ -73,13 +73,13 @@ func TestNoAuthorityIsPreparedBelowAStolenRoot(t *testing.T) {
 
 // cancelAfterPut ends a retry loop after its first write.
 type cancelAfterPut struct {
-	fullState
+	State
 	cancel context.CancelFunc
 }
 
 func (s cancelAfterPut) PutForeign(ctx context.Context, f identity.Foreign) error {
 	defer s.cancel()
-	return s.fullState.PutForeign(ctx, f)
+	return s.State.PutForeign(ctx, f)
 }
 
 func TestLeavingTheUpstreamDoesNotBringBackAStolenRoot(t *testing.T) {

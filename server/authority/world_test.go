@@ -88,7 +88,7 @@ func (r *rotor) restartCensus(cfg *Config) {
 func (r *rotor) anotherLeads() {
 	r.clock = r.newClock()
 	r.srv.cfg.Clock = r.clock
-	r.restartCensus(&r.srv.cfg.Config)
+	r.restartCensus(&r.srv.cfg)
 }
 
 // newRotor returns a leader that has its first authorities and whose clock stands still.
@@ -157,7 +157,7 @@ func (r *rotor) x509By(state identity.AuthorityState) *identity.Authority {
 
 // fixedRotation is a state whose rotation the test sets.
 type fixedRotation struct {
-	fullState
+	State
 	rotation *identity.Rotation
 }
 

@@ -109,7 +109,7 @@ func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, e
 // needs their records.
 func (s *Service) forgetInstances(ctx context.Context, c Result, now time.Time) error {
 	before := now.Add(-usage.GoneAfter)
-	if s.cfg.ForgetListed == nil || !c.Oldest.Before(before) { // a member does not know whom it saw before it started
+	if !c.Oldest.Before(before) { // a member does not know whom it saw before it started
 		return nil
 	}
 	var gone []string
@@ -126,7 +126,7 @@ func (s *Service) forgetInstances(ctx context.Context, c Result, now time.Time) 
 	if err := s.prepareForgetting(ctx, gone); err != nil {
 		return err
 	}
-	n, err := s.cfg.ForgetListed(ctx, now, before, gone)
+	n, err := s.cfg.State.ForgetListed(ctx, now, before, gone)
 	if n > 0 {
 		s.cfg.Log.Info("removed the agents of cloud instances that were not seen for a day", "agents", n)
 	}

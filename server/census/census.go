@@ -24,6 +24,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -32,7 +34,7 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Only ForgetAfter and ForgetListed are optional.
+// Config is what a Service needs. Only ForgetAfter is optional.
 type Config struct {
 	peers.Self
 	State   State
@@ -50,9 +52,6 @@ type Config struct {
 	// ForgetAfter is how long an agent may be absent; 0: for ever. It must be the same on every member, and at least
 	// MinAbsence, because it may include up to a week in which the cluster itself was down.
 	ForgetAfter time.Duration
-	// ForgetListed must remove those of the agents that were not seen since before. With it, cloud instances are
-	// forgotten after a day.
-	ForgetListed func(ctx context.Context, now, before time.Time, ids []string) (int, error)
 	// BeforeForget may be nil. Absent agents are forgotten only after it has succeeded for them.
 	BeforeForget func(context.Context, []*identity.Agent) error
 }
@@ -61,6 +60,8 @@ type Config struct {
 type Cluster interface {
 	Members() []peers.MemberStatus
 	Reports() peers.Reports
+	// ReadBarrier must return nil only once this member has applied every write that was acknowledged before.
+	ReadBarrier(ctx context.Context) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -68,6 +69,11 @@ type State interface {
 	absenceStore
 	clusterReader
 	Agent(id string) (*identity.Agent, bool)
+	revocation.History
+	ACMEAccounts() []identity.ACMEAccount
+	History() epoch.History
+	Revision() uint64
+	Revocations() *revocation.Set
 }
 
 type absenceStore interface {
@@ -78,6 +84,8 @@ type absenceStore interface {
 	SeeAgents(ctx context.Context, now time.Time, ids []string) error
 	// ForgetAgents must remove only agents that were not seen since before, and must keep every ban.
 	ForgetAgents(ctx context.Context, now, before time.Time) (int, error)
+	// ForgetListed must remove those of the agents that were not seen since before.
+	ForgetListed(ctx context.Context, now, before time.Time, ids []string) (int, error)
 }
 
 type clusterReader interface {
@@ -117,7 +125,7 @@ type Push interface {
 
 // Service takes censuses and serves Report of the Member API.
 type Service struct {
-	cfg    needs
+	cfg    Config
 	opened atomic.Value // string: the last authority whose key this member could open; see CheckKeyOpens
 
 	rollback rollback
@@ -130,7 +138,7 @@ func New(cfg Config) (*Service, error) {
 			"%v)",
 			identity.ErrInvalid, cfg.ForgetAfter, MinAbsence)
 	}
-	return &Service{cfg: resolve(cfg)}, nil
+	return &Service{cfg: cfg}, nil
 }
 
 // Members exchange reports on themselves, their agents and their downstream clusters. The gates in package authority

@@ -53,7 +53,7 @@ func TestClonesCountSeparately(t *testing.T) {
 }
 
 type withBarrier struct {
-	fullCluster
+	Cluster
 	barrier func() error
 }
 

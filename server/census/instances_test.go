@@ -20,7 +20,7 @@ func TestForgetsInstances(t *testing.T) {
 		state := c.State.(*storetest.State)
 		agents, err := access.New(access.Config{Self: c.Self, State: state})
 		state.Must(err)
-		c.ForgetAfter, c.ForgetListed, c.Access = absent, state.ForgetListed, agents
+		c.ForgetAfter, c.Access = absent, agents
 	})
 	r.Crowd(nil)
 	machine := r.Node("machine")

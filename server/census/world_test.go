@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
@@ -18,8 +19,10 @@ type rotor struct {
 
 func newRotor(t *testing.T, edit func(*Config)) *rotor {
 	r := &rotor{Member: newest.Member(t).WithAuthorities()}
+	agents, err := access.New(access.Config{Self: r.Self, State: r.State})
+	r.State.Must(err)
 	cfg := Config{
-		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: r.CA, RPC: r.RPC, Push: r,
+		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: r.CA, RPC: r.RPC, Push: r, Access: agents,
 		Clock: clock.New(clock.Config{
 			Self: r.Self, Cluster: r.Cluster.View(), Source: clock.Source{Uptime: r.Uptime},
 		}),
@@ -27,7 +30,6 @@ func newRotor(t *testing.T, edit func(*Config)) *rotor {
 		Downstreams: func(string) []usage.Party { return nil },
 	}
 	edit(&cfg)
-	var err error
 	r.srv, err = New(cfg)
 	r.State.Must(err)
 	return r

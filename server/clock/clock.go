@@ -8,6 +8,9 @@ import (
 	"context"
 	"time"
 
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -28,6 +31,8 @@ type Cluster interface {
 	Health(ctx context.Context) ([]peers.MemberHealth, error)
 	Members() []peers.MemberStatus
 	TransferLeader(ctx context.Context, id string) error
+	// ReadBarrier must return nil only once this member has applied every write that was acknowledged before.
+	ReadBarrier(ctx context.Context) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -36,18 +41,22 @@ type State interface {
 	// SweepDue reports whether Sweep would drop an expired record. It must not block.
 	SweepDue(now time.Time) bool
 	Sweep(ctx context.Context, now time.Time) error
+	Bundle() *identity.Bundle
+	History() epoch.History
+	BeginEpoch(ctx context.Context, b epoch.Break) error
+	revocation.History
 }
 
 // Service is one member's view of the time.
 type Service struct {
-	cfg needs
+	cfg Config
 	*timekeeper
 	resumed resumption
 }
 
 // New reads the clock and starts nothing.
 func New(cfg Config) *Service {
-	s := &Service{cfg: resolve(cfg), timekeeper: newTimekeeper(cfg.Source, cfg.Now)}
+	s := &Service{cfg: cfg, timekeeper: newTimekeeper(cfg.Source, cfg.Now)}
 	s.resumed.init(cfg, s.begun)
 	return s
 }

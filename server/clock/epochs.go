@@ -159,7 +159,7 @@ func (s *Service) BeforeWrite(ctx context.Context) error {
 		if !s.due().holdsWrites() {
 			return nil
 		}
-		if err := s.cfg.Barrier.ReadBarrier(ctx); err != nil { // the state may still be being rebuilt
+		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil { // the state may still be being rebuilt
 			return err
 		}
 		due := s.due()

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 func (w *world) setActAsGroup(choice *bool, update ...string) error {
@@ -45,7 +45,7 @@ func TestActAsGroupChangesOnlyOnRequest(t *testing.T) {
 			}
 		}
 		w.refused(w.add("maria", "b:1", func(r *adminv1.AddDatabaseRequest) {
-			r.Database.Engine, r.Database.ActAsGroup = dbcreds.MariaDB, new(true)
+			r.Database.Engine, r.Database.ActAsGroup = dblogin.MariaDB, new(true)
 		}), identity.ErrInvalid, "only with PostgreSQL")
 	})
 }

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
@@ -22,7 +22,7 @@ import (
 func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseRequest) (*adminv1.Database, error) {
 	in := req.GetDatabase()
 	name, c := in.GetName(), &settings{
-		Target: dbcreds.Target{
+		Target: dblogin.Target{
 			Engine: in.GetEngine(), Address: in.GetAddress(), Database: in.GetDatabase(), User: in.GetUser(),
 			Group: in.GetGroup(), CA: in.GetCa(), NoTLS: in.GetNoTls(),
 		},
@@ -169,7 +169,7 @@ func (c *settings) keepsGroup(old *settings, moved bool) bool {
 }
 
 // test tries the settings c, which replace old, or nil. It leaves the session with the lock.
-func (s *Service) test(ctx context.Context, session fullSession, req *adminv1.AddDatabaseRequest,
+func (s *Service) test(ctx context.Context, session Session, req *adminv1.AddDatabaseRequest,
 	old, c *settings) (warnings []string, _ error) {
 	if err := session.Lock(ctx); err != nil {
 		return nil, err
@@ -184,7 +184,7 @@ func (s *Service) test(ctx context.Context, session fullSession, req *adminv1.Ad
 	// But acting as the group gives logins its attributes too, such as CREATEROLE, which they do not inherit.
 	inUse := c.keepsGroup(old, req.Moved) && (old.ActAsGroup || !c.ActAsGroup)
 	tolerate := func(err error) error {
-		if inUse && errors.Is(err, dbcreds.ErrPowerfulGroup) {
+		if inUse && errors.Is(err, dblogin.ErrPowerfulGroup) {
 			warnings = []string{err.Error()}
 			return nil
 		}

@@ -11,11 +11,11 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
@@ -124,7 +124,7 @@ func (s *Service) ListLeases(ctx context.Context, req *adminv1.ListLeasesRequest
 			continue
 		}
 		one := &adminv1.Lease{
-			Id: l.ID, Database: l.Database, Username: dbcreds.Username(l.ID), SpiffeId: l.Identity, State: "creating",
+			Id: l.ID, Database: l.Database, Username: dblogin.Username(l.ID), SpiffeId: l.Identity, State: "creating",
 			CreatedAt: timestamppb.New(l.CreatedAt), ExpiresAt: timestamppb.New(l.ExpiresAt),
 			Reason: l.Ending, Trouble: s.trouble(l), Dependents: dependents[l.ID],
 		}
@@ -228,7 +228,7 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 		if !l.Waits() {
 			continue
 		}
-		line := dbcreds.Username(l.ID) + " (" + strings.TrimPrefix(l.Trouble, secret.LeaseWaits) + ")"
+		line := dblogin.Username(l.ID) + " (" + strings.TrimPrefix(l.Trouble, secret.LeaseWaits) + ")"
 		if keepsRights(l, d.Engine) {
 			working = append(working, line)
 		} else {
@@ -236,7 +236,7 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 		}
 	}
 	list, advice := "countersign database leases "+d.Name, "wait for the transactions that hold the locks to finish"
-	if d.Engine != dbcreds.PostgreSQL {
+	if d.Engine != dblogin.PostgreSQL {
 		advice = "review those objects, and create them again while connected as a permanent account"
 	}
 	advice += ". The leader will then drop the logins. The list of leases shows which logins are affected"
@@ -246,7 +246,7 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 	}
 	if len(working) > 0 {
 		what := describe(working, "can no longer connect, but cannot be dropped because of dependent database objects")
-		if d.Engine != dbcreds.PostgreSQL {
+		if d.Engine != dblogin.PostgreSQL {
 			what += ". " + definersBreak
 		}
 		x.Put(finding.Finding{

@@ -20,10 +20,11 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
@@ -40,14 +41,12 @@ type Config struct {
 	Clock   Clock
 	// ExpectedIDs is that of issuance.Service.
 	ExpectedIDs func([]identity.Selector) (ids []string, until time.Time, decided bool)
-	// CheckHolder is authn.Checker.CheckRecords. If it is nil, the next two stand in for it.
+	// CheckHolder is authn.Checker.CheckRecords.
 	CheckHolder func(authn.Principal, authn.Door) error
-	CheckServed func(id string) error
-	CheckSVID   func(id string, b identity.Basis) error           // see issuance.Standing.Check
 	PodEnded    func(context.Context, *kube.Claims) (bool, error) // see kube.Verifier.Ended
 	Note        func(kind string, e audit.Event)                  // see audit.Log.Note
-	// Open connects to a database; nil: the built-in drivers, which --act-as-group needs.
-	Open func(ctx context.Context, t dbcreds.Target, password string) (Session, error)
+	// Open connects to a database; nil: the built-in drivers.
+	Open func(ctx context.Context, t dblogin.Target, password string) (Session, error) `part:"optional"`
 	// Probes has the state of this member's outside dependencies. It may be nil.
 	Probes *probe.Monitor
 }
@@ -64,6 +63,9 @@ type State interface {
 	PutLease(context.Context, secret.Lease) (secret.Lease, error)
 	DeleteDatabase(ctx context.Context, name string) error
 	DeleteLease(ctx context.Context, key string) error
+	History() epoch.History
+	Level() uint32
+	Revocations() *revocation.Set
 }
 
 // Secrets keeps the settings sealed, and records reads. *secrets.Service implements it.
@@ -85,21 +87,41 @@ type Clock interface {
 	Uptime() time.Duration
 }
 
-// Session is a connection as the broker. *dbcreds.Session implements it, and has the rules.
+// Session is a connection as the broker. *dblogin.Session implements it, and has the rules.
 type Session interface {
 	Claim(ctx context.Context, id string) error
-	Create(context.Context, dbcreds.Login) error
+	Create(context.Context, dblogin.Login) error
 	Disable(ctx context.Context, id string) error
 	Drop(ctx context.Context, id string) error
 	Lock(context.Context) error
 	Probe(context.Context) error
 	SetPassword(ctx context.Context, password string) error
 	Close()
+	TryLogin(ctx context.Context) error
+	CanCreate(ctx context.Context) error
+	CanEnd(ctx context.Context, ids []string) error
+	SeesClaim(ctx context.Context, id string) (bool, error)
+	Logins(ctx context.Context) ([]string, error)
+	Warnings() []string
+	Extend(ctx context.Context, id string, life time.Duration) error
+	TimeLeft(ctx context.Context) (map[string]time.Duration, error)
+	LockOut(ctx context.Context, id string) error
+	Retire(ctx context.Context, id string, keepRights bool) (string, error)
+	HandOver(ctx context.Context) (bool, error)
+	ActAsGroup() error
+	Compare(ctx context.Context, id string) (dblogin.Difference, error)
+	CopySettings(ctx context.Context, id string) (remains dblogin.Difference, copiedAt time.Time, err error)
+	OldestSessions(ctx context.Context) (map[string]time.Time, error)
+	Owners(ctx context.Context) ([]string, error)
+	Missing(ctx context.Context, ids []string) ([]string, error)
+	EndOrphanedSessions(ctx context.Context) (busy bool, err error)
+	Inspect(ctx context.Context) (dblogin.Setup, error)
+	Definers(ctx context.Context) (map[string]string, error)
 }
 
 // Service is safe for concurrent use.
 type Service struct {
-	cfg    needs
+	cfg    Config
 	wake   chan struct{} // has the leader look at the leases
 	warned sync.Map      // the warnings about logins that are in the log already
 	marked sync.Map      // the IDs of the leases whose ending Apply has seen, until they are deleted
@@ -114,30 +136,21 @@ type Service struct {
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	if cfg.CheckHolder == nil {
-		cfg.CheckHolder = cfg.checkHolder
-	}
 	if cfg.Open == nil {
-		cfg.Open = func(ctx context.Context, t dbcreds.Target, password string) (Session, error) {
-			session, err := dblogin.Open(ctx, dblogin.Target(t), password)
-			return driver{session}, err
+		cfg.Open = func(ctx context.Context, t dblogin.Target, password string) (Session, error) {
+			session, err := dblogin.Open(ctx, t, password)
+			if err != nil {
+				return nil, err
+			}
+			return session, nil
 		}
 	}
 	s := &Service{
-		cfg: resolve(cfg), wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
+		cfg: cfg, wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
 		nextPhase: map[string]int{},
 	}
 	s.renewals = renewals.New(cfg.State, cfg.Now, s.oldestSessions)
 	return s
-}
-
-// driver is a Session that also has the methods that package dbcreds does not export.
-type driver struct{ *dblogin.Session }
-
-var _ fullSession = driver{}
-
-func (d driver) Create(ctx context.Context, l dbcreds.Login) error {
-	return d.Session.Create(ctx, dblogin.Login(l))
 }
 
 // The bounds and defaults of the settings.
@@ -156,7 +169,7 @@ const (
 // settings is the value of the internal secret database/NAME. The address is sealed with the password, so the password
 // is revealed to no other.
 type settings struct {
-	dbcreds.Target
+	dblogin.Target
 	Password string `json:"password"`
 	// Next is the password of a rotation that has begun. The database has either this one or Password.
 	Next        string        `json:"next,omitempty"`
@@ -198,9 +211,9 @@ func (c *settings) check() error {
 	need(c.MaxLogins > 0 && c.MaxLogins <= maxLogins, "--max-logins must be from 1 to %d", maxLogins)
 	need(c.PerIdentity > 0 && c.PerIdentity <= c.MaxLogins, "--max-logins-per-identity must be from 1 to the value "+
 		"of --max-logins")
-	need(!c.ActAsGroup || c.Engine == dbcreds.PostgreSQL,
+	need(!c.ActAsGroup || c.Engine == dblogin.PostgreSQL,
 		"--act-as-group works only with PostgreSQL. Use --act-as-group=false")
-	if err := errors.Join(append(errs, dbcreds.CheckPassword(c.Password))...); err != nil {
+	if err := errors.Join(append(errs, dblogin.CheckPassword(c.Password))...); err != nil {
 		return fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
 	return nil
@@ -265,9 +278,9 @@ func (s *Service) usable(name string) (*secret.Database, *settings, error) {
 }
 
 // open tries both passwords of a rotation, the old one first: if that has just been replaced, the new one works.
-func (s *Service) open(ctx context.Context, c *settings) (fullSession, error) {
+func (s *Service) open(ctx context.Context, c *settings) (Session, error) {
 	session, err := s.cfg.Open(ctx, c.Target, c.Password)
-	if errors.Is(err, dbcreds.ErrPassword) && c.Next != "" {
+	if errors.Is(err, dblogin.ErrPassword) && c.Next != "" {
 		session, err = s.cfg.Open(ctx, c.Target, c.Next)
 	}
 	if err != nil || !c.ActAsGroup {
@@ -280,7 +293,7 @@ func (s *Service) open(ctx context.Context, c *settings) (fullSession, error) {
 	return session, nil
 }
 
-func (s *Service) tryPassword(ctx context.Context, t dbcreds.Target, password string) error {
+func (s *Service) tryPassword(ctx context.Context, t dblogin.Target, password string) error {
 	session, err := s.cfg.Open(ctx, t, password)
 	if err == nil {
 		session.Close()
@@ -289,11 +302,11 @@ func (s *Service) tryPassword(ctx context.Context, t dbcreds.Target, password st
 }
 
 // connect opens a session with stored settings.
-func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSession, error) {
+func (s *Service) connect(ctx context.Context, name string, c *settings) (Session, error) {
 	session, err := s.open(ctx, c)
 	if err != nil {
 		failure := failedToConnect(name, err)
-		if errors.Is(err, dbcreds.ErrPassword) && s.isCurrent(name, c) {
+		if errors.Is(err, dblogin.ErrPassword) && s.isCurrent(name, c) {
 			failure = rejectionMark(c.Engine).On(failure)
 		}
 		s.cfg.Probes.Used(ctx, dependencyID(name), failure)
@@ -306,7 +319,7 @@ func (s *Service) connect(ctx context.Context, name string, c *settings) (fullSe
 }
 
 func failedToConnect(name string, err error) error {
-	if errors.Is(err, dbcreds.ErrPassword) {
+	if errors.Is(err, dblogin.ErrPassword) {
 		err = fmt.Errorf("%w. If the password has expired (VALID UNTIL in PostgreSQL), extend it in the database. If "+
 			"it has changed, run: `countersign database update %s --password-file FILE`", err, shellword.Quote(name))
 	}

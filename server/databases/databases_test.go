@@ -12,10 +12,10 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/server/checkup"
 )
 
@@ -380,7 +380,7 @@ func TestUpdateOfTheServerNeedsThePassword(t *testing.T) {
 
 func TestPowerfulGroupIsToleratedOnlyWhereInUse(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		faults := map[string]error{"probe": dbcreds.ErrPowerfulGroup}
+		faults := map[string]error{"probe": dblogin.ErrPowerfulGroup}
 		w.fault = func(step string) (_, _ error) { return faults[step], nil }
 		replace := func(name, address, group string) error {
 			return w.add(name, address, func(r *adminv1.AddDatabaseRequest) {
@@ -423,7 +423,7 @@ func TestStrictChangeWithAWarningStoresNothing(t *testing.T) {
 			return err
 		}
 		w.must(update(600))
-		faults := map[string]error{"probe": dbcreds.ErrPowerfulGroup}
+		faults := map[string]error{"probe": dblogin.ErrPowerfulGroup}
 		w.fault = func(step string) (_, _ error) { return faults[step], nil }
 		w.refused(update(1200), identity.ErrPrecondition, "--strict is set")
 		if got := w.describe("shop").TtlSeconds; got != 600 {

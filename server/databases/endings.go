@@ -4,9 +4,9 @@ import (
 	"context"
 	"slices"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
 )
 
@@ -58,7 +58,7 @@ func severityOf(ending string) severity {
 }
 
 func keepsRights(l *secret.Lease, engine string) bool {
-	if engine == dbcreds.PostgreSQL {
+	if engine == dblogin.PostgreSQL {
 		return severityOf(l.Ending) <= routine
 	}
 	return severityOf(l.Ending) < withdrawn

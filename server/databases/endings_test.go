@@ -7,10 +7,10 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/secret"
 )
@@ -35,7 +35,7 @@ func (w *world) hasRights(id string) bool {
 
 func TestExpiredOwnerWaits(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		id := w.expireOwner(dbcreds.PostgreSQL)
+		id := w.expireOwner(dblogin.PostgreSQL)
 		if got := w.findings(); !w.hasRights(id) || !strings.Contains(got, id+" (it owns orders)") {
 			t.Errorf("want a login with its rights, which check names: %s", got)
 		}
@@ -70,7 +70,7 @@ func TestWithdrawalReachesAWaitingLogin(t *testing.T) {
 			w.must(w.Release(w.t.Context(), grant("shop").Principal, "shop", id))
 		}, true},
 	} {
-		for _, engine := range []string{dbcreds.PostgreSQL, dbcreds.MariaDB} {
+		for _, engine := range []string{dblogin.PostgreSQL, dblogin.MariaDB} {
 			t.Run(name+"/"+engine, func(t *testing.T) {
 				inWorld(t, func(t *testing.T, w *world) {
 					w.cfg.CheckHolder = func(p authn.Principal, _ authn.Door) error {
@@ -84,7 +84,7 @@ func TestWithdrawalReachesAWaitingLogin(t *testing.T) {
 					c.act(w, id)
 					w.Reconsider()
 					w.pass(time.Second)
-					if want := c.finished && engine == dbcreds.MariaDB; w.hasRights(id) != want {
+					if want := c.finished && engine == dblogin.MariaDB; w.hasRights(id) != want {
 						t.Errorf("the login has rights: %v, want %v", !want, want)
 					}
 					w.set(func() { w.denied = true })

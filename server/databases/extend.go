@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/featurelevel"
@@ -60,7 +59,7 @@ const (
 
 // newID returns the ID for a database's next lease: its phase, 70 random bits, and the stamp of the settings.
 func (s *Service) newID(database string, c *settings) string {
-	rest := dbcreds.NewID()[2+stampLength:] + c.stamp()
+	rest := dblogin.NewID()[2+stampLength:] + c.stamp()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	phase, ok := s.nextPhase[database]
@@ -224,7 +223,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
 
 	// 1. Record it, which also checks that the holder is still allowed.
 	if _, err := s.cfg.Secrets.Record(ctx, g, "database.extend",
-		audit.Detail{Key: "username", Value: dbcreds.Username(l.ID)},
+		audit.Detail{Key: "username", Value: dblogin.Username(l.ID)},
 		audit.Detail{Key: "until", Value: next.ExpiresAt.Format(time.RFC3339)}); err != nil {
 		return nil, err
 	}
@@ -246,7 +245,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
 	return &next, nil
 }
 
-func (s *Service) copyGroupSettings(ctx context.Context, session fullSession, l *secret.Lease) error {
+func (s *Service) copyGroupSettings(ctx context.Context, session Session, l *secret.Lease) error {
 	remains, copiedAt, err := session.CopySettings(ctx, l.ID)
 	switch {
 	case err != nil:
@@ -259,7 +258,7 @@ func (s *Service) copyGroupSettings(ctx context.Context, session fullSession, l 
 
 	s.renewals.RecordCopy(l, copiedAt)
 	s.cfg.Log.Warn("copied the group's settings to a Vault client's database login; open sessions keep the old ones",
-		"database", l.Database, "username", dbcreds.Username(l.ID), "id", l.Identity)
+		"database", l.Database, "username", dblogin.Username(l.ID), "id", l.Identity)
 	return nil
 }
 

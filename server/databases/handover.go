@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
@@ -61,7 +61,7 @@ func (s *Service) handOver(ctx context.Context, name string, wake <-chan struct{
 
 // needsHandOver reports whether the lease's login may own what it creates. With ActAsGroup, only an earlier login does.
 func (c *settings) needsHandOver(l *secret.Lease) bool {
-	return c.Engine == dbcreds.PostgreSQL && (!c.ActAsGroup || c.outdates(l))
+	return c.Engine == dblogin.PostgreSQL && (!c.ActAsGroup || c.outdates(l))
 }
 
 // unfinished returns an error if a lease's login owned objects after two attempts in a row. If that lasts, check
@@ -70,7 +70,7 @@ func unfinished(leases []*secret.Lease, before, now []string) error {
 	for _, l := range leases {
 		if slices.Contains(before, l.ID) && slices.Contains(now, l.ID) {
 			return fmt.Errorf("login %s still owns objects, so other logins cannot alter them. If the objects are "+
-				"in constant use, pause that traffic. Use --act-as-group for future migrations", dbcreds.Username(l.ID))
+				"in constant use, pause that traffic. Use --act-as-group for future migrations", dblogin.Username(l.ID))
 		}
 	}
 	return nil

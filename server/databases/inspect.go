@@ -10,7 +10,6 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/secrets/dblogin"
@@ -67,7 +66,7 @@ func notInspected(err error) setupFinding {
 
 // ask runs a question on a connection of its own. Questions have their own slots, so that readers cannot delay logins.
 // The slots belong to a server, so one that hangs holds up no other.
-func (s *Service) ask(ctx context.Context, name string, c *settings, question func(fullSession) error) error {
+func (s *Service) ask(ctx context.Context, name string, c *settings, question func(Session) error) error {
 	slots := s.slots("questions to "+c.Address, maxAsking)
 	select {
 	case slots <- struct{}{}:
@@ -96,7 +95,7 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		inspections.Go(func() {
-			err := s.ask(ctx, d.Name, c, func(session fullSession) error {
+			err := s.ask(ctx, d.Name, c, func(session Session) error {
 				found[i] = s.inspect(ctx, session, d.Name, c, nil)
 				return nil
 			})
@@ -118,7 +117,7 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 }
 
 // inspect returns what is wrong inside a database. aliases is the result of findAliases, if that is known.
-func (s *Service) inspect(ctx context.Context, session fullSession, name string, c *settings,
+func (s *Service) inspect(ctx context.Context, session Session, name string, c *settings,
 	aliases []string) (found []setupFinding) {
 	before := s.cfg.State.Leases("")
 	setup, setupErr := session.Inspect(ctx)
@@ -140,7 +139,7 @@ func (s *Service) inspect(ctx context.Context, session fullSession, name string,
 		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
 			Problem: fmt.Sprintf("%s no lease in this cluster and may still work, including %s. This happens after "+
 				"the CA cluster or the database has gone back to a backup or snapshot",
-				prose.Count(len(unknown), "login has", "logins have"), dbcreds.Username(unknown[0])),
+				prose.Count(len(unknown), "login has", "logins have"), dblogin.Username(unknown[0])),
 			Remedy: "unless " + endUnknownUnless(name, c.Engine),
 		}})
 	}
@@ -170,7 +169,7 @@ func adviseOnLostGroup(withoutGroup []string, leases []*secret.Lease) []setupFin
 	return []setupFinding{{severity: checkup.Warning, Advice: dblogin.Advice{
 		Problem: fmt.Sprintf("%s lost the group and its privileges, including %s of %s. One cause is REVOKE ... "+
 			"CASCADE or DROP OWNED for the management account that created the logins",
-			prose.Count(len(lost), "login has", "logins have"), dbcreds.Username(lost[0].ID), lost[0].Identity),
+			prose.Count(len(lost), "login has", "logins have"), dblogin.Username(lost[0].ID), lost[0].Identity),
 		Remedy: "fix any other finding on this database, and then restart the Vault clients and the runs of exec " +
 			"that use those logins. Agents replace the other logins shortly before they expire. This warning ends " +
 			"when the old logins expire or are revoked",
@@ -211,7 +210,7 @@ func withoutLease(ids []string, leases []*secret.Lease) []string {
 // dependents describes, by lease ID, the objects in the request's database that still work and need their login for it.
 func (s *Service) dependents(ctx context.Context, req *adminv1.ListLeasesRequest) (map[string]string, error) {
 	_, c, unusable := s.usable(req.Name)
-	hasDefiners := unusable == nil && c.Engine != dbcreds.PostgreSQL
+	hasDefiners := unusable == nil && c.Engine != dblogin.PostgreSQL
 	if !hasDefiners {
 		return nil, nil
 	}
@@ -219,7 +218,7 @@ func (s *Service) dependents(ctx context.Context, req *adminv1.ListLeasesRequest
 	if req.FindDependents {
 		ctx, cancel := context.WithTimeout(ctx, inspectTime)
 		defer cancel()
-		err := s.ask(ctx, req.Name, c, func(session fullSession) (err error) {
+		err := s.ask(ctx, req.Name, c, func(session Session) (err error) {
 			definers, err = session.Definers(ctx)
 			if err != nil {
 				return failed(req.Name, err)

@@ -13,7 +13,6 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
@@ -53,7 +52,7 @@ func TestRevivedLoginIsReported(t *testing.T) {
 	inWorld(t, func(_ *testing.T, w *world) {
 		w.login("shop", "")
 		w.wantFinding(false, "no lease")
-		revived := dbcreds.NewID()
+		revived := dblogin.NewID()
 		w.servers["a:1"].logins[revived] = true
 		w.wantFinding(true, revived)
 	})
@@ -61,7 +60,7 @@ func TestRevivedLoginIsReported(t *testing.T) {
 
 // definingSession adds definers to a session. If listErr is set, it cannot list the logins.
 type definingSession struct {
-	fullSession
+	Session
 	definers map[string]string
 	listErr  error
 }
@@ -72,17 +71,17 @@ func (s definingSession) Inspect(ctx context.Context) (dblogin.Setup, error) {
 	if s.listErr != nil {
 		return dblogin.Setup{}, s.listErr
 	}
-	return s.fullSession.Inspect(ctx)
+	return s.Session.Inspect(ctx)
 }
 
 func TestCheckNamesDefinersBeforeTheyAreLocked(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		live, revived := w.login("shop", "").Id, dbcreds.NewID()
+		live, revived := w.login("shop", "").Id, dblogin.NewID()
 		w.servers["a:1"].logins[revived] = true
-		definers := map[string]string{dbcreds.NewID(): "trigger of.another_group"}
+		definers := map[string]string{dblogin.NewID(): "trigger of.another_group"}
 		var listErr error
 		open := w.cfg.Open
-		w.cfg.Open = func(ctx context.Context, target dbcreds.Target, password string) (fullSession, error) {
+		w.cfg.Open = func(ctx context.Context, target dblogin.Target, password string) (Session, error) {
 			session, err := open(ctx, target, password)
 			return definingSession{session, definers, listErr}, err
 		}
@@ -175,7 +174,7 @@ func TestChecksOfAHungServer(t *testing.T) {
 		w.servers["a:1"].advice = []dblogin.Advice{{Problem: "it is full", Remedy: "reserve one"}}
 		var connections atomic.Int32
 		open := w.cfg.Open
-		w.cfg.Open = func(ctx context.Context, target dbcreds.Target, password string) (fullSession, error) {
+		w.cfg.Open = func(ctx context.Context, target dblogin.Target, password string) (Session, error) {
 			if target.Address == "b:1" {
 				connections.Add(1)
 				<-ctx.Done()

@@ -14,8 +14,8 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
@@ -142,14 +142,14 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 		return nil, nil, err
 	}
 	defer release()
-	password := dbcreds.NewPassword()
+	password := dblogin.NewPassword()
 	c, err := s.create(ctx, g, l, password, replacement)
 	if err != nil {
 		return nil, nil, err
 	}
 	s.endLostAnswers(ctx, l)
 	host, port := c.HostPort()
-	user := dbcreds.Username(l.ID)
+	user := dblogin.Username(l.ID)
 	fields := map[string]any{
 		"username": user, "password": password, "host": host, "port": port, "database": c.Database,
 		"url": c.URL(user, password),
@@ -206,7 +206,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 			identity.ErrUnauthenticated)
 	}
 	if _, err := s.cfg.Secrets.Record(ctx, g, audit.ReadSecret,
-		audit.Detail{Key: "username", Value: dbcreds.Username(l.ID)}); err != nil {
+		audit.Detail{Key: "username", Value: dblogin.Username(l.ID)}); err != nil {
 		return nil, err
 	}
 	// 2. Commit the lease. From here on a crash leaves a record, and its sweep ends this session before the drop.
@@ -221,7 +221,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 			identity.ErrUnavailable, l.Database)
 	}
 	if err == nil {
-		login := dbcreds.Login{Password: password, Life: l.Life(), Connections: c.Connections}
+		login := dblogin.Login{Password: password, Life: l.Life(), Connections: c.Connections}
 		if err = session.Create(ctx, login); err != nil {
 			err = failed(l.Database, err)
 		}
@@ -244,7 +244,7 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 }
 
 // logWarnings logs each warning once, for databases that were added before it applied.
-func (s *Service) logWarnings(name string, session fullSession) {
+func (s *Service) logWarnings(name string, session Session) {
 	for _, warning := range session.Warnings() {
 		if _, logged := s.warned.LoadOrStore([2]string{name, warning}, true); !logged {
 			s.cfg.Log.Warn("database logins lack a privilege or setting of their group",

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
@@ -46,7 +46,7 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 	leases := slices.DeleteFunc(w.cfg.State.Leases(w.name), func(l *secret.Lease) bool {
 		return !l.Made || l.Ending != "" || !l.ExpiresAt.Before(l.CreatedAt.Add(c.maxAge()))
 	})
-	if len(leases) == 0 || c.Engine != dbcreds.PostgreSQL || w.cfg.State.Level() < featurelevel.LeaseExtensions {
+	if len(leases) == 0 || c.Engine != dblogin.PostgreSQL || w.cfg.State.Level() < featurelevel.LeaseExtensions {
 		return nil
 	}
 	if _, _, err := w.usable(w.name); err != nil {
@@ -87,7 +87,7 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 // long as a lost extension can last.
 func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
 	c, err := s.load(name)
-	if err != nil || c.Engine == dbcreds.PostgreSQL {
+	if err != nil || c.Engine == dblogin.PostgreSQL {
 		return
 	}
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {

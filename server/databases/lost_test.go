@@ -7,7 +7,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/task"
 )
@@ -61,7 +61,7 @@ func TestLostExtensionKeepsNoWithdrawnLogin(t *testing.T) {
 
 func TestExtensionsThatMayBeLostAreReported(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		w.must(w.add("maria", "b:1", func(r *adminv1.AddDatabaseRequest) { r.Database.Engine = dbcreds.MariaDB }))
+		w.must(w.add("maria", "b:1", func(r *adminv1.AddDatabaseRequest) { r.Database.Engine = dblogin.MariaDB }))
 		w.must(w.state.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: w.now()}))
 		if got := w.findings(); got != "[]" {
 			t.Errorf("after a restart that lost nothing, check finds %s, want nothing", got)

@@ -57,7 +57,7 @@ func (s *Service) markMissing(ctx context.Context, name string) error {
 		return err
 	}
 	var missing []string
-	err = s.ask(ctx, name, c, func(session fullSession) (err error) {
+	err = s.ask(ctx, name, c, func(session Session) (err error) {
 		missing, err = session.Missing(ctx, slices.Sorted(maps.Keys(leases)))
 		return err
 	})

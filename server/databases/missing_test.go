@@ -8,8 +8,8 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task/probe"
 )
 
@@ -84,7 +84,7 @@ func TestFailedQueryEndsNoLease(t *testing.T) {
 func TestLookForMissingLoginsRetriesNoRejectedPassword(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		w.must(w.add("shop", "a:1", func(r *adminv1.AddDatabaseRequest) {
-			r.Replace, r.Database.Engine = true, dbcreds.MariaDB
+			r.Replace, r.Database.Engine = true, dblogin.MariaDB
 		}))
 		w.cfg.Probes = &probe.Monitor{}
 		go w.cfg.Probes.Run(t.Context(), probe.Config{List: w.Dependencies, Now: w.now, Log: w.cfg.Log})

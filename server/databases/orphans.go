@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -31,11 +31,11 @@ func (w *sweeper) endOrphanedSessions(ctx context.Context) {
 			return 0, nil
 		}
 		c, err := w.load(w.name)
-		if err != nil || c.Engine == dbcreds.PostgreSQL {
+		if err != nil || c.Engine == dblogin.PostgreSQL {
 			return task.OnWake, task.Reported(checkName, err)
 		}
 		var connected, busy bool
-		err = w.ask(ctx, w.name, c, func(session fullSession) (err error) {
+		err = w.ask(ctx, w.name, c, func(session Session) (err error) {
 			connected = true
 			busy, err = session.EndOrphanedSessions(ctx)
 			return err

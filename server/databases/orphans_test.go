@@ -6,7 +6,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 func (s *session) EndOrphanedSessions(context.Context) (busy bool, err error) {
@@ -15,7 +15,7 @@ func (s *session) EndOrphanedSessions(context.Context) (busy bool, err error) {
 }
 
 func TestSearchForOrphanedSessionsLastsWhileTheServerIsBusy(t *testing.T) {
-	for _, engine := range []string{dbcreds.MariaDB, dbcreds.PostgreSQL} {
+	for _, engine := range []string{dblogin.MariaDB, dblogin.PostgreSQL} {
 		inWorld(t, func(t *testing.T, w *world) {
 			db := w.servers["a:1"]
 			wantSearch := func(want bool, when string) {
@@ -36,7 +36,7 @@ func TestSearchForOrphanedSessionsLastsWhileTheServerIsBusy(t *testing.T) {
 			wantSearch(false, "before any drop")
 			w.set(func() { db.busy = true })
 			w.must(w.Release(t.Context(), grant("shop").Principal, "shop", id))
-			wantSearch(engine == dbcreds.MariaDB, "after the last login was dropped")
+			wantSearch(engine == dblogin.MariaDB, "after the last login was dropped")
 			w.set(func() { db.busy = false })
 			wantSearch(false, "once the server is idle")
 		})

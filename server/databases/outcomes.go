@@ -5,8 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/renewals"
 )
@@ -34,10 +34,10 @@ func (s *Service) oldestSessions(ctx context.Context, name string) (oldest map[s
 		return nil, err
 	}
 	if s.passwordRejected(name) {
-		return nil, dbcreds.ErrPassword
+		return nil, dblogin.ErrPassword
 	}
 
-	err = s.ask(ctx, name, c, func(session fullSession) (err error) {
+	err = s.ask(ctx, name, c, func(session Session) (err error) {
 		oldest, err = session.OldestSessions(ctx)
 		return err
 	})

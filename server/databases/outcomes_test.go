@@ -80,7 +80,7 @@ func TestFailingRenewalsAreReported(t *testing.T) {
 
 				// The next request succeeds at another member.
 				first := w.Service
-				w.Service = New(first.cfg.Config)
+				w.Service = New(first.cfg)
 				w.failStep(c.step, nil)
 				w.pass(time.Second)
 				w.must(request())

@@ -108,7 +108,7 @@ func TestCrashWhileCopyingSettings(t *testing.T) {
 					t.Fatalf("step %d: the login was extended with the old settings", n)
 				}
 
-				w.Service = New(w.cfg.Config)
+				w.Service = New(w.cfg)
 				w.pass(10 * time.Minute)
 				w.must(w.clientRenews(id)())
 				if db.difference != dblogin.NoDifference || time.Until(db.extendedTo) != time.Hour {
@@ -163,7 +163,7 @@ func TestRefusalIsReportedUntilItsCauseEnds(t *testing.T) {
 	}{
 		"the change is undone, and another member extends the login": {func(w *world, id string) {
 			w.setDifference(dblogin.NoDifference)
-			_, err := New(w.cfg.Config).Extend(w.t.Context(), grant("shop"), id)
+			_, err := New(w.cfg).Extend(w.t.Context(), grant("shop"), id)
 			w.must(err)
 		}, true},
 		"the client revokes its lease": {func(w *world, id string) {

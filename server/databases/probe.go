@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task/probe"
 )
 
@@ -52,7 +52,7 @@ func (s *Service) tryDatabase(ctx context.Context, name, address string) error {
 // rejectionMark says how a rejected password is treated. MySQL and MariaDB can lock an account after failed logins, so
 // their probes and background tasks pause. PostgreSQL does not count failed logins.
 func rejectionMark(engine string) probe.Mark {
-	if engine == dbcreds.PostgreSQL {
+	if engine == dblogin.PostgreSQL {
 		return probe.Certain
 	}
 	return probe.Rejected

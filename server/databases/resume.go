@@ -8,7 +8,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
@@ -50,7 +50,7 @@ func (s *Service) ResumeDatabase(ctx context.Context, req *adminv1.DatabaseReque
 	if len(unknown) > 0 {
 		var users []string
 		for _, id := range unknown[:min(len(unknown), maxNamed)] {
-			users = append(users, dbcreds.Username(id))
+			users = append(users, dblogin.Username(id))
 		}
 		out.Warnings = append(out.Warnings, fmt.Sprintf("%s no lease in this cluster and may still work, including "+
 			"%s. Unless %s",
@@ -63,7 +63,7 @@ func (s *Service) ResumeDatabase(ctx context.Context, req *adminv1.DatabaseReque
 // endUnknownUnless returns the advice on logins without a lease, from after its first word, "unless".
 func endUnknownUnless(name, engine string) string {
 	reasons := "another cluster uses the same database group"
-	if engine != dbcreds.PostgreSQL {
+	if engine != dblogin.PostgreSQL {
 		reasons += ", or one of these logins is the DEFINER of a trigger or other object that must keep working"
 	}
 	return reasons + ", restart any programs that still use such logins, and then drop the logins: " +

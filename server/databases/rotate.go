@@ -6,8 +6,8 @@ import (
 	"fmt"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
 )
@@ -33,7 +33,7 @@ func (s *Service) RotateDatabase(ctx context.Context, req *adminv1.DatabaseReque
 		return nil, err
 	}
 	// 2. Record the new password. The write also proves that these are the current settings.
-	c.Next = cmp.Or(c.Next, dbcreds.NewPassword())
+	c.Next = cmp.Or(c.Next, dblogin.NewPassword())
 	if err := s.save(ctx, name, c); err != nil {
 		return nil, err
 	}
@@ -59,7 +59,7 @@ func (s *Service) RotateDatabase(ctx context.Context, req *adminv1.DatabaseReque
 }
 
 // checkSoleUser refuses a rotation that would lock out another database with the same broker.
-func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name string, c *settings) error {
+func (s *Service) checkSoleUser(ctx context.Context, session Session, name string, c *settings) error {
 	for _, d := range s.cfg.State.Databases() {
 		o, err := s.load(d.Name)
 		if unlessGone(err) != nil {
@@ -86,12 +86,12 @@ func (s *Service) checkSoleUser(ctx context.Context, session fullSession, name s
 }
 
 // sameServer marks the session and looks for the mark from the other database, because a server has many addresses.
-func (s *Service) sameServer(ctx context.Context, session fullSession, other string) (bool, error) {
+func (s *Service) sameServer(ctx context.Context, session Session, other string) (bool, error) {
 	_, c, err := s.usable(other)
 	if err != nil {
 		return false, err
 	}
-	mark := dbcreds.NewID()
+	mark := dblogin.NewID()
 	if err := session.Claim(ctx, mark); err != nil {
 		return false, err
 	}

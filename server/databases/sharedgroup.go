@@ -8,7 +8,6 @@ import (
 	"strings"
 	"sync"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
@@ -34,8 +33,8 @@ func (s *Service) sameGroupName(name string, c *settings) map[string]*settings {
 
 // findAliases returns those of the databases with the same group that reach the session's server by another address.
 // It leaves out any that do not answer. A check does not call it, because it would connect once for every pair.
-func (s *Service) findAliases(ctx context.Context, session fullSession, name string, c *settings) (found []string) {
-	others, mark := s.sameGroupName(name, c), dbcreds.NewID()
+func (s *Service) findAliases(ctx context.Context, session Session, name string, c *settings) (found []string) {
+	others, mark := s.sameGroupName(name, c), dblogin.NewID()
 	if len(others) == 0 || session.Claim(ctx, mark) != nil {
 		return nil
 	}
@@ -49,7 +48,7 @@ func (s *Service) findAliases(ctx context.Context, session fullSession, name str
 			continue
 		}
 		questions.Go(func() {
-			_ = s.ask(ctx, other, o, func(second fullSession) error {
+			_ = s.ask(ctx, other, o, func(second Session) error {
 				seen, err := second.SeesClaim(ctx, mark)
 				if seen {
 					mu.Lock()

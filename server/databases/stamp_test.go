@@ -8,8 +8,8 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
 )
 
@@ -160,7 +160,7 @@ O7Bi+SYjUZdLQVtHWhtTDQ==
 	const want = "2set7yqm44"
 	for text, same := range map[string]bool{ca: true, "a comment\n" + ca: true, ca + ca: false, "": false} {
 		c := settings{
-			Target:      dbcreds.Target{Engine: "postgresql", Address: "a:1", Database: "d", Group: "g", CA: text},
+			Target:      dblogin.Target{Engine: "postgresql", Address: "a:1", Database: "d", Group: "g", CA: text},
 			Connections: 20,
 		}
 		if got := c.stamp(); (got == want) != same {

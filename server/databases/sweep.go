@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
@@ -156,9 +155,9 @@ func (w *sweeper) shutFromOutside(ctx context.Context, c settings, leases []*sec
 }
 
 // shut locks a login and ends its sessions.
-func shut(ctx context.Context, session fullSession, l *secret.Lease, engine string) error {
+func shut(ctx context.Context, session Session, l *secret.Lease, engine string) error {
 	switch {
-	case l.Waits() && engine == dbcreds.PostgreSQL: // elsewhere a restored snapshot could unlock it for good
+	case l.Waits() && engine == dblogin.PostgreSQL: // elsewhere a restored snapshot could unlock it for good
 		return nil
 	case keepsRights(l, engine):
 		return session.LockOut(ctx, l.ID)
@@ -167,9 +166,9 @@ func shut(ctx context.Context, session fullSession, l *secret.Lease, engine stri
 }
 
 // dropAll drops logins that are shut, except those that must wait for their objects.
-func (w *sweeper) dropAll(ctx context.Context, session fullSession, due []*secret.Lease, engine string) error {
+func (w *sweeper) dropAll(ctx context.Context, session Session, due []*secret.Lease, engine string) error {
 	longestPause := definerRetryMost
-	if engine == dbcreds.PostgreSQL {
+	if engine == dblogin.PostgreSQL {
 		longestPause = retryMost
 	}
 	for _, l := range due {
@@ -203,7 +202,7 @@ func (w *sweeper) dropAll(ctx context.Context, session fullSession, due []*secre
 }
 
 func (w *sweeper) noteEnd(l *secret.Lease, more ...audit.Detail) {
-	details := audit.Details{{Key: "username", Value: dbcreds.Username(l.ID)}, {Key: "why", Value: l.Ending}}
+	details := audit.Details{{Key: "username", Value: dblogin.Username(l.ID)}, {Key: "why", Value: l.Ending}}
 	w.cfg.Note("", audit.Event{
 		Action: audit.LoginEnd, Outcome: audit.OK, Who: audit.Who{Kind: "self"},
 		Subjects: []string{secret.DatabasePrefix + w.name, l.Identity}, Details: append(details, more...),

@@ -20,8 +20,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
@@ -109,8 +109,7 @@ func inWorldAt(t *testing.T, level uint32, test func(*testing.T, *world)) {
 				defer w.lock()()
 				return w.ids, time.Time{}, true
 			},
-			CheckServed: func(string) error { defer w.lock()(); return w.banned },
-			CheckSVID:   func(string, identity.Basis) error { defer w.lock()(); return w.banned },
+			CheckHolder: func(authn.Principal, authn.Door) error { defer w.lock()(); return w.banned },
 			PodEnded:    func(context.Context, *kube.Claims) (bool, error) { defer w.lock()(); return w.podEnded, nil },
 		})
 		w.must(w.add("shop", "a:1", nil))
@@ -142,7 +141,7 @@ func (w *world) add(name, address string, edit func(*adminv1.AddDatabaseRequest)
 		}
 	})
 	req := &adminv1.AddDatabaseRequest{Password: []byte("first"), Database: &adminv1.Database{
-		Name: name, Engine: dbcreds.PostgreSQL, Address: address, Database: "d", User: "u", Group: "g",
+		Name: name, Engine: dblogin.PostgreSQL, Address: address, Database: "d", User: "u", Group: "g",
 		MaxLogins: 4, MaxLoginsPerIdentity: 3,
 	}}
 	if edit != nil {
@@ -230,7 +229,7 @@ func (w *world) Record(context.Context, secrets.Grant, audit.Action, ...audit.De
 	return audit.Event{}, w.step("record", func() error { return nil })
 }
 
-func (w *world) open(_ context.Context, t dbcreds.Target, password string) (Session, error) {
+func (w *world) open(_ context.Context, t dblogin.Target, password string) (Session, error) {
 	s := &session{w: w}
 	return s, w.step("open", func() error {
 		s.server = w.servers[t.Address]
@@ -241,7 +240,7 @@ func (w *world) open(_ context.Context, t dbcreds.Target, password string) (Sess
 		case s.full && t.Database != dblogin.MaintenanceDatabase:
 			return dblogin.ErrTurnedAway
 		case s.password != password:
-			return dbcreds.ErrPassword
+			return dblogin.ErrPassword
 		}
 		return nil
 	})
@@ -257,6 +256,14 @@ type session struct {
 func (s *session) do(step string, f func()) error {
 	return s.w.step(step, func() error { f(); return nil })
 }
+
+func (*session) TryLogin(context.Context) error                      { return nil }
+func (*session) CanCreate(context.Context) error                     { return nil }
+func (*session) CanEnd(context.Context, []string) error              { return nil }
+func (*session) SeesClaim(context.Context, string) (bool, error)     { return true, nil }
+func (*session) Warnings() []string                                  { return nil }
+func (*session) Definers(context.Context) (map[string]string, error) { return nil, nil }
+func (*session) Logins(context.Context) ([]string, error)            { return nil, errors.ErrUnsupported }
 
 func (s *session) Close()                      {}
 func (s *session) Lock(context.Context) error  { return s.do("lock", func() {}) }
@@ -303,7 +310,7 @@ func (s *session) Retire(_ context.Context, id string, _ bool) (waitsFor string,
 	return waitsFor, err
 }
 
-func (s *session) Create(context.Context, dbcreds.Login) error {
+func (s *session) Create(context.Context, dblogin.Login) error {
 	return s.do("create", func() { s.logins[s.id], s.madeAsGroup = true, s.asGroup })
 }
 

@@ -55,8 +55,11 @@ type Config struct {
 	Members peers.Asked
 	// FetchExports returns the checked catalog of a partner's kube cluster once its version is not have. It may instead
 	// return nil after a while, unless have is empty.
-	FetchExports func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error)
+	FetchExports Fetch `part:"optional"`
 }
+
+// Fetch asks a partner for its exports.
+type Fetch = func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error)
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
@@ -65,12 +68,15 @@ type State interface {
 	IntentionSet(spiffeID string) ([]*identity.Intention, uint64)
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	KubeClusters() []identity.KubeCluster
+	imports.Entries
+	Federations() []identity.Federation
 }
 
 // Kube watches kube clusters. *kube.Verifier implements it.
 type Kube interface {
 	// Mirror must return when ctx ends, and not before.
 	Mirror(ctx context.Context, cluster, kubeconfig string, to kube.Mirror)
+	Callbacks(ctx context.Context, cluster, kubeconfig string) ([]kube.Callback, error)
 }
 
 // Issuer knows what pods are entitled to. *issuance.Service implements it.
@@ -87,7 +93,7 @@ type Access interface {
 
 // Service serves the Directory and Mesh APIs.
 type Service struct {
-	cfg     needs
+	cfg     Config
 	wake    retry.Signal    // Run has views to start or to end
 	recheck retry.Broadcast // an agent may have lost its rights
 	// sourceRecords is told of changes to kube clusters and federations.
@@ -117,7 +123,7 @@ var errStopping = fmt.Errorf("%w: this member is stopping. Use another member", 
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: resolve(cfg), wake: retry.NewSignal(), views: map[string]*lease{},
+		cfg: cfg, wake: retry.NewSignal(), views: map[string]*lease{},
 		streams: map[string][]*context.CancelCauseFunc{},
 	}
 }

@@ -40,7 +40,7 @@ func start(t *testing.T, eager string,
 		mirror(cluster, to)
 		<-ctx.Done()
 	}
-	cfg := w.cfg.Config
+	cfg := *w.cfg
 	cfg.MeshCluster, cfg.Access, cfg.Now = eager, admitAll{}, time.Now
 	s := New(cfg)
 	go s.Run(t.Context())

@@ -72,7 +72,7 @@ func newTwoClusters(t *testing.T, objects ...metav1.Object) *twoClusters {
 		}
 		<-ctx.Done()
 	}
-	cfg := w.cfg.Config
+	cfg := *w.cfg
 	cfg.State, cfg.MeshCluster, cfg.Now, cfg.FetchExports = w, "main", time.Now, w.fetch
 	w.s = New(cfg)
 	go w.s.Run(t.Context())

@@ -17,7 +17,7 @@ import (
 )
 
 // agentsByName knows an agent for each ID of the form CLUSTER/NODE.
-type agentsByName struct{ fullState }
+type agentsByName struct{ State }
 
 func (agentsByName) Agent(id string) (*identity.Agent, bool) {
 	cluster, node, ok := strings.Cut(id, "/")
@@ -26,7 +26,7 @@ func (agentsByName) Agent(id string) (*identity.Agent, bool) {
 
 func TestCheckNamesWhatKernelsLack(t *testing.T) {
 	w := emptyWorld(t)
-	cfg := w.cfg.Config
+	cfg := *w.cfg
 	cfg.MeshCluster = "main"
 	cfg.KernelLacks = func() map[string]uint32 {
 		reject, socket := uint32(kernel.Reject), uint32(kernel.SocketLookup)

@@ -29,7 +29,7 @@ const maxRanges = 1024
 
 // view is what this member knows of one kube cluster. It is a kube.Mirror and a lookup.Source.
 type view struct {
-	cfg                 *needs
+	cfg                 *Config
 	cluster, kubeconfig string
 	progress            retry.Broadcast // a list is complete, or a fault came or went
 	due                 backlog
@@ -83,7 +83,7 @@ type service struct {
 	calls    callLog // of an import
 }
 
-func newView(cfg *needs, cluster, kubeconfig string) *view {
+func newView(cfg *Config, cluster, kubeconfig string) *view {
 	v := &view{
 		cfg: cfg, cluster: cluster, kubeconfig: kubeconfig, due: backlog{wake: retry.NewSignal()},
 		listed: map[string]bool{}, faults: map[string]error{}, namespaces: map[string]*namespace{},

@@ -3,6 +3,8 @@ package directory
 import (
 	"context"
 	"fmt"
+	"iter"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -35,10 +37,10 @@ type world struct {
 func emptyWorld(t testing.TB) *world {
 	w := &world{t: t, now: time.Unix(1e9, 0)}
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	w.view = newView(new(resolve(Config{
+	w.view = newView(&Config{
 		Self:  peers.Self{TrustDomain: td, MemberID: "m1", Now: func() time.Time { return w.now }},
 		State: w, Issuer: w, Kube: w,
-	})), "main", "in-cluster")
+	}, "main", "in-cluster")
 	return w
 }
 
@@ -63,6 +65,14 @@ func load(to kube.Mirror, objects ...metav1.Object) {
 func (w *world) Agent(string) (*identity.Agent, bool)           { return nil, false }
 func (w *world) Agents(string, int) ([]*identity.Agent, string) { return nil, "" }
 func (w *world) KubeClusters() []identity.KubeCluster           { return w.clusters }
+
+func (w *world) Federations() []identity.Federation { return nil }
+
+func (w *world) EntriesFor(func(string) bool) iter.Seq[*identity.Entry] {
+	return slices.Values([]*identity.Entry(nil))
+}
+
+func (w *world) Callbacks(context.Context, string, string) ([]kube.Callback, error) { return nil, nil }
 
 func (w *world) KubeCluster(name string) (*identity.KubeCluster, bool) {
 	for _, k := range w.clusters {

@@ -46,14 +46,14 @@ func (s *Service) parseQuery(req *adminv1.AuditQuery) (audit.Query, error) {
 	for _, a := range req.GetActions() {
 		q.Actions = append(q.Actions, audit.Action(a))
 	}
-	names := nodenames.New(s.cfg.Agents)
+	names := nodenames.New(s.cfg.State)
 	q.WhoAlso, q.SubjectAlso = names.Aliases(q.Who), names.Aliases(q.Subject)
 	return q, nil
 }
 
 // labels returns a function that gives each message of a stream what its reader needs to make sentences of the lines.
 func (s *Service) labels(ctx context.Context) func(lines []string) (trustDomain string, nodes map[string]string) {
-	names, pending := nodenames.New(s.cfg.Agents), s.cfg.TrustDomain.Name()
+	names, pending := nodenames.New(s.cfg.State), s.cfg.TrustDomain.Name()
 	if _, limited := scope.From(ctx); limited { // it may not see agents, nor all of the lines
 		names = nodenames.New(nil)
 	}

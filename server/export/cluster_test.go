@@ -68,6 +68,7 @@ func (c *cluster) add(id string) *member {
 	synctest.Wait()
 	m.Service = New(Config{
 		Self:  peers.Self{MemberID: id, Now: time.Now, Log: slog.New(slog.DiscardHandler)},
+		State: stateWithLogs{},
 		Audit: m.log, Cluster: c, CurrentMember: func(context.Context, rpc.Caller) (string, error) { return "a", nil },
 	})
 	c.members[id] = m

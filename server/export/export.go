@@ -10,25 +10,33 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/anchor"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Backup and Agents are optional.
+// Config is what a Service needs. Only Backup is optional.
 type Config struct {
 	peers.Self
+	State   State
 	Audit   Audit
 	Cluster peers.Asked
 	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
 	CurrentMember func(context.Context, rpc.Caller) (string, error)
 	// Backup writes a backup of the current state, and must return when ctx ends; nil: this member makes none.
-	Backup func(ctx context.Context, w io.Writer) error
-	// Agents gives the names of the nodes in audit records.
-	Agents nodenames.State
+	Backup func(ctx context.Context, w io.Writer) error `part:"optional"`
 	// Logs gives the other names of people. It may be nil.
 	Logs *logsearch.Logs
+}
+
+// State is the part of the replicated state that this package uses. The rules of server.State apply.
+type State interface {
+	nodenames.State
+	AuditLogs() ([]anchor.Log, error)
+	Members() []identity.Member
 }
 
 // Audit reads the audit log. *audit.Log implements it.
@@ -39,7 +47,7 @@ type Audit interface {
 
 // Service serves SaveBackup and QueryAudit of the Admin API, the admins' Audit API and the members' AuditLog API.
 type Service struct {
-	cfg         needs
+	cfg         Config
 	stopping    chan struct{} // closed by Stop
 	backups     chan struct{} // one element for each running backup
 	backupStall time.Duration
@@ -48,7 +56,7 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: resolve(cfg), stopping: make(chan struct{}), backups: make(chan struct{}, MaxBackups),
+		cfg: cfg, stopping: make(chan struct{}), backups: make(chan struct{}, MaxBackups),
 		backupStall: backupStall,
 	}
 }

@@ -1,8 +1,10 @@
 package export
 
 import (
+	"iter"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -21,6 +23,12 @@ type stateWithLogs struct {
 }
 
 func (s stateWithLogs) Members() []identity.Member { return s.members }
+
+func (stateWithLogs) Agent(string) (*identity.Agent, bool) { return nil, false }
+
+func (stateWithLogs) AllAgents() iter.Seq[*identity.Agent] {
+	return slices.Values([]*identity.Agent(nil))
+}
 
 func (s stateWithLogs) AuditLogs() ([]anchor.Log, error) { return s.logs, nil }
 

@@ -52,8 +52,6 @@ type Config struct {
 	Issuer      Issuer
 	// Logs gives the other names of people. It may be nil.
 	Logs *logsearch.Logs
-	// Activity is audit.Log.Activity.
-	Activity func() []audit.Minute
 	// These are methods of issuance.Service, and secrets.Service.CheckSecretAccess. If they are nil, the answers go by
 	// the records alone.
 	Withheld    func(*identity.Entry, spiffeid.ID) error
@@ -71,6 +69,7 @@ type State interface {
 	Bundle() *identity.Bundle
 	Members() []identity.Member
 	Revision() uint64
+	ACMEAccounts() []identity.ACMEAccount
 }
 
 type recordScanner interface {
@@ -91,6 +90,7 @@ type policyReader interface {
 type Audit interface {
 	Newest(ctx context.Context, q audit.Back) (audit.Found, error)
 	Query(ctx context.Context, q audit.Query, f func(line []byte) error) error
+	Activity() []audit.Minute
 }
 
 // Access decides which callers are served. *access.Service implements it.
@@ -102,7 +102,7 @@ type Access interface {
 
 // Service serves the admins' Insight and Live APIs, and the members' Events and Served APIs.
 type Service struct {
-	cfg                  needs
+	cfg                  Config
 	stateScans, logScans turns
 	watchers             watchers
 	corpus               corpus
@@ -111,7 +111,7 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: resolve(cfg), stateScans: make(turns, maxScans), logScans: make(turns, maxScans), watchers: newWatchers(),
+		cfg: cfg, stateScans: make(turns, maxScans), logScans: make(turns, maxScans), watchers: newWatchers(),
 	}
 }
 

@@ -42,7 +42,7 @@ type (
 // GetActivity adds up the live workloads and the last hour's counts of all members, by this member's minutes.
 func (s *Service) GetActivity(ctx context.Context, _ *adminv1.GetActivityRequest) (*adminv1.Activity, error) {
 	sum, minutes := &adminv1.Activity{}, map[int64]*adminv1.Activity_Minute{}
-	for _, m := range s.cfg.Activity() {
+	for _, m := range s.cfg.Audit.Activity() {
 		minutes[m.Start.Unix()] = &adminv1.Activity_Minute{Start: api.TimeToWire(m.Start)}
 		sum.Minutes = append(sum.Minutes, minutes[m.Start.Unix()])
 	}
@@ -225,7 +225,7 @@ func (s *Service) sendShare(ctx context.Context, req *memberv1.ShareRequest, sen
 	switch {
 	case req.Activity != nil:
 		out.Activity = &adminv1.Activity{Workloads: uint64(s.cfg.Agents.LiveWorkloads())}
-		for _, m := range s.cfg.Activity() {
+		for _, m := range s.cfg.Audit.Activity() {
 			out.Activity.Minutes = append(out.Activity.Minutes,
 				&adminv1.Activity_Minute{Start: api.TimeToWire(m.Start), Issued: m.Issued, Refused: m.Refused})
 		}

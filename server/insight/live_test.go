@@ -42,7 +42,7 @@ func podOf(name, account string, entries ...string) usage.Workload {
 
 func newLiveWorld(t *testing.T, all ...usage.Workload) *world {
 	w := newWorld(t)
-	w.cfg.Agents, w.cfg.Issuer, w.cfg.Activity = served(all), served(all), w.log.Activity
+	w.cfg.Agents, w.cfg.Issuer = served(all), served(all)
 	return w
 }
 

@@ -66,7 +66,7 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	if !ok {
 		a = &identity.ACMEAccount{Name: o.Account} // it has no clients
 	}
-	if err := s.cfg.ACMEClients.CheckRecords(authn.FromACMEClient(a, o.Client), authn.ACME); err != nil {
+	if err := s.cfg.Access.Credentials().CheckRecords(authn.FromACMEClient(a, o.Client), authn.ACME); err != nil {
 		return nil, err
 	}
 	for _, name := range o.Names {

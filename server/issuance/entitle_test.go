@@ -45,7 +45,7 @@ func TestEntitledWhileTheRevisionMoves(t *testing.T) {
 		"it never settles":     {func(n uint64) uint64 { return n }, maxReads, identity.ErrUnavailable},
 	} {
 		state := &busyState{State: m.State, entryAt: c.entryAt}
-		s := New(Config{Self: m.Self, State: state, CA: m.CA, RPC: m.RPC, Access: allowAll{}})
+		s := New(Config{Self: m.Self, State: state, CA: m.CA, RPC: m.RPC, Access: allowAll{m.State}})
 		grants, _, err := s.Entitled(sel, time.Now())
 		if !errors.Is(err, c.want) || state.reads != c.reads || (len(grants) == 1) != (err == nil) {
 			t.Errorf("%s: %d grants and %v after %d reads", name, len(grants), err, state.reads)
@@ -83,7 +83,7 @@ func TestOneEntryTooManyTakesNoIdentity(t *testing.T) {
 	m := newest.Member(t).WithAuthorities()
 	for keep, fit := range map[string]int{"": 64, identity.DefaultFirst: 63, identity.DefaultLast: 63} {
 		state := &crowdedState{busyState: busyState{State: m.State}, entries: fit, keep: keep}
-		s := New(Config{Self: m.Self, State: state, CA: m.CA, RPC: m.RPC, Access: allowAll{}})
+		s := New(Config{Self: m.Self, State: state, CA: m.CA, RPC: m.RPC, Access: allowAll{m.State}})
 		before, err := s.Rehearse([]identity.Selector{"k8s:cluster:main"})
 		if len(before) != rpc.MaxIdentities || err != nil {
 			t.Fatalf("default %q: %d identities at the limit: %v", keep, len(before), err)

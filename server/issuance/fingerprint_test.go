@@ -29,7 +29,7 @@ func TestHeldSVIDsAreNotSignedAgain(t *testing.T) {
 	m := newest.Member(t).WithAuthorities()
 	keep := func(map[string]time.Time) error { return nil }
 	s := New(Config{
-		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{}, Ready: m.Ready,
+		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,
 		Ledger:    usage.NewLedger(usage.Config{Now: m.Self.Now, Keep: keep}),
 		Federated: func(rpc.Call, []*workloadv1.X509Result) []*workloadv1.Bundle { return nil },
 	})

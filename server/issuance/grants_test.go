@@ -62,7 +62,7 @@ func TestMatchingEntryThatGivesNothing(t *testing.T) {
 		"another entry with its ID":   {identity.Entry{SPIFFEID: site}, pod, denied},
 	} {
 		state := &matchingState{State: m.State, entries: []*identity.Entry{&c.entry}}
-		s := New(Config{Self: m.Self, State: state, Access: allowAll{}})
+		s := New(Config{Self: m.Self, State: state, Access: allowAll{m.State}})
 		grants, _, err := s.Entitled([]identity.Selector{c.workload}, m.Now)
 		if !errors.Is(err, c.want) || (len(grants) == 1) != (c.want == nil) {
 			t.Errorf("%s: got %d identities and the error %v, want the error %v", name, len(grants), err, c.want)
@@ -101,7 +101,7 @@ func TestBlockAddsNoAccess(t *testing.T) {
 		end := m.Now.Add(time.Hour)
 		block := revocation.Record{ID: idPrefix + c.blocked, BlockUntil: end, ExpiresAt: end, Revision: 1}
 		state.revoked = state.revoked.With(block)
-		s := New(Config{Self: m.Self, State: state, Access: allowAll{}})
+		s := New(Config{Self: m.Self, State: state, Access: allowAll{m.State}})
 		grants, _, err := s.Entitled([]identity.Selector{"unix:uid:7"}, m.Now)
 		var got []string
 		for _, g := range grants {

@@ -15,7 +15,9 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -28,7 +30,6 @@ type Config struct {
 	RPC       *rpc.Server
 	Audit     rpc.Audit
 	Pods      Pods
-	PodSpecs  PodSpecs
 	Providers Providers
 	Access    Access
 	Ledger    Ledger
@@ -52,6 +53,9 @@ type State interface {
 	Downstream(id string) (*identity.Entry, bool)
 	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
 	NodeBanned(cluster, node string) bool
+	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
+	MatchWithoutFacts(sel []identity.Selector, only []string, limit int) (entries []*identity.Entry, complete bool)
+	Revocations() *revocation.Set
 }
 
 type entryReader interface {
@@ -80,6 +84,9 @@ type Access interface {
 	CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.Selector) error
 	// LiveAgent must refuse an agent that is banned or evicted.
 	LiveAgent(c rpc.Caller) (*identity.Agent, error)
+	// Credentials and HasSecurity decide which SVIDs get the digests that give power.
+	Credentials() *authn.Checker
+	HasSecurity(rpc.Caller) bool
 }
 
 // Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
@@ -100,11 +107,12 @@ type Pods interface {
 	// Verify must accept only a currently valid token that its kube cluster signed for our audience and bound to a pod
 	// on a node. Errors must wrap identity.ErrUnauthenticated, or ErrUnavailable if it cannot decide.
 	Verify(ctx context.Context, token []byte) (*kube.Claims, error)
-}
+	VerifyTerminating(ctx context.Context, agent *identity.Agent, pod string, expired []byte) (*kube.Claims, error)
+	VerifyForVault(context.Context, string, vaultlogin.Settings) (*kube.Claims, vaultlogin.Restriction, error)
 
-// PodSpecs looks up whole pods at their API server. *kube.Verifier implements it. Errors must wrap
-// identity.ErrUnauthenticated if the pod is gone or differs, and ErrUnavailable if that cannot be decided.
-type PodSpecs interface {
+	// The next two look up whole pods at their API server. Errors must wrap identity.ErrUnauthenticated if the pod is
+	// gone or differs, and ErrUnavailable if that cannot be decided.
+
 	// Container must return the name and image only of a container that the pod's status lists with this ID.
 	Container(ctx context.Context, pod *kube.Claims, id string) ([]identity.Selector, error)
 	// VerifyCertificateRequest must accept only a request that agrees with a live pod, which asks for our signer.
@@ -113,9 +121,8 @@ type PodSpecs interface {
 
 // Service serves the Workload and Mint APIs.
 type Service struct {
-	cfg    needs
-	powers adapt.Powers[rpc.Caller]
-	turns  *turns
+	cfg   Config
+	turns *turns
 	// clusters holds the revisions of the kube clusters that the verifier has, by name; nil before LoadClusters.
 	clusters atomic.Pointer[map[string]uint64]
 	// lastDefault is the default entry that was needed last.
@@ -124,5 +131,5 @@ type Service struct {
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	return &Service{cfg: resolve(cfg), powers: adapt.PowersOf[rpc.Caller](cfg.Access), turns: newTurns()}
+	return &Service{cfg: cfg, turns: newTurns()}
 }

@@ -12,15 +12,21 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
 )
 
-type allowAll struct{}
+type allowAll struct{ state authn.State }
+
+func (a allowAll) Credentials() *authn.Checker {
+	return authn.New(authn.Config{State: a.state, Now: time.Now})
+}
 
 func (allowAll) CheckGrant(*identity.Entry, spiffeid.ID, []identity.Selector) error { return nil }
+func (allowAll) HasSecurity(rpc.Caller) bool                                        { return false }
 func (allowAll) LiveAgent(rpc.Caller) (*identity.Agent, error)                      { return nil, nil }
 
 // An SVID is signed only after both the ledger and the audit log have recorded it.
@@ -28,7 +34,7 @@ func TestRecordsBeforeSigning(t *testing.T) {
 	m := newest.Member(t).WithAuthorities()
 	diskErr := errors.New("no space left on device")
 	s := New(Config{
-		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{}, Ready: m.Ready,
+		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,
 		Ledger: usage.NewLedger(usage.Config{
 			Now: m.Self.Now, Keep: func(map[string]time.Time) error { return diskErr },
 		}),

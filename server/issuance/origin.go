@@ -46,17 +46,13 @@ func (s *sharedTags) of(w origin.Workload) []uint32 {
 // setOrigin has an X.509-SVID say what it is issued on.
 func (s *Service) setOrigin(iss *identity.Issuance, w origin.Workload, tags *sharedTags) {
 	iss.Tags = tags.of(w)
-	if iss.Basis = w.Basis(); s.powers != nil {
-		iss.Digests = s.powers.Credentials().Digests(iss.ID, w)
-	}
+	iss.Basis = w.Basis()
+	iss.Digests = s.cfg.Access.Credentials().Digests(iss.ID, w)
 }
 
 // mintedDigests asks for the caller's role again, because the ID may have gained its power since the interceptor did.
 func (s *Service) mintedDigests(who rpc.Caller, id string) []byte {
-	if s.powers == nil {
-		return nil
-	}
-	if digests := s.powers.Credentials().MintedDigests(id); len(digests) > 0 && s.powers.HasSecurity(who) {
+	if digests := s.cfg.Access.Credentials().MintedDigests(id); len(digests) > 0 && s.cfg.Access.HasSecurity(who) {
 		return digests
 	}
 	return nil

@@ -94,10 +94,7 @@ func (s *Service) preparePodCertificate(ctx context.Context, who rpc.Call, w *wa
 
 func (s *Service) proveCertificateRequest(ctx context.Context, who rpc.Call,
 	req *identity.PodCertificateRequest) ([]identity.Selector, error) {
-	if s.cfg.PodSpecs == nil {
-		return nil, errNoPodSpecs
-	}
-	claims, err := s.cfg.PodSpecs.VerifyCertificateRequest(ctx, req)
+	claims, err := s.cfg.Pods.VerifyCertificateRequest(ctx, req)
 	if errors.Is(err, identity.ErrUnauthenticated) {
 		return nil, &identity.PodCertificateDenial{Reason: "PodMismatch", Err: err}
 	}

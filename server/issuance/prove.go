@@ -147,8 +147,6 @@ func (s *Service) checkNodeOf(pod *kube.Claims) error {
 	return nil
 }
 
-var errNoPodSpecs = fmt.Errorf("%w: this member cannot look up pods", identity.ErrPrecondition)
-
 // proveContainer returns the selectors of the pod's container that an agent has named, if it has named one. The agent
 // repeats them to every member that it connects to, so there are none while an older member would refuse them.
 func (s *Service) proveContainer(ctx context.Context, pod *kube.Claims, id string) ([]identity.Selector, error) {
@@ -157,10 +155,8 @@ func (s *Service) proveContainer(ctx context.Context, pod *kube.Claims, id strin
 		return nil, nil
 	case !identity.IsContainerID(id):
 		return nil, fmt.Errorf("%w: container ID %.80q must be 64 hexadecimal digits", identity.ErrInvalid, id)
-	case s.cfg.PodSpecs == nil:
-		return nil, errNoPodSpecs
 	}
-	return s.cfg.PodSpecs.Container(ctx, pod, id)
+	return s.cfg.Pods.Container(ctx, pod, id)
 }
 
 // VerifyToken returns a token's claims. A stranger waits for a slot first, because even a forged token may cost a

@@ -18,7 +18,7 @@ import (
 const podLabel = "k8s:pod-label:app:web"
 
 // nodeTokens takes a token for the name of its pod's node in the cluster main, apart from a few words.
-type nodeTokens struct{ fullPods }
+type nodeTokens struct{ Pods }
 
 func podOn(node string) *kube.Claims {
 	return &kube.Claims{

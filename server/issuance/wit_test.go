@@ -27,7 +27,7 @@ func TestIssueWIT(t *testing.T) {
 	m := newest.Member(t).WithAuthorities()
 	ledger := usage.NewLedger(usage.Config{Now: m.Self.Now})
 	s := New(Config{
-		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{}, Ready: m.Ready,
+		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,
 		Ledger: ledger,
 	}).WIT(true)
 	agent := m.Node("a")

@@ -16,7 +16,9 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -31,6 +33,11 @@ type State interface {
 	// PendingPowers returns the entries whose power (identity.Entry.Powerful) begins after now.
 	PendingPowers(now time.Time) []*identity.Entry
 	CreateJoinToken(ctx context.Context, t identity.JoinToken) error
+	BanAndRevoke(ctx context.Context, r revocation.Record) error
+	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
+	Foreign() []identity.Foreign
+	History() epoch.History
+	Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
 }
 
 type entryReader interface {

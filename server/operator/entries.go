@@ -13,9 +13,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -139,7 +139,7 @@ func (s *Service) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1
 func (s *Service) entryToWire(e *identity.Entry, warnings []string) *adminv1.Entry {
 	out, always := api.EntryToWire(e), s.cfg.Partners.EntryWarnings(e)
 	if e.PowerSince.After(s.cfg.Now()) {
-		always = append(always, "this entry "+access.ExplainPending(e))
+		always = append(always, "this entry "+authn.ExplainPending(e))
 	}
 	if e.ManagedBy != "" {
 		always = append(always, effects.ManagedWarning(e.ManagedBy))

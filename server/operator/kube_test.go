@@ -28,7 +28,7 @@ func (s kubeRecords) Entries(string, int) ([]*identity.Entry, string) { return s
 func serviceWith(t *testing.T, records kubeRecords) *Service {
 	t.Helper()
 	r := newRotor(t)
-	cfg := r.srv.cfg.Config
+	cfg := r.srv.cfg
 	records.State = r.State
 	cfg.State = records
 	return New(cfg)

@@ -63,6 +63,7 @@ type Clock interface {
 	EntryTime(ctx context.Context, e *identity.Entry) (time.Time, error)
 	TimeToAdd(ctx context.Context) (time.Time, error)
 	Uptime() time.Duration
+	TimeOnRecord(ctx context.Context) time.Time
 }
 
 // Access decides which callers are served. *access.Service implements it.
@@ -94,14 +95,14 @@ type Pods interface {
 
 // Service serves most of the Admin API, and Examine of the Checkup API.
 type Service struct {
-	cfg       needs
+	cfg       Config
 	staleness atomic.Int64                // the longest max_staleness that another member has reported
 	listing   atomic.Pointer[whereabouts] // what the first page of a list of agents learned, for its other pages
 }
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	return &Service{cfg: resolve(cfg)}
+	return &Service{cfg: cfg}
 }
 
 // Previews returns the previews of the service's changes.

@@ -6,6 +6,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -26,9 +28,13 @@ func (noObjections) EntryWarnings(*identity.Entry) []string         { return nil
 
 func newRotor(t *testing.T) *rotor {
 	m := newest.Member(t).WithAuthorities()
+	planner := effects.New(effects.Config{Self: m.Self, State: m.State, Federation: noObjections{}.EntryWarnings})
+	writes := write.New(m.State, write.Config{
+		Planner: func() *effects.Planner { return planner }, ReadBarrier: m.Cluster.ReadBarrier,
+	})
 	return &rotor{m, New(Config{
 		Self: m.Self, State: m.State, Cluster: m.Cluster.View(), CA: m.CA, Access: noObjections{},
-		Partners: noObjections{},
+		Partners: noObjections{}, Planner: planner, Writes: writes,
 		Clock: clock.New(clock.Config{
 			Self: m.Self, State: m.State, Cluster: m.Cluster.View(), Source: clock.Source{Uptime: m.Uptime},
 		}),

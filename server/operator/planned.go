@@ -17,7 +17,7 @@ type Planned struct{ present, after *Service }
 
 // Planned returns the checks for changes that lead to the given state.
 func (s *Service) Planned(after State, access Access) Planned {
-	cfg := s.cfg.Config
+	cfg := s.cfg
 	cfg.State, cfg.Access = after, access
 	return Planned{s, New(cfg)}
 }

@@ -25,7 +25,7 @@ func TestTokenHasAnAddressBeforeTheMemberListIsStored(t *testing.T) {
 		{nil, []string{"ca-1:8443"}},
 		{[]string{"ca-2:8443"}, []string{"ca-2:8443"}},
 	} {
-		s := Service{cfg: needs{Config: Config{Push: storedAddresses{addresses: c.stored}, Cluster: groupOfOne{}}}}
+		s := Service{cfg: Config{Push: storedAddresses{addresses: c.stored}, Cluster: groupOfOne{}}}
 		if got := s.tokenAddresses(); !slices.Equal(got, c.want) {
 			t.Errorf("with the stored addresses %v, a token has %v, want %v", c.stored, got, c.want)
 		}

@@ -85,7 +85,6 @@ func New(cfg Config) (*Service, error) {
 		return nil, err
 	}
 	cfg.Federation.RefreshHint = cmp.Or(cfg.Federation.RefreshHint, identity.DefaultRefreshHint)
-	cfg.Writes = write.OrUnchecked(cfg.Writes)
 	return &Service{cfg: cfg}, nil
 }
 

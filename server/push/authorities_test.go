@@ -110,7 +110,7 @@ func TestCompromiseCoversEarlierRevokedAuthorities(t *testing.T) {
 
 // downstreamState is the state of a downstream cluster that has revoked an authority.
 type downstreamState struct {
-	fullState
+	State
 	old      identity.Authority
 	upstream identity.Foreign
 	last     identity.Rotation
@@ -160,7 +160,7 @@ func TestUpstreamClusterDecidesWhetherItsRootIsStolen(t *testing.T) {
 		if c.trusted {
 			bundle.X509 = state.old.Roots
 		}
-		s := &Service{cfg: needs{State: state, Config: Config{ClusterLevel: func() uint32 { return c.level }}}}
+		s := &Service{cfg: Config{State: state, ClusterLevel: func() uint32 { return c.level }}}
 		s.cfg.Now = time.Now
 		if got := slices.Contains(s.revokedForProxies(bundle), hex.EncodeToString(root.SubjectKeyId)); got != c.want {
 			t.Errorf("%s: proxies reject the root = %t, want %t", name, got, c.want)

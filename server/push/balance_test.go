@@ -12,7 +12,7 @@ import (
 )
 
 type fleetState struct {
-	fullState
+	State
 	agents, members int
 }
 

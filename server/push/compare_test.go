@@ -1,7 +1,6 @@
 package push
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"testing"
@@ -11,7 +10,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/testing/newest"
@@ -31,6 +29,8 @@ const (
 // podScene is one pod at a member with the real store and issuer. Its agent never renews, as during an outage.
 type podScene struct {
 	*servertest.Member
+	issuance.Pods
+	issuance.Access
 	t          *testing.T
 	issuer     *issuance.Service
 	service    *Service
@@ -43,10 +43,7 @@ func (p *podScene) KnownFacts(_, _, _ string) ([]identity.Selector, bool) {
 	return []identity.Selector{ownLabel}, !p.unreadable
 }
 
-func (*podScene) Facts(context.Context, *kube.Claims) ([]identity.Selector, error) { return nil, nil }
-func (*podScene) SetClusters([]identity.KubeCluster) error                         { return nil }
-func (*podScene) Verify(context.Context, []byte) (*kube.Claims, error)             { return nil, nil }
-func (*podScene) LiveAgent(rpc.Caller) (*identity.Agent, error)                    { return nil, nil }
+func (*podScene) SetClusters([]identity.KubeCluster) error { return nil }
 
 func (*podScene) CheckGrant(*identity.Entry, spiffeid.ID, []identity.Selector) error { return nil }
 

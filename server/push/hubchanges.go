@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/internal/authn"
 )
 
 // Apply passes on changes of the state, which must be visible to matching already.
@@ -29,7 +29,7 @@ func (h *hub) Apply(changes []identity.Change) {
 			everybody = true
 		case c.AgentGone && c.Agent != nil:
 			for _, s := range slices.Clone(h.byAgent[c.Agent.ID]) {
-				s.end(access.GoneError(c.Agent))
+				s.end(authn.GoneError(c.Agent))
 				h.removeLocked(s)
 			}
 		case c.KubeCluster != "":

@@ -133,9 +133,9 @@ func (s *Service) countingAuthority(id string) (identity.Authority, bool) {
 // checkGrant asks the table of doors. Of a holder's own SVID a grant keeps little, because there is one for each proxy.
 func (s *Service) checkGrant(g grant) error {
 	if g.foreign != nil {
-		return s.cfg.Proofs.CheckRecords(*g.foreign, authn.Proof)
+		return s.proofs.CheckRecords(*g.foreign, authn.Proof)
 	}
-	return s.cfg.Proofs.CheckRecords(authn.Principal{Authority: g.authority, Expires: g.until}, authn.OwnProof)
+	return s.proofs.CheckRecords(authn.Principal{Authority: g.authority, Expires: g.until}, authn.OwnProof)
 }
 
 // grantedUntil returns the latest end of the SVIDs that count now. It must lie after since.

@@ -19,7 +19,8 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -56,12 +57,18 @@ type Config struct {
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
+	authn.State
 	// AgentCount runs each time an agent connects.
 	AgentCount() int
 	Bundle() *identity.Bundle
 	Members() []identity.Member
 	Revision() uint64
 	ruleReader
+	Revocations() *revocation.Set
+	Foreign() []identity.Foreign
+	LeftRoots() []identity.LeftRoot
+	Rotations() []identity.Rotation
+	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
 }
 
 type ruleReader interface {
@@ -81,7 +88,6 @@ type Audit interface {
 
 // Access decides which callers are served. *access.Service implements it.
 type Access interface {
-	CheckIssued(c rpc.Caller) error
 	CheckPod(id string) error
 	CheckServed(id string) error
 	// LiveAgent must refuse a banned or evicted agent and an expired SVID.
@@ -94,6 +100,8 @@ type Issuer interface {
 	Matching(sel []identity.Selector) (entries []*identity.Entry, decided bool)
 	// Prove must return only selectors that the evidence proves.
 	Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error)
+	ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool)
+	Grantable(sel []identity.Selector, only []string) (entries []*identity.Entry, decided bool)
 }
 
 // Partners knows the federated trust domains. *partners.Service implements it.
@@ -103,7 +111,8 @@ type Partners interface {
 
 // Service serves Sync and Follow of the Node API.
 type Service struct {
-	cfg needs
+	cfg    Config
+	proofs *authn.Checker
 	*hub
 	rules   ruleIndex
 	records recorder
@@ -116,15 +125,14 @@ type Service struct {
 
 // New starts nothing.
 func New(cfg Config) *Service {
-	s := &Service{cfg: resolve(cfg), hub: newHub(cfg.Issuer.Matching, cfg.Now)}
+	s := &Service{cfg: cfg, hub: newHub(cfg.Issuer.Matching, cfg.Now)}
+	s.proofs = authn.New(authn.Config{TrustDomain: cfg.TrustDomain, Now: cfg.Now, State: cfg.State})
 	s.hub.steady, s.hub.kubeClusters, s.hub.hasBlockedID = cfg.Steady, cfg.KubeClusters, s.hasBlockedID
 	s.hub.grantable = s.cfg.Issuer.Grantable
 	s.hub.policiesOf = func(id string) ([]*secret.Policy, bool) {
 		return s.cfg.State.SecretPoliciesOverlapping(secret.Root, identity.Pattern(id), maxPolicies)
 	}
-	if records := adapt.RecordsOf(cfg.State); records != nil {
-		s.hub.entry = records.Entry
-	}
+	s.hub.entry = cfg.State.Entry
 	s.hub.outdatePods()
 	s.revocations.state, s.revocations.ids = s.cfg.State, s.cfg.Issuer
 	s.revocations.seen = s.revocations.current()

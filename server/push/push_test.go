@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
@@ -19,6 +20,14 @@ import (
 type storeIssuer struct {
 	Issuer
 	state *storetest.State
+}
+
+func (storeIssuer) ExpectedIDs([]identity.Selector) ([]string, time.Time, bool) {
+	return nil, time.Time{}, false
+}
+
+func (storeIssuer) Grantable([]identity.Selector, []string) ([]*identity.Entry, bool) {
+	return nil, false
 }
 
 func (i storeIssuer) Matching(sel []identity.Selector) ([]*identity.Entry, bool) {

@@ -27,7 +27,7 @@ const db, web = "spiffe://example.org/shop/db", "spiffe://example.org/shop/web"
 
 // rig is a Service on synctest's clock. Its rules are a list, so that a test can have 100,000 at once.
 type rig struct {
-	fullState
+	State
 	*Service
 	t      *testing.T
 	member *servertest.Member
@@ -43,7 +43,7 @@ func withRig(t *testing.T, test func(*testing.T, *rig)) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newest.Member(t).WithAuthorities()
 		m.Self.Now = time.Now
-		r := &rig{fullState: m.State, t: t, member: m, revision: 10}
+		r := &rig{State: m.State, t: t, member: m, revision: 10}
 		r.Service = New(Config{
 			Self: m.Self, State: r, Issuer: storeIssuer{state: m.State}, Partners: r, Audit: m.RPC, Steady: time.Now,
 		})

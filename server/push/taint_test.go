@@ -131,12 +131,12 @@ func TestOlderBundleEndsNoTurn(t *testing.T) {
 
 // endingState is a State whose bundle has authorities that end.
 type endingState struct {
-	fullState
+	State
 	ending []identity.Ending
 }
 
 func (s endingState) Bundle() *identity.Bundle {
-	b := *s.fullState.Bundle()
+	b := *s.State.Bundle()
 	b.Ending = s.ending
 	return &b
 }
@@ -170,12 +170,12 @@ func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 				}
 
 				// The state has the first taint, but the hub has not announced it yet.
-				r.fullState = endingState{r.fullState, []identity.Ending{first}}
+				r.State = endingState{r.State, []identity.Ending{first}}
 				if !getsTurn() {
 					t.Fatal("the first taint gave no turn")
 				}
 
-				r.fullState = endingState{r.fullState, []identity.Ending{first, second}}
+				r.State = endingState{r.State, []identity.Ending{first, second}}
 				r.Apply([]identity.Change{{Bundle: true}})
 				if m := p.next(); m.GetState().GetBundles() == nil {
 					t.Fatalf("the member sent %v, want the bundle", m)
@@ -200,7 +200,7 @@ func TestWhoGetsATurn(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withRig(t, func(t *testing.T, r *rig) {
 				ending := []identity.Ending{{ID: "tainted", Tainted: true}, {ID: "retiring"}}
-				r.fullState = endingState{r.fullState, ending}
+				r.State = endingState{r.State, ending}
 				p := r.connect("agent")
 				defer p.hangUp()
 				p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
@@ -220,7 +220,7 @@ func TestTurnBringsATaintThatWasNotAnnouncedYet(t *testing.T) {
 		defer p.hangUp()
 
 		// The agent reports after the state has changed, but before the hub has been told of the change.
-		r.fullState = endingState{r.fullState, []identity.Ending{{ID: "old", Tainted: true}}}
+		r.State = endingState{r.State, []identity.Ending{{ID: "old", Tainted: true}}}
 		p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
 			BundleSequence: r.Bundle().Sequence, Tells: true, TakesTurns: true,
 			Uses: []*nodev1.Ack_Use{{Authority: "old", Svids: 1}},

@@ -6,14 +6,13 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
 )
 
 // fixedVerdict gives every caller the same answer.
 type fixedVerdict struct {
-	adapt.Doorkeeper[Caller]
+	Policy
 	verdict authn.Verdict
 	err     error
 }
@@ -22,12 +21,7 @@ func (f fixedVerdict) Admit(context.Context, Caller, authn.Door) (authn.Verdict,
 	return f.verdict, f.err
 }
 
-type fixedRole struct {
-	Policy
-	role identity.AdminRole
-}
-
-func (f fixedRole) RoleOf(Caller) identity.AdminRole { return f.role }
+func (f fixedVerdict) RoleOf(Caller) identity.AdminRole { return f.verdict.Role }
 
 // serverAnswering allows strangers one call. Only the method "Scoped" accepts a role in a scope.
 func serverAnswering(t *testing.T, answer fixedVerdict) *Server {
@@ -36,8 +30,8 @@ func serverAnswering(t *testing.T, answer fixedVerdict) *Server {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cfg := Config{Policy: fixedRole{role: answer.verdict.Role}, Scoped: map[string]scope.Rule{"Scoped": {}}}
-	return &Server{cfg: cfg, limits: oneCall, doorkeeper: answer}
+	cfg := Config{Policy: answer, Scoped: map[string]scope.Rule{"Scoped": {}}}
+	return &Server{cfg: cfg, limits: oneCall}
 }
 
 func withRole(role identity.AdminRole) fixedVerdict {

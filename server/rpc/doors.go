@@ -38,14 +38,14 @@ func (r *Row) doorFor(kind Kind) authn.Door {
 
 // Admit judges the current call's credential again, for a handler that needs the verdict or a stricter door.
 func (s *Server) Admit(ctx context.Context, door authn.Door) (authn.Verdict, error) {
-	return s.doorkeeper.Admit(ctx, CallOf(ctx).Caller, door)
+	return s.cfg.Policy.Admit(ctx, CallOf(ctx).Caller, door)
 }
 
 // admit requires that the caller's credential counts at the door, and that a remote admin has the role. It also returns
 // the scopes to which the call is limited; nil: it is not.
 func (s *Server) admit(ctx context.Context, who Caller, door authn.Door, method string,
 	need identity.AdminRole) (v authn.Verdict, set scope.Set, err error) {
-	if v, err = s.doorkeeper.Admit(ctx, who, door); err == nil && who.Kind == Remote {
+	if v, err = s.cfg.Policy.Admit(ctx, who, door); err == nil && who.Kind == Remote {
 		set, err = s.limitOf(v, who, method, need)
 	}
 	return v, set, err

@@ -225,7 +225,7 @@ func (s *Server) checkMessage(ctx context.Context, a *callRecord, who Caller, me
 func (s *Server) checkRole(ctx context.Context, who Caller, row *Row, method string,
 	req any) (set scope.Set, byMessage bool, err error) {
 	more, why := s.cfg.Policy.RoleFor(method, req)
-	v, err := s.doorkeeper.Admit(ctx, who, row.doorFor(Remote))
+	v, err := s.cfg.Policy.Admit(ctx, who, row.doorFor(Remote))
 	if err != nil {
 		return nil, false, err
 	}

@@ -11,7 +11,6 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
 )
@@ -69,9 +68,6 @@ func revocationDetails(req any) (d audit.Details) {
 // CheckNotRevoked refuses a call whose SVID was revoked since its admission. Call it after preparing an SVID: that may
 // have the mark of this very revocation, and would let a thief outlast it.
 func (s *Server) CheckNotRevoked(ctx context.Context) error {
-	if !adapt.KnowsRevocations(s.doorkeeper) {
-		return nil
-	}
 	door := authn.Agent
 	switch CallOf(ctx).Kind {
 	case Agent:

@@ -25,23 +25,20 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 
-// Policy judges callers by the member's state. Its methods run on every call: they must be safe for concurrent use and
-// must not wait for the network. The caller sees their errors, which must wrap an identity sentinel.
+// Policy judges callers by the member's state. Its methods run on every call: they must be safe for concurrent use, and
+// only Admit may wait for the network. The caller sees their errors, which must wrap an identity sentinel.
 type Policy interface {
-	// LiveAgent returns the agent's record. It must refuse a banned or evicted agent, and an SVID that has expired or
-	// fails CheckIssued.
+	// Admit decides whether the credential counts at a door. It must refuse if it cannot tell.
+	Admit(ctx context.Context, c Caller, door authn.Door) (authn.Verdict, error)
+	// LiveAgent returns the agent's record. It must refuse a banned or evicted agent, and an expired SVID.
 	LiveAgent(Caller) (*identity.Agent, error)
-	// CheckIssued must refuse an SVID unless a member of this cluster signed it under an authority that is still valid.
-	CheckIssued(Caller) error
 	// RoleOf returns the role that the SVID gives now; empty: none.
 	RoleOf(Caller) identity.AdminRole
-	// CheckAdmin must refuse unless the SVID gives at least the needed role now. It must also refuse if it cannot tell.
-	CheckAdmin(c Caller, method string, need identity.AdminRole) error
 	// RoleFor returns the role that a request needs beyond its method's, and why; empty: none. It must accept nil.
 	RoleFor(method string, req any) (need identity.AdminRole, why string)
 }
@@ -71,11 +68,11 @@ type Config struct {
 	// Scoped has a rule for each method that an admin may call with a role in a scope.
 	Scoped   map[string]scope.Rule
 	Limits   Limits
-	Operator func(uid uint32) bool // who may use the admin socket; nil: root and this process's user
+	Operator func(uid uint32) bool `part:"optional"` // who may use the admin socket; nil: root and this process's user
 	Now      func() time.Time
 	Log      *slog.Logger
-	Tracer   *trace.Tracer // nil: no traces
-	Timer    Timer         // nil: nothing is timed
+	Tracer   *trace.Tracer `part:"optional"` // nil: no traces
+	Timer    Timer         `part:"optional"` // nil: nothing is timed
 }
 
 // Server has one gRPC server for each class of connection, all behind the same interceptors. Its owner registers the
@@ -85,7 +82,6 @@ type Server struct {
 	Socket                             GRPC // for ListenAdmin
 
 	cfg              Config
-	doorkeeper       adapt.Doorkeeper[Caller]
 	limits           *limits
 	verifying        chan struct{} // one element for each token of a stranger that is being verified
 	refusals, faults *lineLimit    // bound the log lines that strangers cause
@@ -122,7 +118,6 @@ func New(cfg Config) (*Server, error) {
 		return nil, err
 	}
 	s := &Server{cfg: cfg, limits: limits, refusals: newLineLimit(), faults: newLineLimit()}
-	s.doorkeeper = adapt.DoorkeeperOf[Caller](cfg.Policy)
 	s.verifying = make(chan struct{}, MaxVerifications)
 	s.requestPrefix = rand.Text()[:10] + "-"
 	window := []grpc.ServerOption{grpc.StaticStreamWindowSize(api.Window), grpc.StaticConnWindowSize(api.Window)}

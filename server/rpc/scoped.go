@@ -72,7 +72,7 @@ func (s *Server) serveStream(ss *callStream, set scope.Set, row *Row, method str
 		return next(ss)
 	}
 	current := func() scope.Set {
-		v, _ := s.doorkeeper.Admit(ss.ctx, CallOf(ss.ctx).Caller, row.doorFor(Remote))
+		v, _ := s.cfg.Policy.Admit(ss.ctx, CallOf(ss.ctx).Caller, row.doorFor(Remote))
 		return v.ScopesFor(row.Role)
 	}
 	return stream(ss, current, func(limited scope.Stream) error { return next(limitedStream{ss, limited}) })

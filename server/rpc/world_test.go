@@ -28,6 +28,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 )
 
 const deadline = 30 * time.Second
@@ -45,7 +46,13 @@ type openPolicy struct{ Policy }
 func (openPolicy) LiveAgent(c Caller) (*identity.Agent, error) {
 	return &identity.Agent{ID: c.ID.String()}, nil
 }
-func (openPolicy) CheckIssued(Caller) error { return nil }
+
+func (p openPolicy) Admit(_ context.Context, c Caller, door authn.Door) (v authn.Verdict, err error) {
+	if door == authn.Agent {
+		v.Agent, err = p.LiveAgent(c)
+	}
+	return v, err
+}
 
 type noAudit struct{}
 

@@ -13,7 +13,7 @@ import (
 // with it, and a workload may have a partner's bundle from an entry for another of its IDs.
 func (s *Service) addObstacles(resp *adminv1.ExplainIntentionResponse, q intention.Query, now time.Time) {
 	known := effects.Obstacles{
-		TrustDomain: s.cfg.TrustDomain, Now: now, Federated: s.cfg.State.Federated, Entries: s.cfg.Entries,
+		TrustDomain: s.cfg.TrustDomain, Now: now, Federated: s.cfg.State.Federated, Entries: s.cfg.State,
 		Revocations: s.cfg.State.Revocations(),
 	}
 	var obstacles []string

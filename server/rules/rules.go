@@ -25,6 +25,8 @@ import (
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -65,6 +67,8 @@ type State interface {
 	Reads
 	Writes
 	Federated(trustDomain string) *identity.Bundle
+	Revocations() *revocation.Set
+	imports.Entries
 }
 
 // Reads include the expired rules that are not swept yet.
@@ -93,7 +97,7 @@ type Cluster interface {
 
 // Service serves the Intentions API for admins and the Rules API for members.
 type Service struct {
-	cfg         needs
+	cfg         Config
 	scans       chan struct{} // one element for each reading of the audit log
 	collections chan struct{} // one element for each ListTraffic
 }
@@ -101,7 +105,7 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: resolve(cfg), scans: make(chan struct{}, maxScans), collections: make(chan struct{}, maxCollections),
+		cfg: cfg, scans: make(chan struct{}, maxScans), collections: make(chan struct{}, maxCollections),
 	}
 }
 

@@ -149,13 +149,13 @@ func TestExplainAServiceOutsideTheMesh(t *testing.T) {
 	}
 }
 
-type nearlyFull struct{ fullState }
+type nearlyFull struct{ State }
 
 func (nearlyFull) IntentionUsage() (int, float64) { return 140_000, 0.93 }
 
 func TestExamineRoom(t *testing.T) {
 	w := newWorld(t)
-	for want, state := range []fullState{w.state, nearlyFull{}} {
+	for want, state := range []State{w.state, nearlyFull{}} {
 		var x checkup.Report
 		w.cfg.State = state
 		if w.Examine(t.Context(), &x); len(x.Findings) != want {

@@ -14,6 +14,8 @@ import (
 	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/copies"
+	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store/storetest"
 )
@@ -62,8 +64,21 @@ func (f *fixedState) add(name string, life, left time.Duration) {
 
 func (f *fixedState) service() *Service {
 	self := peers.Self{TrustDomain: spiffeid.RequireTrustDomainFromString(home), Now: f.Latest}
-	return New(Config{Self: self, State: f, Clock: f})
+	return New(Config{
+		Self: self, State: f, Clock: f, Copies: copies.New(copies.Config{Self: self, Cluster: alone{}}),
+		Planner: effects.New(effects.Config{Self: self, State: withoutPolicies{}}),
+	})
 }
+
+// alone is a cluster without other members.
+type alone struct{ peers.Asked }
+
+func (alone) Members() []peers.MemberStatus { return nil }
+
+// withoutPolicies leaves the findings about policies to the tests of package effects.
+type withoutPolicies struct{ effects.State }
+
+func (withoutPolicies) SecretPolicies() []secret.Policy { return nil }
 
 // examine returns one line for each finding.
 func (f *fixedState) examine(ctx context.Context) (text string, x checkup.Report) {

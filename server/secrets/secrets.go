@@ -14,6 +14,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/copies"
@@ -107,6 +108,8 @@ type State interface {
 	writer
 	Bundle() *identity.Bundle
 	Revision() uint64
+	Revocations() *revocation.Set
+	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
 }
 
 type secretReader interface {
@@ -161,7 +164,7 @@ type Clock interface {
 
 // Service serves the Broker API for workloads, the Secrets API for admins, and the SecretReads API for members.
 type Service struct {
-	cfg         needs
+	cfg         Config
 	ownIDs      string // the prefix of the IDs of agents and members
 	watchers    watchers
 	collections chan struct{} // one element for each ListSecretUses
@@ -170,7 +173,7 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	return &Service{
-		cfg: resolve(cfg), ownIDs: cfg.TrustDomain.IDString() + "/" + identity.ReservedPath + "/",
+		cfg: cfg, ownIDs: cfg.TrustDomain.IDString() + "/" + identity.ReservedPath + "/",
 		collections: make(chan struct{}, maxCollections),
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/anchor"
 )
 
 // Audit keeps events, and fails when told to.
@@ -58,6 +59,11 @@ func (f *Audit) Query(ctx context.Context, q audit.Query, yield func([]byte) err
 
 // Newest finds nothing. Tests of it use the real log.
 func (f *Audit) Newest(context.Context, audit.Back) (audit.Found, error) { return audit.Found{}, nil }
+
+// Activity, Head and Holds answer as a log without files does.
+func (f *Audit) Activity() []audit.Minute                         { return nil }
+func (f *Audit) Head() (anchor.Head, <-chan struct{})             { return anchor.Head{}, nil }
+func (f *Audit) Holds(context.Context, anchor.Head) (bool, error) { return false, nil }
 
 func (f *Audit) Ready() error {
 	f.mu.Lock()

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -75,12 +76,19 @@ func NewMember(t testing.TB) *Member {
 	r.CA, err = ca.New(ca.Config{TrustDomain: td, MemberName: "m1", Log: r.Self.Log})
 	r.State.Must(err)
 	r.RPC, err = rpc.New(rpc.Config{
-		Policy: struct{ rpc.Policy }{}, Audit: r.Audit, ReadBarrier: r.Cluster.ReadBarrier, Revision: r.State.Revision,
+		Policy: admitAll{}, Audit: r.Audit, ReadBarrier: r.Cluster.ReadBarrier, Revision: r.State.Revision,
 		Now: r.Self.Now, Log: r.Self.Log,
 		AdmitChange: func(context.Context) error { return nil },
 	})
 	r.State.Must(err)
 	return r
+}
+
+// admitAll stands for a member at which no caller's credential has been withdrawn.
+type admitAll struct{ rpc.Policy }
+
+func (admitAll) Admit(context.Context, rpc.Caller, authn.Door) (authn.Verdict, error) {
+	return authn.Verdict{}, nil
 }
 
 // Uptime follows Now, except for jumps.

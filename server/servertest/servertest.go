@@ -60,6 +60,15 @@ func FakeSeal(plain, ad []byte) ([]byte, error) {
 	return append(append([]byte("sealed|"), ad...), plain...), nil
 }
 
+// FakeUnseal undoes FakeSeal.
+func FakeUnseal(sealed, ad []byte) ([]byte, error) {
+	plain, ok := bytes.CutPrefix(sealed, append([]byte("sealed|"), ad...))
+	if !ok {
+		return nil, errors.New("sealed for another place")
+	}
+	return plain, nil
+}
+
 // Eventually waits until ok returns true.
 func Eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
@@ -108,9 +117,9 @@ func WantCode(t testing.TB, err error, code codes.Code, words ...string) {
 // FakeOpen opens an authority's key of example.org that FakeSeal sealed.
 func FakeOpen(a identity.Authority) (crypto.Signer, error) {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	der, ok := bytes.CutPrefix(a.SealedKey, append([]byte("sealed|"), identity.AuthorityAD(td, a.Kind, a.ID)...))
-	if !ok {
-		return nil, errors.New("sealed for another place")
+	der, err := FakeUnseal(a.SealedKey, identity.AuthorityAD(td, a.Kind, a.ID))
+	if err != nil {
+		return nil, err
 	}
 	key, err := x509.ParsePKCS8PrivateKey(der)
 	if err != nil {

@@ -47,6 +47,7 @@ type Config struct {
 type State interface {
 	Secret(name string) (*secret.Secret, error)
 	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
+	Level() uint32
 }
 
 // Gate decides and records the uses of keys. *secrets.Service implements it.
@@ -66,7 +67,7 @@ type Records interface {
 
 // Service performs the workloads' operations, and serves the admins' Transit API.
 type Service struct {
-	cfg    needs
+	cfg    Config
 	opened *lru.Cache[string, openKey] // by the key's name
 	podCA  string                      // see podCAFile
 }
@@ -79,7 +80,7 @@ type openKey struct {
 // New starts nothing.
 func New(cfg Config) *Service {
 	opened, _ := lru.New[string, openKey](cachedKeys) // fails only for a size below 1
-	return &Service{cfg: resolve(cfg), opened: opened, podCA: podCAFile}
+	return &Service{cfg: cfg, opened: opened, podCA: podCAFile}
 }
 
 // Apply drops changed and deleted keys from memory. No answer depends on it, because open looks at the state.

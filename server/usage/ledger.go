@@ -20,20 +20,19 @@ type Config struct {
 	// Until is the last value that Keep received, possibly in an earlier process; nil: unknown.
 	Until map[string]time.Time
 	// Keep must make the expiry times, by authority ID, durable before it returns; nil: they stay in memory.
-	Keep            func(map[string]time.Time) error
-	X509TTL, JWTTTL time.Duration // the default lifetimes
+	Keep            func(map[string]time.Time) error `part:"optional"`
+	X509TTL, JWTTTL time.Duration                    // the default lifetimes
 	Now             func() time.Time
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
-	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
-	Entries(after string, limit int) (entries []*identity.Entry, next string)
+	LongestEntryTTLs() (x509, jwt time.Duration)
 }
 
 // NewLedger returns a ledger that continues from cfg.Until. Call Save before signing anything.
 func NewLedger(cfg Config) *Ledger {
-	l := &Ledger{cfg: resolve(cfg), until: maps.Clone(cfg.Until), sent: map[string]time.Time{}}
+	l := &Ledger{cfg: cfg, until: maps.Clone(cfg.Until), sent: map[string]time.Time{}}
 	if l.until == nil {
 		l.until = map[string]time.Time{unknown: cfg.Now().Add(identity.MaxX509TTL).UTC()}
 	}
@@ -45,7 +44,7 @@ func NewLedger(cfg Config) *Ledger {
 // reports: all JWT-SVIDs, and the X.509-SVIDs of agentless callers. It is written to disk before signing. It rounds the
 // expiry up, so that most signatures need no write.
 type Ledger struct {
-	cfg needs
+	cfg Config
 
 	mu    sync.Mutex
 	until map[string]time.Time // by authority ID or unknown; equals the copy on disk

@@ -13,10 +13,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 func (a *admin) databaseAdd() *cobra.Command {
@@ -73,7 +73,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 			if d.Ca, err = readDatabaseCA(caFile); err != nil {
 				return err
 			}
-			t := dbcreds.Target{
+			t := dblogin.Target{
 				Engine: d.Engine, Address: d.Address, Database: d.Database, User: d.User, Group: d.Group, CA: d.Ca,
 				NoTLS: d.NoTls,
 			}
@@ -85,7 +85,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 			}
 			return a.showDatabase(cmd, func(ctx context.Context, c adminv1.DatabasesClient) (*adminv1.Database, error) {
 				added, err := c.AddDatabase(ctx, req)
-				if err == nil && !req.Replace && d.Engine != dbcreds.PostgreSQL {
+				if err == nil && !req.Replace && d.Engine != dblogin.PostgreSQL {
 					cli.Messagef(cmd.ErrOrStderr(), "note: %s", definerNote)
 				}
 				return added, err
@@ -93,7 +93,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 		},
 	}, behaviour{dryRun: memberTries, strict: byNewMember, done: "Saved the settings of database NAME"})
 	f := cmd.Flags()
-	f.StringVar(&d.Engine, "engine", dbcreds.PostgreSQL, "postgresql, mariadb or mysql")
+	f.StringVar(&d.Engine, "engine", dblogin.PostgreSQL, "postgresql, mariadb or mysql")
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")
 	f.StringVar(&d.User, "user", "", "the management account's user `name`")
@@ -113,7 +113,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 	f.BoolVar(&req.Moved, "moved", false, "with --replace: the new address is the same server, with its logins")
 	f.BoolVar(&req.SkipLoginTest, "skip-login-test", false, skipLoginTestUsage)
 	_ = cmd.RegisterFlagCompletionFunc("engine", cobra.FixedCompletions(
-		[]string{dbcreds.PostgreSQL, dbcreds.MariaDB, dbcreds.MySQL}, cobra.ShellCompDirectiveNoFileComp))
+		[]string{dblogin.PostgreSQL, dblogin.MariaDB, dblogin.MySQL}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
 }
 
@@ -220,14 +220,14 @@ func readDatabaseCA(path string) (string, error) {
 	if path == "" {
 		return "", nil
 	}
-	ca, err := readFlagFile("--ca-file", path, dbcreds.MaxCA)
+	ca, err := readFlagFile("--ca-file", path, dblogin.MaxCA)
 	switch {
 	case err != nil:
 		return "", err
 	case bytes.Contains(ca, []byte("PRIVATE KEY")):
 		return "", fmt.Errorf("%w: --ca-file contains a private key. The file must contain only PEM certificates",
 			identity.ErrInvalid)
-	case len(ca) <= dbcreds.MaxCA: // Target.Check refuses a longer one
+	case len(ca) <= dblogin.MaxCA: // Target.Check refuses a longer one
 		if ca, err = certfile.Portable(ca); err != nil {
 			return "", fmt.Errorf("%w: --ca-file: %v", identity.ErrInvalid, err)
 		}
@@ -239,24 +239,24 @@ func readDatabaseCA(path string) (string, error) {
 func readPassword(path string, stdin io.Reader) (raw []byte, err error) {
 	switch {
 	case path != "-":
-		raw, err = readFlagFile("--password-file", path, dbcreds.MaxPassword+2)
+		raw, err = readFlagFile("--password-file", path, dblogin.MaxPassword+2)
 	case isTerminal(stdin):
 		err = fmt.Errorf("%w: the password of the database's management account is required. Pipe it to standard "+
 			"input, or give --password-file", identity.ErrInvalid)
 	default:
-		raw, err = io.ReadAll(io.LimitReader(stdin, dbcreds.MaxPassword+3))
+		raw, err = io.ReadAll(io.LimitReader(stdin, dblogin.MaxPassword+3))
 	}
 	if err != nil {
 		return nil, err
 	}
 	// A longer file was cut off, and must stay too long.
-	if len(raw) <= dbcreds.MaxPassword+2 {
+	if len(raw) <= dblogin.MaxPassword+2 {
 		if raw, err = textfile.Decode(raw); err != nil {
 			return nil, fmt.Errorf("%w: reading the password: %w", identity.ErrInvalid, err)
 		}
 	}
 	raw = bytes.TrimSuffix(bytes.TrimSuffix(raw, []byte("\n")), []byte("\r"))
-	if err := dbcreds.CheckPassword(string(raw)); err != nil {
+	if err := dblogin.CheckPassword(string(raw)); err != nil {
 		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}
 	return raw, nil

@@ -14,8 +14,8 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // DBWorld is a cluster and one server. It asks for logins as an agent does, for any user ID.
@@ -177,15 +177,15 @@ func (w *DBWorld) GroupOwns(session SQLSession, table string) {
 
 // LateCreateFails plays a member that stalls after its claim, while the leader sweeps the lease.
 func (w *DBWorld) LateCreateFails() {
-	open := func() *dbcreds.Session {
-		s, err := dbcreds.Open(w.Ctx, dbcreds.Target{
+	open := func() *dblogin.Session {
+		s, err := dblogin.Open(w.Ctx, dblogin.Target{
 			Engine: w.Db.Engine, Address: w.Db.address, Database: "shop", User: "broker", Group: oddGroup, NoTLS: true,
 		}, BrokerPassword)
 		w.Must(err)
 		w.T.Cleanup(s.Close)
 		return s
 	}
-	member, leader, id := open(), open(), dbcreds.NewID()
+	member, leader, id := open(), open(), dblogin.NewID()
 	w.Must(errors.Join(member.Claim(w.Ctx, id), member.Lock(w.Ctx)))
 	if leader.Lock(w.Ctx) == nil {
 		w.T.Error("two sessions have the lock")
@@ -196,7 +196,7 @@ func (w *DBWorld) LateCreateFails() {
 		w.T.Errorf("disabling waited for the end of a claim: %v", err)
 	}
 	w.Must(leader.Drop(w.Ctx, id))
-	err := member.Create(w.Ctx, dbcreds.Login{Password: dbcreds.NewPassword(), Life: time.Hour, Connections: 1})
+	err := member.Create(w.Ctx, dblogin.Login{Password: dblogin.NewPassword(), Life: time.Hour, Connections: 1})
 	if err == nil || w.Db.Has("cs%") {
 		w.T.Fatalf("a login was made after its sweep: %v", err)
 	}

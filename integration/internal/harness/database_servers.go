@@ -14,12 +14,12 @@ import (
 	"github.com/go-sql-driver/mysql"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 const (
-	// These select a version for NewSQLServer. dbcreds.PostgreSQL is Debian's.
+	// These select a version for NewSQLServer. dblogin.PostgreSQL is Debian's.
 	PostgreSQL16   = "postgresql16"
 	PostgreSQL18   = "postgresql18"
 	BrokerPassword = `first 'password" of the \broker`
@@ -47,7 +47,7 @@ func NewSQLServer(w *DBWorld, engine string) *SQLServer {
 	WriteFile(w.T, s.File("password"), []byte(BrokerPassword+"\n"))
 	// PostgreSQL refuses to run as root, and other users may be unable to enter the tools' directory.
 	switch engine {
-	case dbcreds.PostgreSQL:
+	case dblogin.PostgreSQL:
 		s.run("", "sh", "-ec", `mkdir lib share; cp -a "$0"/lib/postgresql lib; cp -a "$0"/share/postgresql share
 			ln -s lib/postgresql/*/bin bin`, cluster.Tool("servers/usr"))
 		s.setUpPostgres()
@@ -58,9 +58,9 @@ func NewSQLServer(w *DBWorld, engine string) *SQLServer {
 		s.run("", "sh", "-ec", `micromamba env export --explicit -p "$0" >packages.txt
 			micromamba create -qy -p "$PWD/env" --override-channels -c conda-forge -f packages.txt
 			ln -s env/bin bin`, tool)
-		s.Engine = dbcreds.PostgreSQL
+		s.Engine = dblogin.PostgreSQL
 		s.setUpPostgres()
-	case dbcreds.MySQL:
+	case dblogin.MySQL:
 		s.setUpMySQL()
 	default:
 		s.setUpMaria()
@@ -129,7 +129,7 @@ func (s *SQLServer) Port() string {
 // Group returns the quoted name of the group.
 func (s *SQLServer) Group() string {
 	quote := "`"
-	if s.Engine == dbcreds.PostgreSQL {
+	if s.Engine == dblogin.PostgreSQL {
 		quote = `"`
 	}
 	return quote + strings.ReplaceAll(oddGroup, quote, quote+quote) + quote
@@ -181,11 +181,11 @@ func (s *SQLServer) startMaria(base []string) {
 
 // Empower grants the broker what the help of database add names.
 func (s *SQLServer) Empower() {
-	if s.Engine == dbcreds.PostgreSQL {
+	if s.Engine == dblogin.PostgreSQL {
 		s.Root(`ALTER ROLE broker CREATEROLE; GRANT "Shop ""app` + "`" + `s" TO broker WITH ADMIN OPTION`)
 		return
 	}
-	if s.Engine == dbcreds.MySQL {
+	if s.Engine == dblogin.MySQL {
 		s.Root("GRANT CREATE USER, PROCESS, CONNECTION_ADMIN ON *.* TO broker")
 		s.Root("GRANT SELECT ON mysql.* TO broker")
 	} else {
@@ -213,7 +213,7 @@ func (s *SQLServer) Start() {
 }
 
 func (s *SQLServer) StopServer() {
-	if s.Engine == dbcreds.PostgreSQL {
+	if s.Engine == dblogin.PostgreSQL {
 		s.Signal(syscall.SIGINT) // its fast shutdown
 		<-s.Done()
 	}
@@ -228,7 +228,7 @@ func (s *SQLServer) Logs() string {
 
 func (s *SQLServer) Open(user, password, database string) (_ SQLSession, end func(), _ error) {
 	ctx := s.w.Ctx
-	if s.Engine != dbcreds.PostgreSQL {
+	if s.Engine != dblogin.PostgreSQL {
 		c := mysql.NewConfig()
 		c.Net, c.Addr, c.User, c.Passwd, c.DBName = "tcp", s.address, user, password, database
 		c.TLSConfig, c.Logger = "skip-verify", &mysql.NopLogger{}
@@ -296,10 +296,10 @@ func (s *SQLServer) Root(query string) string {
 // Has reports whether a user exists whose name is like the pattern.
 func (s *SQLServer) Has(user string) bool {
 	table := "pg_roles WHERE rolname"
-	if s.Engine == dbcreds.MariaDB {
+	if s.Engine == dblogin.MariaDB {
 		table = "mysql.global_priv WHERE User"
 	}
-	if s.Engine == dbcreds.MySQL {
+	if s.Engine == dblogin.MySQL {
 		table = "mysql.user WHERE User"
 	}
 	return s.Root("SELECT count(*) FROM "+table+" LIKE '"+user+"'") != "0"

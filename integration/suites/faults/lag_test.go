@@ -17,7 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/rpc"
 )
 
 // TestFaultMemberThatLags has the entry of a running workload replaced while one member is cut off from the others.
@@ -47,7 +47,7 @@ func TestFaultMemberThatLags(t *testing.T) {
 		return err
 	}
 	serves := func(m *cluster.Member) error { // whether the agent is connected to m
-		ctx := metadata.AppendToOutgoingContext(f.Ctx, server.MetadataStale, "true")
+		ctx := metadata.AppendToOutgoingContext(f.Ctx, rpc.MetadataStale, "true")
 		list, err := f.admins[m.Name].ListAgents(ctx, &adminv1.ListRequest{})
 		if err == nil && !slices.ContainsFunc(list.Agents, func(a *adminv1.Agent) bool { return a.Connected }) {
 			err = errors.New("it is not")

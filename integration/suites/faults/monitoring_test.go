@@ -14,8 +14,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 type panelQuery struct {
@@ -140,7 +140,7 @@ func TestDashboardsAreFilled(t *testing.T) {
 // addSecrets returns a function with which a workload reads a secret, is refused one, gets a login of PostgreSQL
 // and encrypts.
 func (w *watchedWorld) addSecrets() func() {
-	db := harness.NewSQLServer(&harness.DBWorld{World: w.World}, dbcreds.PostgreSQL)
+	db := harness.NewSQLServer(&harness.DBWorld{World: w.World}, dblogin.PostgreSQL)
 	db.Empower()
 	w.MustAdmin(db.Add("shop")...)
 	value := filepath.Join(w.T.TempDir(), "value")

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestCSIOwner runs psql, which rejects a key and ignores a password file that other users can read.
@@ -20,7 +20,7 @@ func TestCSIOwner(t *testing.T) {
 	harness.Slow(t, "servers")
 	n := newCSINode(t)
 	w := &harness.DBWorld{World: n.World}
-	db := harness.NewSQLServer(w, dbcreds.PostgreSQL)
+	db := harness.NewSQLServer(w, dblogin.PostgreSQL)
 	db.Root("CREATE ROLE report LOGIN PASSWORD 's3cret'")
 	value := filepath.Join(t.TempDir(), "value")
 	harness.WriteFile(t, value, []byte("s3cret"))

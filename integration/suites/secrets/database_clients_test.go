@@ -12,9 +12,9 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 const (
@@ -132,10 +132,10 @@ func TestDatabaseLimitsOfALogin(t *testing.T) {
 // TestDatabasePermanentMigrationAccount follows the advice for MariaDB and MySQL through two releases.
 func TestDatabasePermanentMigrationAccount(t *testing.T) {
 	harness.Slow(t)
-	for _, engine := range []string{dbcreds.MariaDB, dbcreds.MySQL} {
+	for _, engine := range []string{dblogin.MariaDB, dblogin.MySQL} {
 		t.Run(engine, func(t *testing.T) {
 			w := newDBWorld(t, engine)
-			db, password := w.Db, dbcreds.NewPassword()
+			db, password := w.Db, dblogin.NewPassword()
 			page, err := os.ReadFile("../docs/databases/mysql.md")
 			w.Must(err)
 			db.Empower()

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // waitsLocked waits until check names an expired login and its object. By then nobody must be able to use the login.
@@ -35,7 +35,7 @@ func eventuallyFails(w *harness.DBWorld, session harness.SQLSession, query strin
 }
 
 func TestDatabaseExpiryDuringABackup(t *testing.T) {
-	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18} {
+	for _, engine := range []string{dblogin.PostgreSQL, harness.PostgreSQL18} {
 		t.Run(engine, func(t *testing.T) { testExpiryDuringABackup(newDBWorld(t, engine)) })
 	}
 }
@@ -101,7 +101,7 @@ func enterRoutine(w *harness.DBWorld, definer, caller harness.SQLSession) (finis
 }
 
 func TestDatabaseExpiryOfADefiner(t *testing.T) {
-	for _, engine := range []string{dbcreds.MariaDB, dbcreds.MySQL} {
+	for _, engine := range []string{dblogin.MariaDB, dblogin.MySQL} {
 		t.Run(engine, func(t *testing.T) { testExpiryOfADefiner(newDBWorld(t, engine)) })
 	}
 }
@@ -109,8 +109,8 @@ func TestDatabaseExpiryOfADefiner(t *testing.T) {
 func testExpiryOfADefiner(w *harness.DBWorld) {
 	db, object := w.Db, "it is the definer of routine shop.p and 3 more)"
 	db.Empower()
-	w.Shows(db.Engine == dbcreds.MariaDB, "WITH GRANT OPTION", db.Add("shop", "--replace", "-o", "json")...)
-	if db.Engine == dbcreds.MariaDB {
+	w.Shows(db.Engine == dblogin.MariaDB, "WITH GRANT OPTION", db.Add("shop", "--replace", "-o", "json")...)
+	if db.Engine == dblogin.MariaDB {
 		db.Root("GRANT ALL ON shop.* TO broker WITH GRANT OPTION")
 	} else { // with this privilege, MySQL lets the management account drop a definer
 		db.Root("GRANT ALLOW_NONEXISTENT_DEFINER ON *.* TO broker")
@@ -140,7 +140,7 @@ func testExpiryOfADefiner(w *harness.DBWorld) {
 	}
 	w.Login("brief", "2") // the definer takes no place
 
-	if db.Engine == dbcreds.MariaDB { // its copy of the privileges follows the group
+	if db.Engine == dblogin.MariaDB { // its copy of the privileges follows the group
 		db.Root("REVOKE EXECUTE ON shop.* FROM " + db.Group())
 		eventuallyFails(w, app, "CALL p()")
 		w.Eventually("the view still works", func() error {
@@ -159,7 +159,7 @@ func testExpiryOfADefiner(w *harness.DBWorld) {
 // The server lists a session under another name while it is inside a routine of a permanent account.
 func TestDatabaseRevokedInsideARoutine(t *testing.T) {
 	harness.Slow(t)
-	for _, engine := range []string{dbcreds.MariaDB, dbcreds.MySQL} {
+	for _, engine := range []string{dblogin.MariaDB, dblogin.MySQL} {
 		t.Run(engine, func(t *testing.T) {
 			w := newDBWorld(t, engine)
 			w.Db.Empower()
@@ -185,7 +185,7 @@ func TestDatabaseRevokedInsideARoutine(t *testing.T) {
 }
 
 func TestDatabaseNamesAnExcessPrivilege(t *testing.T) {
-	w := newDBWorld(t, dbcreds.MariaDB)
+	w := newDBWorld(t, dblogin.MariaDB)
 	db := w.Db
 	db.Empower()
 	db.Root("GRANT SELECT ON pay.* TO " + db.Group())

@@ -11,13 +11,13 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestDatabaseAgentUpgrade replaces the file that exec runs from, as a package does, and restarts the agent twice.
 func TestDatabaseAgentUpgrade(t *testing.T) {
-	b, w := newJobWorld(t, dbcreds.PostgreSQL)
+	b, w := newJobWorld(t, dblogin.PostgreSQL)
 	addShop(w)
 	b.Allow("shop/", "read")
 	b.Put("shop/key")
@@ -61,7 +61,7 @@ func TestDatabaseAgentUpgrade(t *testing.T) {
 
 // TestDatabaseJobs runs more jobs than the identity may have logins.
 func TestDatabaseJobs(t *testing.T) {
-	b, w := newJobWorld(t, dbcreds.PostgreSQL)
+	b, w := newJobWorld(t, dblogin.PostgreSQL)
 	addShop(w, "--max-logins-per-identity", "3")
 	seen := map[string]bool{b.Sh("countersign-agent secret get 'database/shop#username'") + "\n": true}
 	for range 8 {

@@ -8,14 +8,14 @@ import (
 	"slices"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestDatabaseLeaderKilled kills the leader of three while it makes one login and ends another.
 func TestDatabaseLeaderKilled(t *testing.T) {
-	w := newDBWorldOf(t, dbcreds.PostgreSQL, 3)
+	w := newDBWorldOf(t, dblogin.PostgreSQL, 3)
 	db := w.Db
 	db.Empower()
 	w.MustAdmin(db.Add("shop")...)

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // newJobWorld has an agent, and a server whose database shop belongs to the group app.
@@ -35,7 +35,7 @@ func addShop(w *harness.DBWorld, flags ...string) string {
 const asJob = "countersign-agent exec --secret 'database/shop#url=URL' "
 
 func onBothVersions(t *testing.T, test func(*harness.Broker, *harness.DBWorld)) {
-	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18} {
+	for _, engine := range []string{dblogin.PostgreSQL, harness.PostgreSQL18} {
 		t.Run(engine, func(t *testing.T) { test(newJobWorld(t, engine)) })
 	}
 }

@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/secrets/dblogin"
 )
@@ -85,7 +84,7 @@ func TestDatabaseOutcomes(t *testing.T) {
 // TestDatabaseSecondDay tries on each engine what happens to a database after it has been added.
 func TestDatabaseSecondDay(t *testing.T) {
 	harness.Slow(t)
-	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18, dbcreds.MariaDB, dbcreds.MySQL} {
+	for _, engine := range []string{dblogin.PostgreSQL, harness.PostgreSQL18, dblogin.MariaDB, dblogin.MySQL} {
 		t.Run(engine, func(t *testing.T) {
 			w := newDBWorldOf(t, engine, 2)
 			w.Db.Empower()
@@ -122,7 +121,7 @@ const secondPassword = "Second-password-2"
 
 func replacesOnlyThePassword(w *harness.DBWorld) {
 	before := w.MustAdmin("database", "list", "-o", "json")
-	if w.Db.Engine == dbcreds.PostgreSQL {
+	if w.Db.Engine == dblogin.PostgreSQL {
 		w.Db.Root("ALTER ROLE broker PASSWORD '" + secondPassword + "'")
 	} else {
 		w.Db.Root("ALTER USER broker IDENTIFIED BY '" + secondPassword + "'")
@@ -142,7 +141,7 @@ func replacesOnlyThePassword(w *harness.DBWorld) {
 func warnsOfASharedGroup(w *harness.DBWorld) {
 	const warning = "uses the same group"
 	w.Db.Root("CREATE DATABASE staging")
-	if w.Db.Engine != dbcreds.PostgreSQL {
+	if w.Db.Engine != dblogin.PostgreSQL {
 		w.Db.Root("GRANT SELECT ON staging.* TO " + w.Db.Group())
 	}
 	w.Shows(false, warning, w.Db.Add("staging", "-o", "json")...) // a second name for the same database
@@ -163,7 +162,7 @@ func extendsNoExtraRights(w *harness.DBWorld) {
 	w.Db.Root("CREATE ROLE extra")
 	l, _ := w.Login("shop", "1")
 	privilege := "PROCESS ON *.*"
-	if w.Db.Engine == dbcreds.PostgreSQL {
+	if w.Db.Engine == dblogin.PostgreSQL {
 		privilege = "CREATE ON DATABASE staging"
 	}
 
@@ -185,7 +184,7 @@ func extendsNoExtraRights(w *harness.DBWorld) {
 // The lock lets the probes succeed, because they only read.
 func reportsFailuresAtEveryMember(w *harness.DBWorld) {
 	lock, unlock := "FLUSH TABLES WITH READ LOCK", "UNLOCK TABLES"
-	if w.Db.Engine == dbcreds.PostgreSQL {
+	if w.Db.Engine == dblogin.PostgreSQL {
 		lock, unlock = "BEGIN; LOCK pg_auth_members IN SHARE MODE", "ROLLBACK"
 	}
 	admin := w.Db.Session("root", "", "shop")
@@ -212,9 +211,9 @@ func warnsOfAnExpiringPassword(w *harness.DBWorld) {
 		expiry := time.Now().Add(left).UTC()
 		setAt := expiry.Add(-90 * day).Unix()
 		switch w.Db.Engine {
-		case dbcreds.PostgreSQL:
+		case dblogin.PostgreSQL:
 			w.Db.Root("ALTER ROLE broker VALID UNTIL '" + expiry.Format(time.RFC3339) + "'")
-		case dbcreds.MySQL:
+		case dblogin.MySQL:
 			w.Db.Root(fmt.Sprintf(`UPDATE mysql.user SET password_lifetime = 90,
 				password_last_changed = FROM_UNIXTIME(%d) WHERE User = 'broker'`, setAt))
 		default:
@@ -225,7 +224,7 @@ func warnsOfAnExpiringPassword(w *harness.DBWorld) {
 		awaitFinding(w, left < 14*day, "password expires at "+expiry.Format(time.RFC3339))
 	}
 
-	if w.Db.Engine == dbcreds.PostgreSQL {
+	if w.Db.Engine == dblogin.PostgreSQL {
 		w.Db.Root("ALTER ROLE broker VALID UNTIL 'infinity'")
 	} else {
 		w.MustAdmin("database", "rotate", "shop")

@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/secrets/dblogin"
 )
@@ -22,18 +21,18 @@ import (
 func TestDatabaseOutdatedLogins(t *testing.T) {
 	harness.Slow(t, "postgresql16")
 	for _, engine := range []string{
-		dbcreds.PostgreSQL, harness.PostgreSQL16, harness.PostgreSQL18, dbcreds.MariaDB, dbcreds.MySQL,
+		dblogin.PostgreSQL, harness.PostgreSQL16, harness.PostgreSQL18, dblogin.MariaDB, dblogin.MySQL,
 	} {
 		t.Run(engine, func(t *testing.T) {
 			t.Parallel()
 			c := newRenewingClient(t, engine)
-			if c.Db.Engine != dbcreds.PostgreSQL {
+			if c.Db.Engine != dblogin.PostgreSQL {
 				c.losesItsGroup()
 				return
 			}
 			c.getsNewSettings()
 			c.isRefusedWithMoreRights()
-			c.isShutOut(engine != dbcreds.PostgreSQL)
+			c.isShutOut(engine != dblogin.PostgreSQL)
 			copiesOnlyHarmlessSettings(c.DBWorld, false)
 			copiesOnlyHarmlessSettings(c.DBWorld, true)
 		})
@@ -152,7 +151,7 @@ func (c *renewingClient) isShutOut(revokeCascades bool) {
 
 func (c *renewingClient) losesItsGroup() {
 	group, preposition := c.Db.Group(), " FOR "
-	if c.Db.Engine == dbcreds.MySQL {
+	if c.Db.Engine == dblogin.MySQL {
 		preposition = " TO "
 	}
 	c.Db.Root("SET DEFAULT ROLE NONE" + preposition + c.user)

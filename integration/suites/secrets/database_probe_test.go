@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestDatabaseProbes breaks a database that no workload uses. The leader and the follower must both notice.
@@ -18,7 +18,7 @@ func TestDatabaseProbes(t *testing.T) {
 	noCreateUser := fault{"REVOKE CREATE USER ON *.* FROM broker", "", "CREATE USER"}
 	noRole := fault{"REVOKE " + mariaGroup + " FROM broker", "", "WITH ADMIN OPTION"}
 	for engine, faults := range map[string][]fault{
-		dbcreds.PostgreSQL: {
+		dblogin.PostgreSQL: {
 			{"ALTER ROLE broker NOCREATEROLE", "", "CREATEROLE"},
 			{"ALTER ROLE broker NOLOGIN", "ALTER ROLE broker LOGIN", "not permitted to log in"},
 			{"ALTER ROLE " + pgGroup + " RENAME TO other", "ALTER ROLE other RENAME TO " + pgGroup, "does not exist"},
@@ -27,8 +27,8 @@ func TestDatabaseProbes(t *testing.T) {
 			{"REVOKE ADMIN OPTION FOR " + pgGroup + " FROM broker", "", "WITH ADMIN OPTION"},
 			{"ALTER ROLE broker VALID UNTIL '2020-01-01'", "ALTER ROLE broker VALID UNTIL 'infinity'", "password"},
 		},
-		dbcreds.MariaDB: {noCreateUser, noRole, {"SET GLOBAL read_only = 1", "SET GLOBAL read_only = 0", "read-only"}},
-		dbcreds.MySQL: {
+		dblogin.MariaDB: {noCreateUser, noRole, {"SET GLOBAL read_only = 1", "SET GLOBAL read_only = 0", "read-only"}},
+		dblogin.MySQL: {
 			noCreateUser, noRole, {"SET GLOBAL super_read_only = 1", "SET GLOBAL read_only = 0", "read-only"},
 		},
 	} {

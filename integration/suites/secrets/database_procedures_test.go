@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // heldPrivileges lists what the server says that the session may do.
@@ -228,7 +228,7 @@ func TestDatabaseOfAnOldAccount(t *testing.T) {
 
 func TestDatabaseMovesInOneTransaction(t *testing.T) {
 	harness.Slow(t)
-	b, w := newJobWorld(t, dbcreds.PostgreSQL)
+	b, w := newJobWorld(t, dblogin.PostgreSQL)
 	w.Db.Root("CREATE ROLE shop LOGIN PASSWORD 'p'; ALTER DATABASE shop OWNER TO shop")
 	old := w.Db.Session("shop", "p", "shop")
 	w.Db.Ask(old, "CREATE TABLE orders (id serial)")
@@ -285,7 +285,7 @@ func TestDatabaseRestoreKeepsPrivileges(t *testing.T) {
 
 func TestDatabaseLoginDroppedByHand(t *testing.T) {
 	harness.Slow(t)
-	b, w := newJobWorld(t, dbcreds.PostgreSQL)
+	b, w := newJobWorld(t, dblogin.PostgreSQL)
 	addShop(w)
 	_, peer := newLogin(b, w, "shop")
 	l, session := newLogin(b, w, "shop")

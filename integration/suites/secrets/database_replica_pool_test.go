@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestDatabasePoolOnAReplica follows "Use a read replica" in docs/databases/postgresql-pools.md with SQLAlchemy.
@@ -19,7 +19,7 @@ func TestDatabasePoolOnAReplica(t *testing.T) {
 	t.Parallel()
 	b := harness.NewBroker(t, harness.Bin, 1, "")
 	w := &harness.DBWorld{World: b.World}
-	w.Db = harness.NewSQLServer(w, dbcreds.PostgreSQL)
+	w.Db = harness.NewSQLServer(w, dblogin.PostgreSQL)
 	w.Db.Empower()
 	w.Db.Ask(w.Db.Session("root", "", "shop"), "CREATE TABLE orders (); GRANT SELECT ON orders TO "+w.Db.Group())
 	replica := w.Db.Replica()

@@ -14,9 +14,9 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 const (
@@ -46,7 +46,7 @@ type service struct {
 // TestDatabaseReplicas runs replicas under traffic, migrations and dumps, once with logins and once as a fixed user.
 func TestDatabaseReplicas(t *testing.T) {
 	harness.Slow(t, "mariadb-dump")
-	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18, dbcreds.MariaDB} {
+	for _, engine := range []string{dblogin.PostgreSQL, harness.PostgreSQL18, dblogin.MariaDB} {
 		t.Run(engine, func(t *testing.T) { testReplicas(t, engine) })
 	}
 }
@@ -58,7 +58,7 @@ func testReplicas(t *testing.T, engine string) {
 	w.Db = harness.NewSQLServer(w, engine)
 	w.Db.Empower()
 	w.Db.Root("CREATE DATABASE fixed")
-	if engine == dbcreds.MariaDB {
+	if engine == dblogin.MariaDB {
 		w.Db.Root("GRANT ALL ON shop.* TO broker WITH GRANT OPTION")
 		w.Db.Root("GRANT ALL ON fixed.* TO fixed IDENTIFIED BY 'fixed'")
 	} else {
@@ -100,7 +100,7 @@ func testReplicas(t *testing.T, engine string) {
 	}
 	w.Shows(true, "cs_", "audit", "query", "--action", "database.end", "-o", "json")
 	w.Shows(true, "cs_", "audit", "query", "--action", "database.extend", "-o", "json")
-	w.Shows(engine == dbcreds.MariaDB, "waiting", "database", "leases")
+	w.Shows(engine == dblogin.MariaDB, "waiting", "database", "leases")
 }
 
 func (s *service) connect(line string) (harness.SQLSession, func(), error) {
@@ -133,7 +133,7 @@ func (s *service) migrateAndDump() (finish func()) {
 	script := `CREATE TABLE ordersN (id int PRIMARY KEY); INSERT INTO ordersN VALUES (1);
 		CREATE TABLE linesN (id int REFERENCES ordersN (id)); CREATE VIEW knownN AS SELECT * FROM customers; `
 	dumper := "env PATH=" + db.File("bin") + ":$PATH pg_dump -U root"
-	if db.Engine == dbcreds.MariaDB {
+	if db.Engine == dblogin.MariaDB {
 		script += "CREATE TRIGGER checksN BEFORE INSERT ON linesN FOR EACH ROW SET NEW.id = 1"
 		dumper = cluster.Tool("mariadb-dump/usr/bin/mariadb-dump") + " --no-defaults -u root --single-transaction"
 	} else {
@@ -154,7 +154,7 @@ func (s *service) migrateAndDump() (finish func()) {
 		_, err := io.Copy(io.Discard, out)
 		s.w.Must(err)
 		s.w.Must(dump.Wait())
-		if db.Engine == dbcreds.PostgreSQL {
+		if db.Engine == dblogin.PostgreSQL {
 			s.w.Shows(false, "waiting", "database", "leases")
 			s.job(fmt.Sprintf("CREATE TABLE today%d PARTITION OF events%[1]d DEFAULT", n))()
 		}

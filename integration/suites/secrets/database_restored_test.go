@@ -8,14 +8,13 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // onAllEngines runs a test with an agent, and a server that is ready for database add.
 func onAllEngines(t *testing.T, test func(*harness.Broker, *harness.DBWorld)) {
-	for _, engine := range []string{dbcreds.PostgreSQL, dbcreds.MariaDB, dbcreds.MySQL} {
+	for _, engine := range []string{dblogin.PostgreSQL, dblogin.MariaDB, dblogin.MySQL} {
 		t.Run(engine, func(t *testing.T) {
 			t.Parallel()
 			b := harness.NewBroker(t, harness.Bin, 1, "")
@@ -91,7 +90,7 @@ func findsOnlyMissingLogins(w *harness.DBWorld) {
 	}
 	db.Root("DROP ROLE other")
 	expect("without the group", absent)
-	if db.Engine == dbcreds.PostgreSQL {
+	if db.Engine == dblogin.PostgreSQL {
 		db.Root("ALTER ROLE " + dblogin.Username(made) + " VALID UNTIL 'yesterday'")
 		expect("after a lost extension", made, absent)
 		s = open(db.Replica())

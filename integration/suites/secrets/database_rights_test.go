@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 func denied(w *harness.DBWorld, session harness.SQLSession, query string) {
@@ -22,7 +22,7 @@ func denied(w *harness.DBWorld, session harness.SQLSession, query string) {
 func refusesPowerfulGroups(w *harness.DBWorld) {
 	db := w.Db
 	grants := []string{"ALL ON `%`.* TO X", "INSERT ON `m_sql`.* TO X", "FILE ON *.* TO X", "CREATE USER ON *.* TO X"}
-	if db.Engine == dbcreds.PostgreSQL {
+	if db.Engine == dblogin.PostgreSQL {
 		grants = []string{
 			"pg_execute_server_program TO X", "pg_write_server_files TO X", "pg_monitor TO X WITH ADMIN OPTION",
 		}
@@ -62,7 +62,7 @@ func endsUnknownLogins(w *harness.DBWorld) {
 }
 
 func TestDatabaseRightsEnd(t *testing.T) {
-	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18} {
+	for _, engine := range []string{dblogin.PostgreSQL, harness.PostgreSQL18} {
 		t.Run(engine, func(t *testing.T) { testRightsEnd(newDBWorld(t, engine)) })
 	}
 }
@@ -126,7 +126,7 @@ func testRightsEnd(w *harness.DBWorld) {
 }
 
 func TestDatabaseSettings(t *testing.T) {
-	w := newDBWorld(t, dbcreds.PostgreSQL)
+	w := newDBWorld(t, dblogin.PostgreSQL)
 	db := w.Db
 	db.Empower()
 	db.Root("REVOKE CONNECT ON DATABASE shop FROM PUBLIC, " + db.Group() + "; GRANT CONNECT ON DATABASE shop TO broker")
@@ -135,7 +135,7 @@ func TestDatabaseSettings(t *testing.T) {
 	db.Root("GRANT CONNECT ON DATABASE shop TO PUBLIC")
 
 	// The same user and password on another server are no obstacle to a rotation.
-	maria := harness.NewSQLServer(w, dbcreds.MariaDB)
+	maria := harness.NewSQLServer(w, dblogin.MariaDB)
 	maria.Empower()
 	w.MustAdmin(maria.Add("other")...)
 	w.MustAdmin("database", "rotate", "shop")
@@ -164,7 +164,7 @@ func TestDatabaseSettings(t *testing.T) {
 }
 
 func TestDatabaseUninheritedRights(t *testing.T) {
-	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18} {
+	for _, engine := range []string{dblogin.PostgreSQL, harness.PostgreSQL18} {
 		t.Run(engine, func(t *testing.T) { testUninheritedRights(newDBWorld(t, engine)) })
 	}
 }
@@ -203,7 +203,7 @@ func testUninheritedRights(w *harness.DBWorld) {
 }
 
 func TestDatabaseMariaDBInUse(t *testing.T) {
-	w := newDBWorld(t, dbcreds.MariaDB)
+	w := newDBWorld(t, dblogin.MariaDB)
 	db := w.Db
 	db.Empower()
 	db.Root("REVOKE SELECT ON mysql.* FROM broker") // logins work without it
@@ -238,7 +238,7 @@ func TestDatabaseMariaDBInUse(t *testing.T) {
 
 func TestDatabaseMySQLDefiner(t *testing.T) {
 	harness.Slow(t)
-	w := newDBWorld(t, dbcreds.MySQL)
+	w := newDBWorld(t, dblogin.MySQL)
 	w.Db.Empower()
 	w.MustAdmin(w.Db.Add("shop")...)
 	entry := w.Entry("1")

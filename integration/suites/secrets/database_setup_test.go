@@ -10,13 +10,12 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 func TestDatabaseSetUp(t *testing.T) {
-	for _, engine := range []string{dbcreds.PostgreSQL, harness.PostgreSQL18} {
+	for _, engine := range []string{dblogin.PostgreSQL, harness.PostgreSQL18} {
 		t.Run(engine, func(t *testing.T) {
 			if engine == harness.PostgreSQL18 {
 				harness.Slow(t)

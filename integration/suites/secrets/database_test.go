@@ -15,9 +15,9 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 func newDBWorld(t *testing.T, engine string) *harness.DBWorld { return newDBWorldOf(t, engine, 1) }
@@ -34,13 +34,13 @@ func newDBWorldOf(t *testing.T, engine string, members int) *harness.DBWorld {
 	return w
 }
 
-func TestDatabasePostgreSQL(t *testing.T) { testDatabase(newDBWorld(t, dbcreds.PostgreSQL)) }
+func TestDatabasePostgreSQL(t *testing.T) { testDatabase(newDBWorld(t, dblogin.PostgreSQL)) }
 
-func TestDatabaseMariaDB(t *testing.T) { testDatabase(newDBWorld(t, dbcreds.MariaDB)) }
+func TestDatabaseMariaDB(t *testing.T) { testDatabase(newDBWorld(t, dblogin.MariaDB)) }
 
 func TestDatabasePostgreSQL18(t *testing.T) { testDatabase(newDBWorld(t, harness.PostgreSQL18)) }
 
-func TestDatabaseMySQL(t *testing.T) { testDatabase(newDBWorld(t, dbcreds.MySQL)) }
+func TestDatabaseMySQL(t *testing.T) { testDatabase(newDBWorld(t, dblogin.MySQL)) }
 
 func testDatabase(w *harness.DBWorld) {
 	t, db := w.T, w.Db
@@ -51,7 +51,7 @@ func testDatabase(w *harness.DBWorld) {
 		db.Add("shop", "--password-file", db.File("wrong"))...)
 	w.Refuses("certificate", db.AddWithoutCA("shop")...)
 	w.Refuses("nobody", db.Add("shop", "--group", "nobody")...)
-	if db.Root("CREATE ROLE app"); db.Engine == dbcreds.PostgreSQL {
+	if db.Root("CREATE ROLE app"); db.Engine == dblogin.PostgreSQL {
 		db.Root("ALTER ROLE app LOGIN") // whoever can switch to the group may set its password
 	} else {
 		db.Root("GRANT ALL ON *.* TO app")
@@ -77,7 +77,7 @@ func testDatabase(w *harness.DBWorld) {
 	if _, err := w.Read(w.Members[0], "shop", "1", ""); !strings.Contains(fmt.Sprint(err), "max-logins-per-identity") {
 		t.Errorf("a login beyond the limit: %v", err)
 	}
-	if db.Engine == dbcreds.PostgreSQL {
+	if db.Engine == dblogin.PostgreSQL {
 		w.OwnThings(first, session)
 	} else {
 		db.Session(first.Username, first.Password, "shop")
@@ -103,7 +103,7 @@ func testDatabase(w *harness.DBWorld) {
 	w.MustAdmin("entry", "delete", entry)
 	w.Ended(first, session)
 	db.Ask(other, "INSERT INTO orders VALUES (1)")
-	if db.Engine == dbcreds.PostgreSQL {
+	if db.Engine == dblogin.PostgreSQL {
 		w.GroupOwns(other, "orders")
 		db.Ask(other, "DROP TABLE mine")
 	}
@@ -111,13 +111,13 @@ func testDatabase(w *harness.DBWorld) {
 	// Somebody has dropped the next login already.
 	w.Entry("3")
 	third, gone := w.Login("shop", "3")
-	if db.Engine == dbcreds.PostgreSQL {
+	if db.Engine == dblogin.PostgreSQL {
 		db.Ask(db.Session("root", "", "shop"), "DROP OWNED BY "+third.Username)
 	}
 	db.Root("DROP USER " + third.Username)
 	w.MustAdmin("agent", "evict", w.Node.ID)
 	w.Ended(second, other)
-	if w.Shows(false, third.Username, "database", "leases"); db.Engine != dbcreds.PostgreSQL {
+	if w.Shows(false, third.Username, "database", "leases"); db.Engine != dblogin.PostgreSQL {
 		w.Ended(third, gone)
 	}
 	w.MustAdmin("database", "delete", "shop", "--confirm", "shop")
@@ -130,7 +130,7 @@ func testDatabase(w *harness.DBWorld) {
 
 // TestDatabaseReplacement watches a login through a real agent.
 func TestDatabaseReplacement(t *testing.T) {
-	w := newDBWorld(t, dbcreds.PostgreSQL)
+	w := newDBWorld(t, dblogin.PostgreSQL)
 	w.Db.Empower()
 	w.MustAdmin(w.Db.Add("shop", "--ttl", "9s")...)
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/db/self")...)
@@ -161,7 +161,7 @@ func TestDatabaseReplacement(t *testing.T) {
 }
 
 func TestDatabaseFaults(t *testing.T) {
-	w := newDBWorld(t, dbcreds.PostgreSQL)
+	w := newDBWorld(t, dblogin.PostgreSQL)
 	db, m := w.Db, w.Members[0]
 	db.Empower()
 	w.MustAdmin(db.Add("shop")...)
@@ -229,7 +229,7 @@ func TestDatabaseFaults(t *testing.T) {
 
 // TestDatabaseRestore starts a backup beside the cluster that it came from.
 func TestDatabaseRestore(t *testing.T) {
-	w := newDBWorld(t, dbcreds.PostgreSQL)
+	w := newDBWorld(t, dblogin.PostgreSQL)
 	w.Db.Empower()
 	w.MustAdmin(w.Db.Add("shop")...)
 	entry := w.Entry("1")

@@ -19,10 +19,10 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/integration/issuer"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // This file grants the things that TestAccessEndsAsDocumented takes away.
@@ -71,7 +71,7 @@ func newTableWorld(t *testing.T) *tableWorld {
 		"--federates-with", w.partner.TrustDomain)
 	w.echo = w.ProxyOf("echo", "--inbound", w.EchoProgram())
 
-	w.db = harness.NewSQLServer(&harness.DBWorld{World: w.World}, dbcreds.PostgreSQL)
+	w.db = harness.NewSQLServer(&harness.DBWorld{World: w.World}, dblogin.PostgreSQL)
 	w.db.Empower()
 	w.MustAdmin(w.db.Add("shop")...)
 	return w

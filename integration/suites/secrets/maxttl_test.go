@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestMaxSecretTTL turns the limit on member by member, in a cluster that has a secret without an expiry.
@@ -55,7 +55,7 @@ func TestMaxSecretTTLSparesDatabases(t *testing.T) {
 	t.Parallel()
 	b := harness.NewBroker(t, harness.Bin, 1, "max_secret_ttl: 1m\n")
 	w := &harness.DBWorld{World: b.World}
-	w.Db = harness.NewSQLServer(w, dbcreds.PostgreSQL)
+	w.Db = harness.NewSQLServer(w, dblogin.PostgreSQL)
 	w.Db.Empower()
 	b.Refused("printf s3cret | countersign secret put shop/key", "max_secret_ttl")
 

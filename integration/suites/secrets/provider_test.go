@@ -17,9 +17,9 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestProviderManual runs docs/identities/ci-jobs.md with three members and npm's oidc-provider, and adds a database
@@ -127,7 +127,7 @@ func TestProviderManual(t *testing.T) {
 
 // jobLogin adds a database whose logins last a day, and opens a session with the login that the line prints.
 func jobLogin(w *harness.DBWorld, shell *harness.Terminal, line string) (l harness.DBLogin, _ harness.SQLSession) {
-	w.Db = harness.NewSQLServer(w, dbcreds.PostgreSQL)
+	w.Db = harness.NewSQLServer(w, dblogin.PostgreSQL)
 	w.Db.Empower()
 	w.MustAdmin(w.Db.Add("shop", "--ttl", "24h")...)
 	w.MustAdmin("secret", "policy", "set", "database/", "--id", "spiffe://example.org/ci/shop", "--can", "read")

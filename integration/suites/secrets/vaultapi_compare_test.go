@@ -14,9 +14,9 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/vaultapi"
 )
 
@@ -61,7 +61,7 @@ func TestVaultAPILikeVault(t *testing.T) {
 	harness.NeedCondaProgram(t, program)
 	v := newVaultPortWith(t, "kv_mount: kv/, database_mount: team/db")
 	w := &harness.DBWorld{World: v.World}
-	w.Db = harness.NewSQLServer(w, dbcreds.PostgreSQL)
+	w.Db = harness.NewSQLServer(w, dblogin.PostgreSQL)
 	w.Db.Empower()
 	v.MustAdmin(w.Db.Add("shop", "--max-logins", "1")...)
 	v.MustAdmin("transit", "create", "k")

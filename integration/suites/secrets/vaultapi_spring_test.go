@@ -6,9 +6,9 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/internal/secrets/dblogin"
 )
 
 // TestVaultAPISpringPool runs a Spring Cloud Vault application with a pool for more than three token lifetimes.
@@ -22,7 +22,7 @@ func TestVaultAPISpringPool(t *testing.T) {
 			t.Parallel()
 			v := newVaultPortWith(t, c.settings)
 			w := &harness.DBWorld{World: v.World}
-			w.Db = harness.NewSQLServer(w, dbcreds.PostgreSQL)
+			w.Db = harness.NewSQLServer(w, dblogin.PostgreSQL)
 			w.Db.Empower()
 			v.MustAdmin(w.Db.Add("shop", "--ttl", "40s", "--max-ttl", "1h")...)
 			v.MustAdmin("secret", "policy", "set", "database/shop", "--can", "read",

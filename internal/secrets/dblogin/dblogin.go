@@ -3,8 +3,6 @@
 // Every step is bounded in time, and every step that ends a login may be repeated. PostgreSQL and MariaDB are sent
 // only a verifier of a new password, so their logs cannot hold one. MySQL is sent the password, and masks it in its
 // logs. No error holds a password.
-//
-// Package dbcreds is the released part of this one. It shares Target and Login, so those must stay compatible.
 package dblogin
 
 import (
@@ -73,7 +71,7 @@ var (
 	idPattern   = regexp.MustCompile(`^[a-z2-7]{26}$`)
 )
 
-// Target says where logins are made, and by whom.
+// Target says where logins are made, and by whom. Its JSON is a stored format.
 type Target struct {
 	Engine   string `json:"engine"`
 	Address  string `json:"address"` // HOST:PORT of the server itself, not of a pool

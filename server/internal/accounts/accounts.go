@@ -21,6 +21,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
@@ -33,6 +34,7 @@ import (
 type Config struct {
 	peers.Self
 	Settings
+	Store      Store
 	Cluster    peers.View
 	RPC        *rpc.Server
 	Audit      rpc.Audit
@@ -40,13 +42,11 @@ type Config struct {
 	Issuer     *issuance.Service
 	Ledger     *usage.Ledger
 	Writes     *write.Path
-	Contacts   Contacts // nil for an older state: see package adapt
 	Seal, Open func(text, ad []byte) ([]byte, error)
 }
 
 // Settings come from the owner of the server.
 type Settings struct {
-	Store Store
 	// Dial connects to a member by api.ALPNMember. The connection is kept.
 	Dial      func(identity.Member) (*grpc.ClientConn, error)
 	Directory string  // the URL of this member's ACME directory; empty: it has no such port
@@ -55,11 +55,13 @@ type Settings struct {
 
 // Store holds the accounts; package store documents the methods. The rules of server.State apply.
 type Store interface {
-	access.ACMEAccounts
+	authn.Accounts
 	accountWriter
 	clientWriter
 	revocationStore
 	Revision() uint64
+	Level() uint32
+	SetACMEContact(ctx context.Context, name, client string, contact []string) error
 }
 
 type accountWriter interface {

@@ -130,15 +130,9 @@ func (s *Service) ChangeKey(ctx context.Context, account, oldKey string, c ident
 	})
 }
 
-// Contacts holds the clients' contacts.
-type Contacts interface {
-	Level() uint32
-	SetACMEContact(ctx context.Context, name, client string, contact []string) error
-}
-
 // KeepsContacts reports whether Join and SetContact can store a contact.
 func (s *Service) KeepsContacts() bool {
-	return s.cfg.Contacts != nil && s.cfg.Contacts.Level() >= featurelevel.ACMEContacts
+	return s.cfg.Store.Level() >= featurelevel.ACMEContacts
 }
 
 // SetContact replaces a client's contact at its own request. It decides nothing, so it has no audit record.
@@ -146,7 +140,7 @@ func (s *Service) SetContact(ctx context.Context, account, client string, contac
 	if !s.rollovers.Allow() {
 		return fmt.Errorf("%w: too many ACME account updates. Try again later", identity.ErrExhausted)
 	}
-	return s.cfg.Contacts.SetACMEContact(ctx, account, client, contact)
+	return s.cfg.Store.SetACMEContact(ctx, account, client, contact)
 }
 
 // change records a client's change of an account before it is made.

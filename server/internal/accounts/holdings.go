@@ -156,12 +156,8 @@ func (v *survey) count(a *adminv1.ACMEAccount) {
 	}
 }
 
-// Examine reports accounts that give no certificates, and certificates that are not being renewed. A nil Service has
-// none.
+// Examine reports accounts that give no certificates, and certificates that are not being renewed.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	all := s.cfg.Store.ACMEAccounts()
 	if len(all) == 0 {
 		return

@@ -141,11 +141,8 @@ func (s *Service) drop(to link, conn *grpc.ClientConn) {
 	conn.Close()
 }
 
-// Close closes the connections to the other members. A nil Service has none.
+// Close closes the connections to the other members.
 func (s *Service) Close() {
-	if s == nil {
-		return
-	}
 	s.mu.Lock()
 	conns := s.conns
 	s.conns = nil

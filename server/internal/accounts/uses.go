@@ -11,10 +11,10 @@ import (
 
 // Uses tells a rotation which accounts have valid certificates under an authority, and which members did not answer. A
 // member that has started since the rotation's census has not answered, because that census lacks what the member has
-// forgotten. A nil Service has no accounts.
+// forgotten.
 func (s *Service) Uses(ctx context.Context, authority string,
 	census time.Time) (uses []usage.AccountUse, silent []string) {
-	if s == nil || len(s.cfg.Store.ACMEAccounts()) == 0 {
+	if len(s.cfg.Store.ACMEAccounts()) == 0 {
 		return nil, nil
 	}
 	v := s.survey(ctx, "")

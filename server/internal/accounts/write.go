@@ -17,7 +17,7 @@ import (
 type account = identity.ACMEAccount
 
 // Kind returns the kind of ACME accounts, which after checks against the state after the change. An update requires the
-// new record's Revision, unless that is 0. A nil Service has no warnings.
+// new record's Revision, unless that is 0.
 func (s *Service) Kind(st Store, after *access.Service) *write.Kind[account] {
 	return &write.Kind[account]{
 		Table: "acme_accounts", Key: func(a *account) string { return a.Name },
@@ -41,9 +41,8 @@ func (s *Service) Kind(st Store, after *access.Service) *write.Kind[account] {
 					return none, st.DeleteACMEAccount(ctx, old.Name, 0)
 				}, nil
 			}
-			if describeChange(r, old, next); s != nil {
-				effects.Examine(r, old, next, func(a *account) { s.examine(r, a) })
-			}
+			describeChange(r, old, next)
+			effects.Examine(r, old, next, func(a *account) { s.examine(r, a) })
 			return func(ctx context.Context) (account, error) {
 				if old == nil {
 					return st.CreateACMEAccount(ctx, *next)

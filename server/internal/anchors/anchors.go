@@ -118,11 +118,8 @@ func (s *Service) AcknowledgeLoss(ctx context.Context, req *adminv1.AcknowledgeL
 	}, nil
 }
 
-// Examine reports the losses that members have recorded, and compares this member's files now. s may be nil.
+// Examine reports the losses that members have recorded, and compares this member's files now.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	const todo = "keep a copy of the member's audit directory, and find out who had access to its disk. A log " +
 		"collector may have the lost records (docs/admin/audit.md#when-a-log-has-lost-records)"
 	own := place.Member(s.cfg.MemberID)
@@ -147,7 +144,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		}
 	}
 	last := anchor.Current(logs, s.cfg.MemberID, anchor.KeyName(s.cfg.Key)).Last()
-	if last.Seq == 0 || s.cfg.Files == nil {
+	if last.Seq == 0 {
 		return
 	}
 	if head, _ := s.cfg.Files.Head(); head.Seq == 0 { // it keeps no files now

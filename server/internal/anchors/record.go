@@ -25,11 +25,8 @@ const (
 )
 
 // Run records this member's heads until ctx ends. Recording a head adds no record to the log, so an idle member writes
-// nothing. s may be nil.
+// nothing.
 func (s *Service) Run(ctx context.Context) {
-	if s == nil || s.cfg.Files == nil {
-		return
-	}
 	var recorded anchor.Head
 	if !s.awaitRecords(ctx, recorded) {
 		return

@@ -20,7 +20,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
@@ -47,7 +46,7 @@ const (
 	maxRequestBytes = 2 * manifest.MaxBytes
 )
 
-// Config is what a Service needs. All but Accounts is required.
+// Config is what a Service needs. All of it is required.
 type Config struct {
 	peers.Self
 	RPC         *rpc.Server
@@ -66,7 +65,6 @@ type Config struct {
 
 // State is the replicated state; package store documents the methods. Writes must honour package txn.
 type State interface {
-	adapt.State // for the released services that judge by the state after a transaction
 	access.State
 	accounts.Store
 	operator.State

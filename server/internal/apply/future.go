@@ -1,7 +1,6 @@
 package apply
 
 import (
-	"countersign.io/countersign/internal/adapt"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/providers"
@@ -26,8 +25,6 @@ type stateAfter struct {
 	*view.View
 	present
 }
-
-var _ adapt.State = stateAfter{}
 
 // present puts the store's methods one level below the view's.
 type present struct{ State }

@@ -39,7 +39,7 @@ type Config struct {
 	Cluster peers.Asked
 }
 
-// Service judges copies. A nil Service gives no receipts, and lets nobody keep anything.
+// Service judges copies.
 type Service struct {
 	memberv1.UnsafeCopiesServer
 	cfg     Config
@@ -54,7 +54,7 @@ func New(cfg Config) *Service {
 
 // AddReceipt gives a version that was just read its receipt.
 func (s *Service) AddReceipt(v *secretv1.Secret) {
-	if s == nil || secret.Reserved(v.Name) {
+	if secret.Reserved(v.Name) {
 		return
 	}
 	at := s.cfg.State.History().Now
@@ -66,7 +66,7 @@ func (s *Service) AddReceipt(v *secretv1.Secret) {
 // Judge says what becomes of a copy, and notes its trouble. The policies must let the holder read the name.
 func (s *Service) Judge(name, holder string, c *secretv1.Copy, now time.Time) (secretv1.CopyState, error) {
 	r := secretcopy.ParseReceipt(c.Receipt)
-	if s == nil || secret.Reserved(name) || r.ID == "" || r.Expired(now) {
+	if secret.Reserved(name) || r.ID == "" || r.Expired(now) {
 		return secretv1.CopyState_COPY_STATE_ENDED, nil
 	}
 	state, err := s.stateOf(name, r)
@@ -107,7 +107,7 @@ func (s *Service) stateOf(name string, r secretcopy.Receipt) (secretv1.CopyState
 // Destroy withdraws the copies of a name that has no secret. It returns notFound unless a holder has reported one, so
 // that a misspelt name stays an error. It records the destruction even then, because a holder may be away.
 func (s *Service) Destroy(ctx context.Context, name string, notFound error) error {
-	if s == nil || s.cfg.State.Level() < featurelevel.Epochs {
+	if s.cfg.State.Level() < featurelevel.Epochs {
 		return notFound
 	}
 	notFound = fmt.Errorf("%w (check the name. Destroying a missing secret still removes any copies that workloads "+

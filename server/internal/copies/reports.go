@@ -65,16 +65,11 @@ func (s *Service) note(r *memberv1.CopyReport) {
 
 // NoteLostKey notes that a KMS provider has used a version of a transit key that the members lack.
 func (s *Service) NoteLostKey(key, holder, detail string) {
-	if s != nil {
-		s.note(&memberv1.CopyReport{Name: secret.TransitPrefix + key, Holder: holder, Lost: true, Detail: detail})
-	}
+	s.note(&memberv1.CopyReport{Name: secret.TransitPrefix + key, Holder: holder, Lost: true, Detail: detail})
 }
 
 // Apply drops the reports about secrets that have changed. A holder whose trouble remains reports it again.
 func (s *Service) Apply(changes []identity.Change) {
-	if s == nil {
-		return
-	}
 	for _, c := range changes {
 		if c.Secret == "" || secret.Reserved(c.Secret) { // no change of a key brings a version back
 			continue
@@ -127,9 +122,6 @@ func (s *Service) collect(ctx context.Context) map[string][]*memberv1.CopyReport
 
 // Examine has one finding for each name with a report. Keys come first, because a long list of findings is cut.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	byName := s.collect(ctx)
 	names := slices.Sorted(maps.Keys(byName))
 	for _, keys := range []bool{true, false} {

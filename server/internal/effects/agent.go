@@ -5,10 +5,10 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/gather"
 )
 
@@ -45,7 +45,7 @@ func (p *plan) evictAgent(a *identity.Agent) {
 		p.loseAgent(a, true)
 		p.warn(LocksOut, warning.CannotRejoin,
 			"the agent joined with a token, so it cannot attest again by itself. To let it back in, %s",
-			access.NewTokenAdvice(a))
+			authn.NewTokenAdvice(a))
 		if n := p.index.EntriesNamingAgent(a.ID); n > 0 {
 			p.warn(LocksOut, warning.CannotRejoin, "%s this agent by its ID, but a new token gives the agent a "+
 				"different ID. To list the affected entries after the eviction, run: `countersign check`",

@@ -30,7 +30,7 @@ const barrierTime = time.Second
 // that a change replaces.
 func (p *Planner) CatchUp(ctx context.Context) error {
 	switch mode := modeOf(ctx); {
-	case p == nil, mode == "", txn.InTrial(ctx): // the row of a preview says whether the leader is asked
+	case mode == "", txn.InTrial(ctx): // the row of a preview says whether the leader is asked
 	case mode == api.EffectsReport:
 		limited, cancel := context.WithTimeout(ctx, barrierTime)
 		defer cancel()
@@ -69,10 +69,6 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	mode, tried := modeOf(ctx), txn.InTrial(ctx)
 	strict := isStrict(ctx)
 	switch {
-	case p == nil && strict:
-		return fmt.Errorf("%w: this member does not support --strict for this change", identity.ErrPrecondition)
-	case p == nil:
-		return write(ctx)
 	case mode == "" && !tried && managed(v.Changes[0]): // nobody reads the warnings of a controller
 		x := &plan{Planner: p, view: v}
 		x.judgeStranding(v.Changes[0])

@@ -8,11 +8,11 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/view"
@@ -64,7 +64,7 @@ func (p *Planner) possibleDefiners(ctx context.Context, connect bool) []*secret.
 	hasNone := map[string]bool{}
 	all, _ := p.cfg.ListDatabases(ctx, &adminv1.ListDatabasesRequest{}) // after an error, every lease counts
 	for _, d := range all.GetDatabases() {
-		hasNone[d.Name] = d.Engine == dbcreds.PostgreSQL
+		hasNone[d.Name] = d.Engine == dblogin.PostgreSQL
 	}
 	return slices.DeleteFunc(leases, func(l *secret.Lease) bool { return hasNone[l.Database] })
 }

@@ -84,7 +84,7 @@ type indexes interface {
 	EntriesNamingAgent(id string) int
 }
 
-// Planner judges changes. A nil Planner finds nothing, and refuses strict changes.
+// Planner judges changes.
 type Planner struct {
 	cfg   Config
 	index indexes

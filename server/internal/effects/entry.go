@@ -360,9 +360,6 @@ func (p *plan) examineEntry(e *identity.Entry) {
 
 // EntryWarnings returns what is wrong with a stored entry.
 func (p *Planner) EntryWarnings(e *identity.Entry) []string {
-	if p == nil {
-		return nil
-	}
 	x := p.newPlan()
 	x.examineEntry(e)
 	return x.Texts()

@@ -70,9 +70,6 @@ func (f *findings) summarize(ctx context.Context, plural string) {
 
 // ExamineEntries reports the stored entries that cannot match, that give nothing, or that cross Kubernetes clusters.
 func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
-	if p == nil {
-		return
-	}
 	f := p.newFindings(ctx, x)
 	f.surplusNamed = map[string]bool{}
 	var crossing []*identity.Entry
@@ -100,9 +97,6 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 
 // ExamineRules reports the stored intentions that have no effect, or that override others.
 func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
-	if p == nil {
-		return
-	}
 	f := p.newFindings(ctx, x)
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
 		page, next := p.cfg.State.Intentions(after, 1000)
@@ -123,9 +117,6 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 
 // ExaminePolicies reports the stored secret policies that have no effect, or that override others.
 func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
-	if p == nil {
-		return
-	}
 	f := p.newFindings(ctx, x)
 	for _, policy := range p.cfg.State.SecretPolicies() {
 		if ctx.Err() != nil {

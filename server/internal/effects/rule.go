@@ -239,7 +239,7 @@ func (p *plan) examineRule(r *identity.Intention) {
 
 // BeatenBy returns some of the denies that cover all of a stored allow.
 func (p *Planner) BeatenBy(r *identity.Intention) (ids []string) {
-	if p == nil || r.Action != identity.Allow {
+	if r.Action != identity.Allow {
 		return nil
 	}
 	for _, o := range p.newPlan().rulesCovering(r) {
@@ -252,9 +252,6 @@ func (p *Planner) BeatenBy(r *identity.Intention) (ids []string) {
 
 // RuleWarnings returns a function that says what is wrong with a stored rule. It has caches, so it serves one request.
 func (p *Planner) RuleWarnings() func(*identity.Intention) []string {
-	if p == nil {
-		return func(*identity.Intention) []string { return nil }
-	}
 	x := p.newPlan()
 	return func(r *identity.Intention) []string {
 		x.Report = Report{}

@@ -9,7 +9,7 @@ import (
 // renewDependencies renews this member's results in the background, so that the wait overlaps with other work.
 func (s *Service) renewDependencies(ctx context.Context) <-chan dependencies.List {
 	renewed := make(chan dependencies.List, 1)
-	if s == nil || s.cfg.Probes == nil {
+	if s.cfg.Probes == nil {
 		close(renewed)
 		return renewed
 	}

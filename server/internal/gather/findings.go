@@ -30,11 +30,11 @@ type Findings struct {
 	level    uint32           // that this version knows
 }
 
-// AskOthers has the other members examine themselves. It asks nobody for a nil Service, or for the admin of a scope,
+// AskOthers has the other members examine themselves. It asks nobody for the admin of a scope,
 // who is not told of the members' troubles.
 func (s *Service) AskOthers(ctx context.Context) Findings {
 	own := s.renewDependencies(ctx)
-	if _, limited := scope.From(ctx); limited || s == nil {
+	if _, limited := scope.From(ctx); limited {
 		return Findings{Dependencies: <-own}
 	}
 	ctx, cancel := peers.WithinDeadline(rollcall.Ensure(ctx), askTime)

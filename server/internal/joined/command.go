@@ -11,9 +11,9 @@ const defaultNamespace = "countersign"
 
 // CompleteJoins adds the flags that this installation needs to each "kube join" that a message suggests. Many packages
 // suggest that command, as do members of earlier releases, and they know only the cluster's name. A command that is
-// already complete stays as it is. s may be nil.
+// already complete stays as it is.
 func (s *Service) CompleteJoins(message string) string {
-	if s == nil || !strings.Contains(message, " kube join ") {
+	if !strings.Contains(message, " kube join ") {
 		return message
 	}
 

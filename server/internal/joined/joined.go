@@ -140,11 +140,8 @@ func (s *Service) newToken(ctx context.Context, api kube.Joined,
 	return c, originOf(token), nil
 }
 
-// RunLeader keeps the credentials current for as long as this member leads. s may be nil.
+// RunLeader keeps the credentials current for as long as this member leads.
 func (s *Service) RunLeader(ctx context.Context) {
-	if s == nil {
-		return
-	}
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	var running sync.Map // the names of the clusters that have a task

@@ -2,12 +2,8 @@ package joined
 
 import "context"
 
-// MeshClusters returns the joined clusters whose chart had the mesh turned on at this member's last Assess. A nil
-// Service has none.
+// MeshClusters returns the joined clusters whose chart had the mesh turned on at this member's last Assess.
 func (s *Service) MeshClusters() []string {
-	if s == nil {
-		return nil
-	}
 	if names := s.meshes.Load(); names != nil {
 		return *names
 	}

@@ -60,26 +60,19 @@ func (s *Service) readAndKeepPin(ctx context.Context, api kube.Joined) (installa
 	return in, nil
 }
 
-// Wake tells RunPins that the authorities or the clusters have changed. s may be nil.
+// Wake tells RunPins that the authorities or the clusters have changed.
 func (s *Service) Wake() {
-	if s != nil {
-		s.wake.Notify()
-	}
+	s.wake.Notify()
 }
 
-// RereadPins makes RunPins read every pin again, because Helm can replace one without a join. s may be nil.
+// RereadPins makes RunPins read every pin again, because Helm can replace one without a join.
 func (s *Service) RereadPins() {
-	if s != nil {
-		s.checks.Add(1)
-		s.wake.Notify()
-	}
+	s.checks.Add(1)
+	s.wake.Notify()
 }
 
-// RunPins reads each cluster's pin at the start, and whenever its token or the root changes. s may be nil.
+// RunPins reads each cluster's pin at the start, and whenever its token or the root changes.
 func (s *Service) RunPins(ctx context.Context) {
-	if s == nil {
-		return
-	}
 	task.Task{
 		Name: "read the CA pins of joined Kubernetes clusters", ReportedBy: checkName,
 		Log: s.cfg.Log, Message: "cannot read the CA pin of a joined Kubernetes cluster; retrying",
@@ -124,11 +117,7 @@ func (s *Service) readPin(ctx context.Context, k *identity.KubeCluster) error {
 }
 
 // PinFaults counts the clusters whose pin has stopped working, or may stop at the next rotation. It asks no API server.
-// s may be nil.
 func (s *Service) PinFaults() (n int) {
-	if s == nil {
-		return 0
-	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		if k.Joined() && s.roots().judge(s.lastPin(k.Name)).isFault() {
 			n++

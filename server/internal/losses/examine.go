@@ -35,9 +35,6 @@ func (s *Service) log(e epoch.Epoch) {
 
 // Examine reports the recent losses. One that an operator has chosen, by a restore or a recovery, is only a notice.
 func (s *Service) Examine(x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
 		age := s.cfg.Now().Sub(e.Loss.At)
 		if e.Loss.Agent == "" || age >= showFor {

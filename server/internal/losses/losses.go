@@ -49,7 +49,7 @@ type Config struct {
 	Log         *slog.Logger
 }
 
-// Service is one member's part. A nil Service does nothing.
+// Service is one member's part.
 type Service struct {
 	cfg  Config
 	wake retry.Signal
@@ -101,9 +101,6 @@ func (s *Service) plan(h epoch.History, c claim) step {
 
 // Hear takes an agent's Hello. It does not block.
 func (s *Service) Hear(agent string, hello *nodev1.Hello) {
-	if s == nil {
-		return
-	}
 	c := claim{
 		seen:    epoch.Position{Sequence: hello.GetSeenSequence(), Revision: hello.GetSeenRevision()},
 		highest: epoch.Position{Sequence: hello.GetBundleSequence(), Revision: hello.GetRevision()},
@@ -127,7 +124,7 @@ func (s *Service) Run(ctx context.Context) {
 		return 0, cmp.Or(err, task.ErrFinished)
 	}
 	// The signal is not the task's Wake, because agents could then end its backoff as often as they like.
-	for s != nil && retry.SleepOrWake(ctx, task.OnWake, s.wake) {
+	for retry.SleepOrWake(ctx, task.OnWake, s.wake) {
 		task.Task{
 			Name: "check agent reports for a rollback of the cluster",
 			Log:  s.cfg.Log, Level: slog.LevelDebug,

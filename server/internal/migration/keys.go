@@ -183,9 +183,6 @@ func withUsage(old *identity.Migration, u *usage, now time.Time) *identity.Migra
 
 // Lacks is authority.GatesConfig.SPIRELacks.
 func (s *Service) Lacks(a *identity.Authority) string {
-	if s == nil {
-		return ""
-	}
 	m := s.cfg.Store.Migration()
 	if !m.Active() || !lacks(m, a) {
 		return ""

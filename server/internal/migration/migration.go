@@ -57,7 +57,7 @@ type Config struct {
 	ACME func(ctx context.Context, authority string, census time.Time) ([]agentuse.AccountUse, []string)
 }
 
-// Service serves the Migrations API, and runs the leader's loop. Its other exported methods accept a nil Service.
+// Service serves the Migrations API, and runs the leader's loop.
 type Service struct {
 	adminv1.UnsafeMigrationsServer
 	cfg         Config
@@ -78,9 +78,7 @@ func New(cfg Config) *Service {
 
 // Wake tells the leader's loop that the bundle or the migration has changed.
 func (s *Service) Wake() {
-	if s != nil {
-		s.wake.Notify()
-	}
+	s.wake.Notify()
 }
 
 // ownID is the ID that SPIRE must know as an admin.

@@ -190,9 +190,6 @@ func (s *Service) taintNotes(m *identity.Migration) (notes []string) {
 
 // Examine is the part of countersign check.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	m := s.cfg.Store.Migration()
 	if m == nil {
 		return

@@ -36,9 +36,6 @@ type leader struct {
 // RunLeader keeps both bundles up to date until ctx ends. Each round starts from the stored record and SPIRE's bundle,
 // so the leader may fail after any step.
 func (s *Service) RunLeader(ctx context.Context) {
-	if s == nil {
-		return
-	}
 	defer s.setTrouble(nil) // a former leader must not report an old status
 	l := &leader{Service: s}
 	task.Task{
@@ -191,9 +188,6 @@ func (s *Service) setTrouble(err error) {
 
 // Troubles returns why the leader cannot exchange keys with SPIRE, if this member leads.
 func (s *Service) Troubles() []string {
-	if s == nil {
-		return nil
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.trouble == "" {

@@ -22,10 +22,9 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// HasLogins reports whether people can log in with any provider. s may be nil.
+// HasLogins reports whether people can log in with any provider.
 func (s *Service) HasLogins() bool {
-	return s != nil &&
-		slices.ContainsFunc(s.cfg.Providers.Providers(), func(p identity.Provider) bool { return p.Login != nil })
+	return slices.ContainsFunc(s.cfg.Providers.Providers(), func(p identity.Provider) bool { return p.Login != nil })
 }
 
 // DescribeLogin tells a stranger where to get an ID token.

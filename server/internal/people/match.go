@@ -64,7 +64,7 @@ func (s *Service) needsUserInfo(person *kube.Person) bool {
 
 // scopeStands is true for a binding without a scope.
 func (s *Service) scopeStands(b *identity.RoleBinding) bool {
-	if b.Scope == "" || s.cfg.Scopes == nil {
+	if b.Scope == "" {
 		return b.Scope == ""
 	}
 	found, _ := s.cfg.Scopes.Scope(b.Scope)

@@ -196,10 +196,10 @@ func (s *Service) entriesOf(provider string) (out []*identity.Entry) {
 	return out
 }
 
-// EntryWarnings says why an entry for a provider's tokens cannot match any. A nil Service has no warnings.
+// EntryWarnings says why an entry for a provider's tokens cannot match any.
 func (s *Service) EntryWarnings(e *identity.Entry) (warnings []string) {
 	name, _ := identity.ProviderOf(e.Selectors)
-	if s == nil || name == "" {
+	if name == "" {
 		return nil
 	}
 	p, ok := s.cfg.Store.Provider(name)
@@ -229,10 +229,7 @@ func (s *Service) EntryWarnings(e *identity.Entry) (warnings []string) {
 	return warnings
 }
 
-// Examine reports the private keys that were stored. A nil Service has none.
+// Examine reports the private keys that were stored.
 func (s *Service) Examine(_ context.Context, x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	s.examineExposed(x)
 }

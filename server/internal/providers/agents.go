@@ -7,13 +7,10 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// VerifyInstance is node.InstanceVerifier's VerifyToken. A nil Service has no providers.
+// VerifyInstance is node.InstanceVerifier's VerifyToken.
 func (s *Service) VerifyInstance(ctx context.Context, token []byte) (*identity.Provider, []identity.Selector, error) {
 	unknown := fmt.Errorf("%w: the token is not from a registered identity provider. Register the cloud with "+
 		"\"countersign idp add NAME --preset CLOUD --agents\"", identity.RefusedToken)
-	if s == nil {
-		return nil, nil, unknown
-	}
 	_, selectors, _, err := s.verify(ctx, token) // admission refuses a banned agent, and names it in the audit log
 	if err != nil {
 		return nil, nil, err

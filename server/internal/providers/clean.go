@@ -55,9 +55,6 @@ func (c *Cleaner) Clean(ctx context.Context) error {
 					func(ctx context.Context) (any, error) { return c.State.PutKubeCluster(ctx, k, true) })
 			})
 	}
-	if c.Providers == nil {
-		return errors.Join(errs...)
-	}
 	for _, p := range c.Providers.Providers() {
 		visit(txn.Record{Kind: "providers", Key: p.Name, Revision: p.Revision}, pubkeys.OfProvider(&p),
 			func(ctx context.Context, keys pubkeys.Keys) error {

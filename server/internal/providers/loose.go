@@ -23,11 +23,10 @@ var tenantWide = []string{
 }
 
 // Loose explains why an entry matches too many of its provider's tokens to give an admin's or a guarded ID, or returns
-// "". Members ask at every such issuance, so the order in which entry and provider were made does not matter. A nil
-// Service accepts no token, and so has no objection.
+// "". Members ask at every such issuance, so the order in which entry and provider were made does not matter.
 func (s *Service) Loose(e *identity.Entry) string {
 	name, _ := identity.ProviderOf(e.Selectors)
-	if s == nil || name == "" {
+	if name == "" {
 		return ""
 	}
 	p, ok := s.cfg.Store.Provider(name)

@@ -7,11 +7,8 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 )
 
-// Dependencies lists the identity providers. A nil Service has none.
+// Dependencies lists the identity providers.
 func (s *Service) Dependencies() (all []probe.Dependency) {
-	if s == nil {
-		return nil
-	}
 	for _, p := range s.cfg.Store.Providers() {
 		all = append(all, probe.Dependency{
 			ID: probe.ID{Kind: probe.Provider, Name: p.Name}, Version: fmt.Sprint(p.Revision), Local: len(p.JWKS) > 0,

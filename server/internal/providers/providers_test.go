@@ -93,17 +93,15 @@ func TestChangeAppliesToTheNextToken(t *testing.T) {
 
 func TestTokensThatProveNoInstance(t *testing.T) {
 	issuer := idptest.New(t)
-	s, _, token := acceptedToken(t, issuer)
+	s, _, _ := acceptedToken(t, issuer)
 	for name, c := range map[string]struct {
-		service *Service
-		token   string
-		want    error
+		token string
+		want  error
 	}{
-		"a pod's token":    {s, issuer.Token(map[string]any{"kubernetes.io": "pod"}), identity.RefusedToken},
-		"an expired token": {s, issuer.Token(map[string]any{"exp": 1}), identity.ErrWrongTime},
-		"no providers":     {nil, string(token), identity.RefusedToken},
+		"a pod's token":    {issuer.Token(map[string]any{"kubernetes.io": "pod"}), identity.RefusedToken},
+		"an expired token": {issuer.Token(map[string]any{"exp": 1}), identity.ErrWrongTime},
 	} {
-		if _, _, err := c.service.VerifyInstance(t.Context(), []byte(c.token)); !errors.Is(err, c.want) {
+		if _, _, err := s.VerifyInstance(t.Context(), []byte(c.token)); !errors.Is(err, c.want) {
 			t.Errorf("%s: got the error %v, want %v", name, err, c.want)
 		}
 	}

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/dbcreds"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
@@ -238,7 +238,7 @@ func describeRefusals(database string, refusals []refusal, now time.Time) findin
 		Subject:  place.Database(database),
 		Problem: fmt.Sprintf("%s out of date and cannot be extended. The login %s of %s %s, and was not extended "+
 			"because %s", prose.Count(len(refusals), "login of a Vault client is", "logins of Vault clients are"),
-			dbcreds.Username(first.lease.ID), first.lease.Identity, harm, first.reason),
+			dblogin.Username(first.lease.ID), first.lease.Identity, harm, first.reason),
 		Remedy: "undo the change before their next renewal, or restart those clients so that they get new logins. " +
 			"Before a restart, fix any other finding on this database, because it may prevent new logins. The list " +
 			"of leases shows when each login expires",
@@ -254,7 +254,7 @@ func describeCopies(database string, copies []settingsCopy) finding.Finding {
 		Problem: fmt.Sprintf("the group's new settings were copied to %s, but open sessions keep the old ones. This "+
 			"includes the login %s of %s",
 			prose.Count(len(copies), "login of a Vault client", "logins of Vault clients"),
-			dbcreds.Username(first.ID), first.Identity),
+			dblogin.Username(first.ID), first.Identity),
 		Remedy: "wait until those clients have reopened their connections, or restart them. Their logins are " +
 			"extended as usual",
 	}

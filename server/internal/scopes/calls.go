@@ -15,9 +15,6 @@ import (
 // Rules returns the table of the calls that an admin may make with a role in a scope. Package rpc refuses all others.
 // The method's row still says which role that takes, and what needs the role security is refused too.
 func (s *Service) Rules() map[string]scope.Rule {
-	if s == nil {
-		return nil
-	}
 	rules := byRequest()
 	for _, more := range []map[string]scope.Rule{s.recordReads(), secretReads(), s.insightReads(), auditReads()} {
 		maps.Copy(rules, more)

@@ -151,9 +151,6 @@ func marksTeam(s identity.Selector) bool {
 
 // ExamineRoles reports the entries and role bindings that give no role, because their scope was deleted.
 func (s *Service) ExamineRoles(_ context.Context, x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	report := func(name string, since uint64, where place.Place, command string) {
 		if found, _ := s.cfg.State.Scope(name); name != "" && !scope.Stands(found, since) {
 			x.Put(finding.Finding{

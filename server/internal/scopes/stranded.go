@@ -127,9 +127,6 @@ func granteeOf(record any) string {
 
 // ExamineStranded reports the stranded records. A scoped admin gets those that concern its scopes.
 func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
-	if s == nil {
-		return
-	}
 	notes, err := s.cfg.State.Stranded()
 	if err != nil {
 		x.Put(finding.Finding{

@@ -70,7 +70,7 @@ func (s *Service) listStreams(send func(*memberv1.SiteAnswer) error) error {
 // Examine reports where revocations do not pass between this cluster and its upstream or its sites. Below level 6 none
 // do, and another check reports the level.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
-	if s == nil || s.cfg.State.ClusterName() == 0 {
+	if s.cfg.State.ClusterName() == 0 {
 		return
 	}
 	sites, _ := s.cfg.Downstreams(x.Now)

@@ -33,7 +33,7 @@ const (
 // RunLeader adopts the upstream's revocations until ctx ends. Each stream begins with all of them, so nothing is lost
 // by a crash, a restore or an absence.
 func (s *Service) RunLeader(ctx context.Context) {
-	if s == nil || s.awaitName(ctx) != nil {
+	if s.awaitName(ctx) != nil {
 		return
 	}
 	var wg sync.WaitGroup

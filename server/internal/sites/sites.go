@@ -33,7 +33,7 @@ type Config struct {
 	Downstreams func(now time.Time) (ids []string, expired bool)
 
 	// Connect is that of upstream.Countersign; nil: this cluster is no site, and needs none of the rest.
-	Connect    func(context.Context, func(grpc.ClientConnInterface) error) error
+	Connect    func(context.Context, func(grpc.ClientConnInterface) error) error `part:"optional"`
 	AdminRoles map[spiffeid.ID]identity.AdminRole
 	Enforcers  func(ctx context.Context, revision uint64) usage.Enforcers // that of rules.Service
 	Record     func(context.Context, ...audit.Event) error
@@ -82,9 +82,6 @@ func New(cfg Config) *Service {
 
 // Apply takes changes of the state.
 func (s *Service) Apply(changes []identity.Change) {
-	if s == nil {
-		return
-	}
 	s.changed.Notify()
 	powerful := func(e *identity.Entry) bool { return e != nil && e.Powerful() }
 	if slices.ContainsFunc(changes, func(c identity.Change) bool {
@@ -96,9 +93,7 @@ func (s *Service) Apply(changes []identity.Change) {
 
 // Stop ends the sites' streams.
 func (s *Service) Stop() {
-	if s != nil {
-		s.stop.Do(func() { close(s.stopped) })
-	}
+	s.stop.Do(func() { close(s.stopped) })
 }
 
 // await returns when the state meets the condition, or with the error of ctx.

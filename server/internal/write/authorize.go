@@ -20,13 +20,9 @@ import (
 // scopeTable names the scopes in a precondition.
 const scopeTable = "scopes"
 
-// Either of these is a fault in the program.
-var (
-	errNoCaller = fmt.Errorf("%w: cannot authorize the change, because the caller is unknown. This is a bug in "+
-		"Countersign", identity.ErrDenied)
-	errNoPath = fmt.Errorf("%w: this service is not configured to authorize changes. This is a bug in Countersign",
-		identity.ErrDenied)
-)
+// errNoCaller is a fault in the program.
+var errNoCaller = fmt.Errorf("%w: cannot authorize the change, because the caller is unknown. This is a bug in "+
+	"Countersign", identity.ErrDenied)
 
 // authorize is the one place that decides whether the caller may make a change. It runs before the change is checked,
 // so c.New may be invalid. A refusal wraps identity.ErrDenied. The write requires that restsOn is unchanged.
@@ -38,7 +34,7 @@ func (p *Path) authorize(ctx context.Context, v *view.View, c *Change) (restsOn 
 	case rpc.Local:
 		return nil, nil
 	case 0:
-		if authn.ByMember(ctx) || p.trustsOwner {
+		if authn.ByMember(ctx) {
 			return nil, nil
 		}
 		return nil, errNoCaller

@@ -69,12 +69,6 @@ func (b *Batch) Add(ctx context.Context, t *txn.Txn, c *Change, strict, offline 
 
 // Judge authorizes changes that are neither checked nor written, and sets their reports. One without records has none.
 func (p *Path) Judge(ctx context.Context, changes []*Change) error {
-	switch {
-	case p == nil:
-		return errNoPath
-	case p.unchecked:
-		return nil
-	}
 	records := make([]view.Change, len(changes))
 	for i, c := range changes {
 		records[i] = c.Change

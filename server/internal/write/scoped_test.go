@@ -89,9 +89,11 @@ func asOperatorOf(t *testing.T, scopes ...string) (context.Context, *teams) {
 		AdmitChange: func(context.Context) error { return nil },
 	})
 	w.Must(err)
+	noWarnings := func(*identity.Entry) []string { return nil }
+	planner := effects.New(effects.Config{Self: m.Self, State: m.State, Federation: noWarnings})
 	w.path = New(w, Config{
 		TrustDomain: m.TD, Now: m.Self.Now,
-		RPC: func() *rpc.Server { return server }, Planner: func() *effects.Planner { return nil },
+		RPC: func() *rpc.Server { return server }, Planner: func() *effects.Planner { return planner },
 	})
 	return rpc.WithCall(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Remote}}), w
 }
@@ -246,19 +248,16 @@ func TestJudgingNeedsTheRightToMakeTheChange(t *testing.T) {
 	w.path.cfg.Planner = func() *effects.Planner { return effects.New(cfg) }
 	own, foreign := podEntry("shop", "/ns/shop/a"), podEntry("pay", "/ns/pay/a")
 	for name, c := range map[string]struct {
-		path      *Path
 		old, next *identity.Entry
 		want      error
 	}{
-		"no record":               {w.path, nil, nil, nil},
-		"creating its entry":      {w.path, nil, own, nil},
-		"deleting its entry":      {w.path, own, nil, nil},
-		"creating another team's": {w.path, nil, foreign, identity.ErrDenied},
-		"deleting another team's": {w.path, foreign, nil, identity.ErrDenied},
-		"no path":                 {nil, nil, nil, errNoPath},
-		"an outside program":      {OrUnchecked(nil), nil, foreign, nil},
+		"no record":               {nil, nil, nil},
+		"creating its entry":      {nil, own, nil},
+		"deleting its entry":      {own, nil, nil},
+		"creating another team's": {nil, foreign, identity.ErrDenied},
+		"deleting another team's": {foreign, nil, identity.ErrDenied},
 	} {
-		if err := c.path.Judge(ctx, []*Change{w.entryKind().Change(c.old, c.next)}); !errors.Is(err, c.want) {
+		if err := w.path.Judge(ctx, []*Change{w.entryKind().Change(c.old, c.next)}); !errors.Is(err, c.want) {
 			t.Errorf("%s: got the error %v, want %v", name, err, c.want)
 		}
 	}
@@ -287,7 +286,7 @@ func TestWhoMayWriteAGuardedPolicy(t *testing.T) {
 			if got, _ := kind.Call(policy, next); got != method {
 				t.Errorf("got the change authorized as %s, want %s", got, method)
 			}
-			if _, _, err := Commit(c.ctx, OrUnchecked(nil), kind, policy, next); !errors.Is(err, c.want) {
+			if _, _, err := Commit(c.ctx, w.path, kind, policy, next); !errors.Is(err, c.want) {
 				t.Errorf("%s, %s: got the error %v, want %v", name, method, err, c.want)
 			}
 			if got, want := len(w.GuardedSecretPolicies()) == 0, next == nil && c.want == nil; got != want {

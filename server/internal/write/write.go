@@ -100,12 +100,10 @@ type State interface {
 	TryTxn(t *txn.Txn) (txn.Result, error)
 }
 
-// Path takes changes through their steps. A nil Path refuses them.
+// Path takes changes through their steps.
 type Path struct {
 	cfg   Config
 	state State
-
-	unchecked, trustsOwner bool // see adapt.go
 }
 
 // New starts nothing.
@@ -113,16 +111,11 @@ func New(state State, cfg Config) *Path { return &Path{cfg: cfg, state: state} }
 
 // Find returns the record that a call replaces or deletes, or nil if the cluster has none.
 func Find[T any](ctx context.Context, p *Path, key string, find func(string) (*T, bool)) (*T, error) {
-	if p == nil {
-		return nil, errNoPath
-	}
-	if !p.unchecked {
-		if err := p.cfg.Planner().CatchUp(ctx); err != nil {
-			return nil, err
-		}
+	if err := p.cfg.Planner().CatchUp(ctx); err != nil {
+		return nil, err
 	}
 	old, ok := find(key)
-	if !ok && !p.unchecked && !txn.InTrial(ctx) { // another member may have made it a moment ago
+	if !ok && !txn.InTrial(ctx) { // another member may have made it a moment ago
 		if err := p.cfg.ReadBarrier(ctx); err != nil {
 			return nil, fmt.Errorf("confirming with the leader that this member is up to date: %w", err)
 		}
@@ -148,12 +141,6 @@ func Commit[T any](ctx context.Context, p *Path, k *Kind[T], old, next *T) (kept
 }
 
 func (p *Path) commit(ctx context.Context, c *Change) (err error) {
-	switch {
-	case p == nil:
-		return errNoPath
-	case p.unchecked:
-		return commitUnchecked(ctx, c)
-	}
 	planner, v := p.cfg.Planner(), view.New(p.state, c.Change)
 	if c.Old == nil {
 		if err := planner.CatchUp(ctx); err != nil {

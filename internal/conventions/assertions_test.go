@@ -21,14 +21,13 @@ func inMember(pkg string) bool {
 	return inServer(pkg) || strings.HasPrefix(pkg+"/", "member/") || strings.HasPrefix(pkg+"/", "internal/authn/")
 }
 
-// interfaceNames returns the module's interfaces and the aliases of the adapter's, as package.Name.
+// interfaceNames returns the module's interfaces, as package.Name.
 func interfaceNames(t *testing.T) map[string]bool {
 	names := map[string]bool{"io.Closer": true}
 	for _, s := range sources(t) {
 		ast.Inspect(s.file, func(n ast.Node) bool {
 			if spec, ok := n.(*ast.TypeSpec); ok && !s.test {
-				_, literal := spec.Type.(*ast.InterfaceType)
-				if literal || strings.HasPrefix(name(spec.Type), "adapt.") {
+				if _, literal := spec.Type.(*ast.InterfaceType); literal {
 					names[path.Base(s.pkg)+"."+spec.Name.Name] = true
 				}
 			}
@@ -80,33 +79,5 @@ func TestHouseNoAssertionsOnDependencies(t *testing.T) {
 					s.fset.Position(value.Pos()), on)
 			}
 		})
-	}
-}
-
-// A struct that embeds a released interface hides the added methods, so a test would run the adapter's fallbacks.
-func TestHouseFixturesHideNoMethods(t *testing.T) {
-	interfaces := interfaceNames(t)
-	for _, s := range sources(t) {
-		// server/older_test.go tests the fallbacks, and the interfaces of internal services are complete.
-		if !s.test || !inMember(s.pkg) || s.path == "server/older_test.go" {
-			continue
-		}
-		for n := range ast.Preorder(s.file) {
-			fixture, ok := n.(*ast.StructType)
-			if !ok {
-				continue
-			}
-			for _, field := range fixture.Fields.List {
-				embedded := name(field.Type)
-				if !strings.Contains(embedded, ".") && !strings.Contains(s.pkg, "internal/") {
-					embedded = path.Base(s.pkg) + "." + embedded
-				}
-				hides := slices.Contains([]string{".State", ".Pods", ".Audit", ".Session"}, path.Ext(embedded))
-				if field.Names == nil && hides && interfaces[embedded] {
-					t.Errorf("%s embeds %s: embed the real type, such as *storetest.State",
-						s.fset.Position(field.Pos()), embedded)
-				}
-			}
-		}
 	}
 }
