@@ -30,7 +30,6 @@ import (
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/memberfiles"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/network/origins"
@@ -96,7 +95,7 @@ type member struct {
 	development   bool   // Options.Development
 	configPath    string // empty if c was not read from a file
 
-	checkTraces func(config.Traces) error // may be nil; see memberfiles.WithTracesCheck
+	checkTraces func(config.Traces) error // Options.CheckTraces
 
 	// The simulation replaces these: see moveTo.
 	bind         func(network, address string) (net.Listener, error)
@@ -156,6 +155,10 @@ type Options struct {
 	Ready   func()           // if set, it is called once the member can issue
 	// Notifier, if not nil, tells the service manager what /ready says.
 	Notifier *health.Notifier
+	// ConfigPath is the file that the configuration was read from, if any.
+	ConfigPath string
+	// CheckTraces, if not nil, validates the settings of traces, which the program uses before it calls Run.
+	CheckTraces func(config.Traces) error
 	// QuickRotation is for countersign dev; see authority.Rotating.Quick.
 	QuickRotation bool
 	// Development is for countersign dev. The member trusts its clock, and gives no advice for production.
@@ -184,7 +187,7 @@ func Run(ctx context.Context, c *config.Server, o Options) error {
 	for {
 		m := current.Load()
 		m.version, m.level, m.tracer, m.quickRotation = o.Version, o.Level, o.Tracer, o.QuickRotation
-		m.configPath, m.checkTraces = memberfiles.ConfigPath(ctx), memberfiles.TracesCheck(ctx)
+		m.configPath, m.checkTraces = o.ConfigPath, o.CheckTraces
 		m.development = o.Development
 		if o.Listen != nil {
 			m.bind = o.Listen

@@ -5,7 +5,6 @@ import (
 
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
-	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/kubedrift"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -66,7 +65,7 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("acme", records(s.accounts.Examine)),
 		checks.New("kube-home", cluster(s.home.Examine)),
 		checks.New("kube-settings", member(kubedrift.Checker{Settings: s.cfg.Home, State: s.cfg.State}.Examine)),
-		checks.New("mesh", member(s.examineMesh)),
+		checks.New("mesh", member(s.directory.Examine)), // follows kube-clusters, which finds the joined meshes
 	}
 	for _, c := range s.cfg.Checks {
 		all = append(all, checks.Adopt(c))
@@ -96,12 +95,4 @@ func (s *Server) rereadPins(ctx context.Context, _ *checkup.Report) {
 	if rollcall.IsAlone(ctx) {
 		s.joined.RereadPins()
 	}
-}
-
-// examineMesh must follow the check kube-clusters, which learns which joined clusters have the mesh.
-func (s *Server) examineMesh(ctx context.Context, x *checkup.Report) {
-	if !rollcall.IsAlone(ctx) {
-		ctx = joined.WithMeshes(ctx, s.joined.MeshClusters())
-	}
-	s.directory.Examine(ctx, x)
 }

@@ -171,7 +171,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.directory = directory.New(demand(m, directory.Config{
 		Self: c.Self, State: c.State, Kube: c.Pods, Issuer: s.issuance, Access: s.access, MeshCluster: c.MeshCluster,
 		Members: cluster, FetchExports: c.FetchExports, HomeCluster: homeCluster, HomeNamespace: homeNamespace,
-		KernelLacks:  s.push.KernelLacks,
+		KernelLacks: s.push.KernelLacks, JoinedMeshes: func() []string { return s.joined.MeshClusters() },
 		Enforcements: func(ctx context.Context) ([]usage.Enforcement, []string) { return s.rules.Enforcements(ctx) },
 	}))
 	s.gather = gather.New(demand(m, gather.Config{

@@ -303,7 +303,7 @@ func (w *world) registerCluster(t testing.TB, edits ...func(*identity.KubeCluste
 		t.Fatal(err)
 	}
 	servertest.Eventually(t, "the verifier knows the cluster", func() bool {
-		_, err := w.pods.Verify(context.Background(), []byte(w.podToken(t, pod{})))
+		_, err := w.pods.Verify(context.Background(), []byte(w.podToken(t, pod{})), kube.Shown{})
 		return err == nil
 	})
 }

@@ -11,7 +11,7 @@ func TestEnded(t *testing.T) {
 	api.addPod("web-0", podUID(0))
 	r := newRig(t, time.Now, func(*Config) {})
 	r.set(t, api.watched(t, jwksOf(t, i)))
-	claims, err := r.Verify(t.Context(), i.token(t, forPod("web-0", podUID(0))))
+	claims, err := r.Verify(t.Context(), i.token(t, forPod("web-0", podUID(0))), Shown{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,7 +1,6 @@
 package kube
 
 import (
-	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -22,9 +21,9 @@ func followKeys(cluster string) string {
 
 // noteUnknownKey records that an agent has shown a token of its own cluster's issuer, whose key is not among the fixed
 // ones.
-func (t *token) noteUnknownKey(ctx context.Context, registered []*cluster, now time.Time) {
+func (t *token) noteUnknownKey(registered []*cluster, now time.Time) {
 	for _, c := range registered {
-		if c.isShownByAgent(ctx) && c.hasFixedKeys() && len(c.keys.find(t.kid)) == 0 {
+		if t.shown.byAgentOf(c.Name) && c.hasFixedKeys() && len(c.keys.find(t.kid)) == 0 {
 			c.outcomes.mu.Lock()
 			c.outcomes.unknownKey, c.outcomes.unknownKeyAt = t.kid, now
 			c.outcomes.mu.Unlock()

@@ -37,8 +37,8 @@ func (v *Verifier) clusterOf(ctx context.Context, t *token) (*cluster, error) {
 		return c, err
 	}
 	same := set.byIssuer[t.claims.Issuer]
-	t.noteUnknownKey(ctx, same, now)
-	if len(same) == 1 && same[0].isShownByAgent(ctx) {
+	t.noteUnknownKey(same, now)
+	if len(same) == 1 && t.shown.byAgentOf(same[0].Name) {
 		same[0].outcomes.refuse(now, "key %s is unknown. If the Kubernetes cluster has new keys, %s",
 			short(t.kid), followKeys(same[0].Name))
 	}

@@ -62,7 +62,7 @@ func TestIssuerChanges(t *testing.T) {
 			r := newRig(t, time.Now)
 			r.set(t, k)
 			for _, issuer := range []string{testIssuer, newIssuerURL} {
-				claims, err := r.Verify(t.Context(), signer.token(t, from(issuer)))
+				claims, err := r.Verify(t.Context(), signer.token(t, from(issuer)), Shown{})
 				if err != nil || claims.Cluster != "east" {
 					t.Errorf("a token of %s: %+v, %v", issuer, claims, err)
 				}
@@ -74,16 +74,16 @@ func TestIssuerChanges(t *testing.T) {
 	r.set(t, of(func(k *identity.KubeCluster) { k.Kubeconfig, k.JWKS = kubeconfig, jwksOf(t, signer) }))
 	for _, issuer := range []string{newIssuerURL, "https://newer.example.org"} {
 		api.publish(t, issuer, signer)
-		if _, err := r.Verify(t.Context(), signer.token(t, from(issuer))); err != nil {
+		if _, err := r.Verify(t.Context(), signer.token(t, from(issuer)), Shown{}); err != nil {
 			t.Errorf("after a change to %s: %v", issuer, err)
 		}
 	}
 	api.setRefuse("discovery", http.StatusInternalServerError)
-	if _, err := r.Verify(t.Context(), signer.token(t, from(newIssuerURL))); err != nil {
+	if _, err := r.Verify(t.Context(), signer.token(t, from(newIssuerURL)), Shown{}); err != nil {
 		t.Errorf("of the issuer before the present one, with an API server that is away: %v", err)
 	}
 	if _, err := r.Verify(t.Context(),
-		signer.token(t, from("https://unheard.example.org"))); !errors.Is(err, identity.ErrUnavailable) {
+		signer.token(t, from("https://unheard.example.org")), Shown{}); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("an issuer that nobody can confirm now: %v", err)
 	}
 }
@@ -154,7 +154,7 @@ func TestIssuerOfNobody(t *testing.T) {
 			c.before()
 			r := newRig(t, time.Now)
 			r.set(t, c.clusters...)
-			claims, err := r.Verify(t.Context(), c.token)
+			claims, err := r.Verify(t.Context(), c.token, Shown{})
 			if !errors.Is(err, c.want) || err != nil && !strings.Contains(err.Error(), c.says) {
 				t.Errorf("%+v, %v; want %v that says %q", claims, err, c.want, c.says)
 			}
@@ -204,12 +204,12 @@ func TestIssuerWithKeysOfOthers(t *testing.T) {
 				TokenReview: true,
 			})
 			for _, known := range []*issuer{old, own} { // both clusters' keys were read just now
-				_, _ = r.Verify(t.Context(), known.token(t, from("https://unheard.example.org")))
+				_, _ = r.Verify(t.Context(), known.token(t, from("https://unheard.example.org")), Shown{})
 			}
 			west.reviews.Store(0)
 			east.publish(t, testIssuer, signer)
 			tok := signer.token(t, from(c.issuer))
-			claims, err := r.Verify(t.Context(), tok)
+			claims, err := r.Verify(t.Context(), tok, Shown{})
 			if (err == nil) != c.accepted || err == nil && claims.Cluster != "east" {
 				t.Errorf("%+v, %v", claims, err)
 			}
@@ -243,7 +243,7 @@ func TestIssuerOfTwo(t *testing.T) {
 		}
 	}
 	for name, i := range map[string]*issuer{"east": signer, "west": stranger} {
-		claims, err := r.Verify(t.Context(), i.token(t, from(newIssuerURL)))
+		claims, err := r.Verify(t.Context(), i.token(t, from(newIssuerURL)), Shown{})
 		if err != nil || claims.Cluster != name {
 			t.Errorf("a token of %s: %+v, %v", name, claims, err)
 		}

@@ -44,7 +44,7 @@ func TestJoinedKeysFollowAndOutlastTheToken(t *testing.T) {
 	f.publishToMembers(jwksOf(t, next))
 	verify := func(i *issuer) error {
 		c.add(r.cfg.FetchInterval)
-		_, err := r.Verify(t.Context(), i.token(t))
+		_, err := r.Verify(t.Context(), i.token(t), Shown{})
 		return err
 	}
 	r.set(t, f.joined("a-token-that-has-lapsed", jwksOf(t, old)))
@@ -146,11 +146,11 @@ func TestFixedKeysThatNoLongerFit(t *testing.T) {
 		}
 	}
 	r.set(t, edge, offline("other", jwksOf(t, newIssuer(t, "other", c.now))))
-	r.Verify(t.Context(), next.token(t))
-	r.Verify(ShownByAgent(t.Context(), "other"), next.token(t))
+	r.Verify(t.Context(), next.token(t), Shown{})
+	r.Verify(t.Context(), next.token(t), byAgentOf("other"))
 	reported(false, "after tokens from strangers")
-	r.Verify(ShownByAgent(t.Context(), "edge"), old.token(t))
-	r.Verify(ShownByAgent(t.Context(), "edge"), next.token(t))
+	r.Verify(t.Context(), old.token(t), byAgentOf("edge"))
+	r.Verify(t.Context(), next.token(t), byAgentOf("edge"))
 	reported(true, "while its agents show old and new tokens")
 	r.set(t, offline("edge", jwksOf(t, old, next)))
 	reported(false, "with the new key")

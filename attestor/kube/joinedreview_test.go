@@ -18,7 +18,7 @@ func TestOnlyAVerdictOfAJoinedClusterRefusesAToken(t *testing.T) {
 	signer, r := newIssuer(t, "one", c.now), newJoinedRig(t, c)
 	r.set(t, f.joined(f.token, jwksOf(t, signer)))
 	verify := func() error {
-		_, err := r.Verify(t.Context(), signer.token(t))
+		_, err := r.Verify(t.Context(), signer.token(t), Shown{})
 		return err
 	}
 	f.setReview(func(tr *authv1.TokenReview) { tr.Status.Error = `serviceaccounts "web" not found` })

@@ -65,7 +65,7 @@ func TestFetchedJWKS(t *testing.T) {
 	r := newRig(t, c.now)
 	r.set(t, k.cluster("east"))
 	for range 3 {
-		if _, err := r.Verify(t.Context(), one.token(t)); err != nil {
+		if _, err := r.Verify(t.Context(), one.token(t), Shown{}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -75,27 +75,27 @@ func TestFetchedJWKS(t *testing.T) {
 
 	// A new key of the cluster is seen at once, unless the last fetch was very recent.
 	k.publish(jwksOf(t, two))
-	if _, err := r.Verify(t.Context(), two.token(t)); !errors.Is(err, identity.ErrUnauthenticated) ||
+	if _, err := r.Verify(t.Context(), two.token(t), Shown{}); !errors.Is(err, identity.ErrUnauthenticated) ||
 		!strings.Contains(err.Error(), `"key-2" is not in the JWKS (1 key)`) {
 		t.Errorf("within the interval: %v", err)
 	}
 	c.add(10 * time.Second)
-	if _, err := r.Verify(t.Context(), two.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), two.token(t), Shown{}); err != nil {
 		t.Errorf("new key: %v", err)
 	}
 	// The old one is published no longer.
-	if _, err := r.Verify(t.Context(), one.token(t)); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(), one.token(t), Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("withdrawn key: %v", err)
 	}
 
 	// The endpoint is down: known keys stay in use, unknown ones cannot be judged.
 	k.serve(func(w http.ResponseWriter, r *http.Request) { http.Error(w, "down", http.StatusServiceUnavailable) })
 	c.add(10 * time.Second)
-	if _, err := r.Verify(t.Context(), one.token(t)); !errors.Is(err, identity.ErrUnavailable) ||
+	if _, err := r.Verify(t.Context(), one.token(t), Shown{}); !errors.Is(err, identity.ErrUnavailable) ||
 		errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("unknown key while down: %v", err)
 	}
-	if _, err := r.Verify(t.Context(), two.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), two.token(t), Shown{}); err != nil {
 		t.Errorf("known key while down: %v", err)
 	}
 	if s := r.Status(); len(s) != 1 || s[0].Keys != 1 || s[0].JWKSFault == nil || s[0].Fault != nil {
@@ -105,7 +105,7 @@ func TestFetchedJWKS(t *testing.T) {
 	same := k.cluster("east")
 	same.DefaultID = identity.DefaultKubeID
 	r.set(t, same)
-	if _, err := r.Verify(t.Context(), two.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), two.token(t), Shown{}); err != nil {
 		t.Errorf("after registering anew: %v", err)
 	}
 }
@@ -124,13 +124,13 @@ func TestUnknownKidFlood(t *testing.T) {
 			stranger := &issuer{kid: fmt.Sprintf("key-%d-%d", n, m), key: i.key, alg: i.alg, now: c.now}
 			tok := stranger.token(t)
 			wg.Go(func() {
-				if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) {
+				if _, err := r.Verify(t.Context(), tok, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 					t.Errorf("unknown kid: %v", err)
 				}
 			})
 		}
 		wg.Wait()
-		if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+		if _, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil {
 			t.Errorf("a good token during the flood: %v", err)
 		}
 		c.add(10 * time.Second)
@@ -187,13 +187,13 @@ func TestHostileJWKSEndpoint(t *testing.T) {
 			good := newIssuer(t, "good-1", c.now)
 			r.set(t, k.cluster("east"), offline("west", jwksOf(t, good)))
 			tok := i.token(t)
-			_, err := r.Verify(t.Context(), tok)
+			_, err := r.Verify(t.Context(), tok, Shown{})
 			if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), row.says) ||
 				!strings.Contains(err.Error(), `"east"`) {
 				t.Errorf("%v does not say %q", err, row.says)
 			}
 			noLeak(t, err.Error()+r.log.String(), tok)
-			if got, err := r.Verify(t.Context(), good.token(t)); err != nil || got.Cluster != "west" {
+			if got, err := r.Verify(t.Context(), good.token(t), Shown{}); err != nil || got.Cluster != "west" {
 				t.Errorf("the other cluster of that issuer: %+v, %v", got, err)
 			}
 		})
@@ -224,7 +224,7 @@ func TestFetchUntrustedServer(t *testing.T) {
 	cl := k.cluster("east")
 	cl.CAPEM = nil
 	r.set(t, cl)
-	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnavailable) ||
+	if _, err := r.Verify(t.Context(), i.token(t), Shown{}); !errors.Is(err, identity.ErrUnavailable) ||
 		!strings.Contains(err.Error(), "certificate") {
 		t.Errorf("a JWKS from a server under no trusted root: %v", err)
 	}
@@ -246,9 +246,9 @@ func TestFetchOutlivesItsFirstCaller(t *testing.T) {
 	tok := i.token(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	first, second := make(chan error, 1), make(chan error, 1)
-	go func() { _, err := r.Verify(ctx, tok); first <- err }()
+	go func() { _, err := r.Verify(ctx, tok, Shown{}); first <- err }()
 	<-entered
-	go func() { _, err := r.Verify(t.Context(), tok); second <- err }()
+	go func() { _, err := r.Verify(t.Context(), tok, Shown{}); second <- err }()
 	cancel()
 	if err := <-first; !errors.Is(err, identity.ErrUnavailable) || !errors.Is(err, context.Canceled) {
 		t.Errorf("the one who left: %v", err)
@@ -282,7 +282,7 @@ func TestJWKSThroughAPIServer(t *testing.T) {
 		r.set(t, identity.KubeCluster{
 			Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: u, Kubeconfig: api.kubeconfig(t),
 		})
-		if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+		if _, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil {
 			t.Errorf("%s: %v", u, err)
 		}
 	}
@@ -300,7 +300,7 @@ func TestJWKSThroughAPIServer(t *testing.T) {
 				Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: u,
 				Kubeconfig: api.kubeconfigAt(t, server+end),
 			})
-			if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+			if _, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil {
 				t.Errorf("%s of %s%s: %v", u, server, end, err)
 			}
 		}
@@ -317,7 +317,7 @@ func TestJWKSThroughAPIServer(t *testing.T) {
 	cl.Kubeconfig = api.kubeconfig(t)
 	r := newRig(t, c.now)
 	r.set(t, cl)
-	if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil {
 		t.Error(err)
 	}
 
@@ -330,7 +330,7 @@ func TestJWKSThroughAPIServer(t *testing.T) {
 		Name: "east", Issuer: testIssuer, Audience: testAudience, JWKSURL: api.URL + "/openid/v1/jwks",
 		Kubeconfig: api.kubeconfig(t),
 	})
-	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnavailable) ||
+	if _, err := r.Verify(t.Context(), i.token(t), Shown{}); !errors.Is(err, identity.ErrUnavailable) ||
 		!strings.Contains(err.Error(), "redirects") {
 		t.Errorf("redirect: %v", err)
 	}

@@ -42,7 +42,7 @@ func TestProbeDoesNotDelayANewKey(t *testing.T) {
 		}
 	}
 	keys.publish(jwksOf(t, fresh))
-	if _, err := r.Verify(t.Context(), fresh.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), fresh.token(t), Shown{}); err != nil {
 		t.Errorf("just after a probe, got %v, want the new key to be fetched", err)
 	}
 	keys.publish([]byte("<html>"))

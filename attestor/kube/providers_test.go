@@ -226,7 +226,7 @@ func BenchmarkVerifyNew(b *testing.B) {
 			{Name: "c", Issuer: claims["iss"].(string), Audience: "countersign", JWKS: jwksOf(b, i)},
 		})
 		run(b, func(int) []byte { return i.token(b) }, func(token []byte) error {
-			_, err := r.Verify(b.Context(), token)
+			_, err := r.Verify(b.Context(), token, Shown{})
 			return err
 		})
 	})

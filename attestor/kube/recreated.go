@@ -6,8 +6,6 @@ import (
 	"fmt"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
-
-	"countersign.io/countersign/identity"
 )
 
 // A chart whose service account is a Helm hook deletes and recreates the account at every upgrade. The pods keep
@@ -20,25 +18,10 @@ import (
 
 const accountRight = "get on serviceaccounts"
 
-type volumeKey struct{}
-
-// volumeRequest says which agent asks, and for which pod's volume.
-type volumeRequest struct{ cluster, node, pod string }
-
-// ShownForVolume marks calls of Verify that an agent makes for a pod's CSI volume. The caller must have authenticated
-// the agent. pod is identity.Evidence.Pod, which is empty for other workloads. Verify then accepts that pod's token
-// even if its service account has been recreated, provided that the pod runs on the agent's node.
-func ShownForVolume(ctx context.Context, agent *identity.Agent, pod string) context.Context {
-	if pod == "" {
-		return ctx
-	}
-	return context.WithValue(ctx, volumeKey{}, volumeRequest{agent.KubeCluster, agent.KubeNode, pod})
-}
-
-// isShownForVolume reports whether the agent of the claims' node asks for the volume of the claims' pod.
-func isShownForVolume(ctx context.Context, c *Claims) bool {
-	pod := c.Namespace + "/" + c.PodName + "/" + c.PodUID
-	return ctx.Value(volumeKey{}) == volumeRequest{c.Cluster, c.NodeName, pod}
+// forVolumeOf reports whether the agent of the claims' node asks for the volume of the claims' pod.
+func (s Shown) forVolumeOf(c *Claims) bool {
+	return s.byAgentOf(c.Cluster) && s.Agent.KubeNode == c.NodeName &&
+		s.VolumeOf == c.Namespace+"/"+c.PodName+"/"+c.PodUID
 }
 
 // acceptRecreated decides on an unexpired token whose TokenReview has failed with reviewErr. It returns nil if the
@@ -48,7 +31,7 @@ func (v *Verifier) acceptRecreated(ctx context.Context, c *cluster, t *token, re
 	// 1. The API server has rejected the token of a volume on the agent's own node.
 	claims := t.claims.proven(c.Name)
 	rejection, ok := errors.AsType[*reasonError](reviewErr)
-	if !ok || rejection.why != reviewRefused || !isShownForVolume(ctx, claims) {
+	if !ok || rejection.why != reviewRefused || !t.shown.forVolumeOf(claims) {
 		return reviewErr
 	}
 

@@ -91,7 +91,7 @@ func (r *recreatedRig) start() (gone <-chan string) {
 }
 
 func (r *recreatedRig) verify() (*Claims, error) {
-	return r.Verify(ShownForVolume(r.t.Context(), &r.agent, r.pod), r.token)
+	return r.Verify(r.t.Context(), r.token, Shown{Agent: &r.agent, VolumeOf: r.pod})
 }
 
 func TestRecreatedAccount(t *testing.T) {
@@ -215,7 +215,7 @@ func TestRecreatedAccountIsDecidedForEachRequest(t *testing.T) {
 	}
 	accepted("after the account was recreated")
 
-	_, err := r.Verify(t.Context(), r.token)
+	_, err := r.Verify(t.Context(), r.token, Shown{})
 	rejected("a caller without an agent", err)
 	_, _, err = r.VerifyForVault(t.Context(), string(r.token), vaultlogin.Settings{})
 	rejected("the port for Vault's clients", err)

@@ -91,7 +91,7 @@ func TestTokenReview(t *testing.T) {
 				r := newRig(t, c.now)
 				r.set(t, api.cluster(t, jwks))
 				tok := i.token(t)
-				claims, err := r.Verify(t.Context(), tok)
+				claims, err := r.Verify(t.Context(), tok, Shown{})
 				if api.reviews.Load() != 1 {
 					t.Errorf("%d reviews", api.reviews.Load())
 				}
@@ -125,7 +125,7 @@ func TestTokenReviewNotAskedForForgeries(t *testing.T) {
 		other.token(t), i.token(t, func(c map[string]any) { c["aud"] = "api" }),
 		other.token(t, from("https://else.example")),
 	} {
-		if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) {
+		if _, err := r.Verify(t.Context(), tok, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Errorf("%v", err)
 		}
 	}
@@ -160,7 +160,7 @@ func TestTokenReviewFails(t *testing.T) {
 			r.set(t, api.cluster(t, jwksOf(t, i)))
 			row.prepare(api)
 			tok := i.token(t)
-			_, err := r.Verify(t.Context(), tok)
+			_, err := r.Verify(t.Context(), tok, Shown{})
 			if !errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrUnauthenticated) ||
 				!strings.Contains(err.Error(), row.says) || !strings.Contains(err.Error(), `"east"`) {
 				t.Fatalf("%v does not say %q", err, row.says)
@@ -193,10 +193,10 @@ func TestTokenReviewHangs(t *testing.T) {
 	t.Cleanup(func() { close(release) })
 	r := newRig(t, c.now, func(cfg *Config) { cfg.RequestTimeout = 100 * time.Millisecond })
 	r.set(t, api.cluster(t, jwksOf(t, i)))
-	_, err := r.Verify(t.Context(), i.token(t))
+	_, err := r.Verify(t.Context(), i.token(t), Shown{})
 	// On a busy machine the time can be up before the request is sent. The rate limiter then gives its own error.
 	for tries := 0; tries < 20 && api.reviews.Load() == 0 && !errors.Is(err, context.DeadlineExceeded); tries++ {
-		_, err = r.Verify(t.Context(), i.token(t))
+		_, err = r.Verify(t.Context(), i.token(t), Shown{})
 	}
 	if !errors.Is(err, identity.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got the error %v, want the API server unavailable after a timeout", err)
@@ -228,7 +228,7 @@ func TestKubeconfigHeals(t *testing.T) {
 	}
 	verify := func(want error) {
 		t.Helper()
-		if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, want) {
+		if _, err := r.Verify(t.Context(), i.token(t), Shown{}); !errors.Is(err, want) {
 			t.Fatalf("%v, want %v", err, want)
 		}
 	}

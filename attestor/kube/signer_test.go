@@ -100,7 +100,7 @@ func TestUnregisteredIssuerNeedsExactlyOneSigner(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newRivals(t)
 			c.change(r)
-			claims, err := r.Verify(t.Context(), r.signer.token(t, from(newIssuerURL), alsoForNoAudience))
+			claims, err := r.Verify(t.Context(), r.signer.token(t, from(newIssuerURL), alsoForNoAudience), Shown{})
 			if !errors.Is(err, c.want) || (err == nil && claims.Cluster != "east") {
 				t.Errorf("got %+v and the error %v, want the error %v, or else a pod of east", claims, err, c.want)
 			}

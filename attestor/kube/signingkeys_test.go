@@ -73,7 +73,7 @@ func TestOnlyTheOwnTokenLeadsToTheIssuer(t *testing.T) {
 				JWKSURL: ownKeys, CAPEM: f.caPEM(), TokenReview: true,
 			})
 			token := test.caller.token(t, func(claims map[string]any) { claims["iss"] = registered })
-			_, _ = r.Verify(t.Context(), token)
+			_, _ = r.Verify(t.Context(), token, Shown{})
 			if n := requests.Load(); n > 0 {
 				t.Errorf("the first caller caused %d requests to an issuer, want none", n)
 			}
@@ -81,7 +81,7 @@ func TestOnlyTheOwnTokenLeadsToTheIssuer(t *testing.T) {
 			_ = r.clusters.Load().all[0].keys.renew(t.Context())
 			regular := requests.Load()
 			c.add(r.cfg.FetchInterval)
-			if _, err := r.Verify(t.Context(), token); !errors.Is(err, test.want) {
+			if _, err := r.Verify(t.Context(), token, Shown{}); !errors.Is(err, test.want) {
 				t.Errorf("verifying the pod's token: %v, want %v", err, test.want)
 			}
 			if asked := requests.Load() > 0; asked != test.asked {
@@ -125,11 +125,11 @@ func TestRegularFetchFindsTheIssuersNewKey(t *testing.T) {
 
 	publish(old)
 	token := next.token(t, issuedThere)
-	if _, err := r.Verify(t.Context(), token); !errors.Is(err, identity.ErrUnavailable) {
+	if _, err := r.Verify(t.Context(), token, Shown{}); !errors.Is(err, identity.ErrUnavailable) {
 		t.Errorf("verifying a token before its key is fetched: %v, want %v", err, identity.ErrUnavailable)
 	}
 	publish(old, next)
-	if _, err := r.Verify(t.Context(), token); err != nil {
+	if _, err := r.Verify(t.Context(), token, Shown{}); err != nil {
 		t.Errorf("verifying a token after its key was fetched: %v", err)
 	}
 }

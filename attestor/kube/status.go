@@ -234,16 +234,6 @@ func (s *outcomes) refuse(now time.Time, format string, args ...any) {
 	s.bad, s.why = now, fmt.Sprintf(format, args...)
 }
 
-type agentKey struct{}
-
-// ShownByAgent marks calls of Verify made for a node agent of that cluster. The agent's tokens affect the Status of its
-// own cluster even if no known key signed them. An agent has no such influence on other clusters.
-func ShownByAgent(ctx context.Context, cluster string) context.Context {
-	return context.WithValue(ctx, agentKey{}, cluster)
-}
-
-func (c *cluster) isShownByAgent(ctx context.Context) bool { return ctx.Value(agentKey{}) == c.Name }
-
 // refusedRecently reports whether a refusal was just recorded, so that another one need not be examined.
 func (s *outcomes) refusedRecently(now time.Time) bool {
 	s.mu.Lock()

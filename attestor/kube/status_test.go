@@ -57,7 +57,7 @@ func TestStatusBeforeAnyToken(t *testing.T) {
 		r.awaitUnverified(t, "")
 	}
 	api.setRefuse("rights", http.StatusForbidden) // a forbidden access review proves nothing
-	if _, err := r.Verify(t.Context(), signer.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), signer.token(t), Shown{}); err != nil {
 		t.Error(err)
 	}
 	r.awaitUnverified(t, "")
@@ -105,7 +105,7 @@ func TestStatusByTokens(t *testing.T) {
 	r.set(t, offline("east", jwksOf(t, signer)))
 	refused := func(token []byte) {
 		t.Helper()
-		if _, err := r.Verify(t.Context(), token); !errors.Is(err, identity.ErrUnauthenticated) {
+		if _, err := r.Verify(t.Context(), token, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Fatalf("%v", err)
 		}
 	}
@@ -115,7 +115,7 @@ func TestStatusByTokens(t *testing.T) {
 	r.awaitUnverified(t, "")
 	refused(signer.token(t, vault))
 	r.awaitUnverified(t, `for audience "vault", but the cluster is registered for "countersign"`)
-	if _, err := r.Verify(t.Context(), signer.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), signer.token(t), Shown{}); err != nil {
 		t.Fatal(err)
 	}
 	r.awaitUnverified(t, "")
@@ -133,8 +133,8 @@ func TestStatusByTokens(t *testing.T) {
 	c.add(2 * time.Hour)
 	// an agent affects only its own cluster
 	for _, step := range []struct{ cluster, says string }{{"west", ""}, {"east", "Kubernetes cluster has new keys"}} {
-		if _, err := r.Verify(ShownByAgent(t.Context(), step.cluster),
-			signer.token(t)); !errors.Is(err, identity.ErrUnauthenticated) {
+		if _, err := r.Verify(t.Context(),
+			signer.token(t), byAgentOf(step.cluster)); !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Fatal(err)
 		}
 		r.awaitUnverified(t, step.says)
@@ -202,3 +202,5 @@ func TestTry(t *testing.T) {
 		})
 	}
 }
+
+func byAgentOf(cluster string) Shown { return Shown{Agent: &identity.Agent{KubeCluster: cluster}} }

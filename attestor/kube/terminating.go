@@ -24,7 +24,7 @@ func (v *Verifier) VerifyTerminating(ctx context.Context, agent *identity.Agent,
 	if pods == nil || agent.KubeNode == "" {
 		return nil, nil
 	}
-	named, err := v.namedPod(ctx, agent.KubeCluster, pod, expired)
+	named, err := v.namedPod(ctx, agent, pod, expired)
 	if err != nil || named == nil {
 		return nil, err
 	}
@@ -56,7 +56,8 @@ func (v *Verifier) VerifyTerminating(ctx context.Context, agent *identity.Agent,
 
 // namedPod returns the cluster, namespace, name and UID of the pod that an agent asks for. It returns nil for a token
 // that does not show which pod of this cluster it was made for.
-func (v *Verifier) namedPod(ctx context.Context, cluster, pod string, expired []byte) (*Claims, error) {
+func (v *Verifier) namedPod(ctx context.Context, agent *identity.Agent, pod string, expired []byte) (*Claims, error) {
+	cluster := agent.KubeCluster
 	if pod != "" {
 		parts := strings.SplitN(pod, "/", 3)
 		if len(parts) != 3 || !isDNSLabel(parts[0]) || !isDNSName(parts[1]) || !isUID(parts[2]) {
@@ -69,6 +70,7 @@ func (v *Verifier) namedPod(ctx context.Context, cluster, pod string, expired []
 	if err != nil {
 		return nil, err
 	}
+	t.shown = Shown{Agent: agent}
 	if claims, err := v.prove(ctx, t, false); err == nil && claims.Cluster == cluster {
 		return claims, nil
 	}

@@ -55,6 +55,7 @@ type token struct {
 	jws   *jose.JSONWebSignature // nil if known
 	known bool                   // the contents come from Verifier.known
 	vault *vaultlogin.Settings   // nil unless it is shown at the port for Vault's clients
+	shown Shown
 	*contents
 }
 

@@ -26,7 +26,7 @@ func TestVerifyOffline(t *testing.T) {
 	for _, i := range []*issuer{newIssuer(t, "ec-1", c.now), newRSAIssuer(t, "rsa-1", c.now)} {
 		r := newRig(t, c.now)
 		r.set(t, offline("east", jwksOf(t, i)))
-		got, err := r.Verify(t.Context(), append(i.token(t), '\n'))
+		got, err := r.Verify(t.Context(), append(i.token(t), '\n'), Shown{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -59,12 +59,12 @@ func TestVerifyPSS(t *testing.T) {
 	i.alg = jose.PS256
 	r := newRig(t, c.now)
 	r.set(t, offline("east", jwksOf(t, i)))
-	if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil {
 		t.Fatal(err)
 	}
 	// The same key, but with an algorithm that it is not published for.
 	if _, err := r.Verify(t.Context(),
-		sign(t, jose.RS256, i.kid, i.key, i.claims())); !errors.Is(err, identity.ErrUnauthenticated) {
+		sign(t, jose.RS256, i.kid, i.key, i.claims()), Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Fatalf("another algorithm of the key: %v", err)
 	}
 }
@@ -219,7 +219,7 @@ func TestVerifyRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t, c.now)
 			r.set(t, offline("east", jwksOf(t, i, rsaIssuer)))
-			claims, err := r.Verify(t.Context(), row.token)
+			claims, err := r.Verify(t.Context(), row.token, Shown{})
 			if err == nil || claims != nil {
 				t.Fatalf("accepted: %+v", claims)
 			}
@@ -244,15 +244,15 @@ func TestVerifyLeeway(t *testing.T) {
 	r.set(t, offline("east", jwksOf(t, i)))
 	tok := i.token(t)
 	c.add(-9 * time.Second)
-	if _, err := r.Verify(t.Context(), tok); err != nil {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); err != nil {
 		t.Errorf("9 s early: %v", err)
 	}
 	c.add(9*time.Second + time.Hour + 9*time.Second)
-	if _, err := r.Verify(t.Context(), tok); err != nil {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); err != nil {
 		t.Errorf("9 s late: %v", err)
 	}
 	c.add(time.Second)
-	if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("10 s late: %v", err)
 	}
 }
@@ -263,7 +263,7 @@ func TestTwoClustersOfOneIssuer(t *testing.T) {
 	r := newRig(t, c.now)
 	r.set(t, offline("east", jwksOf(t, east)), offline("west", jwksOf(t, west)))
 	for want, i := range map[string]*issuer{"east": east, "west": west} {
-		got, err := r.Verify(t.Context(), i.token(t))
+		got, err := r.Verify(t.Context(), i.token(t), Shown{})
 		if err != nil || got.Cluster != want {
 			t.Errorf("%s: %+v, %v", want, got, err)
 		}
@@ -272,14 +272,14 @@ func TestTwoClustersOfOneIssuer(t *testing.T) {
 	east.kid, west.kid = "same", "same"
 	r.set(t, offline("east", jwksOf(t, east)), offline("west", jwksOf(t, west)))
 	for want, i := range map[string]*issuer{"east": east, "west": west} {
-		got, err := r.Verify(t.Context(), i.token(t))
+		got, err := r.Verify(t.Context(), i.token(t), Shown{})
 		if err != nil || got.Cluster != want {
 			t.Errorf("%s with the same kid: %+v, %v", want, got, err)
 		}
 	}
 	// The same key on both: nobody can tell.
 	r.set(t, offline("east", jwksOf(t, east)), offline("west", jwksOf(t, east)))
-	if _, err := r.Verify(t.Context(), east.token(t)); !errors.Is(err, identity.ErrPrecondition) ||
+	if _, err := r.Verify(t.Context(), east.token(t), Shown{}); !errors.Is(err, identity.ErrPrecondition) ||
 		!strings.Contains(err.Error(), `"east" and "west"`) {
 		t.Errorf("same key: %v", err)
 	}
@@ -287,7 +287,7 @@ func TestTwoClustersOfOneIssuer(t *testing.T) {
 	w := offline("west", jwksOf(t, east))
 	w.Audience = "west"
 	r.set(t, offline("east", jwksOf(t, east)), w)
-	got, err := r.Verify(t.Context(), east.token(t, func(c map[string]any) { c["aud"] = "west" }))
+	got, err := r.Verify(t.Context(), east.token(t, func(c map[string]any) { c["aud"] = "west" }), Shown{})
 	if err != nil || got.Cluster != "west" {
 		t.Errorf("by audience: %+v, %v", got, err)
 	}
@@ -369,13 +369,13 @@ func TestSetClustersFaults(t *testing.T) {
 			if strings.Contains(err.Error(), "hunter2") {
 				t.Errorf("the error quotes what was read: %v", err)
 			}
-			if got, err := r.Verify(t.Context(), i.token(t)); err != nil || got.Cluster != "good" {
+			if got, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil || got.Cluster != "good" {
 				t.Errorf("the other cluster: %+v, %v", got, err)
 			}
 			if row.bad.Name == "good" {
 				return
 			}
-			_, err = r.Verify(t.Context(), j.token(t, func(c map[string]any) { c["iss"] = row.bad.Issuer }))
+			_, err = r.Verify(t.Context(), j.token(t, func(c map[string]any) { c["iss"] = row.bad.Issuer }), Shown{})
 			if !errors.Is(err, identity.ErrUnavailable) || !strings.Contains(err.Error(), row.says) {
 				t.Errorf("a token of the faulty cluster: %v", err)
 			}
@@ -430,7 +430,7 @@ func BenchmarkVerifyOffline(b *testing.B) {
 			}
 			tok := i.token(b)
 			for b.Loop() {
-				if _, err := v.Verify(context.Background(), tok); err != nil {
+				if _, err := v.Verify(context.Background(), tok, Shown{}); err != nil {
 					b.Fatal(err)
 				}
 			}

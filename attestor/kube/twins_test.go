@@ -65,7 +65,7 @@ func TestMembersRestoredIntoAJoinedCluster(t *testing.T) {
 
 			got := ""
 			token := signer.token(t, func(claims map[string]any) { claims["aud"] = []string{tc.audience} })
-			claims, err := r.Verify(t.Context(), token)
+			claims, err := r.Verify(t.Context(), token, Shown{})
 			if err == nil {
 				got = claims.Cluster
 			}
@@ -112,7 +112,8 @@ func TestMembersRecognizeAJoinedClusterByItsCA(t *testing.T) {
 				TokenReview: true,
 			})
 
-			if _, err := r.Verify(t.Context(), signer.token(t, func(map[string]any) {})); !errors.Is(err, tc.want) {
+			if _, err := r.Verify(t.Context(), signer.token(t, func(map[string]any) {}),
+				Shown{}); !errors.Is(err, tc.want) {
 				t.Errorf("got %v, want %v", err, tc.want)
 			}
 			if s := r.Status()[1]; (s.Unverified == nil) != (tc.want == nil) {
@@ -205,7 +206,7 @@ func TestMembersKeepTheirClusterBesideAClone(t *testing.T) {
 				return r
 			}
 
-			if _, err := start().Verify(t.Context(), token); !errors.Is(err, tc.want) {
+			if _, err := start().Verify(t.Context(), token, Shown{}); !errors.Is(err, tc.want) {
 				t.Errorf("Verify = %v, want %v", err, tc.want)
 			}
 

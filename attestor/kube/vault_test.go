@@ -94,10 +94,10 @@ func TestVaultTokensCountOnlyWithTheirSettings(t *testing.T) {
 			if fault := r.Status()[0].Unverified; fault != nil {
 				t.Errorf("a Vault client has changed the cluster's status: %v", fault)
 			}
-			if _, err := r.Verify(t.Context(), token); !errors.Is(err, identity.ErrUnauthenticated) {
+			if _, err := r.Verify(t.Context(), token, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 				t.Errorf("Verify = %v, want a rejection", err)
 			}
-			if claims, _ := r.namedPod(t.Context(), "east", "", token); claims != nil {
+			if claims, _ := r.namedPod(t.Context(), byAgentOf("east").Agent, "", token); claims != nil {
 				t.Errorf("the token proves the terminating pod %+v", claims)
 			}
 			if got := r.want(r.signer.token(t), nil, ""); got != vaultlogin.Unrestricted {
@@ -170,7 +170,7 @@ func TestVaultReviewsHaveTheirOwnBudget(t *testing.T) {
 	api, token := r.joinedAPI("edge"), r.signer.token(t)
 	api.vaultReviews.budget.AllowN(r.clock.now(), vaultReviewBurst)
 	r.want(token, identity.ErrExhausted, "per second")
-	if _, err := r.Verify(t.Context(), token); err != nil {
+	if _, err := r.Verify(t.Context(), token, Shown{}); err != nil {
 		t.Errorf("Verify = %v, although only the Vault port's budget is used up", err)
 	}
 	r.wantReviews(1)

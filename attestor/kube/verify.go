@@ -14,22 +14,37 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 )
 
+// Shown says who has passed a token on. The zero value is the strictest, and stands for any caller.
+type Shown struct {
+	// Agent must have been authenticated. Its tokens affect the Status of its own cluster even if no known key signed
+	// them. An agent has no such influence on other clusters.
+	Agent *identity.Agent
+	// VolumeOf is identity.Evidence.Pod, if Agent asks for a pod's CSI volume. Verify then accepts a token that the API
+	// server has rejected because its service account was recreated, provided that the pod runs on the agent's node.
+	VolumeOf string
+}
+
+func (s Shown) byAgentOf(cluster string) bool {
+	return s.Agent != nil && s.Agent.KubeCluster == cluster
+}
+
 // Verify checks a service account token and returns the claims that it proves. It checks, in this order:
 //  1. form and limits;
 //  2. issuer and audience;
 //  3. the signature, if the cluster has keys;
 //  4. that the pod is not known to be gone or finished;
-//  5. a TokenReview, if the cluster asks for one, or is joined and answers (see ShownForVolume for an exception);
+//  5. a TokenReview, if the cluster asks for one, or is joined and answers (see Shown.VolumeOf for an exception);
 //  6. that the API server knows the pod, if the watch does not.
 //
 // The error wraps identity.ErrInvalid for a malformed token, identity.ErrUnauthenticated for a refused one, and
 // identity.ErrUnavailable if the keys or the API server are unreachable. A token that is expired or not yet valid goes
 // through all checks except the TokenReview. If none refuses it, the error also wraps identity.ErrWrongTime.
-func (v *Verifier) Verify(ctx context.Context, raw []byte) (*Claims, error) {
+func (v *Verifier) Verify(ctx context.Context, raw []byte, shown Shown) (*Claims, error) {
 	t, err := v.read(raw)
 	if err != nil {
 		return nil, err
 	}
+	t.shown = shown
 	wrongTime := t.claims.checkTimes(v.cfg.Now())
 	claims, err := v.prove(ctx, t, wrongTime == nil)
 	if wrongTime == nil {

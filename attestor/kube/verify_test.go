@@ -17,7 +17,7 @@ func TestPodThatEndsDuringItsTokenReview(t *testing.T) {
 	i, r := newIssuer(t, "key-1", c.now), newRig(t, c.now)
 	r.set(t, api.cluster(t, jwksOf(t, i)))
 	api.setReview(agree)
-	if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil {
 		t.Fatalf("a running pod: got the error %v, want its token accepted", err)
 	}
 	api.setReview(func(review *authv1.TokenReview) {
@@ -25,7 +25,7 @@ func TestPodThatEndsDuringItsTokenReview(t *testing.T) {
 		agree(review)
 	})
 	for _, when := range []string{"during the review", "before the call"} {
-		_, err := r.Verify(t.Context(), i.token(t))
+		_, err := r.Verify(t.Context(), i.token(t), Shown{})
 		if !errors.Is(err, identity.ErrUnauthenticated) || api.reviews.Load() != 2 {
 			t.Errorf("a pod that ended %s: got the error %v after %d reviews in all, want a rejection after 2",
 				when, err, api.reviews.Load())
@@ -46,7 +46,7 @@ func TestCancellingDoesNotSkipTheLookupOfAnUnknownPod(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	for uid, want := range map[string]error{testUID: nil, podUID(2): identity.ErrUnavailable} {
-		if _, err := r.Verify(ctx, i.token(t, forPod("web-0", uid))); !errors.Is(err, want) {
+		if _, err := r.Verify(ctx, i.token(t, forPod("web-0", uid)), Shown{}); !errors.Is(err, want) {
 			t.Errorf("pod %s: got the error %v, want %v", uid, err, want)
 		}
 	}
@@ -61,7 +61,7 @@ func TestUnverifiedTokenDoesNotRevealWhetherItsPodIsGone(t *testing.T) {
 		r := newRig(t, c.now)
 		r.set(t, api.cluster(t, jwks))
 		r.podsOf("east").remove(testUID)
-		_, err := r.Verify(t.Context(), expired)
+		_, err := r.Verify(t.Context(), expired, Shown{})
 		if want := jwks == nil; err == nil || errors.Is(err, identity.ErrWrongTime) != want {
 			t.Errorf("got the error %v, want a rejection that blames only the time: %t", err, want)
 		}
@@ -74,11 +74,13 @@ func TestJoinedClusterProvesThePodOfALiveToken(t *testing.T) {
 	r.set(t, api.joined(api.token, jwksOf(t, i)))
 	api.setReview(agree)
 	expired := i.token(t, func(claims map[string]any) { claims["exp"] = c.now().Add(-time.Hour).Unix() })
-	if _, err := r.Verify(t.Context(), expired); !errors.Is(err, identity.ErrWrongTime) || api.reviews.Load() != 0 {
+	if _, err := r.Verify(t.Context(), expired,
+		Shown{}); !errors.Is(err, identity.ErrWrongTime) || api.reviews.Load() != 0 {
 		t.Errorf("an expired token: got the error %v after %d reviews, want the wrong time and no review",
 			err, api.reviews.Load())
 	}
-	if claims, err := r.Verify(t.Context(), i.token(t)); err != nil || claims == nil || claims.PodUID != testUID {
+	if claims, err := r.Verify(t.Context(), i.token(t),
+		Shown{}); err != nil || claims == nil || claims.PodUID != testUID {
 		t.Errorf("a live token: got %+v and the error %v, want pod %s", claims, err, testUID)
 	}
 }
@@ -91,7 +93,7 @@ func TestEmptyAudienceMatchesNoCluster(t *testing.T) {
 		east.Audience = audience
 		r.set(t, east)
 		token := i.token(t, func(claims map[string]any) { claims["aud"] = []string{audience} })
-		if _, err := r.Verify(t.Context(), token); !errors.Is(err, want) {
+		if _, err := r.Verify(t.Context(), token, Shown{}); !errors.Is(err, want) {
 			t.Errorf("the audience %q: got the error %v, want %v", audience, err, want)
 		}
 	}

@@ -79,7 +79,7 @@ func TestWatchTellsDeletedPod(t *testing.T) {
 	toks := make([][]byte, 5)
 	for n := range toks {
 		toks[n] = i.token(t, forPod(fmt.Sprintf("web-%d", n), podUID(n)))
-		if _, err := r.Verify(t.Context(), toks[n]); err != nil {
+		if _, err := r.Verify(t.Context(), toks[n], Shown{}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -87,11 +87,11 @@ func TestWatchTellsDeletedPod(t *testing.T) {
 	if got := await(t, gone, "the callback"); got != "east/"+podUID(3) {
 		t.Errorf("gone: %s", got)
 	}
-	if _, err := r.Verify(t.Context(), toks[3]); !errors.Is(err, identity.ErrUnauthenticated) ||
+	if _, err := r.Verify(t.Context(), toks[3], Shown{}); !errors.Is(err, identity.ErrUnauthenticated) ||
 		!strings.Contains(err.Error(), "is gone") {
 		t.Errorf("token of the deleted pod: %v", err)
 	}
-	if _, err := r.Verify(t.Context(), toks[2]); err != nil {
+	if _, err := r.Verify(t.Context(), toks[2], Shown{}); err != nil {
 		t.Errorf("token of another pod: %v", err)
 	}
 	if s := r.Status()[0]; !s.Watching || s.Pods != 4 || s.APIFault != nil {
@@ -108,7 +108,7 @@ func TestWatchTellsDeletedPod(t *testing.T) {
 	again := r.clusters.Load().all[0].KubeCluster
 	again.DefaultID = identity.DefaultKubeID
 	r.set(t, again)
-	if _, err := r.Verify(t.Context(), toks[3]); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(), toks[3], Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("after registering anew: %v", err)
 	}
 	if api.lists.Load() != lists {
@@ -132,12 +132,12 @@ func TestWatchTellsFinishedPod(t *testing.T) {
 			gone := r.run(t)
 			await(t, api.watching, "the watch")
 			tok := i.token(t)
-			if _, err := r.Verify(t.Context(), tok); err != nil {
+			if _, err := r.Verify(t.Context(), tok, Shown{}); err != nil {
 				t.Fatal(err)
 			}
 			refused := func(when string) {
 				t.Helper()
-				if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) ||
+				if _, err := r.Verify(t.Context(), tok, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) ||
 					!strings.Contains(err.Error(), "has finished") {
 					t.Errorf("%s: %v", when, err)
 				}
@@ -180,7 +180,7 @@ func TestWatchEndsPodThatShouldHaveEnded(t *testing.T) {
 		good  bool
 	}{{0, true}, {89 * time.Second, true}, {time.Second, false}} {
 		clock.add(w.after)
-		_, err := r.Verify(t.Context(), tok)
+		_, err := r.Verify(t.Context(), tok, Shown{})
 		if w.good != (err == nil) || err != nil && !errors.Is(err, identity.ErrUnauthenticated) {
 			t.Errorf("at %v: %v", clock.now(), err)
 		}
@@ -188,7 +188,7 @@ func TestWatchEndsPodThatShouldHaveEnded(t *testing.T) {
 	// The same from a list, and when asked for.
 	api.dropWatches()
 	await(t, api.watching, "the next watch")
-	if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("after the next list: %v", err)
 	}
 	if there, err := r.clusters.Load().all[0].api.podExists(t.Context(), "prod", "web-0", testUID); err != nil ||
@@ -208,7 +208,7 @@ func TestWatchRestartNoticesVanishedPods(t *testing.T) {
 	gone := r.run(t)
 	await(t, api.watching, "the watch")
 	tok := i.token(t, forPod("web-1", podUID(1)))
-	if _, err := r.Verify(t.Context(), tok); err != nil {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); err != nil {
 		t.Fatal(err)
 	}
 
@@ -221,7 +221,7 @@ func TestWatchRestartNoticesVanishedPods(t *testing.T) {
 	if got := await(t, gone, "the re-list"); got != "east/"+podUID(1) {
 		t.Errorf("gone: %s", got)
 	}
-	if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("token of the vanished pod: %v", err)
 	}
 	await(t, api.watching, "the next watch")
@@ -239,7 +239,7 @@ func TestWatchRestartNoticesVanishedPods(t *testing.T) {
 	api.addPod("web-1", podUID(1))
 	api.dropWatches()
 	await(t, api.watching, "the watch after the backup")
-	if _, err := r.Verify(t.Context(), tok); err != nil {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); err != nil {
 		t.Errorf("a pod that is there again: %v", err)
 	}
 }
@@ -299,7 +299,7 @@ func TestListWithEmptyPages(t *testing.T) {
 	}
 	api.silent.Store(true) // so that the API server is asked about a pod that is new
 	api.addPod("web-9", podUID(9))
-	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-9", podUID(9)))); err != nil {
+	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-9", podUID(9))), Shown{}); err != nil {
 		t.Errorf("a pod that is found on the second page: %v", err)
 	}
 }
@@ -313,32 +313,32 @@ func TestWatchAsksAboutUnknownPods(t *testing.T) {
 	r := newRig(t, time.Now, func(c *Config) { c.MaxTombstones = 1 })
 	r.set(t, api.watched(t, jwksOf(t, i)))
 	tok := i.token(t, forPod("web-9", podUID(9)))
-	if _, err := r.Verify(t.Context(), tok); err != nil {
+	if _, err := r.Verify(t.Context(), tok, Shown{}); err != nil {
 		t.Errorf("before there is a watch the signature decides: %v", err)
 	}
 	gone := r.run(t)
 	await(t, api.watching, "the watch")
 	api.deletePod(podUID(1))
 	await(t, gone, "the callback") // so the watch is known to be up
-	if _, err := r.Verify(t.Context(), tok); !errors.Is(err, identity.ErrUnauthenticated) ||
+	if _, err := r.Verify(t.Context(), tok, Shown{}); !errors.Is(err, identity.ErrUnauthenticated) ||
 		!strings.Contains(err.Error(), "is gone") {
 		t.Errorf("unknown pod: %v", err)
 	}
 	if _, err := r.Verify(t.Context(),
-		i.token(t, forPod("web-0", podUID(8)))); !errors.Is(err, identity.ErrUnauthenticated) {
+		i.token(t, forPod("web-0", podUID(8))), Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("earlier pod of the same name: %v", err)
 	}
 	// Its tombstone was pushed out by another: still refused.
 	api.deletePod(podUID(0))
 	await(t, gone, "the callback")
 	if _, err := r.Verify(t.Context(),
-		i.token(t, forPod("web-1", podUID(1)))); !errors.Is(err, identity.ErrUnauthenticated) {
+		i.token(t, forPod("web-1", podUID(1))), Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("forgotten tombstone: %v", err)
 	}
 	// The answer is cached.
 	gets := api.gets.Load()
 	if _, err := r.Verify(t.Context(),
-		i.token(t, forPod("web-0", podUID(8)))); !errors.Is(err, identity.ErrUnauthenticated) {
+		i.token(t, forPod("web-0", podUID(8))), Shown{}); !errors.Is(err, identity.ErrUnauthenticated) {
 		t.Errorf("once more: %v", err)
 	}
 	if n := api.gets.Load() - gets; n > 1 { // with one tombstone it may have been pushed out
@@ -346,7 +346,7 @@ func TestWatchAsksAboutUnknownPods(t *testing.T) {
 	}
 	// If the API server fails or refuses the request, the signature decides.
 	api.setRefuse("get pods", 403)
-	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-7", podUID(7)))); err != nil {
+	if _, err := r.Verify(t.Context(), i.token(t, forPod("web-7", podUID(7))), Shown{}); err != nil {
 		t.Errorf("while nobody can be asked: %v", err)
 	}
 }
@@ -368,7 +368,7 @@ func TestWatchForbidden(t *testing.T) {
 	if got := await(t, gone, "the callback"); got != "east/"+podUID(0) {
 		t.Errorf("gone: %s", got)
 	}
-	if _, err := r.Verify(t.Context(), i.token(t)); err != nil {
+	if _, err := r.Verify(t.Context(), i.token(t), Shown{}); err != nil {
 		t.Errorf("a cluster whose pods cannot be watched: %v", err)
 	}
 	for bad.lists.Load() < 2 { // the first failure is recorded before the second try
@@ -401,7 +401,7 @@ func TestRunFollowsSetClusters(t *testing.T) {
 		n = len(api.streams)
 		api.mu.Unlock()
 	}
-	if _, err := r.Verify(t.Context(), i.token(t)); !errors.Is(err, identity.ErrUnauthenticated) ||
+	if _, err := r.Verify(t.Context(), i.token(t), Shown{}); !errors.Is(err, identity.ErrUnauthenticated) ||
 		!strings.Contains(err.Error(), "(0 registered)") {
 		t.Errorf("a cluster no longer registered: %v", err)
 	}

@@ -38,7 +38,7 @@ func TestWrongTime(t *testing.T) {
 			await(t, api.watching, "the watch")
 			api.deletePod(podUID(1))
 			await(t, gone, "the callback")
-			_, err := r.Verify(t.Context(), row.token)
+			_, err := r.Verify(t.Context(), row.token, Shown{})
 			if !errors.Is(err, identity.ErrUnauthenticated) || errors.Is(err, identity.ErrWrongTime) != row.want {
 				t.Errorf("%v", err)
 			}
@@ -68,7 +68,7 @@ func TestWrongTimeOfAReview(t *testing.T) {
 			r.set(t, api.cluster(t, jwks))
 			_, err := r.Verify(t.Context(), i.token(t, func(claims map[string]any) {
 				claims["exp"] = c.now().Add(row.expires).Unix()
-			}))
+			}), Shown{})
 			if !errors.Is(err, identity.ErrUnauthenticated) || errors.Is(err, identity.ErrWrongTime) != row.want {
 				t.Errorf("%s, with keys %t: %v", name, jwks != nil, err)
 			}

@@ -42,6 +42,8 @@ type Config struct {
 	Kube   Kube
 	Issuer Issuer
 	Access Access
+	// JoinedMeshes is joined.Service.MeshClusters.
+	JoinedMeshes func() []string
 	// MeshCluster names a kube cluster that is watched whenever it is registered, so that no pod waits for the lists.
 	MeshCluster string
 	// HomeCluster and HomeNamespace say where the members run, if that is in Kubernetes.

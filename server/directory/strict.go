@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/joined"
+	"countersign.io/countersign/server/internal/rollcall"
 )
 
 // examineStrict reports the running pods that strict mode does not protect, because they have no proxy. It also watches
@@ -25,8 +25,12 @@ func (s *Service) examineStrict(ctx context.Context, x *checkup.Report, watched 
 	for name, l := range watched {
 		views[name] = l.view
 	}
+	var meshes []string
+	if !rollcall.IsAlone(ctx) {
+		meshes = s.cfg.JoinedMeshes()
+	}
 	var started []*view
-	for _, name := range joined.Meshes(ctx) {
+	for _, name := range meshes {
 		if k, ok := s.cfg.State.KubeCluster(name); ok && views[name] == nil {
 			if v := s.search(k); v != nil {
 				views[name], started = v, append(started, v)

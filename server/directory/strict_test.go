@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/joined"
 )
 
 func runs(p *corev1.Pod) { p.Status.Phase = corev1.PodRunning }
@@ -54,7 +53,8 @@ func TestJoinedMeshIsExaminedWithoutALookup(t *testing.T) {
 		})
 		for want, meshes := range [][]string{nil, {"far"}} {
 			var x checkup.Report
-			s.Examine(joined.WithMeshes(t.Context(), meshes), &x)
+			s.cfg.JoinedMeshes = func() []string { return meshes }
+			s.Examine(t.Context(), &x)
 			if len(x.Findings) != want || int(running.Load()) != want {
 				t.Errorf("%v: found %v with %d watches, want %d of each", meshes, x.Findings, running.Load(), want)
 			}

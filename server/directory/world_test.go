@@ -39,7 +39,7 @@ func emptyWorld(t testing.TB) *world {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	w.view = newView(&Config{
 		Self:  peers.Self{TrustDomain: td, MemberID: "m1", Now: func() time.Time { return w.now }},
-		State: w, Issuer: w, Kube: w,
+		State: w, Issuer: w, Kube: w, JoinedMeshes: func() []string { return nil },
 	}, "main", "in-cluster")
 	return w
 }

@@ -106,7 +106,7 @@ type Pods interface {
 	SetClusters([]identity.KubeCluster) error
 	// Verify must accept only a currently valid token that its kube cluster signed for our audience and bound to a pod
 	// on a node. Errors must wrap identity.ErrUnauthenticated, or ErrUnavailable if it cannot decide.
-	Verify(ctx context.Context, token []byte) (*kube.Claims, error)
+	Verify(ctx context.Context, token []byte, shown kube.Shown) (*kube.Claims, error)
 	VerifyTerminating(ctx context.Context, agent *identity.Agent, pod string, expired []byte) (*kube.Claims, error)
 	VerifyForVault(context.Context, string, vaultlogin.Settings) (*kube.Claims, vaultlogin.Restriction, error)
 

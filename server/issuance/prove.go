@@ -108,13 +108,9 @@ func (s *Service) provePod(ctx context.Context, who rpc.Call, ev *workloadv1.Evi
 		return nil, fmt.Errorf("%w: the token is too long (%d bytes, the limit is %d)",
 			identity.ErrInvalid, len(token), identity.MaxTokenBytes)
 	}
-	if who.Agent != nil {
-		ctx = kube.ShownByAgent(ctx, who.Agent.KubeCluster)
-		ctx = kube.ShownForVolume(ctx, who.Agent, ev.GetPod())
-	}
 	refusal := errNoPodToken
 	if len(token) > 0 {
-		claims, err := s.VerifyToken(ctx, who.Kind, token)
+		claims, err := s.verifyToken(ctx, who.Kind, token, kube.Shown{Agent: who.Agent, VolumeOf: ev.GetPod()})
 		if err == nil {
 			return claims, nil
 		}
@@ -162,6 +158,10 @@ func (s *Service) proveContainer(ctx context.Context, pod *kube.Claims, id strin
 // VerifyToken returns a token's claims. A stranger waits for a slot first, because even a forged token may cost a
 // request to an API server, whose capacity the agents share.
 func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (*kube.Claims, error) {
+	return s.verifyToken(ctx, who, token, kube.Shown{})
+}
+
+func (s *Service) verifyToken(ctx context.Context, who rpc.Kind, token []byte, shown kube.Shown) (*kube.Claims, error) {
 	if who != rpc.Agent {
 		release, err := s.cfg.RPC.WaitForVerification(ctx)
 		if err != nil {
@@ -171,7 +171,7 @@ func (s *Service) VerifyToken(ctx context.Context, who rpc.Kind, token []byte) (
 	}
 	ctx, span := trace.Start(ctx, "member.verify_token")
 	start := time.Now()
-	claims, err := s.cfg.Pods.Verify(ctx, token)
+	claims, err := s.cfg.Pods.Verify(ctx, token, shown)
 	s.cfg.RPC.Timed(ctx, rpc.WorkToken, start, err)
 	err = markToken(err)
 	span.End(err)

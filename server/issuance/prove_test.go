@@ -32,7 +32,7 @@ func (nodeTokens) Facts(context.Context, *kube.Claims) ([]identity.Selector, err
 	return []identity.Selector{podLabel}, nil
 }
 
-func (nodeTokens) Verify(_ context.Context, token []byte) (*kube.Claims, error) {
+func (nodeTokens) Verify(_ context.Context, token []byte, _ kube.Shown) (*kube.Claims, error) {
 	switch string(token) {
 	case "", "forged":
 		return nil, identity.ErrUnauthenticated

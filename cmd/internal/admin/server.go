@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/checks/memberfiles"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/member"
@@ -47,9 +46,10 @@ token, or, without one, begins a new cluster. docs/reference/settings.md lists t
 			defer stop()
 			footprint.Configure(footprint.MemberGOGC)
 			notifier := health.NewNotifier(os.Getenv("NOTIFY_SOCKET"), level.Log)
-			ctx := memberfiles.WithTracesCheck(memberfiles.WithConfigPath(cmd.Context(), file), otlp.Validate)
-			err = member.Run(ctx, c,
-				member.Options{Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier})
+			err = member.Run(cmd.Context(), c, member.Options{
+				Version: version, Log: level.Log, Level: level, Tracer: tracer, Notifier: notifier,
+				ConfigPath: file, CheckTraces: otlp.Validate,
+			})
 			notifier.Ended(err)
 			return err
 		},

@@ -3,7 +3,6 @@
 package memberfiles
 
 import (
-	"context"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -33,29 +32,3 @@ func (x *Report) Put(f finding.Finding) { x.Findings = append(x.Findings, f.ToWi
 
 // at returns the place of a file. Its subject is the member, because other members have files at the same path.
 func (f Files) at(path string) place.Place { return place.Member(f.Config.Name).Called(path) }
-
-type pathKey struct{}
-
-// WithConfigPath tells member.Run, whose released options lack this, which file its configuration was read from.
-func WithConfigPath(ctx context.Context, path string) context.Context {
-	return context.WithValue(ctx, pathKey{}, path)
-}
-
-// ConfigPath returns the path of WithConfigPath, or "".
-func ConfigPath(ctx context.Context) string {
-	path, _ := ctx.Value(pathKey{}).(string)
-	return path
-}
-
-type tracesKey struct{}
-
-// WithTracesCheck tells member.Run how to validate the settings of traces, which the program uses before it calls Run.
-func WithTracesCheck(ctx context.Context, check func(config.Traces) error) context.Context {
-	return context.WithValue(ctx, tracesKey{}, check)
-}
-
-// TracesCheck returns the function of WithTracesCheck, or nil.
-func TracesCheck(ctx context.Context) func(config.Traces) error {
-	check, _ := ctx.Value(tracesKey{}).(func(config.Traces) error)
-	return check
-}
