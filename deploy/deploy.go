@@ -63,6 +63,9 @@ type chartFile struct {
 // oldest is the first release of Kubernetes that the chart supports: its kubeVersion.
 const oldest = "1.30.0"
 
+// namespaceGuard is the name of the chart's policy, and of its binding, that keep the namespace from being deleted.
+const namespaceGuard = "countersign-namespace"
+
 // Render returns the objects as YAML documents, in the order in which Helm installs them, and byte for byte what helm
 // template prints. An error wraps identity.ErrInvalid where the values are at fault, and names each of them.
 func Render(o Options) ([]byte, error) {
@@ -84,6 +87,10 @@ func Render(o Options) ([]byte, error) {
 		}
 	}
 	for _, m := range manifests {
+		// keep.yaml guards a namespace that is rendered here, and says that removing its label is enough to delete it.
+		if o.Keep && o.NewSpace && m.name == namespaceGuard {
+			continue
+		}
 		if m.test == o.Test {
 			fmt.Fprintf(&out, "---\n# Source: %s\n%s\n", m.source, m.text)
 		}

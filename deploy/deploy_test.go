@@ -96,8 +96,9 @@ func TestRenderDefaults(t *testing.T) {
 		"Service/countersign-members", "ServiceAccount/countersign", "ServiceAccount/countersign-agent",
 		"StatefulSet/countersign",
 		"ValidatingAdmissionPolicy/countersign-agent", "ValidatingAdmissionPolicy/countersign-members",
-		"ValidatingAdmissionPolicy/countersign-trust-domain",
+		"ValidatingAdmissionPolicy/countersign-namespace", "ValidatingAdmissionPolicy/countersign-trust-domain",
 		"ValidatingAdmissionPolicyBinding/countersign-agent", "ValidatingAdmissionPolicyBinding/countersign-members",
+		"ValidatingAdmissionPolicyBinding/countersign-namespace",
 		"ValidatingAdmissionPolicyBinding/countersign-trust-domain",
 	}
 	if ids := slices.Sorted(maps.Keys(got)); !slices.Equal(ids, want) {
@@ -602,7 +603,7 @@ func FuzzValues(f *testing.F) {
 		known = append(known, kind+"/countersign-webhook")
 	}
 	for _, part := range []string{
-		"members", "agent", "controller", "edits", "trust-domain", "webhook", "mesh-label", "secretsyncs",
+		"members", "agent", "controller", "edits", "namespace", "trust-domain", "webhook", "mesh-label", "secretsyncs",
 	} {
 		known = append(known, "ValidatingAdmissionPolicy/countersign-"+part,
 			"ValidatingAdmissionPolicyBinding/countersign-"+part)

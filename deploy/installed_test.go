@@ -307,7 +307,9 @@ func TestKeep(t *testing.T) {
 	for id := range gone {
 		// The webhook goes even if the values forget that the mesh was on.
 		const webhook = "MutatingWebhookConfiguration/countersign-mesh"
-		if _, ok := all[id]; !ok && id != "Pod/countersign-test" && id != webhook {
+		// An installation into an existing namespace has this policy in place of the label.
+		namesNamespace := strings.HasSuffix(id, "/countersign-namespace")
+		if _, ok := all[id]; !ok && id != "Pod/countersign-test" && id != webhook && !namesNamespace {
 			t.Errorf("%s is deleted, and was never there", id)
 		}
 	}

@@ -425,8 +425,8 @@ preflight: null
 priorityQuota: null
 
 # Admission policies by which the API server refuses a second installation of the same parts, which would break the first,
-# a change of trustDomain, edits of a WorkloadIdentity that would take from pods the ID that they have, a mistyped label
-# countersign.io/mesh, and any change that the mesh's webhook makes to its own configuration beyond the certificates.
+# deleting the members' namespace, a change of trustDomain, edits of a WorkloadIdentity that would take from pods the ID that
+# they have, a mistyped label countersign.io/mesh, and any change that the mesh's webhook makes to its own configuration beyond the certificates.
 guard: true
 
 # For Prometheus: /metrics of members (port 8080) and agents (8081).

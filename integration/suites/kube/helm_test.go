@@ -81,6 +81,13 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 	}
 	m.OK("kubectl get validatingadmissionpolicy countersign-members countersign-agent") // a newer value, by its default
 
+	// The first chart requested 20m. The user has not set the value, so the new default applies.
+	if got := m.OK("kubectl get -n countersign daemonset countersign-agent -o " +
+		"jsonpath='{.spec.template.spec.containers[0].resources.requests.cpu}'"); got != "200m" {
+		t.Errorf("after the upgrade the agents request %s of CPU, want the new default of 200m", got)
+	}
+	m.Refuses(deleteNamespace, "destroy the Countersign CA")
+
 	before := state()
 	if _, faults, err := m.Run(strings.Replace(upgrade, "VERSION", "v3", 1) +
 		" --set members.config.x509_tll=1h"); err == nil || !strings.Contains(faults, "x509_tll") || state() != before {
@@ -123,6 +130,50 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 	m.OK(install)
 }
 
+const deleteNamespace = "kubectl delete namespace countersign --dry-run=server"
+
+// TestHelmGuardsTheNamespace deletes the members' namespace during and after the life of a release.
+func TestHelmGuardsTheNamespace(t *testing.T) {
+	t.Parallel()
+	m := harness.NewKubeAPI(t, "--allow-privileged=true").Terminal()
+	install, uninstall := documented(t, installGuide, "helm install countersign deploy/"),
+		documented(t, installGuide, "helm uninstall countersign")
+	becomesDeletable := func() {
+		t.Helper()
+		shellSays(m, deleteNamespace+" 2>&1 || true", func(out string) bool { return strings.Contains(out, "deleted") })
+	}
+
+	// The release shares a namespace that somebody else has created.
+	m.OK("kubectl create namespace countersign && kubectl create namespace other")
+	for range 2 {
+		m.OK(install)
+		m.Refuses(deleteNamespace, uninstall)
+		m.OK("kubectl delete namespace other --dry-run=server")
+		m.OK(uninstall)
+		becomesDeletable()
+	}
+
+	m.OK(install + " --set guard=false")
+	m.OK(deleteNamespace)
+	m.OK(uninstall)
+
+	// The members are in another namespace than the release.
+	m.OK(install + " --set namespaceOverride=other")
+	m.Refuses("kubectl delete namespace other --dry-run=server", uninstall)
+	m.OK(deleteNamespace)
+	m.OK(uninstall)
+
+	// A parent chart has the namespace among its objects, and Helm deletes that before the policy.
+	m.OK(`mkdir -p parent/charts parent/templates && cp -rL deploy/chart parent/charts/countersign &&
+		echo '{apiVersion: v2, name: parent, version: 1.0.0}' > parent/Chart.yaml &&
+		echo '{apiVersion: v1, kind: Namespace, metadata: {name: owned}}' > parent/templates/namespace.yaml`)
+	m.OK("helm install parent ./parent --set countersign.trustDomain=example.org,countersign.namespaceOverride=owned")
+	m.Refuses(
+		"kubectl label -n owned cm countersign countersign.io/trust-domain-hash=0 --overwrite --dry-run=server",
+		"another trust domain") // the release's policies are in force
+	m.OK("helm uninstall parent")
+}
+
 // TestHelmKeepsTheMeshOn upgrades a release whose mesh is in use, and forgets the value.
 func TestHelmKeepsTheMeshOn(t *testing.T) {
 	t.Parallel()
@@ -134,7 +185,7 @@ func TestHelmKeepsTheMeshOn(t *testing.T) {
 	m.OK(upgrade + " --dry-run=server > /dev/null") // no namespace has the label yet
 	m.OK("kubectl create namespace bank && kubectl label namespace bank countersign.io/mesh=strict")
 	m.Refuses(upgrade, "have the label countersign.io/mesh: bank")
-	m.OK(upgrade + " --reuse-values && " + webhook)
+	m.OK(upgrade + " --reset-then-reuse-values && " + webhook)
 	m.OK(upgrade + " --set mesh.enabled=false && ! " + webhook)
 	m.OK(upgrade)
 }

@@ -188,7 +188,7 @@ func (p platform) install(m *harness.Terminal) {
 		return strings.Count(out, "StatefulSet") == p.members && strings.Count(out, "DaemonSet") == p.agents
 	})
 	if p.agents > 0 {
-		m.OK("helm upgrade countersign deploy/chart -n countersign --reuse-values --set mesh.enabled=true")
+		m.OK("helm upgrade countersign deploy/chart -n countersign --reset-then-reuse-values --set mesh.enabled=true")
 	}
 	if quotas := m.OK("kubectl get resourcequotas -n countersign -o name"); (quotas != "") != (p.provider == "gce") {
 		m.T.Errorf("the quotas are %q, want some on GKE and none elsewhere", quotas)
@@ -234,7 +234,8 @@ func TestPlatformsLimitedInstaller(t *testing.T) {
 		daemonsets, csidrivers, networkpolicies, poddisruptionbudgets, customresourcedefinitions,
 		validatingadmissionpolicies, validatingadmissionpolicybindings]}]}'`)
 	m.OK("kubectl create clusterrolebinding installer --clusterrole=installer --user=installer")
-	const upgrade = "helm upgrade countersign deploy/chart -n countersign --reuse-values --kube-as-user installer"
+	const upgrade = "helm upgrade countersign deploy/chart -n countersign --reset-then-reuse-values " +
+		"--kube-as-user installer"
 	m.OK(documented(t, "../README.md", "helm install") + " --kube-as-user installer")
 	m.OK(upgrade)
 

@@ -56,10 +56,10 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 	const update = "warning countersign kube update main --audience cs --agent-account a/used --agent-account a/idle " +
 		"--agent-account b/new --default-id '/{k8s:sa}'"
 	const patch = "warning kubectl patch kubeclusters.countersign.io main --type merge -p "
-	const helm = "notice helm upgrade countersign deploy/chart -n ca --reuse-values --set-string "
+	const helm = "notice helm upgrade countersign deploy/chart -n ca --reset-then-reuse-values --set-string "
 	const resource = "kubecluster/main/main"
 	const goodID = "/x/{k8s:ns}/{k8s:sa}"
-	const keepID = "warning helm upgrade countersign deploy/chart -n ca --reuse-values --set-string " +
+	const keepID = "warning helm upgrade countersign deploy/chart -n ca --reset-then-reuse-values --set-string " +
 		"members.defaultID='/{k8s:sa}'"
 	resourceWithID := func(id string) func(*world) {
 		return func(w *world) { w.chart.DefaultID, w.registered.ManagedBy = id, resource }
@@ -123,7 +123,7 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 		"default ID that the members turn off": {func(w *world) { w.chart.DefaultID = "none" }, ""},
 		"renamed": {
 			func(w *world) { w.chart.Cluster = "b" },
-			"warning helm upgrade countersign deploy/chart -n ca --reuse-values --set-string cluster=main",
+			"warning helm upgrade countersign deploy/chart -n ca --reset-then-reuse-values --set-string cluster=main",
 		},
 		"both names": {
 			func(w *world) {

@@ -102,6 +102,7 @@ func (c Checker) setValue(name, value string) (how, command string) {
 		return "", ""
 	}
 	namespace, _, _ := strings.Cut(c.Settings.API.ConfigMapName(), "/")
-	return helmAdvice, fmt.Sprintf("helm upgrade countersign deploy/chart -n %s --reuse-values --set-string %s=%s",
+	return helmAdvice, fmt.Sprintf(
+		"helm upgrade countersign deploy/chart -n %s --reset-then-reuse-values --set-string %s=%s",
 		shellword.Quote(namespace), name, shellword.Quote(value))
 }
