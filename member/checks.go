@@ -235,13 +235,13 @@ func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kuberne
 	}
 }
 
-// examineFirstMember finds a member that would take an empty data_dir for a new installation, although it has peers.
+// examineFirstMember finds a member that could take a rebuilt machine for a new installation, although it has peers.
 func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
 	if members > 1 && c.JoinTokenFile == "" && len(c.Cluster.Peers) == 0 && c.Kubernetes.StatefulSet == "" {
 		x.Put(finding.Finding{
 			Severity: checkup.Notice,
 			Subject:  place.Member(c.Name),
-			Problem:  "this member would start a second, separate CA if its data_dir were lost or not mounted",
+			Problem:  "this member could start a second, separate CA if its machine were rebuilt with the same settings",
 			Remedy: "list the other members' addresses in cluster.peers in this member's server.yaml, and restart " +
 				"the member",
 		})

@@ -52,14 +52,16 @@ type formHome interface {
 	CheckOwn(name string) error
 	Bundle(ctx context.Context) (*kube.PublishedBundle, error)
 	ConfigMapName() string
+	FindPublished(ctx context.Context, trustDomain string) (string, error)
 }
 
 // former decides whether a StatefulSet pod without data starts the cluster or joins it. Pod 0 starts a cluster if the
-// bundle's ConfigMap is absent. In every other case the pod joins.
+// bundle's ConfigMap is absent and nothing else shows an earlier CA. If the ConfigMap exists, the pod joins.
 type former struct {
 	c       *config.Server
 	td      spiffeid.TrustDomain
 	home    formHome
+	guard   newCAGuard
 	token   func() ([]byte, error) // this pod's own, for the members
 	log     *slog.Logger
 	version string
@@ -79,9 +81,10 @@ func newFormer(c *config.Server, home formHome, version string, log *slog.Logger
 	if err != nil {
 		return nil, fmt.Errorf("%w: trust_domain: %v", identity.ErrInvalid, err)
 	}
+	published := func(ctx context.Context) (string, error) { return home.FindPublished(ctx, td.Name()) }
 	return &former{
 		c: c, td: td, home: home, token: joinToken(c), version: version, log: log, began: time.Now(),
-		quiet: restoreQuiet,
+		quiet: restoreQuiet, guard: newCAGuard{c: c, log: log, published: published},
 	}, nil
 }
 
@@ -100,7 +103,7 @@ func (f *former) form(ctx context.Context, d *datadir.Dir) (datadir.Origin, erro
 		if ctx.Err() != nil {
 			return datadir.Origin{}, fmt.Errorf("forming the cluster was interrupted: %w", err)
 		}
-		if errors.Is(err, errCannotBootstrap) {
+		if errors.Is(err, errCannotBootstrap) || errors.Is(err, errNewSettings) {
 			return datadir.Origin{}, err
 		}
 		text := err.Error()
@@ -176,6 +179,7 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 	}
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
+			f.guard.remember(p.asSign())
 			return datadir.Origin{}, fmt.Errorf("%w: this member cannot join, because ConfigMap %s is missing. "+
 				"Member %s runs at %s, so no second cluster is created. The leader should recreate the ConfigMap in "+
 				"about a minute. If not, check the leader's log and status",
@@ -198,6 +202,9 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 			return datadir.Origin{}, fmt.Errorf("restoring the backup selected by backup.restore: %w", err)
 		}
 		return datadir.Origin{Restored: true}, nil
+	}
+	if err := f.guard.check(ctx); err != nil {
+		return datadir.Origin{}, err
 	}
 	origin, err := newCluster(f.c)
 	if err != nil {
@@ -295,6 +302,9 @@ type peer struct {
 	chain   [][]byte // the certificates that it presented
 	err     error
 }
+
+// asSign describes a peer that has answered, as a sign of an earlier CA.
+func (p peer) asSign() string { return fmt.Sprintf("%s has answered at %s", p.id, p.address) }
 
 // addresses are where members may be: cluster.peers, or the other pods of the StatefulSet.
 func (f *former) addresses() (out []string) {

@@ -38,6 +38,7 @@ import (
 type fakeFormHome struct {
 	mu        sync.Mutex
 	published *kube.PublishedBundle
+	elsewhere string // an object outside the namespace that has the bundle
 	err, own  error
 	asked     chan struct{} // one per question
 }
@@ -45,6 +46,10 @@ type fakeFormHome struct {
 func (f *fakeFormHome) CheckOwn(string) error { return f.own }
 
 func (f *fakeFormHome) ConfigMapName() string { return "ns/countersign-bundle" }
+
+func (f *fakeFormHome) FindPublished(context.Context, string) (string, error) {
+	return f.elsewhere, nil
+}
 
 func (f *fakeFormHome) Bundle(context.Context) (*kube.PublishedBundle, error) {
 	f.mu.Lock()

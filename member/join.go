@@ -27,19 +27,28 @@ import (
 // openDataDir opens the member's data folder. With an empty folder the member first gets a cluster: f decides how, if
 // it is not nil. Otherwise the member joins with its join token or, if it has none, bootstraps a new cluster.
 func (m *member) openDataDir(ctx context.Context, f *former) (*datadir.Dir, error) {
+	if f != nil {
+		f.guard.configPath = m.newCAGuard().configPath
+	} else if m.c.JoinTokenFile == "" {
+		if err := m.awaitFirstStart(ctx); err != nil {
+			return nil, err
+		}
+	}
+
 	origin := func(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
 		switch {
 		case f != nil:
 			return f.form(ctx, d)
 		case m.c.JoinTokenFile == "":
-			if err := m.checkNoCluster(ctx); err != nil {
-				return datadir.Origin{}, err
-			}
 			return newCluster(m.c)
 		}
 		return m.joinByToken(ctx, d)
 	}
-	return datadir.Open(ctx, m.c, datadir.Options{Origin: origin, Unattended: f != nil, Waiting: m.reportKEKWait})
+	d, err := datadir.Open(ctx, m.c, datadir.Options{Origin: origin, Unattended: f != nil, Waiting: m.reportKEKWait})
+	if err == nil {
+		m.markStarted()
+	}
+	return d, err
 }
 
 // errCannotBootstrap marks a fault in the configuration, which retrying cannot mend.

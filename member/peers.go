@@ -27,12 +27,15 @@ func (m *member) checkNoCluster(ctx context.Context) error {
 	f.dialer.Lookup = m.dialer.Lookup
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
+			f.guard.remember(p.asSign())
 			return fmt.Errorf("%w: data_dir %s is empty, but %s is already running at %s (cluster.peers). Check that "+
 				"the data disk is mounted. If the data is lost, run \"countersign cluster remove %s\" on another "+
 				"member. Then join again with a new token (docs/operate/cluster.md#replace-a-dead-member)",
 				identity.ErrPrecondition, m.c.DataDir, p.id, p.address, m.c.Name)
 		}
-		m.log.Info("no member answers at an address of cluster.peers", "error", p.err)
+		if m.newCAWait.Load() == nil { // a waiting member asks again and again
+			m.log.Info("no member answers at an address of cluster.peers", "error", p.err)
+		}
 	}
 	return ctx.Err()
 }

@@ -50,7 +50,13 @@ func TestEmptyFirstMemberAsksItsPeers(t *testing.T) {
 		t.Fatalf("with a live peer: %v", err)
 	}
 
+	// The member remembers that answer while the peer is down.
+	if err := m.newCAGuard().check(t.Context()); !errors.Is(err, errEarlierCA) || !strings.Contains(err.Error(), peer) {
+		t.Fatalf("after a peer has answered: %v", err)
+	}
+
 	// A first installation starts: its peers are down, or serve another trust domain.
+	c = testConfig(t)
 	c.Cluster.Peers = []string{c.Advertise, freeAddress(t), newFakeMember(t, "other.org").address}
 	_, _, stop := startMember(t, c)
 	stop()

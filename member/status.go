@@ -40,6 +40,9 @@ func (m *member) starting() error {
 		return fmt.Errorf("%w: this member is waiting for its key-encryption key (seal.key): %s",
 			identity.ErrUnavailable, *text)
 	}
+	if text := m.newCAWait.Load(); text != nil {
+		return fmt.Errorf("%w: %s", identity.ErrUnavailable, *text)
+	}
 	if f := m.forming.Load(); f != nil {
 		if text := f.why.Load(); text != nil {
 			return fmt.Errorf("%w: this member is looking for its cluster: %s", identity.ErrUnavailable, *text)

@@ -54,6 +54,20 @@ func SaveKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 	return nil
 }
 
+// SavedUnder returns the URI of the key under which the keyring at path was saved, for messages. It is empty if the
+// file cannot be read.
+func SavedUnder(path string) string {
+	data, err := durable.ReadPrivateFile(path, maxKeyringFile)
+	if err != nil {
+		return ""
+	}
+	f, err := parseKeyringFile(data)
+	if err != nil {
+		return ""
+	}
+	return f.KEK
+}
+
 // LoadKeyring reads a file that SaveKeyring wrote. It tries kek and then each of old, and returns the key that worked.
 // If that is not kek, the caller should save the keyring again. The error wraps fs.ErrNotExist if there is no file, and
 // ErrOpen if no key fits. It also includes the error of each key that is unreachable (service down, token absent), and

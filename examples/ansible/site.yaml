@@ -21,6 +21,19 @@
       assert:
         that: rejoin is undefined or with_data | length > 0
         fail_msg: No member has data. Restore a backup instead.
+    # A rebuilt first member cannot know that the others have only failed to mount their disks.
+    - name: Look for signs of an earlier cluster
+      stat: {path: "/etc/countersign/{{ item[1] }}", get_checksum: false}
+      delegate_to: "{{ item[0] }}"
+      loop: "{{ groups.members | product(['server.yaml.started', 'server.token']) | list }}"
+      register: signs
+      when: with_data | length == 0
+    - name: Check that the playbook creates no second CA
+      assert:
+        that: with_data | length > 0 or signs.results | selectattr('stat.exists') | list | length == 0
+        fail_msg: >-
+          No member has data, but one has run before. Check that the members' disks are mounted.
+          If the data is lost, restore a backup. To start over, see "Start over with a new CA" in docs/operate/cluster.md.
     - name: Read the shared settings, if there are any
       vars: {file: "{{ playbook_dir }}/shared.yaml"}
       set_fact: {shared: "{{ lookup('file', file) if file is exists else '' }}"}

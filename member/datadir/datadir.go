@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
+	"countersign.io/countersign/internal/durable/firststart"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/member/backups"
 	"countersign.io/countersign/member/sealkey"
@@ -32,6 +33,7 @@ import (
 //
 //	lock              one process at a time
 //	member.json       whose folder this is; written last, so that a crash before it starts over
+//	first-start.json  whether a member without data may create a CA: see package firststart
 //	kek               the key-encryption key, unless seal.key names another
 //	keyring           the data keys, wrapped under it
 //	member.key        its lasting key, sealed under a data key: see memberkey.go
@@ -149,6 +151,10 @@ func Open(ctx context.Context, c *config.Server, o Options) (_ *Dir, err error) 
 		return nil, dryrun.StoredDataError{Err: err}
 	}
 	if err != nil {
+		return nil, err
+	}
+	// The note goes after member.json is written, so that a first start that was interrupted can be repeated.
+	if err := firststart.Spend(d.path); err != nil {
 		return nil, err
 	}
 	d.claimed.Store(!d.member.Unclaimed)

@@ -39,10 +39,12 @@ func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.
 	kek, err := seal.OpenKEK(ctx, current, o)
 	// With other kinds of keys, a missing file is a module or a credential, and the key is not lost.
 	if exists && strings.HasPrefix(current, "file:") && errors.Is(err, fs.ErrNotExist) {
+		// If the settings were lost too, seal.key has its default, and only the keyring knows the right file.
 		return nil, nil, fmt.Errorf(
-			"%w: seal.key: %w. This member cannot decrypt its data without that key. Restore the key file, or "+
-				"correct seal.key if the file has moved. %s",
-			identity.ErrPrecondition, err, lostkey.Advice)
+			"%w: seal.key: %w. This member cannot decrypt its data without the key %s. Restore the key file, or "+
+				"correct seal.key. %s",
+			identity.ErrPrecondition, err,
+			identity.Printable(cmp.Or(seal.SavedUnder(d.File("keyring")), current)), lostkey.Advice)
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("%w: seal.key: %w", identity.ErrPrecondition, err)

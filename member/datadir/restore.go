@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/firststart"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/state/featurelevel"
@@ -77,6 +78,9 @@ func (d *Dir) Restore(
 	if err := d.checkEmpty(); err != nil {
 		return nil, err
 	}
+	if err := d.withdrawGrant(now); err != nil {
+		return nil, err
+	}
 	if err := new(distrust.List).Load(d.File(distrust.FileName)); err != nil {
 		return nil, err
 	}
@@ -121,8 +125,8 @@ func (d *Dir) Restore(
 	return res, nil
 }
 
-// checkEmpty refuses a folder that holds anything but the key, the lock, the lists of compromised keys and of
-// revocations, and the remains of an interrupted restore.
+// checkEmpty refuses a folder that holds anything but the key, the lock, the note about the first start, the lists of
+// compromised keys and of revocations, and the remains of an interrupted restore.
 func (d *Dir) checkEmpty() error {
 	list, err := os.ReadDir(d.path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -139,7 +143,8 @@ func (d *Dir) checkEmpty() error {
 		return nil
 	}
 	names = slices.DeleteFunc(names, func(n string) bool {
-		return n == "kek" || n == "lock" || n == "lost+found" || n == distrust.FileName || n == revocation.FileName
+		return n == "kek" || n == "lock" || n == "lost+found" || n == distrust.FileName || n == revocation.FileName ||
+			n == firststart.FileName
 	})
 	if len(names) > 0 {
 		return fmt.Errorf("%w: cannot restore, because data_dir %s is not empty (%s). Use another directory, or move "+
@@ -203,7 +208,18 @@ func (d *Dir) writeRestored(
 	if err := durable.WriteFile(d.File("member.json"), raw, 0o600); err != nil {
 		return store.Summary{}, err
 	}
-	return out, os.Remove(d.File(restoringFile))
+	return out, errors.Join(os.Remove(d.File(restoringFile)), firststart.Spend(d.path))
+}
+
+// withdrawGrant keeps a start from creating a CA even if the restore fails, since the backup shows that there was one.
+func (d *Dir) withdrawGrant(now time.Time) error {
+	note, _ := firststart.Read(d.path) // a damaged note grants nothing
+	if note.State != firststart.Granted && note.State != firststart.Forced {
+		return nil
+	}
+	return firststart.Write(d.path, firststart.Note{
+		State: firststart.Refused, At: now, Sign: "somebody has tried to restore a backup of an earlier one here",
+	})
 }
 
 // DiscardRestore removes the remains of this member's own interrupted restore.

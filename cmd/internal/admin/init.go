@@ -29,9 +29,11 @@ member that joins one, agent.yaml for an agent. On a terminal the command asks f
 give. It stores a join token beside the configuration, where only the service can read it, and prints how to start the
 service.
 
-It overwrites no configuration but the unedited file that the package installed.
+It overwrites no configuration but the unedited file that the package installed. A new member gets a seal key, in the
+file kek beside the configuration. A new first member may create a CA once. That grant is kept in the data directory, so
+mount its disk before you run init.
 
---production sets a new member up with a seal key outside its data directory, and with a backup every 6 hours into
+--production sets a new member up with a backup every 6 hours into
 /var/lib/countersign-backup. It installs the backup key from --backup-key-file, and never generates that key or replaces
 any. Settings that --shared-file has are left to that file. With --start, it also enables the timers for "check" and
 "backup rehearse". To restore a backup, omit --start until "backup restore" has succeeded.
@@ -92,7 +94,7 @@ member without data, which is stopped and disabled. That also happens if the com
 	f.StringSliceVar(&a.Peers, "peers", nil,
 		"HOST or HOST:PORT of the members that will join the first; while one answers, it creates no second CA")
 	f.BoolVar(&a.Production, "production", false,
-		"give a new member a seal key outside its data directory, a backup key and scheduled backups")
+		"give a new member a backup key and scheduled backups")
 	f.StringVar(&a.BackupKeyFile, "backup-key-file", "",
 		"for --production, the file with the cluster's backup key: 32 bytes as base64, hex or raw")
 	f.BoolVar(&a.Ensure, "ensure", false, "do only what is missing, so that the command can be repeated")

@@ -23,6 +23,7 @@ func initCommand() *cobra.Command             { return cli.NeedsLinux("init") }
 func serverRun() *cobra.Command               { return cli.NeedsLinux("run") }
 func controllerCommand(*admin) *cobra.Command { return cli.NeedsLinux("controller") }
 func recoverCommand(*admin) *cobra.Command    { return cli.NeedsLinux("recover") }
+func allowNewCACommand(*admin) *cobra.Command { return cli.NeedsLinux("allow-new-ca") }
 func backupRestore(*admin) *cobra.Command     { return cli.NeedsLinux("restore") }
 func backupRehearse(*admin) *cobra.Command    { return cli.NeedsLinux("rehearse") }
 

@@ -64,6 +64,6 @@ To get your first SVID, run "countersign dev", and then "countersign-agent fetch
 
 func serverCommand(a *admin) *cobra.Command {
 	cmd := &cobra.Command{Use: "server", Short: "Run a member of the CA cluster"}
-	cmd.AddCommand(serverRun(), logLevelCommand(a))
+	cmd.AddCommand(serverRun(), logLevelCommand(a), allowNewCACommand(a))
 	return cmd
 }

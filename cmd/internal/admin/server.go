@@ -21,7 +21,8 @@ func serverRun() *cobra.Command {
 	run := &cobra.Command{
 		Use: "run -c FILE", Short: "Run a member until it is interrupted", Args: cobra.NoArgs,
 		Long: `Run a member until it is interrupted. With an empty data directory it joins the cluster of its join
-token, or, without one, begins a new cluster. docs/reference/settings.md lists the settings.`,
+token, or, without one, creates a new CA. If anything shows that there has been a CA before, it waits instead, and
+says why. docs/reference/settings.md lists the settings.`,
 		Example: `  countersign server run -c /etc/countersign/server.yaml
 
   # server.yaml

@@ -96,6 +96,17 @@ func TestAnsible(t *testing.T) {
 		f.checkProduction("ca-1", roots)
 	}
 
+	t.Log("If no member has mounted its disk, the playbook creates no CA.")
+	for _, name := range fleetMembers {
+		f.run(name, "systemctl stop countersign; mv /var/lib/countersign /var/lib/unmounted")
+	}
+	f.fails("admin", playbook("new", ""), "No member has data, but one has run before")
+	for _, name := range fleetMembers {
+		f.run(name, noData)
+		f.run(name, "mv -T /var/lib/unmounted /var/lib/countersign; systemctl start --no-block countersign")
+	}
+	f.await("ca-1", "countersign cluster status --wait 10s")
+
 	t.Log("A banned machine stays out, even after a rebuild.")
 	f.run("ca-1", "countersign agent ban web-1")
 	tokens = f.run("ca-1", "countersign token list -o name")

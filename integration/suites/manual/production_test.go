@@ -241,4 +241,10 @@ func (f *fleet) typeWithoutProduction(headings ...string) {
 	for _, block := range f.blocksOf(twoMachinesPage, headings...) {
 		f.typeBlocks(strings.ReplaceAll(block, productionFlags, ""))
 	}
+	// Up to release 0.10.0, such members have their seal key in the data directory.
+	for _, name := range fleetMembers {
+		f.run(name, "countersign cluster status --wait 2m; mv /etc/countersign/kek /var/lib/countersign/kek; "+
+			"sed -i '/^seal:/,+1d' /etc/countersign/server.yaml; systemctl restart countersign")
+	}
+	f.run("ca-1", "countersign cluster status --wait 2m")
 }

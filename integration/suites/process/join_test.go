@@ -213,6 +213,9 @@ func TestStartJoinBrokenOff(t *testing.T) {
 			}
 			harness.WriteFile(t, p.Data(f), from)
 		}
+		// Those files show that the trust domain has a CA, so a new one takes an explicit permission.
+		p.Configure(t, "")
+		allowNewCA(t, p, harness.TrustDomain, 0, "Allowed a new CA")
 		p.MustStart(t, w.Ctx, "")
 		var mine, theirs struct {
 			CAPin string `json:"ca_pin"`

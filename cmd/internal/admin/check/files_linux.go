@@ -20,6 +20,7 @@ func (r *Report) ExamineLocal(file string, remote bool) error {
 	c, err := config.LoadServer(path)
 	if err == nil {
 		examineFiles(r, memberfiles.Files{Config: c, ConfigPath: path})
+		examineFirstStart(r, c)
 		examineAgent(r, c)
 	} else if file != "" {
 		return fmt.Errorf("%w: %w", identity.ErrInvalid, err)

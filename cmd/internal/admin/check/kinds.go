@@ -31,7 +31,8 @@ var Kinds = []Kind{
 		"a peer that belongs to another cluster, two processes that run as the same member, or a first member " +
 			"without `cluster.peers`; members' names that DNS cannot resolve"},
 	{"first-start", "",
-		"a `join_token_file`, `backup.restore` or `ca.jwt_algorithm` that disagrees with the member's data"},
+		"a `join_token_file`, `backup.restore` or `ca.jwt_algorithm` that disagrees with the member's data; a " +
+			"member on this machine that waits instead of creating a new CA"},
 	{"next-start", "", "settings on a member's disk that would keep it from starting"},
 	{"unloaded-settings", "", "settings on a member's disk that it has not loaded, because it was not restarted"},
 	{"clock", "timedatectl status",

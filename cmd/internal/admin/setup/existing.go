@@ -109,6 +109,7 @@ func (a *Answers) inspectMember() error {
 	joined, dataErr := hasData(c.DataDir)
 	a.found.joined = joined
 
+	a.production.settings = settingsOf(c)
 	if a.Production {
 		if err := a.checkConverted(c); err != nil {
 			return cmp.Or(dataErr, err)

@@ -116,7 +116,6 @@ func realPath(path string) string {
 
 // checkConverted accepts an existing configuration only if it is fit for production, because init never edits one.
 func (a *Answers) checkConverted(c *config.Server) error {
-	a.production.settings = settingsOf(c)
 	gaps := a.production.settings.gaps(c.DataDir)
 	if gaps == "" {
 		return nil
@@ -138,7 +137,7 @@ func (a *Answers) chooseSettings() error {
 			*value = usual
 		}
 	}
-	fill("seal.key", &s.sealKey, keyURI(filepath.Join(a.Dir, "kek")))
+	fill("seal.key", &s.sealKey, a.ownSealKey())
 	fill("backup.key", &s.backupKey, keyURI(filepath.Join(a.Dir, "backup.key")))
 	fill("backup.dir", &s.backupDir, packageBackupDir)
 

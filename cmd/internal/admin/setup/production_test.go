@@ -185,15 +185,15 @@ func TestProductionSetsUpANewMember(t *testing.T) {
 	}
 }
 
-func TestWithoutProductionThereAreNoKeys(t *testing.T) {
+func TestWithoutProductionSharedKeysAreNotCreated(t *testing.T) {
 	s := newSite(t)
 	s.Production, s.BackupKeyFile = false, ""
 	s.share("seal: {key: 'file:ROOT/etc/kek'}")
 	if next := s.succeeds().Next; len(next) > 0 {
 		t.Errorf("next = %q, want none", next)
 	}
-	if files := s.files(); len(files) != 3 || s.config().Backup.Dir != "" {
-		t.Errorf("got the files %q, want only a server.yaml without backups", files)
+	if files := s.files(); len(files) != 4 || s.config().Backup.Dir != "" {
+		t.Errorf("got the files %q, want only a grant and a server.yaml without backups", files)
 	}
 }
 
@@ -297,7 +297,7 @@ func TestProductionLeavesSettingsToTheSharedFile(t *testing.T) {
 		c := s.config() // it rejects a setting that is in both files
 		below := "file:" + s.root + "/"
 		s.key(strings.TrimPrefix(c.Seal.Key, below))
-		if got := s.key(strings.TrimPrefix(c.Backup.Key, below)); got != someKey || len(s.files()) != 6 {
+		if got := s.key(strings.TrimPrefix(c.Backup.Key, below)); got != someKey || len(s.files()) != 7 {
 			t.Errorf("with\n%sgot the files %q, want the two keys that the settings name", shared, s.files())
 		}
 		if c.Backup.Dir == "" || c.Backup.Every > 6*time.Hour || (c.Backup.Keep != 3 && c.Backup.Keep != 28) {
@@ -314,8 +314,8 @@ func TestProductionWithKeysThatAreNoFiles(t *testing.T) {
 	s.share("seal: {key: 'awskms:alias/seal'}\nbackup: {key: 'awskms:alias/backup'}")
 	s.BackupKeyFile = ""
 	s.succeeds()
-	if files := s.files(); len(files) != 3 || s.config().Backup.Dir != packageBackupDir {
-		t.Errorf("got the files %q, want only a server.yaml with a schedule", files)
+	if files := s.files(); len(files) != 4 || s.config().Backup.Dir != packageBackupDir {
+		t.Errorf("got the files %q, want only a grant and a server.yaml with a schedule", files)
 	}
 }
 

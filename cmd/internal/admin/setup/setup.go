@@ -119,6 +119,10 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 		if err := a.planKeys(); err != nil {
 			return err
 		}
+	} else if a.Role != RoleAgent {
+		if err := a.planPlainSealKey(); err != nil {
+			return err
+		}
 	}
 	if a.Start {
 		if err := a.findUnit(ctx); err != nil {

@@ -91,8 +91,8 @@ func (a *Answers) startTimers(ctx context.Context, out io.Writer) error {
 
 // abandonStart disables a first member without data, and adds the service's state to the error of a start.
 //
-// A rebuilt first member refuses to start while its peers answer. If it kept trying, it would create a second CA at the
-// first moment in which they do not.
+// Such a member may still hold the grant of init. If it kept trying, it would create a CA while nobody is watching, and
+// that would be a second one if the machine has been rebuilt.
 func (a *Answers) abandonStart(ctx context.Context, err error, outcome string) error {
 	if has, unknown := hasData(a.found.dataDir); a.Role == RoleFirst && !has && unknown == nil {
 		if failed := a.unit.Stop(ctx); failed != nil {

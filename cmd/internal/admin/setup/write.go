@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/firststart"
 )
 
 //go:embed defaults/server.yaml
@@ -35,7 +36,7 @@ const (
 	// Neither are these.
 	newServerSettings = "\n# Compress and index full audit files, which zstdcat reads (docs/admin/audit.md).\n" +
 		"audit:\n  file:\n    compress: true\n"
-	// defaultSealSettings is the part of the default file that is not true of a member for production.
+	// defaultSealSettings is the part of the default file that is not true of a member that init has set up.
 	defaultSealSettings = "# The key that protects the data lies beside the data until you name another " +
 		"(docs/operate/sealing.md).\n#seal:\n#  key: file:/var/lib/countersign/kek\n\n"
 	// memberUser runs the member's unit. Each unit of the package has a user of its own name.
@@ -73,7 +74,7 @@ func (a *Answers) render() (string, error) {
 		return text, err
 	}
 	_, port, _ := net.SplitHostPort(a.Advertise)
-	text := head + "version: 1\n\n# Neither of these can change once the member has data.\n" +
+	text := head + "version: 1\n\n" + firststart.InitComment + "\n" +
 		a.unlessShared("trust_domain", setting("trust_domain", a.TrustDomain)) + setting("name", a.Name) +
 		"\n# Members and agents connect to this port, and the firewall must let them.\n" +
 		setting("advertise", a.Advertise) + a.unlessShared("listen", setting("listen", ":"+port))
@@ -85,7 +86,7 @@ func (a *Answers) render() (string, error) {
 		text += "\n# The member reads the token only at its first start.\n" + setting("join_token_file", s.tokenFile)
 	}
 	if len(a.Peers) > 0 && !slices.Contains(a.sharedKeys, "cluster.peers") {
-		text += "\n# If this member loses its data, it creates no second CA while one of these members answers.\n" +
+		text += "\n# This member creates no CA while one of these members answers, even on a rebuilt machine.\n" +
 			"cluster:\n  peers:\n"
 		for _, peer := range a.Peers {
 			text += fmt.Sprintf("    - %q\n", peer)
@@ -94,8 +95,10 @@ func (a *Answers) render() (string, error) {
 	text += a.unlessShared("audit.file.compress", newServerSettings)
 	if a.Production {
 		text += a.renderProduction()
-		tail = strings.Replace(tail, defaultSealSettings, "", 1)
+	} else {
+		text += a.renderPlainSeal()
 	}
+	tail = strings.Replace(tail, defaultSealSettings, "", 1)
 	if a.DataDir != "" {
 		tail = strings.Replace(tail, "#data_dir: "+config.DefaultDataDir+"\n",
 			a.unlessShared("data_dir", setting("data_dir", a.DataDir)), 1)
@@ -159,6 +162,9 @@ func (a *Answers) write(out io.Writer) (err error) {
 	if err := a.checkUnused(); err != nil { // the questions may have taken long
 		return err
 	}
+	if err := a.grantFirstStart(); err != nil {
+		return err
+	}
 	if err := durable.WriteFile(s.file, []byte(text), 0o644); err != nil {
 		return err
 	}
@@ -200,7 +206,7 @@ func unitNeeds(dataDir string) string {
 		return fmt.Sprintf("\nThe service cannot see %q. Set data_dir to another directory, such as %s.\n",
 			dir, config.DefaultDataDir)
 	}
-	return fmt.Sprintf("\nThe service cannot write to %[1]q yet. Create that directory, with the owner %[2]s and the "+
+	return fmt.Sprintf("\nThe service cannot write to %[1]q yet. That directory needs the owner %[2]s and the "+
 		"mode 0700.\nThen run \"systemctl edit countersign\", and add:\n\n  [Service]\n  ReadWritePaths=%[3]q\n",
 		dir, memberUser, strings.ReplaceAll(dir, "%", "%%"))
 }

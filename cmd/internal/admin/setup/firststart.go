@@ -1,0 +1,78 @@
+package setup
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"time"
+
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/durable/firststart"
+)
+
+// grantFirstStart lets a first member create its CA. It runs only just before init writes new settings, because a
+// script that repeats init on a member whose disk is not mounted must not allow a second CA.
+func (a *Answers) grantFirstStart() error {
+	if a.Role != RoleFirst {
+		return nil
+	}
+	if err := a.makeDataDir(); err != nil {
+		return fmt.Errorf("creating the data directory (--data-dir): %w", err)
+	}
+
+	// The mark belongs to the settings that are being replaced, such as those of a trial.
+	if err := os.Remove(firststart.StartedPath(a.service().file)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return firststart.Write(a.dataDir(), firststart.Note{State: firststart.Granted, At: time.Now()})
+}
+
+// makeDataDir creates a missing data directory for the member's user. It leaves an existing one as it is.
+func (a *Answers) makeDataDir() error {
+	dir := a.dataDir()
+	if has, err := exists(dir); has || err != nil {
+		return err
+	}
+	if err := durable.MakeDirs(filepath.Dir(dir), 0o755); err != nil {
+		return err
+	}
+	if err := durable.PrivateDir(dir); err != nil {
+		return err
+	}
+
+	u := a.packagedUser()
+	if u == nil {
+		return nil
+	}
+	uid, errUser := strconv.Atoi(u.Uid)
+	gid, errGroup := strconv.Atoi(u.Gid)
+	if err := errors.Join(errUser, errGroup); err != nil {
+		return err
+	}
+	return os.Lchown(dir, uid, gid)
+}
+
+// ownSealKey is the seal key that init gives a member, unless the shared file names one.
+func (a *Answers) ownSealKey() string { return keyURI(filepath.Join(a.Dir, "kek")) }
+
+// planPlainSealKey is planKeys for a member without --production. It looks only after the key that init itself chooses.
+func (a *Answers) planPlainSealKey() error {
+	s := &a.production.settings
+	if !a.found.configured {
+		s.sealKey = a.ownSealKey()
+	}
+	if s.sealKey != a.ownSealKey() || slices.Contains(a.sharedKeys, "seal.key") {
+		return nil
+	}
+	return a.planSealKey()
+}
+
+// renderPlainSeal returns the setting of a member without --production.
+func (a *Answers) renderPlainSeal() string {
+	return a.unlessShared("seal.key", "\n# The member cannot decrypt its data without this key "+
+		"(docs/operate/sealing.md).\nseal:\n  "+setting("key", a.ownSealKey()))
+}

@@ -1,0 +1,72 @@
+package setup
+
+import (
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/internal/durable/firststart"
+)
+
+const grantFile = "data/" + firststart.FileName
+
+func newPlainSite(t *testing.T) *site {
+	s := newSite(t)
+	s.Production, s.BackupKeyFile = false, ""
+	return s
+}
+
+func TestOnlyNewSettingsGrantAFirstStart(t *testing.T) {
+	for _, s := range []*site{newSite(t), newPlainSite(t)} {
+		s.put("etc/server.yaml", defaultServer)
+		s.put("etc/server.yaml.started", "") // by a trial
+		s.succeeds()
+		if note, err := firststart.Read(s.DataDir); err != nil || note.State != firststart.Granted {
+			t.Fatalf("the note is %+v, %v, want a grant", note, err)
+		}
+		// Files of earlier releases are recognized by this text, so it is spelled out here.
+		const comment = "\n# Neither of these can change once the member has data.\n"
+		files := s.files()
+		if _, marked := files["etc/server.yaml.started"]; marked || !strings.Contains(files["etc/server.yaml"], comment) {
+			t.Errorf("got the files %q, want settings that need a grant, and no mark of the trial", files)
+		}
+
+		// The member has run, and its disk is not mounted.
+		s.remove(grantFile)
+		s.put("etc/server.yaml.started", "")
+		changed := s.succeeds().Changed
+		files = s.files()
+		if _, marked := files["etc/server.yaml.started"]; changed || !marked || files[grantFile] != "" {
+			t.Errorf("--ensure has granted another first start: %q", files)
+		}
+	}
+
+	s := newPlainSite(t)
+	s.Role = RoleJoin
+	s.succeeds()
+	if note := s.files()[grantFile]; note != "" {
+		t.Errorf("a member that joins has the note %s", note)
+	}
+}
+
+func TestPlainInitKeepsTheSealKeyOutsideTheData(t *testing.T) {
+	for _, role := range []string{RoleFirst, RoleJoin} {
+		s := newPlainSite(t)
+		s.Role = role
+		s.succeeds()
+		key := s.key("etc/kek")
+		if got, want := s.config().Seal.Key, "file:"+s.Dir+"/kek"; got != want {
+			t.Errorf("%s: seal.key is %q, want %q", role, got, want)
+		}
+
+		s.remove("etc/server.yaml")
+		s.succeeds()
+		if s.key("etc/kek") != key {
+			t.Errorf("%s: init has replaced the key", role)
+		}
+
+		s.put("data/member.json", "{}")
+		s.put("data/keyring", "{}")
+		s.remove("etc/kek")
+		s.fails(s.Dir+"/kek does not exist", "Restore the key file")
+	}
+}
