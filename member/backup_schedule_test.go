@@ -53,7 +53,7 @@ func TestNewKeysTriggerABackup(t *testing.T) {
 	}
 
 	if _, err := adminv1.NewTransitClient(m.adminConn(t)).CreateTransitKey(t.Context(),
-		&adminv1.CreateTransitKeyRequest{Name: "orders"}); err != nil {
+		&adminv1.CreateTransitKeyRequest{Name: "orders", Type: "aes256-gcm"}); err != nil {
 		t.Fatal(err)
 	}
 	wantBackup("the transit key", transitRevision())

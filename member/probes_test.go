@@ -213,7 +213,7 @@ func TestProbesOfKeys(t *testing.T) {
 		func(m *member) { p.must(os.Rename(m.data.File("moved"), m.data.File("kek"))) })
 }
 
-// The leader has a bucket and the follower a directory. Each has a recent backup, so none is due.
+// The leader has a bucket and the follower a directory. After the first backup of each, none is due.
 func TestProbesOfBackups(t *testing.T) {
 	p, bucket := newProbedPair(t), standin.New(t)
 	credentials := func(m *member, id string) string {
@@ -224,19 +224,17 @@ func TestProbesOfBackups(t *testing.T) {
 		p.must(os.Rename(filepath.Join(m.testDir(), from), filepath.Join(m.testDir(), to)))
 	}
 	p.start(func(m *member) {
-		b, recent := &m.c.Backup, "countersign-"+m.c.Name+time.Now().UTC().Format("-20060102T150405Z")+".backup"
+		b := &m.c.Backup
 		key(m)
 		b.Key, b.Dir = "file:"+filepath.Join(m.testDir(), "backup.key"), filepath.Join(m.testDir(), "backups")
 		p.must(os.Mkdir(b.Dir, 0o700))
-		p.write(m, "backups/"+recent, nil)
 		if m.c.Name == "leader" {
 			b.Dir, b.CAFile = "s3://"+standin.Name+"?region=here&endpoint="+bucket.URL, bucket.CAFile
 			b.CredentialsFile = credentials(m, standin.ID)
-			bucket.Put(recent, nil)
 		}
 	})
 	for _, m := range p.members {
-		m.noteBackup(m.store.Revision())
+		until(t, m.c.Name+" has made a backup", func() bool { return m.backups.Covered() > 0 })
 	}
 	p.breakEach("backups", probe.Backup, "backup.key", func(m *member) { p.write(m, "backup.key", nil) }, key)
 	p.breakEach("backups", probe.Backup, "backups", func(m *member) {

@@ -72,8 +72,8 @@ func (s *Schedule) prepareAdoption(ctx context.Context) {
 
 // adopt adds the backups from before the upgrade to the list, once. If the storage is unavailable, it changes nothing.
 //
-// The revisions of one data directory only grow. So adopt goes back in time, and stops at the first backup with a higher
-// revision than its successor. That one is of an earlier CA, or of a history that a return to a snapshot has discarded.
+// The revisions of one data directory only grow. So adopt goes back in time, and stops at the first backup with a
+// higher revision than its successor. That one is of an earlier CA, or of a history that a snapshot has discarded.
 func (s *Schedule) adopt(ctx context.Context) {
 	if s.adoptUpTo == nil {
 		return

@@ -27,7 +27,7 @@ func backupRestore(a *admin) *cobra.Command {
 	var key, file string
 	restoreCmd := a.declare(&cobra.Command{
 		Use: "restore DIR|FILE -c FILE", Short: "Restore a lost cluster from a backup, on this machine",
-		Args:        cobra.ExactArgs(1),
+		Args:        cobra.MatchAll(cobra.ExactArgs(1), cli.NoEmptyArgument),
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Restore the cluster from a backup, on this machine, after all its members are lost. The configured data_dir must be
 absent, empty, or hold only the key encryption key (kek). If the backup's key was lost with the member, pass your saved

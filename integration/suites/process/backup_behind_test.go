@@ -102,6 +102,9 @@ func TestBackupsAfterAPowerCut(t *testing.T) {
 		if err := os.Rename(filepath.Join(s.dir, "good"), good); err != nil {
 			t.Fatal(err)
 		}
+		// The backup stands for one of the schedule's, so the member must be allowed to delete it.
+		harness.WriteFile(t, filepath.Join(s.Member.Dir, "data", "own-backups.json"),
+			fmt.Appendf(nil, `{"version":1,"names":[%q]}`, filepath.Base(good)))
 	})
 	if r := s.save("now"); r.Code == 0 {
 		s.whole(filepath.Join(s.dir, "now"), false)
