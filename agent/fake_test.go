@@ -459,7 +459,8 @@ func (m *member) sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev1
 		first.GetState().SendsRevocations = !m.tooOld
 	})
 	noRevocations := &nodev1.SyncResponse{
-		Revision: first.Revision, Message: &nodev1.SyncResponse_Revocations{Revocations: &meshv1.Revocations{Whole: true}},
+		Revision: first.Revision,
+		Message:  &nodev1.SyncResponse_Revocations{Revocations: &meshv1.Revocations{Whole: true}},
 	}
 	if err := errors.Join(stream.Send(first), stream.Send(noRevocations)); err != nil {
 		return err

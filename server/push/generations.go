@@ -1,11 +1,9 @@
 package push
 
-import (
-	"countersign.io/countersign/identity"
-)
+import "countersign.io/countersign/identity"
 
-// SVIDs end with the generation of their agent and of their kube cluster, although their entries stay the same. Their
-// workloads must then ask again, or they would be refused at the members' doors until their next renewal.
+// Pods' SVIDs end with the generation of their Kubernetes cluster, although their entries stay the same. The pods
+// must then ask again, or they would be refused at the members' doors until their next renewal.
 
 // outdate makes the next comparison find that the workload must ask again.
 func (w *watch) outdate() {

@@ -35,18 +35,15 @@ func (wiper) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context {
 // HandleRPC clears the secrets at the end of the call, when gRPC needs the answer no longer.
 func (wiper) HandleRPC(ctx context.Context, s stats.RPCStats) {
 	l, ok := ctx.Value(wipeKey{}).(*wipeList)
-	if _, end := s.(*stats.End); end && ok {
-		l.wipe()
+	if _, end := s.(*stats.End); !end || !ok {
+		return
 	}
-}
 
-func (l *wipeList) wipe() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, secret := range l.secrets {
 		clear(secret)
 	}
-	l.secrets = l.secrets[:0]
 }
 
 // TagConn adds nothing.

@@ -45,7 +45,8 @@ type podNode struct {
 func newPodNode(t *testing.T) *podNode {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	t.Cleanup(cancel)
-	n := &podNode{t: t, ctx: capability.OfMeshProxy(metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true"))}
+	ctx = capability.OfMeshProxy(ctx)
+	n := &podNode{t: t, ctx: metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true")}
 	n.room.Store(lookup.MaxAgentKeys)
 	n.dir = must(os.MkdirTemp("", "mesh")) // short enough for a socket
 	t.Cleanup(func() { os.RemoveAll(n.dir) })

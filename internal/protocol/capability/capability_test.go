@@ -36,6 +36,7 @@ func TestAgentNeedsEveryFlag(t *testing.T) {
 
 func TestMemberNeedsEveryFlagThatTheLastReleaseAlwaysSends(t *testing.T) {
 	type message = nodev1.SyncResponse
+	rejected := identity.ErrUnavailable
 	for name, c := range map[string]struct {
 		edit func(*message)
 		want error
@@ -43,10 +44,10 @@ func TestMemberNeedsEveryFlagThatTheLastReleaseAlwaysSends(t *testing.T) {
 		"this release":              {func(*message) {}, nil},
 		"held at a low level":       {func(m *message) { m.GetState().TakesPods = false }, nil},
 		"without a leader":          {func(m *message) { m.Current = new(false) }, nil},
-		"without current":           {func(m *message) { m.Current = nil }, identity.ErrUnavailable},
-		"without sends_revocations": {func(m *message) { m.GetState().SendsRevocations = false }, identity.ErrUnavailable},
-		"without gives_turns":       {func(m *message) { m.GetState().GivesTurns = false }, identity.ErrUnavailable},
-		"without takes_rereads":     {func(m *message) { m.GetState().TakesRereads = false }, identity.ErrUnavailable},
+		"without current":           {func(m *message) { m.Current = nil }, rejected},
+		"without sends_revocations": {func(m *message) { m.GetState().SendsRevocations = false }, rejected},
+		"without gives_turns":       {func(m *message) { m.GetState().GivesTurns = false }, rejected},
+		"without takes_rereads":     {func(m *message) { m.GetState().TakesRereads = false }, rejected},
 	} {
 		first := &message{Current: new(true), Message: &nodev1.SyncResponse_State{State: OfMember(&nodev1.State{})}}
 		c.edit(first)
