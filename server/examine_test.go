@@ -72,7 +72,7 @@ func memberSays(id string, edit func(*peers.MemberHealth, *peers.MemberInfo)) pe
 		Applied: 10, Commit: 10,
 	}
 	info := peers.MemberInfo{
-		Version: "test", Level: store.Level,
+		Version: "test", Level: store.Level, IssuerRenamed: true,
 		StartedAt: time.Now().Add(-time.Hour), DiskFree: 50 << 30, DiskTotal: 100 << 30,
 		Issuing: true, KEK: "pkcs11:x", Now: time.Now().UTC(),
 		BackupEvery: 3600, BackupAt: time.Now().Add(-time.Minute),
@@ -178,6 +178,13 @@ func TestExamine(t *testing.T) {
 		"mixed versions": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Version = "older" }),
 			[]string{"warning versions cluster: members run different versions: older on m3; test on m1, m2"},
+		},
+		"a member from before the last release": {
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Version, i.IssuerRenamed = "older", false }),
+			[]string{
+				"warning versions cluster: members run different versions",
+				"error versions member m3: the member is too old to run beside this release",
+			},
 		},
 		"disk": {
 			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 5 << 30 }),

@@ -124,13 +124,19 @@ func TestLastLineCountsRefusals(t *testing.T) {
 	}
 }
 
+// subjectOf returns the subject that a member sends with a place such as "member a" or "cluster".
+func subjectOf(where string) *adminv1.Finding_Subject {
+	kind, key, _ := strings.Cut(where, " ")
+	return &adminv1.Finding_Subject{Kind: kind, Key: key}
+}
+
 func TestCheckShowsEffectsWithoutOrigin(t *testing.T) {
 	var m fixedFindings
 	for _, f := range [][3]string{
 		{"issuing", "member b", "stale"}, {"members", "member b", "repeated"}, {"members", "member c", "diverged"},
 	} {
 		m.findings = append(m.findings, &adminv1.Finding{
-			Severity: check.Error, Check: f[0], Where: f[1], What: f[2], Todo: "fix it",
+			Severity: check.Error, Check: f[0], Where: f[1], Subject: subjectOf(f[1]), What: f[2], Todo: "fix it",
 			Cause: &adminv1.Finding_Cause{Kind: cause.Effect, Key: cause.NoLeader},
 		})
 	}
@@ -154,7 +160,7 @@ func TestCheckReport(t *testing.T) {
 	} {
 		m.findings = append(m.findings, &adminv1.Finding{
 			Severity: f[0], Check: f[1], Where: f[2], What: f[3], Todo: "run: `" + long + "`. Then wait",
-			Cause: &adminv1.Finding_Cause{Kind: f[4], Key: f[5]},
+			Subject: subjectOf(f[2]), Cause: &adminv1.Finding_Cause{Kind: f[4], Key: f[5]},
 		})
 	}
 	socket := serveOnSocket(t, &adminv1.Checkup_ServiceDesc, m)

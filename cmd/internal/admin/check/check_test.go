@@ -37,7 +37,10 @@ func TestFindingOfCommandAndMemberIsListedOnce(t *testing.T) {
 	}
 	var r Report
 	r.merge([]*adminv1.Finding{file("a")})
-	r.merge([]*adminv1.Finding{file("a"), file("b"), {Check: "mesh", Where: "kube cluster west"}})
+	west := &adminv1.Finding{
+		Check: "mesh", Where: "kube cluster west", Subject: subject.New(subject.KubeCluster, "west"),
+	}
+	r.merge([]*adminv1.Finding{file("a"), file("b"), west})
 	var shown []string
 	for _, p := range r.Problems() {
 		shown = append(shown, p.Where)
