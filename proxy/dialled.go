@@ -79,12 +79,6 @@ func (p *Proxy) serveDialled(s *socket) {
 const lapseHint = "the members' token for this Kubernetes cluster has expired or was rejected, so they cannot look " +
 	"up its pods and Services. Join the cluster again with \"countersign kube join NAME\""
 
-// lapseReporter is an optional part of a Directory.
-type lapseReporter interface {
-	// JoinLapsed reports whether the answers are outdated, because the members cannot access the Kubernetes API.
-	JoinLapsed() bool
-}
-
 // refuseUnanswered refuses a connection whose lookup has failed. s is nil for a predial.
 func (p *Proxy) refuseUnanswered(s *socket, to netip.AddrPort, err error) {
 	hint := "the lookup of the destination failed, so check that the node's agent is running and can reach a member"
@@ -101,17 +95,10 @@ func (p *Proxy) ask(to netip.AddrPort, after *Destination, wait time.Duration) (
 	return p.cfg.Mesh.Directory.Dialled(ctx, to, after)
 }
 
-// rangeKnower is an optional part of a Directory.
-type rangeKnower interface {
-	// IsBeyond reports whether the address lies beyond the cluster's ranges. Unless egress is restricted, Dialled MUST
-	// answer about such an address even if its context has ended.
-	IsBeyond(netip.Addr) bool
-}
-
 // askForCall is ask while a program waits. With permissive egress, a call beyond the cluster's ranges needs no answer,
 // so it takes only what is cached. A directory that hangs then cannot delay it.
 func (p *Proxy) askForCall(to netip.AddrPort, wait time.Duration) (*Destination, error) {
-	if d, ok := p.cfg.Mesh.Directory.(rangeKnower); ok && p.state.Load().permissiveEgress && d.IsBeyond(to.Addr()) {
+	if p.state.Load().permissiveEgress && p.cfg.Mesh.Directory.IsBeyond(to.Addr()) {
 		wait = 0
 	}
 	return p.ask(to, nil, wait)

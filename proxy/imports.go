@@ -13,32 +13,25 @@ import (
 // acceptedAfter is how long a connection to an import must last to count as working. A refusal comes at once.
 const acceptedAfter = 5 * time.Second
 
-// callNoter is an optional part of a Directory. NoteCall MUST NOT block.
-type callNoter interface {
-	NoteCall(to netip.AddrPort, outcome imports.Outcome)
-}
-
 // importCall tells the directory how one attempt to reach an import ends. Only the caller can know that the gateway is
 // dead. For any other destination it is nil, and its methods do nothing.
 type importCall struct {
-	noter   callNoter
-	to      netip.AddrPort
-	failure imports.Outcome // at the last gateway that was tried
-	lasts   *time.Timer
+	directory Directory
+	to        netip.AddrPort
+	failure   imports.Outcome // at the last gateway that was tried
+	lasts     *time.Timer
 }
 
 func (p *Proxy) importCall(to netip.AddrPort, answer *Destination) *importCall {
-	if noter, ok := p.cfg.Mesh.Directory.(callNoter); ok && len(answer.Via) > 0 {
-		return &importCall{noter: noter, to: to}
+	if len(answer.Via) > 0 {
+		return &importCall{directory: p.cfg.Mesh.Directory, to: to}
 	}
 	return nil
 }
 
 // noteRefusal is for any address that the directory refuses. Only the directory knows whether it is an import's.
 func (p *Proxy) noteRefusal(to netip.AddrPort) {
-	if noter, ok := p.cfg.Mesh.Directory.(callNoter); ok {
-		noter.NoteCall(to, imports.NoSuchPort)
-	}
+	p.cfg.Mesh.Directory.NoteCall(to, imports.NoSuchPort)
 }
 
 func (c *importCall) dialFailed() {
@@ -63,13 +56,13 @@ func (c *importCall) handshakeFailed(err error) {
 // failed is called when no gateway is left to try.
 func (c *importCall) failed() {
 	if c != nil && c.failure != 0 {
-		c.noter.NoteCall(c.to, c.failure)
+		c.directory.NoteCall(c.to, c.failure)
 	}
 }
 
 func (c *importCall) connected() {
 	if c != nil {
-		c.lasts = time.AfterFunc(acceptedAfter, func() { c.noter.NoteCall(c.to, imports.Worked) })
+		c.lasts = time.AfterFunc(acceptedAfter, func() { c.directory.NoteCall(c.to, imports.Worked) })
 	}
 }
 
@@ -81,11 +74,11 @@ func (c *importCall) ended(heard bool, err error) {
 	network, _ := errors.AsType[*net.OpError](err)
 	switch {
 	case heard, errors.Is(err, io.EOF):
-		c.noter.NoteCall(c.to, imports.Worked)
+		c.directory.NoteCall(c.to, imports.Worked)
 	case err == nil, errors.Is(err, net.ErrClosed): // this side has ended it
 	case network != nil && network.Op == "remote error":
-		c.noter.NoteCall(c.to, imports.NotTrusted)
+		c.directory.NoteCall(c.to, imports.NotTrusted)
 	default:
-		c.noter.NoteCall(c.to, imports.Refused)
+		c.directory.NoteCall(c.to, imports.Refused)
 	}
 }

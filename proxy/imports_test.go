@@ -77,7 +77,7 @@ func TestCallsToImportsAreNoted(t *testing.T) {
 func TestALastingCallHasWorked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := notingCluster{outcomes: make(chan imports.Outcome, 3)}
-		lasting, givenUp := &importCall{noter: k}, &importCall{noter: k}
+		lasting, givenUp := &importCall{directory: k}, &importCall{directory: k}
 		lasting.connected()
 		givenUp.connected()
 		givenUp.ended(false, net.ErrClosed)

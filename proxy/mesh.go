@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/hostnames"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
 )
 
@@ -39,12 +40,17 @@ type Directory interface {
 	Source(ctx context.Context, from netip.Addr) (name string, inMesh bool, err error)
 	// Watch calls changed after the answer about to has changed, until stop. The proxy's changed does not block.
 	Watch(to netip.AddrPort, changed func()) (stop func())
-}
-
-// SourceIdentifier is an optional part of a Directory.
-type SourceIdentifier interface {
 	// SourceIDs returns the IDs of the pod's proxy from the answer that Source has just used. It MUST NOT wait.
 	SourceIDs(from netip.Addr) []string
+	// AwaitSource returns the name of the pod that has an address, once there is one. It MUST return "" when ctx ends.
+	AwaitSource(ctx context.Context, from netip.Addr) string
+	// IsBeyond reports whether the address lies beyond the cluster's ranges. Unless egress is restricted, Dialled MUST
+	// answer about such an address even if its context has ended.
+	IsBeyond(netip.Addr) bool
+	// JoinLapsed reports whether the answers are outdated, because the members cannot access the Kubernetes API.
+	JoinLapsed() bool
+	// NoteCall reports how a call to an import has ended. It MUST NOT block.
+	NoteCall(to netip.AddrPort, outcome imports.Outcome)
 }
 
 // Kind says how a destination is reached.

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 )
@@ -32,6 +33,10 @@ type cluster struct {
 	misses   int      // so many questions get no answer in time
 	lapsed   bool
 }
+
+func (*cluster) AwaitSource(context.Context, netip.Addr) string { return "" }
+func (*cluster) IsBeyond(netip.Addr) bool                       { return false }
+func (*cluster) NoteCall(netip.AddrPort, imports.Outcome)       {}
 
 func (k *cluster) JoinLapsed() bool {
 	k.mu.Lock()

@@ -194,7 +194,7 @@ func (o *outside) nextExpiry(now time.Time) (first time.Time) {
 // outsideHint names a lapse first, because a new pod or Service then looks like an address outside the mesh.
 func (c *conn) outsideHint() string {
 	o := c.outside()
-	if d, ok := c.p.cfg.Mesh.Directory.(lapseReporter); ok && d.JoinLapsed() && o.answer.Load().Name == "" {
+	if c.p.cfg.Mesh.Directory.JoinLapsed() && o.answer.Load().Name == "" {
 		return lapseHint + ". If the address really is outside the mesh, then " + o.hint()
 	}
 	return o.hint()

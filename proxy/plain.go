@@ -153,11 +153,7 @@ func (p *Proxy) sourceOf(s *socket) (_ *plain, silence time.Duration) {
 	if name == "" {
 		return &plain{name: addr.String()}, silence
 	}
-	from := &plain{name: name, named: true}
-	if d, ok := p.cfg.Mesh.Directory.(SourceIdentifier); ok {
-		from.ids = d.SourceIDs(addr)
-	}
-	return from, silence
+	return &plain{name: name, named: true, ids: p.cfg.Mesh.Directory.SourceIDs(addr)}, silence
 }
 
 // decideAccepted decides a plaintext connection to a permissive port. A pod with a proxy makes one when the Service

@@ -21,12 +21,6 @@ const (
 	maxUnnamedFlows = 16  // of one address
 )
 
-// sourceAwaiter is an optional part of a Directory.
-type sourceAwaiter interface {
-	// AwaitSource returns the name of the pod that has an address, once there is one. It MUST return "" when ctx ends.
-	AwaitSource(ctx context.Context, from netip.Addr) string
-}
-
 // unnamed holds the counts that wait for their caller's name.
 type unnamed struct {
 	waiting sync.WaitGroup
@@ -44,11 +38,10 @@ type heldCount struct {
 
 // holdForName reports whether it has taken over the counting of an inbound plaintext flow.
 func (p *Proxy) holdForName(f identity.Flow, client net.Addr) bool {
-	directory, ok := p.cfg.Mesh.Directory.(sourceAwaiter)
 	u, addr := &p.unnamed, addrPort(client).Addr()
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if !ok || u.closed {
+	if u.closed {
 		return false
 	}
 	flows := u.counts[addr]
@@ -61,7 +54,7 @@ func (p *Proxy) holdForName(f identity.Flow, client net.Addr) bool {
 		}
 		flows = map[identity.Flow]*heldCount{}
 		u.counts[addr] = flows
-		u.waiting.Go(func() { p.countWhenNamed(directory, addr) })
+		u.waiting.Go(func() { p.countWhenNamed(addr) })
 	}
 	if flows[f] == nil {
 		if len(flows) >= maxUnnamedFlows {
@@ -73,10 +66,10 @@ func (p *Proxy) holdForName(f identity.Flow, client net.Addr) bool {
 	return true
 }
 
-func (p *Proxy) countWhenNamed(directory sourceAwaiter, addr netip.Addr) {
+func (p *Proxy) countWhenNamed(addr netip.Addr) {
 	ctx, cancel := context.WithTimeout(p.life, nameWait)
 	defer cancel()
-	name := directory.AwaitSource(ctx, addr)
+	name := p.cfg.Mesh.Directory.AwaitSource(ctx, addr)
 	p.unnamed.mu.Lock()
 	flows := p.unnamed.counts[addr]
 	delete(p.unnamed.counts, addr)

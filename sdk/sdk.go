@@ -28,7 +28,6 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
 )
@@ -74,7 +73,7 @@ func Connect(ctx context.Context, c Config) (*Workload, error) {
 	rules := &rules{Proxy: p, fromAgent: make(chan struct{}), onIdentity: admins.renew}
 	log := slog.New(reworded{c.Log.Handler()})
 	endpoint := func() (string, error) { return c.Socket, nil }
-	agent, err := feed.New(endpoint, id, completePlane(rules), !c.ClientOnly, log)
+	agent, err := feed.New(endpoint, id, rules, !c.ClientOnly, log)
 	if err != nil {
 		p.Close()
 		return nil, fmt.Errorf("sdk: creating the Workload API client: %w", err)
@@ -185,10 +184,4 @@ type peerKey struct{}
 func PeerID(ctx context.Context) string {
 	id, _ := ctx.Value(peerKey{}).(string)
 	return id
-}
-
-// completePlane makes the build fail if what package feed gets would take no revocations.
-type completePlane interface {
-	feed.Plane
-	revocation.Enforcer
 }

@@ -19,6 +19,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // only is the one connection that is open.
@@ -160,6 +161,8 @@ func TestAttestAgain(t *testing.T) {
 
 // sourceFunc is a source that only attests.
 type sourceFunc func(context.Context, attestor.Func) error
+
+func (sourceFunc) Revocations(context.Context) (*revocation.Set, error) { return nil, nil }
 
 func (f sourceFunc) Updates(ctx context.Context, a attestor.Func, _ func(*identity.Update) error) error {
 	return f(ctx, a)

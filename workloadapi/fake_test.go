@@ -35,6 +35,7 @@ import (
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/bundledoc"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // must is for what cannot fail in a test.
@@ -159,6 +160,8 @@ type fakeSource struct {
 func newSource() *fakeSource {
 	return &fakeSource{state: map[string]any{}, changed: make(chan struct{})}
 }
+
+func (*fakeSource) Revocations(context.Context) (*revocation.Set, error) { return nil, nil }
 
 func (s *fakeSource) set(key string, v any) {
 	s.mu.Lock()

@@ -190,10 +190,7 @@ func (s *Server) ValidateJWTSVID(ctx context.Context,
 
 // checkRevoked refuses a token that was shown to the workload with the ID to.
 func (s *Server) checkRevoked(ctx context.Context, token revocation.SVID, to spiffeid.ID) error {
-	if s.revoked == nil {
-		return nil
-	}
-	set, err := s.revoked.Revocations(ctx)
+	set, err := s.source.Revocations(ctx)
 	if err != nil || set.Covers(&token, s.now()) == nil {
 		return err
 	}

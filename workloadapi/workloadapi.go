@@ -54,6 +54,8 @@ type Source interface {
 	// FetchJWT issues or finds JWT-SVIDs for one of the workload's identities, or for all when id is zero. An
 	// id that is not the workload's is ErrDenied.
 	FetchJWT(ctx context.Context, attest attestor.Func, audience []string, id spiffeid.ID) ([]identity.JWTSVID, error)
+	// Revocations returns the revoked SVIDs. It must fail while they are unknown.
+	Revocations(context.Context) (*revocation.Set, error)
 }
 
 // Attestor collects a caller's evidence. It returns soon after ctx ends, even if the caller's file system blocks. The
@@ -92,7 +94,6 @@ type Server struct {
 	workload.UnimplementedSpiffeWorkloadAPIServer
 
 	source   Source
-	revoked  revocation.Source // nil: none are
 	wit      WITSource
 	attestor Attestor
 	log      *slog.Logger
@@ -185,7 +186,6 @@ func New(c Config) (*Server, error) {
 		s.listener.private = &Private{server: s, attest: c.Pod, who: "pod", socket: socket}
 	}
 	s.shared, s.wit = c.Shared, c.WIT
-	s.revoked, _ = c.Source.(revocation.Source)
 	s.logRevoked.First, s.logRevoked.Interval = 5, 10*time.Second
 	s.logUnidentified.Interval = time.Minute
 	_ = s.share() // Run tries again at once, and reports a failure

@@ -29,6 +29,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 )
@@ -39,6 +40,7 @@ type Plane interface {
 	SetIdentity(*x509svid.SVID, *x509bundle.Set)
 	SetRules(to spiffeid.ID, set *intention.Set, validUntil time.Time)
 	SetRevoked(keyIDs []string)
+	SetRevocations(*revocation.Set)
 }
 
 // The reasons why a stream from the agent delivers nothing. They hold no names, because /ready shows them.
@@ -78,6 +80,8 @@ type Client struct {
 	plane   Plane
 	log     *slog.Logger
 	Inbound bool // without inbound listeners, the stream of rules serves only to learn what is revoked
+	// IgnoresRevocations is for a Plane that cannot enforce them. The agent then sends none, and tells the members.
+	IgnoresRevocations bool
 
 	mu      sync.Mutex // orders the writers of state
 	state   atomic.Pointer[State]

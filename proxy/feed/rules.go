@@ -129,11 +129,11 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 		return ctx.Err()
 	}
 	a := assembly{id: c.state.Load().ID}
-	plane, takes := c.plane.(revocation.Enforcer)
 	var revocations delta.Receiver
 	stream, err := meshv1.NewMeshClient(c.Conn).WatchRules(ctx,
 		&meshv1.WatchRulesRequest{
-			SpiffeId: a.id.String(), OnlyRevoked: !c.Inbound, TakesRevocations: takes, ReadsStamps: true,
+			SpiffeId: a.id.String(), OnlyRevoked: !c.Inbound,
+			TakesRevocations: !c.IgnoresRevocations, ReadsStamps: true,
 		})
 	if err != nil {
 		return err
@@ -143,11 +143,11 @@ func (k *ruleKeeper) readStream(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if part.Revocations != nil && takes {
+		if part.Revocations != nil {
 			if d, err := revocations.Add(part.Revocations, time.Now()); err != nil {
 				return status.Error(codes.DataLoss, err.Error())
 			} else if d != nil {
-				k.addRevocations(plane, d)
+				k.addRevocations(d)
 			}
 			continue
 		}
@@ -222,7 +222,7 @@ func (k *ruleKeeper) addRevoked(answer api.Revoked) {
 }
 
 // addRevocations merges too, unless the cluster was made anew: the old one's revisions would cover its SVIDs.
-func (k *ruleKeeper) addRevocations(plane revocation.Enforcer, d *delta.Delta) {
+func (k *ruleKeeper) addRevocations(d *delta.Delta) {
 	roots, set := k.client.state.Load().roots, k.revocations
 	if d.Whole && (d.Anew || !shareRoot(k.revocationRoots, roots.X509Authorities())) {
 		set = nil
@@ -230,7 +230,7 @@ func (k *ruleKeeper) addRevocations(plane revocation.Enforcer, d *delta.Delta) {
 	k.revocationRoots = roots.X509Authorities()
 	if set = d.Apply(set); set != k.revocations {
 		k.revocations = set
-		plane.SetRevocations(set)
+		k.client.plane.SetRevocations(set)
 	}
 }
 

@@ -76,9 +76,11 @@ type fakePlane struct {
 	Plane
 	revoked []string
 	sets    int // calls of SetRules
+	set     *revocation.Set
 }
 
 func (p *fakePlane) SetRules(spiffeid.ID, *intention.Set, time.Time) { p.sets++ }
+func (p *fakePlane) SetRevocations(set *revocation.Set)              { p.set = set }
 func (p *fakePlane) SetRevoked(ids []string)                         { p.revoked = ids }
 
 func newKeeper() (*ruleKeeper, *fakePlane) {
@@ -164,13 +166,8 @@ func TestRevokedOutlivesTheAgentsState(t *testing.T) {
 	}
 }
 
-type fakeRevoker struct{ set *revocation.Set }
-
-func (r *fakeRevoker) SetRevocations(set *revocation.Set) { r.set = set }
-
 func TestRevocationsOutliveTheAgentsStateButNotTheCluster(t *testing.T) {
-	k, _ := newKeeper()
-	var plane fakeRevoker
+	k, plane := newKeeper()
 	one := []*meshv1.Revocation{{Serial: []byte("a serial of 20 bytes"), ExpiresAt: api.TimeToWire(time.Now())}}
 	for _, step := range []struct {
 		what, roots string
@@ -190,7 +187,7 @@ func TestRevocationsOutliveTheAgentsStateButNotTheCluster(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if k.addRevocations(&plane, d); plane.set.Len() != step.want {
+		if k.addRevocations(d); plane.set.Len() != step.want {
 			t.Errorf("%s: %d revocations, want %d", step.what, plane.set.Len(), step.want)
 		}
 	}

@@ -34,6 +34,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/workloadapi"
 )
 
@@ -77,6 +78,8 @@ func newSource() *fakeSource {
 	s.ca = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, tmpl, tmpl, s.caKey.Public(), s.caKey))))
 	return s
 }
+
+func (*fakeSource) Revocations(context.Context) (*revocation.Set, error) { return nil, nil }
 
 // set grants a pod a new identity, or withdraws it if err is set.
 func (s *fakeSource) set(uid string, err error) {

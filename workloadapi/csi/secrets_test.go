@@ -34,6 +34,8 @@ type broker struct {
 	lease  string // a login that still counts
 }
 
+func (*broker) CountReread(*identity.X509SVID, string, uint64) {}
+
 func (b *broker) Identify(ctx context.Context, attest attestor.Func) (string, *identity.Update, error) {
 	w, err := attest(ctx)
 	if err != nil {

@@ -53,7 +53,6 @@ type Sockets interface {
 type Authz struct {
 	sockets  Sockets
 	source   mesh.Source
-	revoked  delta.Source
 	log      *slog.Logger
 	logLimit rate.Sometimes
 	wake     retry.Signal // there are counts to report
@@ -72,7 +71,6 @@ func RegisterAuthz(sockets Sockets, source mesh.Source, log *slog.Logger) *Authz
 	a := &Authz{
 		sockets: sockets, source: source, log: log, logLimit: rate.Sometimes{First: 5, Interval: 10 * time.Second},
 		wake: retry.NewSignal(), reporter: rand.Text(), destinations: map[spiffeid.ID]*destination{},
-		revoked: delta.SourceOf(source),
 	}
 	sockets.RegisterService(&grpc.ServiceDesc{
 		ServiceName: AuthzService, HandlerType: (*any)(nil),
@@ -149,7 +147,7 @@ func (a *Authz) rulesFor(ctx context.Context, to *destination, svid *identity.X5
 	rules, authorities, err := to.await(ctx, a.source, svid)
 	var svids *revocation.Set
 	if err == nil {
-		svids, err = delta.Await(ctx, a.revoked)
+		svids, err = delta.Await(ctx, a.source)
 	}
 	if errors.Is(err, errcode.ErrAgentStopping) {
 		return nil, "", err

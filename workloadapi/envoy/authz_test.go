@@ -27,6 +27,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/proxy"
 )
 
@@ -41,6 +42,9 @@ type authzAgent struct {
 	ended    bool
 	refusals int
 }
+
+func (*authzAgent) Revocations() (*delta.Held, <-chan struct{}) { return &delta.Held{}, nil }
+func (*authzAgent) CountProxy(string, bool) func()              { return func() {} }
 
 func (*authzAgent) RegisterService(*grpc.ServiceDesc, any) {}
 func (*authzAgent) Discount(context.Context, int)          {}

@@ -20,6 +20,7 @@ import (
 )
 
 type revoker struct {
+	*authzAgent
 	held    delta.Held
 	counted []bool
 }
@@ -40,9 +41,9 @@ func leafWith(serial int64) string {
 }
 
 func TestAuthzRefusesARevokedSVID(t *testing.T) {
-	_, a := newAuthzAgent()
-	source := &revoker{}
-	a.revoked = source
+	agent, a := newAuthzAgent()
+	source := &revoker{authzAgent: agent}
+	a.source = source
 	connect := func(leaf string) string {
 		req := authzCall{from: authzFrom, to: authzTo}.request()
 		req.Attributes.Source.Certificate = []byte(leaf)

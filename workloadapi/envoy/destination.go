@@ -73,7 +73,7 @@ func (a *Authz) count(d *destination, svid *identity.X509SVID, enforces bool) {
 		}
 		d.gone()
 	}
-	d.enforces, d.gone = enforces, a.revoked.CountProxy(svid.ID.String(), enforces)
+	d.enforces, d.gone = enforces, a.source.CountProxy(svid.ID.String(), enforces)
 }
 
 // await returns the agent's present rules and revoked authorities. It waits only if the agent lacks them.

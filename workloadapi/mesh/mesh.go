@@ -47,6 +47,7 @@ type Sockets interface {
 
 // Source connects to the members. Its methods must not wait for one. *relay.Relay implements it.
 type Source interface {
+	delta.Source
 	// Rules returns the rules of the SVID's identity, or nil, and a channel that is closed when they may have changed.
 	Rules(svid *identity.X509SVID) (*api.Rules, <-chan struct{}, error)
 	// Revoked returns the revoked authorities, or nil while they are unknown, and such a channel.
@@ -59,13 +60,11 @@ type service struct {
 	meshv1.UnsafeMeshServer
 	sockets Sockets
 	source  Source
-
-	revocations delta.Source
 }
 
 // Register adds the service Mesh to the sockets.
 func Register(sockets Sockets, source Source) {
-	meshv1.RegisterMeshServer(sockets, &service{sockets: sockets, source: source, revocations: delta.SourceOf(source)})
+	meshv1.RegisterMeshServer(sockets, &service{sockets: sockets, source: source})
 }
 
 // watched is the memo of a connection: the SVID whose rules it followed last, and until when it may report under it.
@@ -159,7 +158,7 @@ type watcher struct {
 }
 
 func (w *watcher) run(ctx context.Context) error {
-	defer w.revocations.CountProxy(w.request.SpiffeId, w.request.TakesRevocations)()
+	defer w.source.CountProxy(w.request.SpiffeId, w.request.TakesRevocations)()
 	for ctx.Err() == nil {
 		// A proxy dials once it has the revoked authorities, and rules let callers in. Hence this order.
 		var revoked *api.Revoked
@@ -191,7 +190,7 @@ func (w *watcher) sendRevocations(ctx context.Context) (known bool, changed <-ch
 	if !w.request.TakesRevocations {
 		return true, nil, nil
 	}
-	held, changed := w.revocations.Revocations()
+	held, changed := w.source.Revocations()
 	if held == nil || held == w.held {
 		return held != nil, changed, nil
 	}

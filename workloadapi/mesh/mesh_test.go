@@ -57,6 +57,11 @@ func (s memoSpy) Memo(ctx context.Context) *atomic.Value {
 	return memo
 }
 
+// asAgent is the node as the Workload API sees it.
+type asAgent struct{ *node }
+
+func (asAgent) Revocations(context.Context) (*revocation.Set, error) { return nil, nil }
+
 func must[T any](v T, err error) T {
 	if err != nil {
 		panic(err)
@@ -76,7 +81,7 @@ func newNode(t *testing.T) *node {
 	dir := must(os.MkdirTemp("", "mesh")) // short enough for a socket
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	s := must(workloadapi.New(workloadapi.Config{
-		Path: filepath.Join(dir, "n"), Source: n, Attestor: n,
+		Path: filepath.Join(dir, "n"), Source: asAgent{n}, Attestor: n,
 		Limits: workloadapi.Limits{Caller: workloadapi.Quota{Streams: 2}},
 	}))
 	Register(memoSpy{s, n}, n)

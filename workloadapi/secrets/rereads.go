@@ -9,12 +9,6 @@ import (
 // A member records a value when it sends it. That record stands for the first delivery to a process or a volume. Each
 // further delivery of the same value is a reread, whether a member has confirmed it or none answers.
 
-// Counter is an optional part of a Source. *agent.Agent implements it.
-type Counter interface {
-	// CountReread must not wait for a disk or the network.
-	CountReread(reader *identity.X509SVID, name string, version uint64)
-}
-
 type reread struct {
 	reader  *identity.X509SVID
 	name    string
@@ -34,9 +28,7 @@ func (e *entry) deliver(c caller, rereads []reread) []reread {
 
 // count must be called without mu.
 func (s *Store) count(rereads []reread) {
-	if counter, ok := s.source.(Counter); ok {
-		for _, r := range rereads {
-			counter.CountReread(r.reader, r.name, r.version)
-		}
+	for _, r := range rereads {
+		s.source.CountReread(r.reader, r.name, r.version)
 	}
 }

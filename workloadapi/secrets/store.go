@@ -35,6 +35,8 @@ type Source interface {
 	Ask(ctx context.Context, attest attestor.Func, since uint64, once bool, slow time.Duration,
 		ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error
 	WithMembers(ctx context.Context, away func(error), use func(context.Context, grpc.ClientConnInterface))
+	// CountReread must not wait for a disk or the network.
+	CountReread(reader *identity.X509SVID, name string, version uint64)
 }
 
 // quota bounds what is held and asked, for one SPIFFE ID or for all. A workload's key would not do as the account,

@@ -52,6 +52,8 @@ func as(key string) attestor.Func {
 	return func(context.Context) (*attestor.Workload, error) { return &attestor.Workload{Key: key}, nil }
 }
 
+func (*rig) CountReread(*identity.X509SVID, string, uint64) {}
+
 func (r *rig) Identify(ctx context.Context, attest attestor.Func) (string, *identity.Update, error) {
 	w, err := attest(ctx)
 	if err != nil {

@@ -31,6 +31,8 @@ type Agent interface {
 	Updates(ctx context.Context, attest attestor.Func, send func(*identity.Update) error) error
 	Ask(ctx context.Context, attest attestor.Func, since uint64, once bool, slow time.Duration,
 		ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error
+	// Revocations returns the revoked SVIDs. It must fail while they are unknown.
+	Revocations(context.Context) (*revocation.Set, error)
 }
 
 const (
@@ -44,17 +46,15 @@ const (
 
 // Source implements workloadapi.WITSource.
 type Source struct {
-	agent   Agent
-	revoked revocation.Source // nil: none are
-	log     *slog.Logger
-	held    *lru.Cache[string, *held]
+	agent Agent
+	log   *slog.Logger
+	held  *lru.Cache[string, *held]
 }
 
 // New starts nothing.
 func New(a Agent, log *slog.Logger) *Source {
 	cache, _ := lru.New[string, *held](maxWorkloads) // fails only for a size below one
-	revoked, _ := a.(revocation.Source)
-	return &Source{agent: a, revoked: revoked, log: log, held: cache}
+	return &Source{agent: a, log: log, held: cache}
 }
 
 // WatchWITs calls send with the workload's tokens, at once and whenever they may have changed. While no member
@@ -82,11 +82,8 @@ func (s *Source) WatchWITs(ctx context.Context, attest attestor.Func, send func(
 		u := c.update.Load()
 		h := s.heldFor(*c.key.Load(), u)
 		changed := h.changed.Changed()
-		var revoked *revocation.Set
-		if s.revoked != nil {
-			revoked, _ = s.revoked.Revocations(ctx) // unknown only before the first contact, and so before any token
-		}
-		now := time.Now().Round(0) // tokens expire by the wall clock
+		revoked, _ := s.agent.Revocations(ctx) // unknown only before the first contact, and so before any token
+		now := time.Now().Round(0)             // tokens expire by the wall clock
 		v := h.look(u, revoked, now)
 		switch {
 		case v.due:

@@ -35,6 +35,7 @@ type fake struct {
 	down    atomic.Bool
 	calls   atomic.Int32
 	source  *Source
+	revoked atomic.Pointer[revocation.Set]
 }
 
 func newFake() *fake {
@@ -171,23 +172,21 @@ func TestMisdatedTokenIsRequestedElsewhere(t *testing.T) {
 	}
 }
 
-type revoker struct{ atomic.Pointer[revocation.Set] }
-
-func (r *revoker) Revocations(context.Context) (*revocation.Set, error) { return r.Load(), nil }
+func (f *fake) Revocations(context.Context) (*revocation.Set, error) { return f.revoked.Load(), nil }
 
 func TestTokensAreReplacedWithARevokedSVID(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, revoked := newFake(), &revoker{}
+		f := newFake()
 		with := func(serial int64) *identity.Update {
 			u, c := f.update("k"), &x509.Certificate{SerialNumber: big.NewInt(serial)}
 			der, _ := x509.CreateCertificate(rand.Reader, c, c, f.key.Public(), f.key)
 			u.SVIDs[0].Chain = [][]byte{der}
 			return u
 		}
-		f.first, f.source.revoked = with(1), revoked
+		f.first = with(1)
 		time.AfterFunc(time.Second, func() { f.updates <- with(2) }) // an ordinary renewal
 		time.AfterFunc(2*time.Second, func() {
-			revoked.Store(new(revocation.Set).With(revocation.Record{Serial: revocation.Serial{19: 1}}))
+			f.revoked.Store(new(revocation.Set).With(revocation.Record{Serial: revocation.Serial{19: 1}}))
 			f.updates <- with(3)
 		})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)

@@ -31,20 +31,6 @@ type Source interface {
 	CountProxy(id string, enforces bool) (gone func())
 }
 
-// SourceOf is for the implementations of released interfaces, which cannot gain methods. One that is no Source has no
-// revocations.
-func SourceOf(x any) Source {
-	if s, ok := x.(Source); ok {
-		return s
-	}
-	return &none{}
-}
-
-type none struct{ held Held }
-
-func (n *none) Revocations() (*Held, <-chan struct{}) { return &n.held, nil }
-func (*none) CountProxy(string, bool) func()          { return func() {} }
-
 // Await returns the revocations. It waits only while they are unknown. The error wraps identity.ErrUnavailable.
 func Await(ctx context.Context, s Source) (*revocation.Set, error) {
 	var timeout <-chan time.Time

@@ -17,7 +17,7 @@ func witSource(c config.AgentDrafts, a *agent.Agent, log *slog.Logger) workloada
 	if !c.WIT {
 		return nil
 	}
-	return wit.New(completeAgent(a), log)
+	return wit.New(a, log)
 }
 
 // openBroker binds the Broker API's socket if c is not nil, and returns the function that serves it. driver may be nil.

@@ -101,7 +101,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		shared = config.SharedAgentSocket
 	}
 	api, err := workloadapi.New(workloadapi.Config{
-		Path: c.Socket, Shared: shared, Source: completeAgent(a), Attestor: workloads, Log: o.Log, Tracer: tracer,
+		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log, Tracer: tracer,
 		WIT: witSource(c.Drafts, a, o.Log), SDSWithoutHeader: c.SDSWithoutHeader,
 		SDSHeaderMissing: a.ReportMissingHeader,
 	})
@@ -109,12 +109,12 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		return err
 	}
 	defer api.Close() // harmless after its Run
-	mesh.Register(api, completeRelay(a.Relay()))
+	mesh.Register(api, a.Relay())
 	registerDiagnosis(api, a)
-	held := secrets.New(completeAgent(a), o.Log)
+	held := secrets.New(a, o.Log)
 	secrets.Register(api, held)
 	sds := envoy.RegisterSDSWith(api, o.Log, envoy.SDSOptions{FederatedROOTCA: c.SDSFederatedROOTCA})
-	authz := envoy.RegisterAuthz(api, completeRelay(a.Relay()), o.Log)
+	authz := envoy.RegisterAuthz(api, a.Relay(), o.Log)
 	directory := newDirectory(o.Log)
 	mesh.RegisterDirectory(api, directory)
 	if o.Listen == nil {

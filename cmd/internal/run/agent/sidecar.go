@@ -70,19 +70,19 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 		return &attestor.Workload{Key: key, Evidence: identity.Evidence{Token: raw}}, nil
 	}
 	api, err := workloadapi.New(workloadapi.Config{
-		Path: c.Socket, Source: completeAgent(a), Pod: pod, Log: c.Log, SDSWithoutHeader: c.SDSWithoutHeader,
+		Path: c.Socket, Source: a, Pod: pod, Log: c.Log, SDSWithoutHeader: c.SDSWithoutHeader,
 		SDSHeaderMissing: a.ReportMissingHeader,
 	})
 	if err != nil {
 		return err
 	}
 	defer api.Close() // harmless after its Run
-	mesh.Register(api, completeRelay(a.Relay()))
+	mesh.Register(api, a.Relay())
 	registerDiagnosis(api, a)
-	held := secrets.New(completeAgent(a), c.Log)
+	held := secrets.New(a, c.Log)
 	secrets.Register(api, held)
 	sds := envoy.RegisterSDS(api, c.Log)
-	authz := envoy.RegisterAuthz(api, completeRelay(a.Relay()), c.Log)
+	authz := envoy.RegisterAuthz(api, a.Relay(), c.Log)
 	ready := func() error { return errors.Join(a.Ready(), api.Ready()) }
 	tasks := new(task.Supervisor)
 	numbers, err := newMetrics(c.Version, a, sds, authz, nil, first, tasks, ready, c.Log)

@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/proxy"
 	"countersign.io/countersign/proxy/feed"
 )
@@ -71,6 +72,7 @@ func FollowRules(ctx context.Context, endpoint func() (string, error), id spiffe
 		return err
 	}
 	defer c.Conn.Close()
+	c.IgnoresRevocations = true // exported rules cannot express them
 	var streams sync.WaitGroup
 	streams.Go(func() { c.WatchIdentity(ctx) })
 	c.WatchRules(ctx)
@@ -85,6 +87,8 @@ type follower struct {
 }
 
 func (f *follower) SetIdentity(*x509svid.SVID, *x509bundle.Set) {}
+
+func (f *follower) SetRevocations(*revocation.Set) {}
 
 func (f *follower) SetRevoked(keyIDs []string) { f.revoked = len(keyIDs) }
 

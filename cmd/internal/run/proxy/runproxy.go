@@ -20,7 +20,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"
@@ -144,7 +143,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 	if len(c.Outbound) > 0 || s.pod != nil { // inbound listeners wait for the rules, which come after the list
 		s.proxy.AwaitRevoked()
 	}
-	s.client, err = feed.New(c.Endpoint, id, completePlane(s.proxy), len(c.Inbound) > 0 || s.pod != nil, c.Log)
+	s.client, err = feed.New(c.Endpoint, id, s.proxy, len(c.Inbound) > 0 || s.pod != nil, c.Log)
 	if err != nil {
 		return fmt.Errorf("creating the Workload API client: %w", err)
 	}
@@ -291,10 +290,4 @@ func (s *Service) notes() (notes []string) {
 		notes = append(notes, f.Reason+". The proxy uses its last SVID and intentions until they expire")
 	}
 	return append(notes, s.tasks.Notes()...)
-}
-
-// completePlane makes the build fail if what package feed gets would take no revocations.
-type completePlane interface {
-	feed.Plane
-	revocation.Enforcer
 }
