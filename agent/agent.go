@@ -19,8 +19,6 @@
 // Three internal packages do the work, each behind its own lock: link connects to members, cache holds the workloads'
 // SVIDs, and state saves what a restart needs. This package attests the node, holds its SVID and bundles, and passes
 // requests and pushes between the three.
-//
-// This package is kept working, but is not meant for new programs.
 package agent
 
 import (

@@ -1,7 +1,5 @@
 // Package api is the wire: the .proto files by service and version, the code generated from them, and the
 // conversion between wire messages and the values of package identity. It decides nothing.
-//
-// This package is kept working, but is not meant for new programs.
 package api
 
 import (

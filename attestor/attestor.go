@@ -27,8 +27,6 @@
 //
 // After collecting the evidence, the agent checks the process again. It discards the evidence if the process has exited
 // or has executed another program.
-//
-// This package is kept working, but is not meant for new programs.
 package attestor
 
 import (

@@ -10,8 +10,6 @@
 // One goroutine writes the records of all waiting callers as a group, with one sync. The files are written first. Each
 // other output then receives the durable records on its own goroutine, so a hung output blocks only the callers that
 // require it. Another goroutine may compress full files. docs/reference/audit-log.md describes the format.
-//
-// This package is kept working, but is not meant for new programs.
 package audit
 
 import (

@@ -25,8 +25,6 @@
 // Format 2 differs only in its chunks. Each begins with a random nonce of 12 bytes, and the chunk's number and flag are
 // appended to its additional data instead. It is written under GODEBUG=fips140=only, which forbids encrypting with a
 // nonce of the caller's choice. Both formats are read in every mode.
-//
-// This package is kept working, but is not meant for new programs.
 package backup
 
 import (

@@ -9,8 +9,6 @@
 // without a key, and return a token that signs those bytes, once.
 //
 // The package knows no entries, no files and no leadership. The caller decides who may have an identity.
-//
-// This package is kept working, but is not meant for new programs.
 package ca
 
 import (

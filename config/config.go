@@ -1,8 +1,6 @@
 // Package config is the one versioned file that each binary reads. It accepts any spelling that has only one meaning.
 // An unknown field, a second document or a version from the future is an error, and each fault gets one message with
 // its line. Only cmd and member import it; the other packages take values.
-//
-// This package is kept working, but is not meant for new programs.
 package config
 
 import (

@@ -3,8 +3,6 @@
 //
 // page.go says how a page is declared, text.go lists the functions of templates, and static/console.css begins with
 // the classes that they use.
-//
-// This package is kept working, but is not meant for new programs.
 package console
 
 import (

@@ -6,8 +6,6 @@
 // It runs in the leading member or standalone. Either way it makes changes only through the admin API, so the same
 // checks, roles and audit log apply as for operators. It marks its records with managed_by, reverts manual changes to
 // them, and changes no others. When it refuses a resource, it gives the reason in the Ready condition and in an event.
-//
-// This package is kept working, but is not meant for new programs.
 package controller
 
 import (

@@ -1,7 +1,5 @@
 // Package deploy embeds the Helm chart and renders it as Helm does, for users without Helm and for tests. It contacts
 // no cluster by itself.
-//
-// This package is kept working, but is not meant for new programs.
 package deploy
 
 import (

@@ -1,8 +1,6 @@
 // Package federation exchanges bundles with other trust domains (SPIFFE Federation). It has the public HTTPS port with
 // the bundle endpoint, the client that fetches a partner's bundle, and the loop that polls each partner at its refresh
 // hint. It does no signing, gRPC or disk access: the caller passes functions that provide and store bundles.
-//
-// This package is kept working, but is not meant for new programs.
 package federation
 
 import (

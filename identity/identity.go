@@ -2,8 +2,6 @@
 // evidence, issuances, authorities, bundles and the sentinel errors. It is pure: no I/O, no clock,
 // no wire format. A value that came through one of its Parse or Check functions can be trusted to be
 // well formed; nothing here says that it is true.
-//
-// This package is kept working, but is not meant for new programs.
 package identity
 
 import (

@@ -3,8 +3,6 @@
 //
 // The package is pure: it does no I/O, reads no clock and does not know where rules come from. Every enforcement
 // point and every explanation uses it, so they cannot disagree.
-//
-// This package is kept working, but is not meant for new programs.
 package intention
 
 import (

@@ -2,8 +2,6 @@
 // the store, Raft, the CA, the audit log and the server together, and shuts them down in order. Start reading at serve.
 //
 // The parts that need no running member are subpackages: datadir, backups, sealkey, control and public.
-//
-// This package is kept working, but is not meant for new programs.
 package member
 
 import (

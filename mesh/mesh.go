@@ -1,7 +1,5 @@
 // Package mesh holds the names and settings that all parts of the mesh share. It is pure. docs/dev/MESH.md describes
 // the parts, which are its subpackages, server/directory and package proxy.
-//
-// This package is kept working, but is not meant for new programs.
 package mesh
 
 import (

@@ -13,8 +13,6 @@
 // Inbound, plain.go tells plaintext from the mesh's TLS. Outbound, dialled.go asks the directory, and outside.go
 // decides about what stays plain. predial.go reaches the destination while the program's connect still waits. hosts.go
 // finds the DNS name of a destination outside the cluster.
-//
-// This package is kept working, but is not meant for new programs.
 package proxy
 
 import (

@@ -46,10 +46,6 @@ type Config struct {
 	// Impaired, if set, says why this member cannot do a leader's work although Raft works, for example because its
 	// audit log hangs. If that lasts, it hands leadership to a member that can. It MUST NOT block.
 	Impaired func() error
-	// UseTail has no effect.
-	//
-	// Deprecated: the log is always written to one file.
-	UseTail func() bool
 	// Peers are further addresses to try if all known addresses of the other members are out of date.
 	Peers []string
 	// Bootstrap makes this member the first of a new cluster if its folder is empty, and is ignored otherwise.

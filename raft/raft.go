@@ -17,8 +17,6 @@
 //     through which a majority cannot read or write (confidence.go).
 //
 // DESIGN.md in this folder argues the parts where correctness is not obvious.
-//
-// This package is kept working, but is not meant for new programs.
 package raft
 
 import (

@@ -5,8 +5,6 @@
 // to its place.
 //
 // Everything is AES-256-GCM with a random 96-bit nonce: one key is good for 2^32 messages.
-//
-// This package is kept working, but is not meant for new programs.
 package seal
 
 import (

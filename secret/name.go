@@ -1,7 +1,5 @@
 // Package secret has the names of secrets, the policies and their decision, the records with their limits, and the
 // envelope that encrypts values. It does no I/O. docs/dev/SECRETS.md shows how the parts work together.
-//
-// This package is kept working, but is not meant for new programs.
 package secret
 
 import (

@@ -3,8 +3,6 @@
 // combines their health (ready.go), and lists their checks (checks.go).
 //
 // Neither this package nor a service knows how members agree or what is on disk: those arrive through Config.
-//
-// This package is kept working, but is not meant for new programs.
 package server
 
 import (

@@ -14,8 +14,6 @@
 // after a crash raft rebuilds it from its newest snapshot and its log. Memory holds the values and their indexes,
 // which change under a short lock after each batch. Values returned by reads are shared: never
 // modify them.
-//
-// This package is kept working, but is not meant for new programs.
 package store
 
 import (

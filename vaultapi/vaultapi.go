@@ -1,8 +1,6 @@
 // Package vaultapi lets clients of Vault and OpenBao read secrets. It establishes who calls (auth.go, login.go,
 // svid.go) and translates paths and answers (kv.go, leases.go, transit.go, sys.go). It makes no access decision and
 // stores nothing.
-//
-// This package is kept working, but is not meant for new programs.
 package vaultapi
 
 import (

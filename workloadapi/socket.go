@@ -173,9 +173,7 @@ func clearStale(path string) error {
 	return nil
 }
 
-// Listen binds a Unix socket with the checks that New applies.
-//
-// Deprecated: New binds the Workload API's socket itself.
+// Listen binds another Unix socket with the checks that New applies to the Workload API's.
 func Listen(path string, mode os.FileMode) (net.Listener, error) {
 	l, err := listen(path, mode)
 	if err != nil {

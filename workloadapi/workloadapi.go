@@ -7,8 +7,6 @@
 // Limits.
 //
 // The identities come from a Source. This package encodes them as the standard specifies.
-//
-// This package is kept working, but is not meant for new programs.
 package workloadapi
 
 import (

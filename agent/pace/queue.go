@@ -1,7 +1,5 @@
 // Package pace groups an agent's requests. A member spends several times as much on a request that comes alone as on
 // one in a batch.
-//
-// This package is kept working, but is not meant for new programs.
 package pace
 
 import (

@@ -5,8 +5,6 @@
 // has its own goroutine, lock and file, so one workload never waits for another. Without proxies there are none.
 // A workload that rereads a secret has a second ledger for those counts (rereads.go). The revocations are the same for
 // all proxies (revocations.go).
-//
-// This package is kept working, but is not meant for new programs.
 package relay
 
 import (

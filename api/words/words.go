@@ -1,7 +1,5 @@
 // Package words describes the answers of the admin API, so that the commands and the console say the same. Its results
 // hold text that others wrote: the caller makes them printable.
-//
-// This package is kept working, but is not meant for new programs.
 package words
 
 import (

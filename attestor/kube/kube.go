@@ -19,8 +19,6 @@
 //   - for a JWKS behind the API server, ClusterRole system:service-account-issuer-discovery.
 //
 // One faulty cluster (a kubeconfig that cannot be read, a JWKS endpoint that hangs) never affects another.
-//
-// This package is kept working, but is not meant for new programs.
 package kube
 
 import (

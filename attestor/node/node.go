@@ -4,8 +4,6 @@
 //
 // Join tokens, and the lasting keys with which their agents return, are the cluster's own secrets rather than evidence
 // from outside. This package has their formats and proofs, and server/admission checks them against the store.
-//
-// This package is kept working, but is not meant for new programs.
 package node
 
 import (

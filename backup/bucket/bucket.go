@@ -1,7 +1,5 @@
 // Package bucket stores files atomically in an S3-compatible bucket. It provides neither secrecy nor integrity, and
 // does not trust the service: a reader must authenticate the content itself.
-//
-// This package is kept working, but is not meant for new programs.
 package bucket
 
 import (

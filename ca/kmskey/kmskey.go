@@ -1,7 +1,5 @@
 // Package kmskey opens P-256 signing keys that are held externally: in a PKCS#11 token, or in a cloud's KMS. They sign
 // for an authority whose key must never be in memory, on disk or in a backup, sealed or not.
-//
-// This package is kept working, but is not meant for new programs.
 package kmskey
 
 import (

@@ -2,8 +2,6 @@
 // engine of Vault or OpenBao, another Countersign cluster of the same trust domain, and Google's Certificate Authority
 // Service (build tag gcp). Each signs a request for an intermediate certificate authority and reports its roots. None
 // is trusted to be correct: package ca verifies what they sign. docs/operate/upstream-ca.md says what each needs.
-//
-// This package is kept working, but is not meant for new programs.
 package upstream
 
 import (

@@ -1,7 +1,5 @@
 // Package graph lays out a small directed graph in columns, so that arrows point to the right and pass no box.
 // The same edges in the same order give the same picture, so a page does not jump when it is drawn again.
-//
-// This package is kept working, but is not meant for new programs.
 package graph
 
 import (

@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-// The released type checkup.Check lets its author forget AtEveryMember, which would hide the other members' findings.
+// The type checkup.Check lets its author forget AtEveryMember, which would hide the other members' findings.
 func TestHouseChecksStateWhatTheyExamine(t *testing.T) {
 	for _, s := range sources(t) {
 		if s.test || !slices.Contains(imports(s), "server/checkup") {

@@ -14,7 +14,7 @@ import (
 )
 
 // Mark orders the revocations of one cluster, and its SVIDs among them. It is no log index: a log index is used again
-// after a rollback, and a mark is not. Released structs and messages carry it as a uint64.
+// after a rollback, and a mark is not. Some structs and messages carry it as a uint64.
 type Mark uint64
 
 // MarkOID names the extension that holds an X.509-SVID's mark, as an INTEGER. It is not critical.

@@ -1,7 +1,5 @@
 // Package backups keeps backups in a folder or a bucket: it schedules, finds, verifies and expires them. Package
 // backup defines their format.
-//
-// This package is kept working, but is not meant for new programs.
 package backups
 
 import (

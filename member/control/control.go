@@ -1,6 +1,4 @@
 // Package control runs the leader's tasks in its own kube cluster, and restarts those that fail.
-//
-// This package is kept working, but is not meant for new programs.
 package control
 
 import (

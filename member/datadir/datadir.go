@@ -1,6 +1,4 @@
 // Package datadir owns a member's data folder: its lock, its small files, its keys, and restoring or recovering it.
-//
-// This package is kept working, but is not meant for new programs.
 package datadir
 
 import (

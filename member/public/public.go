@@ -1,7 +1,5 @@
 // Package public serves the HTTPS ports of a member: the bundle endpoint and OIDC discovery, which need no
 // authentication, the port for Vault's clients, and the ACME port.
-//
-// This package is kept working, but is not meant for new programs.
 package public
 
 import (

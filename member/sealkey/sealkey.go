@@ -1,6 +1,4 @@
 // Package sealkey opens the key-encryption keys that a member's configuration names: seal.key and backup.key.
-//
-// This package is kept working, but is not meant for new programs.
 package sealkey
 
 import (

@@ -7,8 +7,6 @@
 //
 // Any pod can declare a volume with the socket, so the agent trusts nothing in a request. A request can change only
 // the caller's own namespace, and only by a user ID and port numbers.
-//
-// This package is kept working, but is not meant for new programs.
 package capture
 
 import (

@@ -1,8 +1,6 @@
 // Package gateway passes the mesh's connections from other clusters on by their TLS server name. It holds no key and
 // cannot tell who calls: the destination's proxy authenticates the caller and applies the rules. So every client is a
 // stranger here, and limits.go keeps one from locking the others out.
-//
-// This package is kept working, but is not meant for new programs.
 package gateway
 
 import (

@@ -4,8 +4,6 @@
 //
 // Pod first takes out an earlier injection, and then injects anew. So a second pass changes nothing, changed
 // annotations and settings take effect, and nothing that a pod brings under the proxy's name is ever run.
-//
-// This package is kept working, but is not meant for new programs.
 package inject
 
 import (

@@ -1,7 +1,5 @@
 // Package lookup has both ends of Directory.Resolve. Serve answers a stream from a Source. Cache asks on a stream and
 // is itself a Source, so members, agents, proxies and gateways form a chain of the same two parts.
-//
-// This package is kept working, but is not meant for new programs.
 package lookup
 
 import (

@@ -3,8 +3,6 @@
 //
 // Anybody on the network can call the handler. It takes only the choice of a listed probe from a request, and reveals
 // only that probe's verdict.
-//
-// This package is kept working, but is not meant for new programs.
 package probe
 
 import (

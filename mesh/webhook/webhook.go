@@ -3,8 +3,6 @@
 // Every server makes its own self-signed certificate in memory, and adds it to the caBundle of the
 // MutatingWebhookConfiguration before it uses it. So there is no stored key and no leader. The webhook does not
 // authenticate its callers: it reads only the request and a cache, and its answer changes nothing by itself.
-//
-// This package is kept working, but is not meant for new programs.
 package webhook
 
 import (

@@ -1,7 +1,5 @@
 // Package feed brings an identity, its rules and what is revoked from the agent to a proxy, and takes the
 // proxy's counts back. The SDK uses it too.
-//
-// This package is kept working, but is not meant for new programs.
 package feed
 
 import (

@@ -13,8 +13,6 @@
 //
 // Every write is synced before it returns, and every record has a checksum. The package reports damage and never
 // repairs it by dropping an entry, because the member may have acknowledged that entry. ../DESIGN.md has the arguments.
-//
-// This package is kept working, but is not meant for new programs.
 package disk
 
 import (

@@ -3,8 +3,6 @@
 //
 // Every version has random key material of its own, and a second key for HMACs. Outputs are text of the form
 // cs:KIND:vVERSION:BASE64, where KIND is enc, sig or hmac.
-//
-// This package is kept working, but is not meant for new programs.
 package transit
 
 import (

@@ -1,7 +1,5 @@
 // Package access is the rpc.Policy. It has package authn judge the callers (credentials.go), derives the role that a
 // request needs (roles.go), and decides which entries may give an admin's or a guarded ID. It writes nothing.
-//
-// This package is kept working, but is not meant for new programs.
 package access
 
 import (

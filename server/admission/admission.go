@@ -1,6 +1,4 @@
 // Package admission attests nodes, records their agents, and signs and renews the agents' own SVIDs.
-//
-// This package is kept working, but is not meant for new programs.
 package admission
 
 import (

@@ -1,8 +1,6 @@
 // Package authority manages the trust domain's signing authorities. The leader creates them (authorities.go), rotates
 // them (rotate.go) once the gates allow it (gate.go), and renews them under an upstream (plan.go). Any member
 // serves operators (admin.go, steps.go) and downstream clusters (downstream.go).
-//
-// This package is kept working, but is not meant for new programs.
 package authority
 
 import (

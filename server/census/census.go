@@ -1,8 +1,6 @@
 // Package census asks all members which agents and downstream clusters are connected to them, which bundle each has,
 // and what each holds under an authority. Rotations wait on the result. The leader also uses it to forget absent
 // agents.
-//
-// This package is kept working, but is not meant for new programs.
 package census
 
 import (

@@ -1,7 +1,5 @@
 // Package checkup collects what the services report to an operator: the findings of countersign check, and the effects
 // of a previewed change.
-//
-// This package is kept working, but is not meant for new programs.
 package checkup
 
 import (

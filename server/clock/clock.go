@@ -1,7 +1,5 @@
 // Package clock decides whether a member may trust its clock. timekeeper.go compares the clock with the machine's
 // uptime, and majority.go with the clocks of the other members. epochs.go begins an epoch after a restart or a pause.
-//
-// This package is kept working, but is not meant for new programs.
 package clock
 
 import (

@@ -5,8 +5,6 @@
 // (handover.go). It also recovers extensions that the cluster has lost (lost.go), and finds logins that the database
 // has lost (missing.go). The operators' calls are in add.go, rotate.go, resume.go and admin.go, and the advice on a
 // database's set-up is in inspect.go.
-//
-// This package is kept working, but is not meant for new programs.
 package databases
 
 import (

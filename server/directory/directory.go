@@ -5,8 +5,6 @@
 // entitle.go follows the pods' IDs, answer.go computes answers, and wake.go tells the streams whom a change concerns.
 // resolve.go and list.go serve the two calls. exports.go lists a cluster's exports, imports.go follows the lists of
 // other clusters, and calls.go finds the imports that do not work. nodes.go reports what only agents know.
-//
-// This package is kept working, but is not meant for new programs.
 package directory
 
 import (

@@ -1,7 +1,5 @@
 // Package export streams backups and the audit log to admins. Package rpc has authorized each call before its handler
 // runs.
-//
-// This package is kept working, but is not meant for new programs.
 package export
 
 import (

@@ -1,7 +1,5 @@
 // Package home looks after the kube cluster that the members run in. The leader registers it and publishes the bundle
 // there, and members verify the tokens of pods that ask to join.
-//
-// This package is kept working, but is not meant for new programs.
 package home
 
 import (

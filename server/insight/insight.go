@@ -4,8 +4,6 @@
 // search.go and describe.go read the state in memory. events.go reads the audit logs of all members, agents.go takes a
 // census, and watch.go says when to look again. live.go asks all members for their agents' workloads, and explain.go
 // compares one with the entries.
-//
-// This package is kept working, but is not meant for new programs.
 package insight
 
 import (

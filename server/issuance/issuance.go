@@ -1,7 +1,5 @@
 // Package issuance turns evidence into the SVIDs of workloads. Start reading at issue.go, which lists the steps.
 // prove.go verifies evidence, entitle.go selects the identities, and mint.go signs at an operator's request.
-//
-// This package is kept working, but is not meant for new programs.
 package issuance
 
 import (

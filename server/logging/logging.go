@@ -1,6 +1,4 @@
 // Package logging lets an admin read and change the log level of the member that is asked.
-//
-// This package is kept working, but is not meant for new programs.
 package logging
 
 import (

@@ -1,7 +1,5 @@
 // Package membership admits members (join.go), reports their health and removes them (cluster.go), maintains the member
 // list (lead.go) and the cluster's level (level.go), and distributes and rotates the members' data keys (seal*.go).
-//
-// This package is kept working, but is not meant for new programs.
 package membership
 
 import (

@@ -1,7 +1,5 @@
 // Package mtls builds the TLS configurations of a member: for its own port, for dialling another member, and for a
 // newcomer's first contact.
-//
-// This package is kept working, but is not meant for new programs.
 package mtls
 
 import (

@@ -1,7 +1,5 @@
 // Package operator serves admins: entries, kube clusters, agents, join tokens, previews and countersign check.
 // Package rpc has authorized each call before its handler runs.
-//
-// This package is kept working, but is not meant for new programs.
 package operator
 
 import (

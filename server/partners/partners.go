@@ -1,7 +1,5 @@
 // Package partners manages federation with other trust domains: the relationships (admin.go), the bundles that the
 // leader fetches (bundles.go), and the status of the fetching (status.go). Package federation speaks the protocol.
-//
-// This package is kept working, but is not meant for new programs.
 package partners
 
 import (

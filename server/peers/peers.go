@@ -1,7 +1,5 @@
 // Package peers describes this member and the other members to the services of package server. It holds shared types
 // and no state.
-//
-// This package is kept working, but is not meant for new programs.
 package peers
 
 import (
@@ -16,7 +14,6 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/trace"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -37,21 +34,6 @@ type Self struct {
 	Tracer       *trace.Tracer    // nil: no traces
 	Compromised  *distrust.List   // the keys that this member has seen revoked as compromised; nil: it keeps no list
 }
-
-// The feature levels that features need. These names stay because they are released; package featurelevel explains
-// each, and new code uses that table.
-const (
-	LevelRoles       = featurelevel.Roles
-	LevelRotation    = featurelevel.Rotation
-	LevelLastingKeys = featurelevel.LastingKeys
-	LevelPowerSince  = featurelevel.PowerSince
-	LevelDropKeys    = featurelevel.DropKeys
-	LevelContainers  = featurelevel.Containers
-	LevelApply       = featurelevel.Apply
-	LevelOnCall      = featurelevel.OnCall
-	LevelJWTOptions  = featurelevel.JWTOptions
-	LevelProviders   = featurelevel.Providers
-)
 
 const (
 	IdleInterval = time.Minute            // how often an idle background loop checks for work

@@ -5,8 +5,6 @@
 // The same streams carry rules to proxies and their traffic back. proof.go verifies which destinations an agent serves,
 // subscriptions.go indexes them, ruleset.go and channel.go send their sets, and records.go writes the audit records.
 // revocations.go sends the revocations, and knows which agents have them.
-//
-// This package is kept working, but is not meant for new programs.
 package push
 
 import (

@@ -5,8 +5,6 @@
 //
 // It has no handlers and reads no state; it asks a Policy. A stranger is a caller that has not proved to be an agent,
 // a member or an admin.
-//
-// This package is kept working, but is not meant for new programs.
 package rpc
 
 import (

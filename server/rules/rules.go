@@ -1,8 +1,6 @@
 // Package rules serves the intentions to admins: it stores them, explains their decisions, and collects from all
 // members which agents have them and what traffic was seen. Package rpc has authorized each call before its handler
 // runs. Package push delivers the rules.
-//
-// This package is kept working, but is not meant for new programs.
 package rules
 
 import (

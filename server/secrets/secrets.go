@@ -1,8 +1,6 @@
 // Package secrets hands secrets to the workloads that policies name, and lets admins manage both. Start reading at
 // read.go, which lists the steps. broker.go serves agents and pods, changes.go tells agents when to ask again, and
 // admin.go, policies.go and uses.go serve admins. Package access enforces the guard.
-//
-// This package is kept working, but is not meant for new programs.
 package secrets
 
 import (

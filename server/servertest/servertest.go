@@ -1,7 +1,5 @@
 // Package servertest holds the fakes and helpers that the tests of package server and of its services share. It imports
 // no service.
-//
-// This package is kept working, but is not meant for new programs.
 package servertest
 
 import (

@@ -1,7 +1,5 @@
 // Package transit lets workloads use keys that they never hold, and lets admins manage those keys. A key is the sealed
 // record transit/NAME of package secrets, whose policies apply. secret/transit has the cryptography.
-//
-// This package is kept working, but is not meant for new programs.
 package transit
 
 import (

@@ -1,7 +1,5 @@
 // Package usage records what is still valid under each authority. The services that sign write these records, and
 // rotations read them.
-//
-// This package is kept working, but is not meant for new programs.
 package usage
 
 import (

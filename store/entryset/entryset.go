@@ -2,8 +2,6 @@
 //
 // Each entry is one string, which is decoded for each read. As structs, entries would be a dozen objects each, and
 // every garbage collection would follow their pointers: with 100,000 entries, a tenth of a busy member's CPU.
-//
-// This package is kept working, but is not meant for new programs.
 package entryset
 
 import (

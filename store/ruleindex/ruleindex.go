@@ -1,7 +1,5 @@
 // Package ruleindex finds the entry that has given selectors and a given SPIFFE ID, so that the store can refuse a
 // second one. The index lives in memory: its keys are hashes, so in a file each new entry would rewrite a page.
-//
-// This package is kept working, but is not meant for new programs.
 package ruleindex
 
 import (

@@ -1,8 +1,6 @@
 // Package secretdb keeps secrets in the store's bbolt file. They are too many and too large for the view in memory and
 // for JSON, so they have their own buckets and a binary encoding. Everything that writes is deterministic, and checks
 // before it changes anything. An error that wraps no identity sentinel means that the file is damaged.
-//
-// This package is kept working, but is not meant for new programs.
 package secretdb
 
 import (

@@ -1,6 +1,4 @@
 // Package storetest gives tests the real store behind a synchronous log that can inject faults.
-//
-// This package is kept working, but is not meant for new programs.
 package storetest
 
 import (

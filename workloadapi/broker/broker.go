@@ -3,8 +3,6 @@
 //
 // A broker only names a workload. The agent collects the evidence itself, and the Workload API's own code answers as
 // if that workload had called. The endpoint is a Unix socket, because a reference means something on this node only.
-//
-// This package is kept working, but is not meant for new programs.
 package broker
 
 import (

@@ -12,8 +12,6 @@
 // Each volume has a record and its newest token beside its folder, so that a restarted agent reopens the sockets in the
 // same folders and can ask the members at once. Work that a crash left half done is removed at the start, or completed
 // when the kubelet repeats its call.
-//
-// This package is kept working, but is not meant for new programs.
 package csi
 
 import (

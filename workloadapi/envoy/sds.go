@@ -1,8 +1,6 @@
 // Package envoy serves Envoy's gRPC services on the Workload API's sockets: the secret discovery service (SDS) and
 // external authorization. Callers, limits and the security header are those of the Workload API, whose configuration
 // can exempt SDS from the header.
-//
-// This package is kept working, but is not meant for new programs.
 package envoy
 
 import (

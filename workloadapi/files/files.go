@@ -8,8 +8,6 @@
 //
 // The folder may belong to the program's user while root writes. So every change goes through the open folder, every
 // file is newly made, and its owner and mode are set through the open file.
-//
-// This package is kept working, but is not meant for new programs.
 package files
 
 import (

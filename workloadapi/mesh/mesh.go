@@ -1,7 +1,5 @@
 // Package mesh serves proxies on the Workload API's sockets: it sends them the rules of their own identities, and takes
 // their counts. Proxies are as untrusted as any other caller.
-//
-// This package is kept working, but is not meant for new programs.
 package mesh
 
 import (

@@ -3,8 +3,6 @@
 // The agent decides nothing. Each read goes to a member with the workload's evidence. The Store remembers the last
 // answer for each workload and name, in memory only. It does so to share one database login among a workload's callers,
 // and to bridge an outage of the members. docs/dev/SECRETS.md has the hops.
-//
-// This package is kept working, but is not meant for new programs.
 package secrets
 
 import (

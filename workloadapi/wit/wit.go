@@ -2,8 +2,6 @@
 //
 // The X.509-SVIDs of a workload say which identities it has and when they end. This package asks for a token for each,
 // bound to a new key, and keeps the tokens in memory only. All callers of a workload share them.
-//
-// This package is kept working, but is not meant for new programs.
 package wit
 
 import (

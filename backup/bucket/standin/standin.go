@@ -1,8 +1,6 @@
 // Package standin is a small server that speaks as much of S3 as backups need, for tests. It has one bucket, verifies
 // no signatures, and injects faults on request. It follows the pages of Amazon's S3 API Reference that its functions
 // name. Unlike S3, it takes parts of less than 5 MiB, and has one upload for each key.
-//
-// This package is kept working, but is not meant for new programs.
 package standin
 
 import (

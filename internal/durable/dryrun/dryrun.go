@@ -3,8 +3,8 @@
 //
 // Under a context from Begin, a step must create nothing, lock nothing, connect to nothing and try no PIN. For
 // directories and locks it calls the functions of this package, which then only predict the result. Before any other
-// effect it returns ErrStopped. The mode travels in the context, because the steps are functions of released packages,
-// whose signatures cannot change.
+// effect it returns ErrStopped. The mode travels in the context, because it must reach every function that a step
+// calls.
 package dryrun
 
 import (

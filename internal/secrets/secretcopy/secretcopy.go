@@ -59,7 +59,7 @@ func (r Receipt) Expired(now time.Time) bool {
 	return !r.ExpiresAt.IsZero() && !now.Before(r.ExpiresAt)
 }
 
-// Have is the argument "have" of ReadForSync, whose released signature has no other place for a receipt. Without a
+// Have is the field "have" of ReadForSyncRequest, which has no other place for a receipt. Without a
 // receipt it is only the ID. A member of 0.4.0 takes the longer form for an unknown ID, and sends the value.
 type Have struct {
 	ID      string `json:"id,omitempty"`      // of the version whose value is not needed

@@ -14,8 +14,6 @@
 //
 // store.Level is the highest level that this version supports. The store declares the level of each command, record and
 // field in its own schema, and docs/dev/FORMATS.md lists them.
-//
-// The constants are untyped, because the exported constants of released packages are aliases of them.
 package featurelevel
 
 // Oldest is the lowest level at which a member serves. A member that finds its cluster below this level raises it, even

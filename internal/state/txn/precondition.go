@@ -5,7 +5,7 @@ import "context"
 // This file makes a write to the replicated state depend on the revisions of some records. The store checks
 // them when it applies the write, so no other change can come between the check and the write.
 //
-// They travel in the context, because they apply to any write and the writers' signatures are released.
+// They travel in the context, because they apply to any write.
 
 // The kinds of records. They are part of replicated commands, so they never change. Any other kind is named by its
 // table's bucket in package store, such as providers.

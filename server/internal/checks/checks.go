@@ -56,7 +56,7 @@ type Check struct {
 // New declares a check. Users pass the name to --ignore, so it must not change.
 func New(name string, parts ...Part) Check { return Check{name, parts} }
 
-// Adopt converts a check that the owner of a server has declared with the released type.
+// Adopt converts a check that the owner of a server has declared as a checkup.Check.
 func Adopt(c checkup.Check) Check {
 	if c.AtEveryMember {
 		return New(c.Name, OfMember(c.Run))
@@ -126,7 +126,7 @@ func (l List) DropNotices(names ...string) {
 	}
 }
 
-// Runnable converts the checks to the type that the released services take.
+// Runnable converts the checks to the type that the services take.
 func (l List) Runnable() (all []checkup.Check) {
 	for _, c := range l {
 		all = append(all, checkup.Check{Name: c.name, Run: c.run, AtEveryMember: len(c.only(member)) > 0})

@@ -24,7 +24,7 @@ import (
 const checkEvery = 3 * time.Second
 
 func listen(path string) (net.Listener, error) {
-	l, err := workloadapi.Listen(path, 0o600) //nolint:staticcheck // deprecated only for the Workload API itself
+	l, err := workloadapi.Listen(path, 0o600)
 	if err != nil {
 		return nil, listenError{err}
 	}
