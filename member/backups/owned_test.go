@@ -267,7 +267,20 @@ func TestTriggeredBackupsReplaceOnlyEachOther(t *testing.T) {
 		triggered := s.backUp(s.start(d), d, kindTriggered, 5)
 		s.want(scheduled, triggered[3:])
 
-		s.want(triggered[3:], s.run(d, 2))
+		// They stay until they are older than every scheduled backup.
+		next := s.run(d, 1)
+		s.want(scheduled[1:], triggered[3:], next)
+		s.want(next, s.run(d, 1))
+	})
+}
+
+func TestTriggeredBackupOfALostStateStays(t *testing.T) {
+	eachStorage(t, func(_ *testing.T, s *storage) {
+		d := newDataDir()
+		d.revision = 1000
+		triggered := s.backUp(s.start(d), d, kindTriggered, 1)
+		d.revision = 0 // as after a recovery from an older state
+		s.want(triggered, s.run(d, 3)[1:])
 	})
 }
 

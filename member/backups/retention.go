@@ -22,7 +22,7 @@ const (
 
 // kind says why a backup was made. Its value is the end of the backup's name.
 //
-// Each kind is pruned on its own. Otherwise a few rotations in a row would push out all the older backups, and anyone
+// Each kind is counted on its own. Otherwise a few rotations in a row would push out all the older backups, and anyone
 // who may rotate a transit key could do that on purpose.
 type kind string
 
@@ -80,15 +80,20 @@ func ofKind(list []dated, k kind) []dated {
 	return slices.DeleteFunc(slices.Clone(list), func(b dated) bool { return b.kind != k })
 }
 
-// retain removes the member's own surplus backups of the kind that was just made.
+// retain removes those of the member's own backups that the one just made has replaced.
 func (s *Schedule) retain(ctx context.Context, made dated) error {
 	own, _, err := s.listComplete(ctx)
 	if err != nil {
 		return err
 	}
+	surplus := s.surplus(ctx, ofKind(own, made.kind), made)
+	if made.kind == kindScheduled && len(surplus) > 0 {
+		surplus = append(surplus, s.outdated(ctx, own, surplus, made)...)
+	}
+
 	var removed []dated
 	var errs []error
-	for _, b := range s.surplus(ctx, ofKind(own, made.kind), made) {
+	for _, b := range surplus {
 		if err := s.at.remove(ctx, b.name); err != nil {
 			errs = append(errs, fmt.Errorf("removing an old backup: %w", err))
 			continue
@@ -147,6 +152,20 @@ func (s *Schedule) surplus(ctx context.Context, list []dated, made dated) []date
 		room = max(room, 1)
 	}
 	return slices.Concat(allButLast(lost, keep), allButLast(confirmed, keep), allButLast(unconfirmed, room))
+}
+
+// outdated chooses the triggered backups that are older than all the scheduled ones that stay, and that the backup just
+// made supersedes. Keys may not change for years, and a destroyed secret must not live on in a backup for that long.
+func (s *Schedule) outdated(ctx context.Context, own, surplus []dated, made dated) []dated {
+	going := setOf(namesOf(surplus))
+	oldest := slices.IndexFunc(own, func(b dated) bool { return b.kind == kindScheduled && !going[b.name] })
+	older := ofKind(own[:max(oldest, 0)], kindTriggered)
+	headers, err := s.headers(ctx, append(slices.Clone(older), made))
+	if err != nil || !headers[made.name].Confirmed {
+		return nil
+	}
+	saved := headers[made.name].Revision
+	return slices.DeleteFunc(older, func(b dated) bool { return headers[b.name].Revision > saved })
 }
 
 // headers returns the backups' headers by name. It reads each only once, as there may be thousands. An error means that
