@@ -45,12 +45,16 @@ func mark(f *pflag.Flag, annotation string) {
 
 // refuseEmpty fails for an empty flag or optional argument. An empty name that is required is looked up instead, and
 // is not found.
-func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) (err error) {
+func refuseEmpty(cmd *cobra.Command, args []string, check cobra.PositionalArgs) error {
 	if i := slices.Index(args, ""); i >= 0 && cmd.Annotations[allowsEmpty] == "" {
 		if optional := check(cmd, slices.Delete(slices.Clone(args), i, i+1)) == nil; optional {
 			return NoEmptyArgument(cmd, args)
 		}
 	}
+	return refuseEmptyFlags(cmd)
+}
+
+func refuseEmptyFlags(cmd *cobra.Command) (err error) {
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		if isEmpty(f) {
 			err = fmt.Errorf("--%s is empty. Give it a value, or omit the flag", f.Name)

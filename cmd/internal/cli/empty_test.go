@@ -25,6 +25,7 @@ func emptyValuesTool() *cobra.Command {
 	}
 	AllowClearing(cmd, "cleared-text", "cleared-list", "cleared-array")
 
+	add("any", nil).Flags().String("text", "", "")
 	add("show", cobra.ExactArgs(1))
 	add("set", cobra.MatchAll(cobra.ExactArgs(1), NoEmptyArgument))
 	AllowEmptyArguments(add("exec", cobra.MinimumNArgs(1)))
@@ -47,6 +48,9 @@ func TestEmptyValues(t *testing.T) {
 		{[]string{"update", "--cleared-text=", "--cleared-list=", "--cleared-array="}, ""},
 		{[]string{"update", "--cleared-list=a", "--cleared-list="}, "--cleared-list"},
 		{[]string{"update", "--cleared-array=a", "--cleared-array="}, "--cleared-array"},
+
+		{[]string{"any", "--text="}, "--text"},
+		{[]string{"any", "--text=a"}, ""},
 
 		{[]string{"update", ""}, "argument 1"},
 		{[]string{"show", ""}, ""},

@@ -26,7 +26,7 @@ func TestWholeLists(t *testing.T) {
 		},
 		// kept intact for later validation
 		"a quoted line break":  {args: []string{"-s", "\"a\nb\",c"}, want: []string{"a\nb", "c"}},
-		"empty":                {args: []string{"-s", ""}},
+		"empty":                {args: []string{"-s", ""}, err: "--selector is empty"},
 		"line breaks":          {args: []string{"-s", "\n\n"}, err: "contains only line breaks"},
 		"a quote by itself":    {args: []string{"-s", "a\nb\"c"}, err: "Separate values with commas or line breaks"},
 		"a persistent flag":    {args: []string{"-p", "a\nb"}, want: []string{"a", "b"}},

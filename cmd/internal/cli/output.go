@@ -184,7 +184,12 @@ func strict(c *cobra.Command) {
 			return checkFlags(c, args)
 		}
 	} else {
-		c.Args = checkFlags
+		c.Args = func(c *cobra.Command, args []string) error {
+			if err := refuseEmptyFlags(c); err != nil {
+				return usage(c, err)
+			}
+			return checkFlags(c, args)
+		}
 	}
 	for _, sub := range c.Commands() {
 		strict(sub)

@@ -46,7 +46,7 @@ func TestTypedCommandLines(t *testing.T) {
 	for line, want := range map[string]string{
 		"Entries|SHOW|Example.org/Web":                         "[spiffe://example.org/Web]",
 		"entry|show|entries":                                   "[entries]",
-		"entry|--timeout|1 day|show":                           "[] timeout=24h0m0s",
+		"entry|--timeout|1d|show":                              "[] timeout=24h0m0s",
 		"entry|show|--Max_Bytes|4KiB|--deny=yes":               "[] deny=true max-bytes=4096",
 		"entry|show|--deny|--note|Mixed Case":                  "[] deny=true note=Mixed Case",
 		"entry|show|--dns|A.org, B.org|--dns|{k8s:x:App}.org":  "[] dns=[a.org,b.org,{k8s:x:App}.org]",
