@@ -267,7 +267,8 @@ func badPartners(t *testing.T, p *partner) map[string]struct{ url, says string }
 	gone.Close()
 	misnamed, _ := p.newRoot("other.org:1")
 	return map[string]struct{ url, says string }{
-		"garbage":                     {answer(200, "\x00\x01\x02 garbage"), "not a JSON Web Key Set"},
+		"garbage":                     {answer(200, "\x01\x02 garbage"), "not a JSON Web Key Set"},
+		"binary data":                 {answer(200, "\x00\x01\x02"), "has a zero byte"},
 		"a login page":                {answer(200, "<html>"), "not a JSON Web Key Set"},
 		"nothing":                     {answer(200, ""), "not a JSON Web Key Set"},
 		"half a document":             {answer(200, `{"keys":[{"kty":"EC","use":"x50`), "not a JSON Web Key Set"},
