@@ -1,7 +1,5 @@
 package api
 
-import "countersign.io/countersign/internal/state/featurelevel"
-
 // With EffectsKey in its metadata, a call that changes an entry, intention, secret policy or agent asks who gains and
 // who loses. The member answers with an adminv1.PreviewResponse in the trailer EffectsTrailer.
 const (
@@ -10,9 +8,6 @@ const (
 
 	// EffectsReport is the value of EffectsKey that asks for the report.
 	EffectsReport = "report"
-	// EffectsStrict also has the member refuse a change that has a warning. An older member would ignore it and make
-	// the change, so send it only once the cluster has reached EffectsLevel.
+	// EffectsStrict also has the member refuse a change that has a warning.
 	EffectsStrict = "strict"
-	// EffectsLevel is the cluster's level from which every member knows EffectsKey.
-	EffectsLevel = featurelevel.Effects
 )

@@ -38,14 +38,3 @@ func TestEveryEntryFieldIsConverted(t *testing.T) {
 	})
 }
 
-// An older member silently drops a field that it does not know, so the client must check the level first.
-func TestEveryLaterEntryFieldWaitsForItsLevel(t *testing.T) {
-	entryfields.Observed(t, entryfields.Exempt{
-		entryfields.NotSent: entryfields.NotSentReason,
-		"ID Selectors SPIFFEID X509TTL JWTTTL DNSNames Hint FederatesWith Admin AdminRole Downstream ExpiresAt " +
-			"CreatedAt ManagedBy Revision": "every release knows them",
-		"AdminScope": "it is sent as a part of the role, which an older member rejects as unknown",
-	}, func(e *identity.Entry) any {
-		return new(Levels).CheckEntry(t.Context(), &atLevel{level: 2}, EntryToWire(e)) == nil
-	})
-}

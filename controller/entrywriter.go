@@ -14,13 +14,9 @@ import (
 type entryWriter struct {
 	cfg     *Config
 	entries *mirror
-	levels  api.Levels
 }
 
 func (w *entryWriter) create(ctx context.Context, e *adminv1.Entry) error {
-	if err := w.levels.CheckEntry(ctx, w.cfg.Admin, e); err != nil {
-		return err
-	}
 	res, err := w.cfg.Admin.CreateEntry(ctx, e)
 	if err = w.storeEntry(res, err, "creating an entry"); errors.Is(err, identity.ErrExists) && !w.entries.has(e) {
 		// The entry is probably this resource's own, and the response was lost. The next attempt lists the entries
@@ -32,9 +28,6 @@ func (w *entryWriter) create(ctx context.Context, e *adminv1.Entry) error {
 }
 
 func (w *entryWriter) update(ctx context.Context, e *adminv1.Entry) error {
-	if err := w.levels.CheckEntry(ctx, w.cfg.Admin, e); err != nil {
-		return err
-	}
 	res, err := w.cfg.Admin.UpdateEntry(ctx, e)
 	return w.storeEntry(res, err, "updating entry "+e.Id)
 }

@@ -1,7 +1,6 @@
 package controller
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -43,7 +42,6 @@ type fakeMember struct {
 	fault               error                        // of every call
 	denied              error                        // of every change
 	local               error                        // of listing the kube clusters, as it comes: not by the wire
-	level               uint32                       // of the cluster; zero: 3
 	changes             int
 	asked               int // questions and changes
 	now                 time.Time
@@ -85,11 +83,6 @@ func firstOf(errs ...error) error {
 		}
 	}
 	return nil
-}
-
-func (f *fakeMember) ClusterStatus(context.Context, *adminv1.Empty,
-	...grpc.CallOption) (*adminv1.ClusterStatusResponse, error) {
-	return &adminv1.ClusterStatusResponse{Level: cmp.Or(f.level, 3)}, nil
 }
 
 func (f *fakeMember) ListEntries(context.Context, *adminv1.ListRequest,

@@ -383,15 +383,8 @@ func TestIdentitiesConflict(t *testing.T) {
 func TestIdentitiesBesideTheDefault(t *testing.T) {
 	w := newKubeWorld(t)
 	obj := webIdentity()
-	// A member of the release before would make the entry, and pass over the field.
-	w.member.level = 2
-	obj.Spec.KeepDefaultID = "First"
 	w.create(obj)
-	w.settles(obj, reasonFailed, "until all members are upgraded")
-	if len(w.member.entries) != 0 {
-		t.Errorf("the pods lose their default ID by %v", w.member.entries)
-	}
-	w.member.level = 3
+	w.settles(obj, reasonReady)
 	for keep, c := range map[string]struct{ entry, says string }{
 		"First": {"first", "after their default ID"}, "Last": {"last", "before their default ID"},
 		"": {"", "in place of their default ID"},

@@ -12,7 +12,6 @@ import (
 // A resource gets only the names that an operator allows, and keeps its ID without the others.
 func TestIdentitySubject(t *testing.T) {
 	w := newKubeWorld(t)
-	w.member.level = 3
 	obj := webIdentity()
 	w.create(obj)
 	w.settles(obj, reasonReady)

@@ -12,7 +12,6 @@ import (
 
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
@@ -42,9 +41,6 @@ func (m *member) x509Key() func(context.Context) (crypto.Signer, string, error) 
 		}
 		if err != nil {
 			return nil, "", fmt.Errorf("opening ca.key: %w", err)
-		}
-		if m.store.Level() < featurelevel.ExactKeyURI {
-			return watchedSigner{key.Signer, &m.keyCalls, &m.probes}, uri, nil // pinKeys follows
 		}
 		return watchedSigner{key.Signer, &m.keyCalls, &m.probes}, key.URI, nil
 	}
@@ -164,9 +160,6 @@ func (m *member) pinKeys(ctx context.Context, w *store.Writer) {
 }
 
 func (m *member) pinKeysOnce(ctx context.Context, w *store.Writer) (left bool, err error) {
-	if m.store.Level() < featurelevel.ExactKeyURI {
-		return m.c.CA.Key != "", nil
-	}
 	var errs []error
 	for _, a := range m.store.Authorities() {
 		if !kmskey.LacksVersion(a.KeyURI) || !a.State.Vouched() {

@@ -16,8 +16,8 @@ import (
 // those from its start, and puts back into the state what that lacks.
 
 // markSVID is ca.Config.Mark.
-func (m *member) markSVID(id spiffeid.ID, b identity.Basis) (uint64, error) {
-	mark, err := revocation.MarkFor(m.store, id, b, m.hooks.now(), false)
+func (m *member) markSVID(id spiffeid.ID, _ identity.Basis) (uint64, error) {
+	mark, err := m.store.Revocations().MarkFor(id, m.hooks.now())
 	return uint64(mark), err
 }
 

@@ -31,8 +31,6 @@ func (s *Server) RunLeader(ctx context.Context) error {
 			"raise the feature level", "cannot raise the cluster's feature level"),
 		s.every(maintainInterval, s.authority.ShortenKeysBelow,
 			"expire the JWT keys of former downstream clusters", "cannot expire the JWT keys of a downstream cluster"),
-		s.every(maintainInterval, s.operator.BeginDuePowers,
-			"activate the privileges of entries", "cannot activate an entry's admin role or downstream privileges"),
 		s.every(maintainInterval, cleaner.Clean,
 			"remove private keys from registrations", "cannot remove a private key from a stored registration"),
 		s.every(peers.IdleInterval, s.clock.Sweep,

@@ -108,7 +108,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}))
 	s.partners, err = partners.New(demand(m, partners.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
-		Federation: c.Federation, Writes: writes, ClusterLevel: c.State.Level, Probes: c.Probes.Monitor,
+		Federation: c.Federation, Writes: writes, Probes: c.Probes.Monitor,
 	}))
 	if err != nil {
 		return err
@@ -154,11 +154,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners,
 		Ready:  s.readyAfterStart,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
-		CheckProvided: s.providers.CheckWorkload, ClusterLevel: c.State.Level, KubeClusters: c.State.KubeClusters,
+		CheckProvided: s.providers.CheckWorkload, KubeClusters: c.State.KubeClusters,
 		AgentHello: s.losses.Hear, InQuorum: s.hearsLeader,
-		AgentHasSeen: func(ctx context.Context, agent string, revision, sequence uint64) {
-			s.census.FollowRollback(ctx, agent, revision, sequence)
-		},
 	}))
 	s.nodeCerts = &nodecerts.Checker{
 		MemberID: c.MemberID, Roots: s.machineRoots(), Ask: s.push.NodeCertificates, Agent: c.State.Agent,

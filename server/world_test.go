@@ -164,8 +164,8 @@ func newWorldOn(t testing.TB, lc rpc.ListenConfig, edits ...func(*Config)) *worl
 	w.ca, err = ca.New(ca.Config{
 		TrustDomain: w.td, MemberName: "m1", Log: log,
 		Stamp: func(id spiffeid.ID) revocation.Stamp { return w.state.Stamp(id) },
-		Mark: func(id spiffeid.ID, b identity.Basis) (uint64, error) {
-			mark, err := revocation.MarkFor(w.state, id, b, time.Now(), false)
+		Mark: func(id spiffeid.ID, _ identity.Basis) (uint64, error) {
+			mark, err := w.state.Revocations().MarkFor(id, time.Now())
 			return uint64(mark), err
 		},
 	})

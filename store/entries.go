@@ -125,26 +125,6 @@ func (s *Store) AdminEntries(id string) []*identity.Entry {
 	return s.view.admins[id]
 }
 
-// PendingPowers returns the entries whose power begins after now.
-func (s *Store) PendingPowers(now time.Time) (out []*identity.Entry) {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for _, all := range s.view.admins {
-		for _, e := range all {
-			if e.PowerSince.After(now) {
-				out = append(out, e)
-			}
-		}
-	}
-	for _, all := range s.view.downstream {
-		for _, r := range all {
-			if r.Power() == "" && r.PowerSince.After(now) {
-				out = append(out, &r.Entry)
-			}
-		}
-	}
-	return out
-}
 
 // compareExpiry orders entries by latest expiry, and then oldest first.
 func compareExpiry(a, b *entryRecord) int {

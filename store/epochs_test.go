@@ -54,7 +54,7 @@ func TestMarksRiseAcrossLevelsAndEpochs(t *testing.T) {
 	noErr(t, w.SetLevel(ctx, level5))
 	noErr(t, w.RaiseSequence(ctx, revocation.SequenceAt(epochTime))) // as a leader of 0.4.0 does
 	last := revokeWeb(t, w, epochTime).Revision
-	if floor := revocation.NewFloor(epochTime).Revision; last <= floor {
+	if floor := floorAt(epochTime).Revision; last <= floor {
 		t.Errorf("at level 5 a revocation after a restart has mark %d, want more than %d", last, floor)
 	}
 	rises := func(after string, at time.Time) {
@@ -79,7 +79,7 @@ func TestMarksRiseAcrossLevelsAndEpochs(t *testing.T) {
 	noErr(t, w.RestoreRevocation(ctx, kept))
 	rises("a record was put back", epochTime)
 
-	last = revocation.NewFloor(epochTime.Add(time.Minute)).Revision // of a lost epoch
+	last = floorAt(epochTime.Add(time.Minute)).Revision // of a lost epoch
 	noErr(t, w.BeginEpoch(ctx, epoch.Break{Cause: epoch.Restart}))
 	rises("an epoch without a time", epochTime.Add(time.Hour))
 

@@ -129,9 +129,6 @@ func (w *Writer) Revoke(ctx context.Context, r revocation.Record) (revocation.Re
 	if err := w.checkRevocation(&r); err != nil {
 		return revocation.Record{}, err
 	}
-	if err := w.raiseFloorAtLevel5(ctx, &r); err != nil {
-		return revocation.Record{}, err
-	}
 	return propose[revocation.Record](ctx, w, putRevocation, time.Time{}, putData[revocation.Record]{Record: r})
 }
 

@@ -25,7 +25,7 @@ func issuedOn(t *testing.T, s *Store, w origin.Workload) *revocation.SVID {
 	id := spiffeid.RequireFromPath(td, "/web")
 	v := &revocation.SVID{ID: id, Basis: w.Basis(), Issued: now, Signed: now, Stamp: s.Stamp(id)}
 	copy(v.Stamp.Tags[:], w.LastingTags())
-	v.Mark = must[revocation.Mark](t)(revocation.MarkFor(s, id, v.Basis, now, true))
+	v.Mark = must[revocation.Mark](t)(s.Revocations().MarkFor(id, now))
 	return v
 }
 
@@ -145,7 +145,7 @@ func TestPersonIsPutBackWhileTheLevelIsHeld(t *testing.T) {
 	s, w, _ := newStoreAt(t, level5)
 	_, err := w.Revoke(t.Context(), r)
 	wantErr(t, err, identity.ErrPrecondition, "finish the upgrade")
-	must[revocation.Record](t)(w.Revoke(t.Context(), revocation.NewFloor(now.Add(time.Minute))))
+	must[revocation.Record](t)(w.Revoke(t.Context(), floorAt(now.Add(time.Minute))))
 	noErr(t, w.RestoreRevocation(t.Context(), r))
 	if back, ok := s.Revocation(r.ID); !ok || !r.AddsPeopleTo(back) {
 		t.Fatalf("at level 5 the record is %+v, want it with its revision and without people", back)

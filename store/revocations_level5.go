@@ -1,28 +1,10 @@
 package store
 
 import (
-	"context"
-	"time"
-
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/txn"
 )
 
 // At level 5 a mark is a log index, or else the revision of the record revocation.FloorID if that is higher.
-
-// raiseFloorAtLevel5 makes up for a leader of 0.4.0, which raises only the sequence after a restart or a pause.
-func (w *Writer) raiseFloorAtLevel5(ctx context.Context, r *revocation.Record) error {
-	if w.store.Level() != level5 || txn.InTrial(ctx) {
-		return nil
-	}
-	resumed := time.UnixMicro(int64(w.store.Bundle().Sequence)) // see revocation.SequenceAt
-	floor, due := w.store.Revocations().FloorAfter(resumed, r)
-	if !due {
-		return nil
-	}
-	_, err := w.Revoke(ctx, floor)
-	return err
-}
 
 // markAfterLevel5 returns a mark that none of level 5 exceeds.
 func (a *applier) markAfterLevel5() (revocation.Mark, error) {

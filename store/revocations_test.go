@@ -106,8 +106,11 @@ func TestRevocationsAfterARollback(t *testing.T) {
 	covers := func(set *revocation.Set, mark revocation.Mark) bool {
 		return set.Covers(&revocation.SVID{ID: web, Mark: mark, Own: true}, now) != nil
 	}
-	mark := func() revocation.Mark {
-		return must[revocation.Mark](t)(revocation.MarkFor(s, web, identity.Basis{}, now, false))
+	mark := func() revocation.Mark { // as the members of level 5 have computed it
+		if floor, ok := s.Revocation(revocation.FloorID); ok {
+			return floor.Revision
+		}
+		return revocation.Mark(s.Revision())
 	}
 	lost := revocation.Earlier(web, now, time.Hour, 0)
 	lost.Revision = revocation.Mark(s.Revision()) + 1000
@@ -116,8 +119,8 @@ func TestRevocationsAfterARollback(t *testing.T) {
 		t.Fatal("the lost revocation covers nothing")
 	}
 
-	revoke(revocation.NewFloor(now))
-	decided, before := s.Revision(), mark()
+	revoke(floorAt(now))
+	before := mark()
 	if covers(ofAgents, before) {
 		t.Error("agents that remember a lost revocation refuse new SVIDs")
 	}
@@ -125,17 +128,17 @@ func TestRevocationsAfterARollback(t *testing.T) {
 	if again.LogIndex() != s.Revision() {
 		t.Errorf("the log index is %d, want %d", again.LogIndex(), s.Revision())
 	}
-	revoke(revocation.NewFloor(now.Add(-time.Hour))) // a clock that is behind lowers nothing
+	revoke(floorAt(now.Add(-time.Hour))) // a clock that is behind lowers nothing
 	noErr(t, w.Sweep(ctx, now.Add(time.Minute)))
 	if _, err := Inspect(bytes.NewReader(snapshotOf(t, s))); err != nil {
 		t.Errorf("a backup would be refused: %v", err)
 	}
 	noErr(t, s.Restore(bytes.NewReader(snapshotOf(t, s))))
 	for _, set := range []*revocation.Set{s.Revocations(), ofAgents.With(again)} {
-		if !covers(set, lost.Revision) || !covers(set, before) || !covers(set, s.Revocations().MarkAt(decided)) {
+		if !covers(set, lost.Revision) || !covers(set, before) {
 			t.Error("an earlier mark escapes the new revocation")
 		}
-		if covers(set, mark()) || covers(set, s.Revocations().MarkAt(s.Revision())) {
+		if covers(set, mark()) {
 			t.Error("a replacement is covered")
 		}
 	}
@@ -148,4 +151,12 @@ func TestRevocationsAfterARollback(t *testing.T) {
 		t.Error("the marks go back when the records expire")
 	}
 	checkConsistent(t, s)
+}
+
+// floorAt returns the record that a member at level 5 proposed for a rollback that it noticed at now.
+func floorAt(now time.Time) revocation.Record {
+	return revocation.Record{
+		ID: revocation.FloorID, Deleted: true, Revision: revocation.Mark(now.Unix()) << 20, Before: now.UTC(),
+		ExpiresAt: time.Date(2200, 1, 1, 0, 0, 0, 0, time.UTC),
+	}
 }

@@ -4,10 +4,11 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/store"
 )
 
 func TestACMEDoor(t *testing.T) {
-	w := newWorld(t, 5)
+	w := newWorld(t, store.Level)
 	account := &identity.ACMEAccount{Clients: []identity.ACMEClient{{ID: "on"}, {ID: "off", Deactivated: true}}}
 	w.want("without a check of accounts", FromACMEClient(account, "on"), ACME, identity.ErrDenied)
 

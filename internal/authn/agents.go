@@ -12,7 +12,6 @@ import (
 	attestor "countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/shellword"
 )
 
@@ -116,9 +115,6 @@ func AgentDigests(a *identity.Agent) []byte {
 
 // recordedSince returns since when an agent of generation zero has been on record without a break.
 func (c *Checker) recordedSince(a *identity.Agent) time.Time {
-	if c.cfg.State.Level() < featurelevel.AgentFirstAt {
-		return time.Time{}
-	}
 	if !a.FirstAt.IsZero() {
 		return a.FirstAt.Truncate(time.Second)
 	}

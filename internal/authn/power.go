@@ -9,7 +9,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // Power is an admin role, or the right to be a downstream CA. An entry gives it only to the SVIDs that carry the
@@ -90,10 +89,6 @@ func (q *inquiry) powerless(as error, entries []*identity.Entry, made, none stri
 		if e.Expired(q.now) {
 			continue
 		}
-		if e.PowerSince.After(q.now) {
-			refusal.why = fmt.Sprintf("entry %s, which makes %s %s, %s", e.ID, q.p.ID, made, ExplainPending(e))
-			break
-		}
 		refusal.why = fmt.Sprintf("this connection's SVID for %s (issued at %s) is from before that ID became %s, "+
 			"or from an entry that no longer applies. Get a new SVID",
 			q.p.ID, q.p.Issued.Add(identity.Backdate).UTC().Format(time.RFC3339), made)
@@ -107,17 +102,9 @@ func (q *inquiry) powerless(as error, entries []*identity.Entry, made, none stri
 // finalError returns a refusal that no later state can lift.
 func finalError(m *missing) error { return fmt.Errorf("%w: %s", m.as, m.why) }
 
-// ExplainPending explains why an entry from before level 5 gives no power yet.
-func ExplainPending(e *identity.Entry) string {
-	return "grants no privileges yet, because an unreachable member could still issue " + e.SPIFFEID + " to its " +
-		"previous holders. The entry takes effect once all members have received it, or by " +
-		e.PowerSince.UTC().Format(time.RFC3339) + " at the latest. \"countersign check\" names the member. If it is " +
-		"gone permanently, run: `countersign cluster remove NAME`"
-}
-
 // Digests returns those that a workload's SVID must be issued with: none, unless it gives power.
 func (c *Checker) Digests(id spiffeid.ID, w origin.Workload) []byte {
-	if (!w.Entry.Powerful() && c.cfg.AdminRoles[id] == "") || c.cfg.State.Level() < featurelevel.Digests {
+	if !w.Entry.Powerful() && c.cfg.AdminRoles[id] == "" {
 		return nil
 	}
 	return w.Digests()
@@ -128,9 +115,6 @@ const maxMinted = 16
 
 // MintedDigests returns those of an SVID that an admin with the role security mints: the power of the ID's entries.
 func (c *Checker) MintedDigests(id string) []byte {
-	if c.cfg.State.Level() < featurelevel.Digests {
-		return nil
-	}
 	admins := slices.Clone(c.cfg.State.AdminEntries(id))
 	slices.SortStableFunc(admins, func(a, b *identity.Entry) int { return highestFirst(a.Power(), b.Power()) })
 	var digests []origin.Digest

@@ -10,7 +10,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/store"
 )
 
 // records is a state with one record of most kinds, which a test edits directly. The real store's indexes and
@@ -77,7 +76,6 @@ func (r *records) RoleBindings() []identity.RoleBinding { return r.bindings }
 func (r *records) Members() []identity.Member           { return r.members }
 func (r *records) Revocations() *revocation.Set         { return r.revoked }
 
-func (r *records) Level() uint32                              { return store.Level }
 func (r *records) NodeBanned(_, _ string) bool                { return false }
 func (r *records) BannedWith(*identity.Agent) (string, bool)  { return "", false }
 func (r *records) AdminEntries(string) []*identity.Entry      { return []*identity.Entry{&r.entry} }

@@ -25,7 +25,6 @@ type State interface {
 	KubeClusters() []identity.KubeCluster
 	Authorities() []identity.Authority
 	Members() []identity.Member
-	Level() uint32
 	Scopes
 	Revocations() *revocation.Set
 	// Tagged must return at least the records that have the tag in the state as it is now.

@@ -90,5 +90,5 @@ func (r *Record) sharesTags(v *SVID) bool {
 	return r.Cluster == 0 || v.Stamp.Cluster == 0 || r.Cluster == v.Stamp.Cluster
 }
 
-// NamesCluster reports whether the record has one of the fields that need featurelevel.Stamps.
+// NamesCluster reports whether the record has one of the fields that need level 6.
 func (r *Record) NamesCluster() bool { return r.Cluster != 0 || !r.At.IsZero() || r.Upstream != nil }

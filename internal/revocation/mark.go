@@ -22,25 +22,17 @@ func MarkOfSequence(sequence uint64) Mark {
 	return Mark((sequence/perSecond)<<20 | sequence%perSecond)
 }
 
-// State is a member's replicated state.
-type State interface {
-	Revision() uint64
-	Revocations() *Set
-}
+// FloorID is the key of a deleted record that never expires. At level 5, marks were log indexes, and this record's
+// revision took the index's place after a rollback of all members. Old logs and states still have it.
+const FloorID = "spiffe://countersign.invalid/" + identity.ReservedPath + "/floor"
 
-// MarkFor returns the mark of a new SVID. It refuses an ID that is blocked. Below level 6 the mark is zero unless the
-// SVID needs one or always is set.
-func MarkFor(state State, id spiffeid.ID, b identity.Basis, now time.Time, always bool) (Mark, error) {
-	// The index comes first, so that no SVID has the mark of a revocation whose block was not seen.
-	index := state.Revision()
-	set := state.Revocations()
-	if r := set.Blocks(id, now); r != nil {
+// MarkFor returns the mark of a new SVID. It refuses an ID that is blocked. The block and the mark come from one set,
+// so that no SVID has the mark of a revocation whose block was not seen.
+func (s *Set) MarkFor(id spiffeid.ID, now time.Time) (Mark, error) {
+	if r := s.Blocks(id, now); r != nil {
 		return 0, r.BlockError(id)
 	}
-	if set.hasFloor() {
-		return set.floor, nil
-	}
-	return set.markAtLevel5(index, id, b, always), nil
+	return s.Floor(), nil
 }
 
 // WithFloor returns the set of a state whose present mark is floor. The floor neither travels nor is saved.
@@ -56,14 +48,13 @@ func (s *Set) WithFloor(floor Mark) *Set {
 	return &next
 }
 
-func (s *Set) hasFloor() bool { return s != nil && s.floor != 0 }
 
 // Floor returns the state's present mark. Every later revocation has a higher one.
 func (s *Set) Floor() Mark {
-	if s.hasFloor() {
-		return s.floor
+	if s == nil {
+		return 0
 	}
-	return s.floorAtLevel5()
+	return s.floor
 }
 
 // Highest returns the highest mark of any record.
@@ -77,9 +68,6 @@ func (s *Set) Highest() (mark Mark) {
 // MarkAt returns the mark for what was decided at a log index: only the changes after that index cover it.
 func (s *Set) MarkAt(index uint64) Mark {
 	mark := s.Floor()
-	if !s.hasFloor() && mark <= Mark(index) { // see level5.go
-		return Mark(index)
-	}
 	for r := range s.All() {
 		if r.ID != FloorID && r.LogIndex() > index {
 			mark = min(mark, r.Revision-1)

@@ -20,7 +20,7 @@ func PersonOf(session spiffeid.ID) string {
 	return ""
 }
 
-// AddsPeopleTo reports whether stored is this record as a state below featurelevel.RevokedPeople has kept it.
+// AddsPeopleTo reports whether stored is this record as a state below feature level 6 has kept it.
 func (r *Record) AddsPeopleTo(stored *Record) bool {
 	return stored.Revision == r.Revision && len(stored.People) == 0 && len(r.People) > 0
 }

@@ -5,8 +5,6 @@ import (
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-
-	"countersign.io/countersign/identity"
 )
 
 func TestPeopleAreCoveredUnderAnyName(t *testing.T) {
@@ -29,8 +27,8 @@ func TestPeopleAreCoveredUnderAnyName(t *testing.T) {
 	} {
 		v := &SVID{ID: id(session)}
 		covers, blocks := set.Covers(v, now) != nil, set.Blocks(v.ID, now) != nil
-		if covers != want || blocks != want || set.NeedsMark(v.ID, identity.Basis{}) != want {
-			t.Errorf("%s: covered %t, blocked %t; want both and a mark: %t", session, covers, blocks, want)
+		if covers != want || blocks != want {
+			t.Errorf("%s: covered %t, blocked %t; want both: %t", session, covers, blocks, want)
 		}
 		if deleted.Covers(v, now) != nil || deleted.Blocks(v.ID, now) != nil || expired.Covers(v, now) != nil {
 			t.Errorf("%s is still covered by a record that has ended", session)

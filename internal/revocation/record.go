@@ -49,7 +49,7 @@ type Record struct {
 	// Holders are the tags of agents and nodes, as the SVIDs that came through them have them (package origin).
 	Holders []uint32 `json:"holders,omitempty"`
 	// People are covered under any name, beside whoever has the name in ID. See PersonOf.
-	// They need featurelevel.RevokedPeople.
+	// They need level 6.
 	People []string `json:"people,omitempty"`
 	// Before is the time of issue from which an SVID needs no mark. No member that has missed the revocation issues
 	// that late, and other issuers of the trust domain write no marks.

@@ -64,9 +64,6 @@ func TestCovers(t *testing.T) {
 			t.Errorf("%s: covered by %q, want %q", name, got, c.want)
 		}
 	}
-	if !set.NeedsMark(web, identity.Basis{}) || !set.NeedsMark(db, through(agent)) || set.NeedsMark(db, through(nil)) {
-		t.Error("want a mark for just the SVIDs that would be covered without one")
-	}
 }
 
 func TestTheNewestRecordWins(t *testing.T) {
@@ -76,9 +73,6 @@ func TestTheNewestRecordWins(t *testing.T) {
 	for _, s := range []*Set{first.With(deleted), (*Set)(nil).With(deleted, made)} {
 		if s.Covers(&SVID{ID: web}, now) != nil || s.Blocks(web, now) != nil || s.With(made) != s {
 			t.Error("a deleted revocation is in force")
-		}
-		if !s.NeedsMark(web, identity.Basis{}) {
-			t.Error("a proxy that has missed the deletion would refuse new SVIDs")
 		}
 	}
 	if first.Covers(&SVID{ID: web}, now) == nil || first.Blocks(web, now) == nil {

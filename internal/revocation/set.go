@@ -105,17 +105,6 @@ func (s *Set) CoversDirectly(v *SVID, now time.Time) *Record {
 	return s.byHolder(v, now)
 }
 
-// NeedsMark reports whether a new SVID needs a mark. A deleted record counts, for those who have missed the deletion.
-func (s *Set) NeedsMark(id spiffeid.ID, b identity.Basis) bool {
-	if s == nil {
-		return false
-	}
-	if s.ofPerson(id, func(*Record) bool { return true }) != nil {
-		return true
-	}
-	tag, ok := holderOf(b)
-	return s.byID(KeyOf(id)) != nil || ok && len(s.holders[tag]) > 0
-}
 
 // Blocks returns the revocation that forbids new SVIDs for the ID at now, or nil.
 func (s *Set) Blocks(id spiffeid.ID, now time.Time) *Record {

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"time"
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/revocation"
@@ -39,7 +38,3 @@ func (d *Dir) SaveRevocations(set *revocation.Set) error {
 	}
 	return nil
 }
-
-// RestoredAt tells from a revision when its cluster was last restored: see restoreRevision. Without a restore, that is
-// in 1970.
-func RestoredAt(revision uint64) time.Time { return time.Unix(int64(revision>>20), 0) }

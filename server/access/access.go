@@ -29,7 +29,6 @@ type Config struct {
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.
 type Cluster interface {
-	Lagging(all []peers.MemberHealth, revision uint64) []string
 	ReadBarrier(ctx context.Context) error
 	Staleness() time.Duration
 }
@@ -58,8 +57,6 @@ type entryReader interface {
 type powerReader interface {
 	// AdminEntries returns the entries that give a role to exactly this SPIFFE ID. It runs at every issuance.
 	AdminEntries(id string) []*identity.Entry
-	// PendingPowers returns the entries whose power (identity.Entry.Powerful) begins after now.
-	PendingPowers(now time.Time) []*identity.Entry
 	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
 	Downstream(id string) (*identity.Entry, bool)
 }
@@ -83,7 +80,6 @@ type agentReader interface {
 type clusterReader interface {
 	Authorities() []identity.Authority
 	Members() []identity.Member
-	Level() uint32
 }
 
 // Service judges callers.

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
@@ -14,25 +13,9 @@ import (
 	"countersign.io/countersign/server/checkup"
 )
 
-// ExaminePowers reports entries whose power waits for a member. It also reports admin and downstream entries with
-// looser selectors than a new entry may have; those keep working for their earlier workloads.
+// ExaminePowers reports admin and downstream entries with looser selectors than a new entry may have. Those keep
+// working for their earlier workloads.
 func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
-	for _, e := range s.cfg.State.PendingPowers(x.Now) {
-		ids := s.cfg.Cluster.Lagging(x.Healths, e.Revision)
-		// the power is about to begin, or the members did not answer
-		if e.Expired(x.Now) || len(ids) == 0 || x.HealthErr != nil {
-			continue
-		}
-		x.Put(finding.Finding{
-			Severity: checkup.Notice,
-			Subject:  place.Entry(e.ID),
-			Problem: fmt.Sprintf("the entry's admin or downstream privileges are not active yet, because some "+
-				"members have not received the entry (%s). They become active by %s at the latest",
-				strings.Join(ids, ", "), e.PowerSince.UTC().Format(time.RFC3339)),
-			Remedy: "start those members. If " + ids[0] + " is gone permanently, run: `countersign cluster remove " +
-				shellword.Quote(ids[0]) + "`",
-		})
-	}
 	configured := map[string]bool{}
 	for id := range s.cfg.AdminRoles {
 		configured[id.String()] = true

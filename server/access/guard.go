@@ -162,7 +162,7 @@ func namesPods(e *identity.Entry) bool {
 // openToOthers explains how somebody without the role security could take an entry's ID; empty: nobody can. A kube
 // cluster's default has no selectors.
 func (s *Service) openToOthers(e *identity.Entry) string {
-	if s.byController(e) {
+	if identity.ByController(e.ManagedBy) {
 		return "the entry is managed by " + e.ManagedBy + ", so anyone who can edit that resource could obtain the " +
 			"ID. Use the pods' default ID, or create the entry with \"countersign entry create\""
 	}

@@ -9,7 +9,6 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -138,7 +137,7 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 			"SPIFFE ID, or an entry with that role",
 			identity.ErrDenied, id, role)
 	}
-	if s.cfg.AdminRoles[id] != "" && s.byController(e) {
+	if s.cfg.AdminRoles[id] != "" && identity.ByController(e.ManagedBy) {
 		return fmt.Errorf("%w: %s is an admin (listed in this member's admin.ids), so an entry managed by %s cannot "+
 			"issue it. Create the entry with \"countersign entry create\" instead",
 			identity.ErrDenied, id, e.ManagedBy)
@@ -160,11 +159,6 @@ func (s *Service) CheckGrant(e *identity.Entry, id spiffeid.ID, sel []identity.S
 		}
 	}
 	return s.checkGuardedGrant(e, id.String())
-}
-
-// byController is identity.ByController. Below level 4, older members take every manager for a controller.
-func (s *Service) byController(e *identity.Entry) bool {
-	return identity.ByController(e.ManagedBy) || (e.ManagedBy != "" && s.cfg.State.Level() < featurelevel.Apply)
 }
 
 // predatesLevel3 reports whether a workload's kube cluster keys or agent were recorded before level 3. An x509pop agent

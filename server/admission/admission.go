@@ -59,23 +59,20 @@ type agentReader interface {
 type agentWriter interface {
 	// PutAgent must refuse a banned agent with identity.ErrDenied.
 	PutAgent(ctx context.Context, a identity.Agent) (identity.Agent, error)
-	// AdmitAgent must atomically spend the join token and store the agent. It needs level 2.
+	// AdmitAgent must atomically spend the join token and store the agent.
 	AdmitAgent(ctx context.Context, now time.Time, hash []byte, a identity.Agent) (identity.Agent, error)
-	// PutAgentKey must fail with identity.ErrExists if the agent has a different lasting key. It needs level 3.
+	// PutAgentKey must fail with identity.ErrExists if the agent has a different lasting key.
 	PutAgentKey(ctx context.Context, id string, key []byte) error
 }
 
 type tokenStore interface {
 	// JoinToken returns the token whose secret has this hash, used or not.
 	JoinToken(hash []byte) (identity.JoinToken, bool)
-	// UseJoinToken must succeed at most once for a hash, before the token expires, and only for its purpose.
-	UseJoinToken(ctx context.Context, now time.Time, hash []byte, purpose string) (identity.JoinToken, error)
 }
 
 type clusterReader interface {
 	Bundle() *identity.Bundle
 	Revision() uint64
-	Level() uint32
 }
 
 // Access decides which callers are served. *access.Service implements it.

@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/rpc"
@@ -33,10 +32,8 @@ type faultyState struct {
 	*storetest.State
 	writeErr                  error
 	nodeBanned, machineBanned bool
-	level                     uint32 // zero: the real one
 }
 
-func (f *faultyState) Level() uint32                             { return cmp.Or(f.level, f.State.Level()) }
 func (f *faultyState) NodeBanned(string, string) bool            { return f.nodeBanned }
 func (f *faultyState) BannedWith(*identity.Agent) (string, bool) { return "other", f.machineBanned }
 
@@ -183,25 +180,19 @@ func TestWhoMayJoin(t *testing.T) {
 	}
 }
 
-func TestJoiningRecordsTheKeyOnceTheLevelAllowsIt(t *testing.T) {
-	for name, level := range map[string]uint32{
-		"in two writes": featurelevel.AdmitAgent - 1, "in one write": featurelevel.AdmitAgent,
-		"with the key": featurelevel.LastingKeys,
-	} {
-		withApplicant(t, name, func(t *testing.T, a *applicant) {
-			a.State.ForceLevel(level)
-			a.faults.machineBanned = true // an operator's token overrides that
-			a.State.Log.Fail(identity.ErrUnavailable)
-			a.wantAttest(identity.ErrUnavailable)
-			a.State.Log.Fail(nil)
-			a.wantAttest(nil)
-			if want := level >= featurelevel.LastingKeys; a.svid.KeyOnRecord != want || a.svid.Reattestable {
-				t.Errorf("got key on record = %t and reattestable = %t, want %t and false",
-					a.svid.KeyOnRecord, a.svid.Reattestable, want)
-			}
-			a.wantAttest(identity.ErrPrecondition)
-		})
-	}
+func TestJoiningRecordsTheKey(t *testing.T) {
+	withApplicant(t, "after an outage", func(t *testing.T, a *applicant) {
+		a.faults.machineBanned = true // an operator's token overrides that
+		a.State.Log.Fail(identity.ErrUnavailable)
+		a.wantAttest(identity.ErrUnavailable)
+		a.State.Log.Fail(nil)
+		a.wantAttest(nil)
+		if !a.svid.KeyOnRecord || a.svid.Reattestable {
+			t.Errorf("got key on record = %t and reattestable = %t, want true and false",
+				a.svid.KeyOnRecord, a.svid.Reattestable)
+		}
+		a.wantAttest(identity.ErrPrecondition)
+	})
 }
 
 func TestWhoMayReturnWithAPersistentKey(t *testing.T) {
@@ -354,9 +345,6 @@ func TestWhichKeyARenewalRegisters(t *testing.T) {
 			*e = a.Instance("i")
 			a.begin.LastingKey = e.Key
 		}, onRecord, nil},
-		"too low a level": {
-			func(a *applicant, _ *agent) { a.faults.level = featurelevel.LastingKeys - 1 }, unrecorded, nil,
-		},
 		"a malformed key, without a leader": {func(a *applicant, _ *agent) {
 			a.begin.LastingKey, a.faults.writeErr = []byte("x"), identity.ErrUnavailable
 		}, unrecorded, identity.ErrInvalid},

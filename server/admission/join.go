@@ -6,14 +6,13 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
 
-// attestJoin spends the token. From level 2 on, the same write stores the agent, so that a crash cannot waste the
-// token. From level 3 on, it includes the agent's lasting key.
+// attestJoin spends the token. The same write stores the agent and its lasting key, so that a crash cannot waste the
+// token.
 func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agent, error) {
 	secret, lasting := r.Begin.GetJoinToken(), r.Begin.LastingKey
 	if err := node.CheckSecret(secret); err != nil {
@@ -41,30 +40,19 @@ func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agen
 	if err := token.Admits(identity.JoinAgent, now); err != nil {
 		return identity.Agent{}, err
 	}
-	if level := s.cfg.State.Level(); level >= featurelevel.AdmitAgent {
-		a, err := node.JoinAgent(s.cfg.TrustDomain, token, now)
-		if err != nil {
-			return identity.Agent{}, err
-		}
-		refused.Accepted(ctx, a)
-		details := audit.Details{{Key: "join_token", Value: token.ID}}
-		if level >= featurelevel.LastingKeys && len(lasting) > 0 {
-			a.Key = lasting
-			details = append(details, keyDetail(lasting))
-		}
-		s.describe(ctx, &a, r)
-		if err := s.auditAdmission(ctx, &a, details...); err != nil {
-			return identity.Agent{}, err
-		}
-		return s.cfg.State.AdmitAgent(ctx, now, hash, a)
-	}
-	token, err := s.cfg.State.UseJoinToken(ctx, now, hash, identity.JoinAgent)
-	if err != nil {
-		return identity.Agent{}, err
-	}
 	a, err := node.JoinAgent(s.cfg.TrustDomain, token, now)
 	if err != nil {
 		return identity.Agent{}, err
 	}
-	return s.admit(ctx, a)
+	refused.Accepted(ctx, a)
+	details := audit.Details{{Key: "join_token", Value: token.ID}}
+	if len(lasting) > 0 {
+		a.Key = lasting
+		details = append(details, keyDetail(lasting))
+	}
+	s.describe(ctx, &a, r)
+	if err := s.auditAdmission(ctx, &a, details...); err != nil {
+		return identity.Agent{}, err
+	}
+	return s.cfg.State.AdmitAgent(ctx, now, hash, a)
 }

@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
@@ -111,8 +110,6 @@ func (s *Service) recordKey(ctx context.Context, a *identity.Agent,
 		return true, "", nil
 	case len(a.Key) > 0:
 		return false, other, nil
-	case s.cfg.State.Level() < featurelevel.LastingKeys:
-		return false, "", nil
 	}
 	e := s.cfg.RPC.Event(ctx, audit.KeepKey, audit.OK)
 	e.Subjects, e.Details = []string{a.ID}, audit.Details{keyDetail(key)}

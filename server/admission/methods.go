@@ -7,7 +7,6 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 )
@@ -73,9 +72,6 @@ func (s *Service) verifiedBy(v node.Verifier) *method {
 
 // describe gives a new record its address, and the agent's own host name if the evidence has no name.
 func (s *Service) describe(ctx context.Context, a *identity.Agent, r node.Request) {
-	if s.cfg.State.Level() < featurelevel.AgentNames {
-		return
-	}
 	a.Name = identity.AgentName(a.Name, a.KubeNode, a.CommonName(), r.Begin.GetHostname())
 	a.Address = rpc.CallOf(ctx).IP()
 }

@@ -12,7 +12,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/servertest"
 )
@@ -43,11 +42,6 @@ type failingLeftRoots struct{ State }
 
 func (failingLeftRoots) PutLeftRoot(context.Context, identity.LeftRoot) error { return errLost }
 
-// beforeLeftRoots is a state whose feature level has no such records.
-type beforeLeftRoots struct{ failingLeftRoots }
-
-func (beforeLeftRoots) Level() uint32 { return featurelevel.LeftRoots - 1 }
-
 func TestRootStaysRejectedUnlessAllowRootSucceeds(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(*site)
@@ -61,9 +55,6 @@ func TestRootStaysRejectedUnlessAllowRootSucceeds(t *testing.T) {
 		}},
 		"a write that fails": {want: errLost, change: func(s *site) {
 			s.srv.cfg.State = failingLeftRoots{s.srv.cfg.State}
-		}},
-		"an older feature level": {want: identity.ErrPrecondition, change: func(s *site) {
-			s.srv.cfg.State = beforeLeftRoots{failingLeftRoots{s.srv.cfg.State}}
 		}},
 		"an emergency in progress": {want: identity.ErrPrecondition, change: func(s *site) {
 			s.begin(x509Kind, func(r *identity.Rotation) { r.Taint, r.Compromised = true, true })
@@ -95,7 +86,6 @@ func TestTheftOfAnAllowedRootIsRecordedOnce(t *testing.T) {
 		err     error
 		allowed bool
 	}{
-		{"at an older feature level", beforeLeftRoots{failingLeftRoots{state}}, nil, true},
 		{"when the write fails", failingLeftRoots{state}, errLost, true},
 		{"when the write succeeds", state, nil, false},
 		{"when nothing is left to write", failingLeftRoots{state}, nil, false},

@@ -16,7 +16,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -36,10 +35,6 @@ func kindOf(name string) (identity.AuthorityKind, error) {
 func (s *Service) checkChangeable(ctx context.Context) error {
 	if !s.rotates() {
 		return fmt.Errorf("%w: authority rotation is not enabled on this member", identity.ErrPrecondition)
-	}
-	if s.cfg.State.Level() < featurelevel.Rotation {
-		return fmt.Errorf("%w: authorities cannot be changed until every member is upgraded to this version. To see "+
-			"the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	// Decide on a state that has every acknowledged write.
 	if err := s.cfg.ReadBarrier(ctx); err != nil {

@@ -85,7 +85,6 @@ type clusterReader interface {
 	Bundle() *identity.Bundle
 	Members() []identity.Member
 	Revision() uint64
-	Level() uint32
 }
 
 type authorityMaker interface {

@@ -8,7 +8,6 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // Earlier versions constrained every authority to the trust domain's URIs, which many verifiers reject (see package
@@ -24,11 +23,9 @@ func (s *Service) constrained(a *identity.Authority) bool {
 }
 
 // constrainedForNothing reports whether the active authority has an unwanted name constraint that a new authority would
-// not have. It is false while members of an earlier version remain: one may lead next, and would add the constraint
-// again.
+// not have.
 func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
-	if u.cfg.Keys.NameConstraint || u.cfg.Rotating.Manual || u.cfg.State.Level() < featurelevel.LastingKeys ||
-		u.constrains == active.ID {
+	if u.cfg.Keys.NameConstraint || u.cfg.Rotating.Manual || u.constrains == active.ID {
 		return false
 	}
 	return u.upstreamView().above.Unconstrained && u.constrained(active)
@@ -37,7 +34,7 @@ func (u *upstreamLoop) constrainedForNothing(active *identity.Authority) bool {
 // signsUnconstrained reports whether a downstream authority signed now would be free of our name constraint. Only then
 // should the downstream cluster replace its authority.
 func (s *Service) signsUnconstrained() bool {
-	if s.cfg.Keys.NameConstraint || s.cfg.State.Level() < featurelevel.LastingKeys {
+	if s.cfg.Keys.NameConstraint {
 		return false
 	}
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)

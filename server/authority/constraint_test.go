@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )
@@ -17,7 +16,6 @@ import (
 // TestNameConstraintGoesOnce upgrades a cluster whose authority an earlier version had constrained.
 func TestNameConstraintGoesOnce(t *testing.T) {
 	for name, row := range map[string]struct {
-		level      uint32 // 2: some members are of an earlier version
 		edit       func(*Config)
 		constrains bool // the upstream still does it, whatever it says
 		signed     int  // authorities, with the first
@@ -25,23 +23,21 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 		check      string // says this
 	}{
 		"upgraded": {
-			featurelevel.LastingKeys, func(*Config) {}, false, 2, true,
+			func(*Config) {}, false, 2, true,
 			"notice: this authority was signed by your upstream CA",
 		},
-		"mixed": {2, func(*Config) {}, false, 1, false, "notice: this authority has a name constraint"},
-		"by hand": {featurelevel.LastingKeys, func(c *Config) {
+		"by hand": {func(c *Config) {
 			c.Rotating.Manual = true
 		}, false, 1, false, "warning: this authority has a name constraint"},
-		"wanted": {featurelevel.LastingKeys, func(c *Config) {
+		"wanted": {func(c *Config) {
 			c.Keys.NameConstraint = true
 		}, false, 1, false, "notice: ca.name_constraint is on"},
 		"an upstream that says wrong": {
-			featurelevel.LastingKeys, func(*Config) {}, true, 2, false, "notice: this authority has a name constraint",
+			func(*Config) {}, true, 2, false, "notice: this authority has a name constraint",
 		},
 	} {
 		test := func(t *testing.T) {
 			w, u := newUpperWorld(t, row.edit)
-			w.State.ForceLevel(row.level)
 			u.Constrains = true
 			w.start(t)
 			first := w.x509By(identity.AuthorityActive)

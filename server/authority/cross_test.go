@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/servertest"
@@ -31,7 +30,7 @@ type twoClusters struct {
 	pins       []string // of the main cluster's roots, oldest first
 }
 
-func newTwoClusters(t *testing.T, level uint32) *twoClusters {
+func newTwoClusters(t *testing.T) *twoClusters {
 	onTestClock := func(cfg *Config) {
 		var err error
 		cfg.CA, err = ca.New(ca.Config{TrustDomain: cfg.TrustDomain, MemberName: cfg.MemberID, Now: cfg.Now})
@@ -40,7 +39,6 @@ func newTwoClusters(t *testing.T, level uint32) *twoClusters {
 		}
 	}
 	c := &twoClusters{main: newRotor(t, onTestClock), site: &rotor{Member: newest.Member(t)}}
-	c.site.State.ForceLevel(level)
 	c.site.build(onTestClock, func(cfg *Config) {
 		cfg.Upstream, cfg.Compromised, cfg.Rotating = c, new(distrust.List), Rotating{Enabled: true}
 		cfg.RootSettle = time.Second
@@ -99,7 +97,7 @@ func (c *twoClusters) wantPins(t *testing.T, want ...int) {
 }
 
 func TestPinsSurviveThreeRotationsOfTheUpstream(t *testing.T) {
-	c := newTwoClusters(t, featurelevel.UpstreamCrossCertificates)
+	c := newTwoClusters(t)
 	for _, want := range [][]int{{0, 1}, {0, 1, 2}, {0, 1, 2, 3}, {1, 2, 3, 4}, {2, 3, 4, 5}} {
 		c.main.begin(x509Kind)
 		c.run()
@@ -120,7 +118,7 @@ func TestPinsSurviveThreeRotationsOfTheUpstream(t *testing.T) {
 
 func TestOnlyACompromisedRootEndsDownstreamPins(t *testing.T) {
 	compromise := func(r *identity.Rotation) { r.Taint, r.Compromised = true, true }
-	c := newTwoClusters(t, featurelevel.UpstreamCrossCertificates)
+	c := newTwoClusters(t)
 	c.main.begin(x509Kind, func(r *identity.Rotation) { r.Taint = true })
 	c.run()
 	c.wantPins(t, 0, 1)
@@ -146,18 +144,8 @@ func TestOnlyACompromisedRootEndsDownstreamPins(t *testing.T) {
 	c.wantPins(t, 3)
 }
 
-func TestUpstreamCrossCertificatesWaitForTheLevel(t *testing.T) {
-	c := newTwoClusters(t, featurelevel.UpstreamCrossCertificates-1)
-	c.main.begin(x509Kind)
-	c.run()
-	c.wantPins(t, 1)
-	c.site.State.Must(c.site.State.SetLevel(t.Context(), featurelevel.UpstreamCrossCertificates))
-	c.step() // without another message from the upstream
-	c.wantPins(t, 0, 1)
-}
-
 func TestStoreChecksCrossChains(t *testing.T) {
-	const level = featurelevel.UpstreamCrossCertificates
+	const level = 7 // which has added the field
 	root := servertest.NewUpstream(t).Root.Raw
 	for name, row := range map[string]struct {
 		level  uint32
@@ -189,7 +177,7 @@ func TestCrossChainsSample(t *testing.T) {
 		t.Fatal(err)
 	}
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	state := storetest.New(t, td, featurelevel.UpstreamCrossCertificates)
+	state := storetest.New(t, td, 7)
 	if err := state.PutForeign(t.Context(), record); err != nil {
 		t.Fatal(err)
 	}

@@ -13,7 +13,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )
@@ -74,9 +73,8 @@ func TestHurriedTaintBansNoRoot(t *testing.T) {
 		before  func(*site)
 		returns bool
 	}{
-		"by itself":       {func(*site) {}, true},
-		"after a theft":   {func(s *site) { s.taintNow(x509Kind) }, false},
-		"below the level": {func(s *site) { s.State.ForceLevel(featurelevel.HurriedTaints - 1) }, false},
+		"by itself":     {func(*site) {}, true},
+		"after a theft": {func(s *site) { s.taintNow(x509Kind) }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, old := newCompany(t)

@@ -8,7 +8,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/internal/rootban"
 )
 
@@ -17,7 +16,7 @@ import (
 // upstream cluster decides about its own roots (stolenroot.go).
 
 func (s *Service) bans() *rootban.View {
-	return rootban.Read(s.cfg.State, s.cfg.State.Level(), s.cfg.Compromised, s.cfg.Now())
+	return rootban.Read(s.cfg.State, s.cfg.Compromised, s.cfg.Now())
 }
 
 // ownBans is bans, but is empty below an upstream cluster.
@@ -79,9 +78,6 @@ func (s *Service) distrustsChain(a *identity.Authority) bool {
 
 // recordLeftRoots makes the rejection of a root outlast the authorities below it.
 func (s *Service) recordLeftRoots(ctx context.Context) error {
-	if s.cfg.State.Level() < featurelevel.LeftRoots {
-		return nil
-	}
 	seen := s.cfg.State.Revision()
 	for _, pin := range s.ownBans().Banned() {
 		r := s.leftRoot(pin)
@@ -138,9 +134,6 @@ func (s *Service) AllowRoot(ctx context.Context, req *adminv1.AllowRootRequest) 
 	case !slices.Contains(s.rejectedPins(), req.Pin):
 		return nil, fmt.Errorf("%w: the cluster rejects no root with the CA pin %s. If the upstream has a rejected "+
 			"root, this command shows its pin: `countersign check`", identity.ErrNotFound, req.Pin)
-	case s.cfg.State.Level() < featurelevel.LeftRoots:
-		return nil, fmt.Errorf("%w: a root cannot be allowed below feature level %d. To see what holds the level, "+
-			"run: `countersign cluster status`", identity.ErrPrecondition, featurelevel.LeftRoots)
 	case rotation.Taint && !rotation.Ended(): // its next step would reject the root again
 		return nil, fmt.Errorf("%w: a root cannot be allowed while a rotation with a taint is in progress. To see "+
 			"its progress, run: `countersign bundle status`", identity.ErrPrecondition)

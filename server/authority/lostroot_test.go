@@ -10,7 +10,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/store/storetest"
@@ -162,23 +161,8 @@ func TestNewLeaderAcceptsARestoredRootUnlessItWasStolen(t *testing.T) {
 	}
 }
 
-func TestUpstreamRevokedKeysWaitForTheLevel(t *testing.T) {
-	c := newTwoClusters(t, featurelevel.UpstreamRevokedKeys-1)
-	above := *c.loop.latest
-	above.Compromised = [][]byte{distrust.Hash([]byte("stolen"))}
-	c.loop.receive(&above, nil)
-	for want, level := range []uint32{featurelevel.UpstreamRevokedKeys - 1, featurelevel.UpstreamRevokedKeys} {
-		c.site.State.Must(c.site.State.SetLevel(t.Context(), level))
-		c.loop.storePending(t.Context())
-		got, err := len(c.site.srv.upstreamBundle().RevokedKeys), c.site.srv.upstream.failure()
-		if got != want || err != nil {
-			t.Errorf("level %d: got %d revoked keys and the error %v, want %d and no error", level, got, err, want)
-		}
-	}
-}
-
 func TestStoreChecksRevokedKeys(t *testing.T) {
-	const level = featurelevel.UpstreamRevokedKeys
+	const level = 7 // which has added the field
 	hash := distrust.Hash([]byte("stolen"))
 	for name, row := range map[string]struct {
 		level  uint32

@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/rootcert"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/clock"
@@ -141,9 +140,6 @@ func (s *Service) LeadRotations(ctx context.Context) {
 
 // leadRotation takes the next step and returns the delay until the next check.
 func (s *Service) leadRotation(ctx context.Context, kind identity.AuthorityKind) (time.Duration, error) {
-	if s.cfg.State.Level() < featurelevel.Rotation { // the commands need that level
-		return rotateIdle, nil
-	}
 	if revived, err := s.revive(ctx, kind); revived || err != nil {
 		return rotatePoll, err
 	}
@@ -334,9 +330,6 @@ func (s *Service) prepareNew(ctx context.Context, kind identity.AuthorityKind,
 
 // addStop has a new root sign the certificate that goes before its cross-certificate.
 func (s *Service) addStop(a *identity.Authority) error {
-	if s.cfg.State.Level() < featurelevel.Stops {
-		return nil
-	}
 	key, err := s.cfg.Keys.Open(*a)
 	if err != nil {
 		return fmt.Errorf("loading the key of the new authority %s: %w", a.ID, err)

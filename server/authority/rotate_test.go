@@ -233,22 +233,6 @@ func TestRotationNeedsTheLeader(t *testing.T) {
 	}
 }
 
-// TestRotationAtLevel1: no rotation begins below level 2.
-func TestRotationAtLevel1(t *testing.T) {
-	r := newRotor(t)
-	r.State.ForceLevel(1)
-	r.srv.cfg.Rotating.Manual = false
-	r.Now = r.Now.Add(300 * 24 * time.Hour)
-	r.led(x509Kind)
-	if len(r.State.Rotations()) != 0 {
-		t.Error("begun")
-	}
-	ctx, trust := r.operator()
-	if _, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509"}); err == nil ||
-		!strings.Contains(err.Error(), "every member is upgraded to this version") {
-		t.Errorf("%v", err)
-	}
-}
 
 // TestScheduledRotation: prepared at half of the authority's life, active at five sixths, and without everyone before
 // the end.

@@ -14,7 +14,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -97,7 +96,6 @@ func (s *Service) RunUpstream(ctx context.Context) error {
 		s.upstream.setBundle(nil)
 		s.noteFollow(nil)
 	}()
-	s.awaitFirstLevel(ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { u.follow(ctx) })
@@ -111,19 +109,6 @@ func (s *Service) RunUpstream(ctx context.Context) error {
 		return wait, task.RetryAfter(wait, errors.Join(err, task.Reported("issuing", s.upstream.failure())))
 	})
 	return nil
-}
-
-// awaitFirstLevel gives a new cluster a moment to raise its feature level, which its leader does at the same time.
-// Before that, the store rejects an upstream's roots and authority, and advises an upgrade.
-func (s *Service) awaitFirstLevel(ctx context.Context) {
-	const poll, longest = 10 * time.Millisecond, 2 * time.Second
-	ctx, cancel := context.WithTimeout(ctx, longest)
-	defer cancel()
-	for s.cfg.State.Level() <= featurelevel.NewCluster {
-		if !retry.SleepOrWake(ctx, poll, s.upstreamWake) {
-			return
-		}
-	}
 }
 
 const followFailed = "cannot fetch the upstream's roots; issuance continues with the known roots"

@@ -10,7 +10,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/clock"
@@ -37,7 +36,7 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 	now := u.cfg.Now()
 	f := identity.Foreign{Source: identity.SourceUpstream, X509: liveOr(reported.X509, known.X509, now)}
 	f.X509 = u.cfg.Compromised.Roots(f.X509)
-	f.CrossChains = u.crossChains(reported)
+	f.CrossChains = reported.CrossChains
 	f.RevokedKeys, f.RoutineKeys = u.revokedKeys(reported), u.routineKeys(reported)
 	own := map[string]bool{}
 	for _, a := range u.cfg.State.Authorities() {
@@ -58,32 +57,18 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 	return f
 }
 
-// crossChains returns the upstream's cross-certificates, or none while the feature level is too low to store them.
-func (u *upstreamLoop) crossChains(reported *identity.Above) [][]byte {
-	if u.cfg.State.Level() < featurelevel.UpstreamCrossCertificates {
-		return nil
-	}
-	return reported.CrossChains
-}
-
-// revokedKeys returns the keys that the upstream has ever reported as revoked, or none while the feature level is too
-// low to store them. Only the leader hears of them, but every member must tell a stolen root from one that merely left.
+// revokedKeys returns the keys that the upstream has ever reported as revoked. Only the leader hears of them, but every
+// member must tell a stolen root from one that merely left.
 func (u *upstreamLoop) revokedKeys(reported *identity.Above) [][]byte {
-	if u.cfg.State.Level() < featurelevel.UpstreamRevokedKeys {
-		return nil
-	}
 	var all distrust.List
 	all.Add(u.upstreamBundle().RevokedKeys...)
 	all.Add(reported.Compromised...)
 	return all.Hashes()
 }
 
-// routineKeys returns the keys that the upstream has ended without a theft, or none while the feature level is too low
-// to store them. Only the last report counts, because the upstream may notice a theft later.
+// routineKeys returns the keys that the upstream has ended without a theft. Only the last report counts, because the
+// upstream may notice a theft later.
 func (u *upstreamLoop) routineKeys(reported *identity.Above) [][]byte {
-	if u.cfg.State.Level() < featurelevel.HurriedTaints {
-		return nil
-	}
 	if reported.Sequence == 0 { // a company's CA has taken the place of the cluster, whose last report still holds
 		return u.upstreamBundle().RoutineKeys
 	}
@@ -162,7 +147,7 @@ func (u *upstreamLoop) storePending(ctx context.Context) {
 	reported, now := u.pending, u.latest
 	u.mu.Unlock()
 	if reported == nil && now != nil &&
-		(u.rootsEnded(now) || !u.hasHistory(u.crossChains(now), u.revokedKeys(now), u.routineKeys(now))) {
+		(u.rootsEnded(now) || !u.hasHistory(now.CrossChains, u.revokedKeys(now), u.routineKeys(now))) {
 		reported = now
 	}
 	if reported == nil {

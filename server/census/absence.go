@@ -10,7 +10,6 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/clock"
@@ -66,9 +65,6 @@ func (s *Service) RunLeader(ctx context.Context) {
 // checkAttendance records which agents are connected, and reports whether every member answered. Only then, and with
 // forget, it forgets the long-absent agents.
 func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, err error) {
-	if s.cfg.State.Level() < featurelevel.LastingKeys {
-		return false, nil
-	}
 	now, err := s.cfg.Clock.KnownTime(ctx)
 	if err != nil {
 		return false, err

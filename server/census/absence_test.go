@@ -148,14 +148,6 @@ func TestForgetsNobodyInDoubt(t *testing.T) {
 		"no leader any more": {
 			func(_ *rotor, a *attendance) { a.err = errors.New("no quorum") }, true, false, "no quorum",
 		},
-		"members that know no such thing": {func(r *rotor, _ *attendance) {
-			r.State.Install(func(s *storetest.Snapshot) {
-				for _, a := range s.Agents {
-					a.Later, a.Generation = false, 0
-				}
-			})
-			r.State.ForceLevel(2)
-		}, true, false, ""},
 		"no record of it": {func(r *rotor, _ *attendance) {
 			r.Audit.Set(func() { r.Audit.Deaf = errors.New("the disk is full") })
 		}, true, true, "the disk is full"},

@@ -67,7 +67,6 @@ type State interface {
 	absenceStore
 	clusterReader
 	Agent(id string) (*identity.Agent, bool)
-	revocation.History
 	ACMEAccounts() []identity.ACMEAccount
 	History() epoch.History
 	Revision() uint64
@@ -78,7 +77,7 @@ type absenceStore interface {
 	// Absent returns the IDs of the agents that ForgetAgents would forget.
 	Absent(before time.Time) []string
 	// SeeAgents records that agents are connected. It must be called regularly even without IDs; otherwise the cluster
-	// counts as down, and no agent as absent for that time. It needs level 3.
+	// counts as down, and no agent as absent for that time.
 	SeeAgents(ctx context.Context, now time.Time, ids []string) error
 	// ForgetAgents must remove only agents that were not seen since before, and must keep every ban.
 	ForgetAgents(ctx context.Context, now, before time.Time) (int, error)
@@ -90,7 +89,6 @@ type clusterReader interface {
 	Authorities() []identity.Authority
 	Bundle() *identity.Bundle
 	Members() []identity.Member
-	Level() uint32
 }
 
 // Clock tells the time and how far it can be trusted. *clock.Service implements it.
@@ -125,8 +123,6 @@ type Push interface {
 type Service struct {
 	cfg    Config
 	opened atomic.Value // string: the last authority whose key this member could open; see CheckKeyOpens
-
-	rollback rollback
 }
 
 // New checks ForgetAfter and starts nothing.

@@ -33,7 +33,6 @@ const (
 // ExamineAgents reports agents that lack the current bundle, are ahead of the cluster, run several times, are
 // connected to no member, or have the name of a later agent.
 func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
-	s.examineRollback(x)
 	if rollcall.IsAlone(ctx) {
 		return
 	}

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/peers"
 )
@@ -42,7 +41,6 @@ type State interface {
 	Bundle() *identity.Bundle
 	History() epoch.History
 	BeginEpoch(ctx context.Context, b epoch.Break) error
-	revocation.History
 }
 
 // Service is one member's view of the time.

@@ -96,7 +96,7 @@ func (r *resumption) replace(old, next dueEpoch) {
 // due also returns what the state shows to be due, which another leader may have left undone.
 func (s *Service) due() dueEpoch {
 	due := s.resumed.observe(s.now, false)
-	if due.cause != "" || s.cfg.State.Level() < featurelevel.Epochs {
+	if due.cause != "" {
 		return due
 	}
 	all := s.cfg.State.History().Epochs
@@ -181,7 +181,7 @@ func (s *Service) BeforeWrite(ctx context.Context) error {
 func (d dueEpoch) holdsWrites() bool { return d.cause != "" && !d.released }
 
 func (s *Service) canBegin() bool {
-	return s.cfg.State.Level() >= featurelevel.Epochs && s.cfg.State.Bundle().Sequence > 0
+	return s.cfg.State.Bundle().Sequence > 0
 }
 
 // turnKey marks the context of the writes that begin an epoch.

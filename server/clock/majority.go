@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checkup"
@@ -418,7 +417,7 @@ func (s *Service) Sweep(ctx context.Context) error {
 // time, such an entry is not written. A sole voter refuses if it knows that its clock was set back. A clock that is
 // ahead only delays the power.
 func (s *Service) EntryTime(ctx context.Context, e *identity.Entry) (time.Time, error) {
-	if s.cfg.State.Level() < featurelevel.PowerSince || !e.Powerful() {
+	if !e.Powerful() {
 		return s.cfg.Now(), nil
 	}
 	if last := s.lastPoll(); last.err != nil && !last.differs {

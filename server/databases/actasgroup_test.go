@@ -16,12 +16,6 @@ func (w *world) setActAsGroup(choice *bool, update ...string) error {
 	})
 }
 
-func TestActAsGroupNeedsLevel7(t *testing.T) {
-	inWorldAt(t, 6, func(_ *testing.T, w *world) {
-		w.refused(w.setActAsGroup(new(true)), identity.ErrPrecondition, "level 7")
-		w.must(w.setActAsGroup(new(false)))
-	})
-}
 
 func TestActAsGroupChangesOnlyOnRequest(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {

@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
@@ -52,10 +51,6 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	switch {
 	case unlessGone(err) != nil:
 		return nil, err
-	case c.MaxTTL != 0 && s.cfg.State.Level() < featurelevel.LeaseExtensions:
-		return nil, errLevel("--max-ttl", featurelevel.LeaseExtensions)
-	case c.ActAsGroup && s.cfg.State.Level() < featurelevel.ActAsGroup:
-		return nil, errLevel("--act-as-group", featurelevel.ActAsGroup)
 	case d == nil && len(s.cfg.State.Databases()) >= MaxDatabases:
 		return nil, fmt.Errorf("%w: the limit of %d databases is reached. Delete a database first",
 			identity.ErrExhausted, MaxDatabases)

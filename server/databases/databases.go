@@ -62,7 +62,6 @@ type State interface {
 	DeleteDatabase(ctx context.Context, name string) error
 	DeleteLease(ctx context.Context, key string) error
 	History() epoch.History
-	Level() uint32
 	Revocations() *revocation.Set
 }
 

@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
 )
@@ -116,7 +115,7 @@ func (s *Service) nextStep(g secrets.Grant, l *secret.Lease) (at time.Time, exte
 	switch {
 	case outdated && g.OneOff: // whoever reads now is about to connect, and the old address may be dead
 		return termStart(l), false
-	case outdated || !g.Extend || s.cfg.State.Level() < featurelevel.LeaseExtensions:
+	case outdated || !g.Extend:
 		return lastMoment, false
 	case limit.Before(l.ExpiresAt) || replaceAt.Before(termStart(l)): // the maximum was lowered, for all at once
 		return lastMoment, false
@@ -188,8 +187,6 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
 		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errAtLimit)
 	case c.outdates(l):
 		return nil, refuseOutdated(otherTarget)
-	case s.cfg.State.Level() < featurelevel.LeaseExtensions:
-		return nil, errLevel("extending a lease", featurelevel.LeaseExtensions)
 	case gain < term/10 && now.Before(l.RefreshAt()): // a client in a loop must not cause a write each time
 		return l, nil
 	}
@@ -260,10 +257,4 @@ func (s *Service) copyGroupSettings(ctx context.Context, session Session, l *sec
 	s.cfg.Log.Warn("copied the group's settings to a Vault client's database login; open sessions keep the old ones",
 		"database", l.Database, "username", dblogin.Username(l.ID), "id", l.Identity)
 	return nil
-}
-
-func errLevel(what string, level uint32) error {
-	return fmt.Errorf("%w: %s needs feature level %d. Upgrade every member and finish the upgrade. To see what is "+
-		"missing, run: `countersign cluster status`",
-		identity.ErrPrecondition, what, level)
 }

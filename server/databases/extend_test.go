@@ -10,7 +10,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -172,8 +171,5 @@ func TestMaxTTLIsChecked(t *testing.T) {
 		for _, bad := range []time.Duration{-time.Hour, time.Minute, longestAge + time.Second} {
 			w.refused(w.setMaxTTL(bad), identity.ErrInvalid, "--max-ttl")
 		}
-	})
-	inWorldAt(t, featurelevel.LeaseExtensions-1, func(_ *testing.T, w *world) {
-		w.refused(w.setMaxTTL(2*time.Hour), identity.ErrPrecondition, "level 6")
 	})
 }

@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/secrets"
@@ -123,12 +122,10 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 	name := databaseOf(g)
 	l := &secret.Lease{
 		Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
-		Basis: g.Basis,
+		Basis: g.Basis, Serial: g.Serial, Mark: g.Mark,
 	}
-	if s.cfg.State.Level() >= featurelevel.Digests {
-		if l.Serial, l.Mark = g.Serial, g.Mark; len(g.Selectors) > 0 {
-			l.Mark = uint64(s.cfg.State.Revocations().MarkAt(g.Revision))
-		}
+	if len(g.Selectors) > 0 {
+		l.Mark = uint64(s.cfg.State.Revocations().MarkAt(g.Revision))
 	}
 	if old != nil {
 		l.Replaces = old.ID

@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
@@ -46,7 +45,7 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 	leases := slices.DeleteFunc(w.cfg.State.Leases(w.name), func(l *secret.Lease) bool {
 		return !l.Made || l.Ending != "" || !l.ExpiresAt.Before(l.CreatedAt.Add(c.maxAge()))
 	})
-	if len(leases) == 0 || c.Engine != dblogin.PostgreSQL || w.cfg.State.Level() < featurelevel.LeaseExtensions {
+	if len(leases) == 0 || c.Engine != dblogin.PostgreSQL {
 		return nil
 	}
 	if _, _, err := w.usable(w.name); err != nil {

@@ -14,7 +14,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -111,10 +110,7 @@ func (s *Service) IssueACME(ctx context.Context, o ACMEOrder, key crypto.PublicK
 		return nil, err
 	}
 	now, authority := s.cfg.Now(), s.cfg.CA.Signs(identity.AuthorityX509)
-	tag := origin.AccountTag(a)
-	if s.cfg.State.Level() >= featurelevel.ACMEClientTags {
-		tag = origin.ClientTag(a, a.Client(o.Client))
-	}
+	tag := origin.ClientTag(a, a.Client(o.Client))
 	iss := identity.Issuance{
 		ID: id, PublicKey: key, DNSNames: o.Names, IPAddresses: o.Addresses, CommonName: o.commonName(a), TTL: a.TTL,
 		Basis: origin.OfACME(tag, authority, now, a.TTL),

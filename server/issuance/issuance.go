@@ -73,7 +73,6 @@ type kubeStore interface {
 type clusterReader interface {
 	Bundle() *identity.Bundle
 	Revision() uint64
-	Level() uint32
 }
 
 // Access decides which callers are served. *access.Service implements it.

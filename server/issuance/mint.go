@@ -14,7 +14,6 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -31,11 +30,6 @@ func (s *Service) MintX509(ctx context.Context, req *adminv1.MintX509Request) (*
 	}
 	if err := checkMintTTL(req.Ttl.AsDuration(), identity.MaxX509TTL); err != nil {
 		return nil, err
-	}
-	// An older member could take such an SVID for the certificate of a node (x509pop).
-	if (req.CommonName != "" || len(req.IpAddresses) > 0) && s.cfg.State.Level() < featurelevel.LastingKeys {
-		return nil, fmt.Errorf("%w: cannot mint an SVID with a common name or IP addresses until every member runs "+
-			"this version. To see the versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	key, err := ca.ParsePublicKey(req.PublicKey)
 	if err != nil {

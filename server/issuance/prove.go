@@ -11,7 +11,6 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/telemetry/trace"
 	"countersign.io/countersign/server/rpc"
 )
@@ -143,11 +142,10 @@ func (s *Service) checkNodeOf(pod *kube.Claims) error {
 	return nil
 }
 
-// proveContainer returns the selectors of the pod's container that an agent has named, if it has named one. The agent
-// repeats them to every member that it connects to, so there are none while an older member would refuse them.
+// proveContainer returns the selectors of the pod's container that an agent has named, if it has named one.
 func (s *Service) proveContainer(ctx context.Context, pod *kube.Claims, id string) ([]identity.Selector, error) {
 	switch {
-	case id == "" || s.cfg.State.Level() < featurelevel.Containers:
+	case id == "":
 		return nil, nil
 	case !identity.IsContainerID(id):
 		return nil, fmt.Errorf("%w: container ID %.80q must be 64 hexadecimal digits", identity.ErrInvalid, id)

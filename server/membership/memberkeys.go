@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -15,7 +14,7 @@ const keyRecorded = "registered a member's persistent key"
 
 // registerMember puts a member that was admitted just now on the list, with its lasting key.
 func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
-	if s.cfg.State.Level() < featurelevel.LastingKeys || len(m.Key) == 0 {
+	if len(m.Key) == 0 {
 		m.Key = nil
 		if err := s.cfg.State.PutMember(ctx, m); err != nil {
 			s.cfg.Log.Warn("cannot announce a new member to the agents yet; the leader will do so later",
@@ -44,9 +43,6 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 // RecordMemberKeys stores the lasting keys of members that were admitted before level 3. Each member reports its own
 // key over an authenticated connection.
 func (s *Service) RecordMemberKeys(ctx context.Context) error {
-	if s.cfg.State.Level() < featurelevel.LastingKeys {
-		return nil
-	}
 	if own, lost := s.lostKey(); lost && s.cfg.Clock.Alone() { // there is no other member to deceive
 		own.Key = s.cfg.Key
 		if err := s.cfg.State.AdmitMember(ctx, own); err != nil {

@@ -56,9 +56,9 @@ type clusterReader interface {
 }
 
 type memberWriter interface {
-	// PutMember must store a lasting key only if the member has none. Keys need level 3.
+	// PutMember must store a lasting key only if the member has none.
 	PutMember(ctx context.Context, m identity.Member) error
-	// AdmitMember replaces the record, including the key. It needs level 3.
+	// AdmitMember replaces the record, including the key.
 	AdmitMember(ctx context.Context, m identity.Member) error
 	// RemoveMember must wrap identity.ErrNotFound for an unknown member.
 	RemoveMember(ctx context.Context, id string) error

@@ -7,7 +7,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
@@ -45,10 +44,6 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 	c := &s.cfg.Sealing
 	if !c.enabled() {
 		return nil, errNoSealing
-	}
-	if s.cfg.State.Level() < featurelevel.Rotation {
-		return nil, fmt.Errorf("%w: data encryption keys cannot be rotated until every member runs this version. To "+
-			"see the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	active, ok := s.activeTerm()
 	if !ok {

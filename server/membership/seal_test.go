@@ -346,13 +346,6 @@ func TestSealOrphanIsDropped(t *testing.T) {
 func TestSealRotationRefuses(t *testing.T) {
 	ctx := context.Background()
 	s := newSealSim(t)
-	s.state.Install(func(s *storetest.Snapshot) { clear(s.SealTerms) })
-	s.state.ForceLevel(1)
-	if _, _, err := s.members[0].beginRotation(ctx); !errors.Is(err, identity.ErrPrecondition) ||
-		!strings.Contains(err.Error(), "every member") {
-		t.Errorf("at level 1: %v", err)
-	}
-	s = newSealSim(t)
 	// One that is refused leaves no key behind.
 	before := s.members[0].Disk
 	nine := &identity.SealTerm{Number: 9, KeyID: s.state.SealTerms()[0].KeyID, State: identity.SealRetired}

@@ -16,7 +16,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/peers"
 )
@@ -47,7 +46,7 @@ func (s *Service) SealStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.Se
 			CreatedAt: timestamppb.New(t.CreatedAt), Values: under[t.Number],
 		})
 	}
-	if active.Number == 0 { // at level 1, or before the first term is recorded
+	if active.Number == 0 { // before the first term is recorded
 		resp.ValuesOld = 0
 	}
 	resp.Members = s.sealReports(ctx)
@@ -102,10 +101,6 @@ func (s *Service) RotateSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 
 func (s *Service) beginRotation(ctx context.Context) (number uint32, detail string, err error) {
 	c := &s.cfg.Sealing
-	if s.cfg.State.Level() < featurelevel.Rotation {
-		return 0, "", fmt.Errorf("%w: data encryption keys cannot be rotated until every member runs this version. "+
-			"To see the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
-	}
 	terms := s.cfg.State.SealTerms()
 	if _, ok := s.activeTerm(); !ok {
 		return 0, "", fmt.Errorf("%w: the cluster has not registered its first data encryption key yet. Try again "+
@@ -240,12 +235,9 @@ func (s *Service) RewrapSeal(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	}); err != nil {
 		return err
 	}
-	n, err := 0, error(nil)
-	if s.cfg.State.Level() >= featurelevel.Rotation {
-		n, err = s.reseal(ctx, func(done, total int) error {
-			return stream.Send(&adminv1.SealProgress{Phase: "reseal", Done: uint64(done), Total: uint64(total)})
-		})
-	}
+	n, err := s.reseal(ctx, func(done, total int) error {
+		return stream.Send(&adminv1.SealProgress{Phase: "reseal", Done: uint64(done), Total: uint64(total)})
+	})
 	if err != nil {
 		return fmt.Errorf("re-encrypting with the active data key: %w", err)
 	}

@@ -9,7 +9,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 )
 
@@ -35,12 +34,6 @@ func (s *Service) retiredTerms(ctx context.Context) ([]uint32, error) {
 	c := &s.cfg.Sealing
 	if !c.enabled() {
 		return nil, errNoSealing
-	}
-	if s.cfg.State.Level() < featurelevel.DropKeys {
-		return nil, fmt.Errorf(
-			"%w: old data encryption keys cannot be dropped until every member runs this version. To see the "+
-				"members' versions, run: `countersign cluster status`",
-			identity.ErrPrecondition)
 	}
 	var retired []uint32
 	for _, t := range s.cfg.State.SealTerms() {

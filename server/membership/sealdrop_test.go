@@ -9,7 +9,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/servertest"
 )
@@ -62,12 +61,6 @@ func TestSealDrop(t *testing.T) {
 		t.Errorf("with a member away: %v", err)
 	}
 	s.start(s.members[1])
-	s.state.ForceLevel(2)
-	if _, err := s.drop(0); !errors.Is(err, identity.ErrPrecondition) ||
-		!strings.Contains(err.Error(), "every member runs this version") {
-		t.Errorf("at level 2: %v", err)
-	}
-	s.state.ForceLevel(featurelevel.DropKeys)
 	s.settle()
 	s.keeps(1, 2, 3)
 	// Something is still encrypted with an old one.

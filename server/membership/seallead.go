@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
@@ -45,9 +44,6 @@ type orphanWatch struct {
 
 // leadSealStep takes the next step. It reports whether another may become due without a change of the state.
 func (s *Service) leadSealStep(ctx context.Context, orphan *orphanWatch) (again bool, err error) {
-	if s.cfg.State.Level() < featurelevel.Rotation {
-		return false, nil
-	}
 	terms := s.cfg.State.SealTerms()
 	if len(terms) == 0 {
 		return true, s.recordFirstTerm(ctx)

@@ -30,14 +30,11 @@ type State interface {
 	agentReader
 	agentWriter
 	clusterReader
-	// PendingPowers returns the entries whose power (identity.Entry.Powerful) begins after now.
-	PendingPowers(now time.Time) []*identity.Entry
 	CreateJoinToken(ctx context.Context, t identity.JoinToken) error
 	BanAndRevoke(ctx context.Context, r revocation.Record) error
 	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error
 	Foreign() []identity.Foreign
 	History() epoch.History
-	Revoke(ctx context.Context, r revocation.Record) (revocation.Record, error)
 }
 
 type entryReader interface {
@@ -62,8 +59,7 @@ type kubeStore interface {
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	KubeClusters() []identity.KubeCluster
 	PutKubeCluster(ctx context.Context, k identity.KubeCluster, replace bool) (identity.KubeCluster, error)
-	// ReplaceKubeCluster must atomically replace a registration and evict the agents that its old keys admitted. It
-	// needs level 3.
+	// ReplaceKubeCluster must atomically replace a registration and evict the agents that its old keys admitted.
 	ReplaceKubeCluster(ctx context.Context, k identity.KubeCluster) (identity.KubeCluster, error)
 	DeleteKubeCluster(ctx context.Context, name string) error
 }
@@ -77,7 +73,7 @@ type agentReader interface {
 type agentWriter interface {
 	BanAgent(ctx context.Context, id string) error
 	EvictAgent(ctx context.Context, id string) error
-	// EndBan evicts an agent even if it is banned. It needs level 3.
+	// EndBan evicts an agent even if it is banned.
 	EndBan(ctx context.Context, id string) error
 }
 
@@ -85,7 +81,6 @@ type clusterReader interface {
 	Authorities() []identity.Authority
 	Bundle() *identity.Bundle
 	Revision() uint64
-	Level() uint32
 }
 
 const (

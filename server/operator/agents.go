@@ -8,7 +8,6 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/write"
@@ -130,10 +129,6 @@ func (s *Service) BanAgent(ctx context.Context, req *adminv1.NameRequest) (*admi
 		return nil, err
 	}
 	s.cfg.Log.Info("agent banned", "agent", req.Name)
-	if s.cfg.State.Level() < featurelevel.LastingKeys {
-		s.cfg.Log.Warn("other agents on the same machine are not banned; to ban them too, repeat the ban once every "+
-			"member runs this version", "agent", req.Name)
-	}
 	return &adminv1.Empty{}, nil
 }
 

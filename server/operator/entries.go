@@ -13,8 +13,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -55,17 +53,12 @@ func (p Planned) planEntry(ctx context.Context, r *effects.Report,
 	}, err
 }
 
-// CheckEntry validates an entry that replaces old, which may be nil. It sets when the entry's power begins, and returns
-// the time at which to write it.
+// CheckEntry validates an entry that replaces old, which may be nil. It returns the time at which to write it.
 func (p Planned) CheckEntry(ctx context.Context, old, e *identity.Entry) (time.Time, error) {
-	if err := cmp.Or(p.after.checkEntry(old, e), p.present.checkPowerChange(old, e)); err != nil || write.Offline(ctx) {
+	if err := p.after.checkEntry(old, e); err != nil || write.Offline(ctx) {
 		return p.present.cfg.Now(), err
 	}
-	now, err := p.present.cfg.Clock.EntryTime(ctx, e) // it may ask the other members
-	if err == nil {
-		e.PowerSince = p.present.powerFrom(ctx, now, old, e)
-	}
-	return now, err
+	return p.present.cfg.Clock.EntryTime(ctx, e) // it may ask the other members
 }
 
 // CreateEntry creates an entry and generates its ID.
@@ -88,7 +81,6 @@ func (s *Service) putEntry(ctx context.Context, doing, done string, old, e *iden
 		return nil, fmt.Errorf("%s: %w", doing, err)
 	}
 	s.cfg.Log.Info(done, "entry", kept.ID, "spiffe_id", kept.SPIFFEID, "selectors", kept.Selectors)
-	kept = s.beginSoon(ctx, kept)
 	return s.entryToWire(&kept, warnings), nil
 }
 
@@ -138,9 +130,6 @@ func (s *Service) UpdateEntry(ctx context.Context, req *adminv1.Entry) (*adminv1
 // entryToWire adds the planner's warnings, and those that every answer about the entry has.
 func (s *Service) entryToWire(e *identity.Entry, warnings []string) *adminv1.Entry {
 	out, always := api.EntryToWire(e), s.cfg.Partners.EntryWarnings(e)
-	if e.PowerSince.After(s.cfg.Now()) {
-		always = append(always, "this entry "+authn.ExplainPending(e))
-	}
 	if e.ManagedBy != "" {
 		always = append(always, effects.ManagedWarning(e.ManagedBy))
 	}
@@ -222,24 +211,6 @@ func (s *Service) checkFactsAvailable(e *identity.Entry) error {
 		return fmt.Errorf("%w: the entry cannot select pod labels or owners, because Kubernetes cluster %q is "+
 			"registered without a kubeconfig. Repeat \"countersign kube add NAME\" with --replace --kubeconfig, or "+
 			"remove those selectors", identity.ErrPrecondition, k.Name)
-	}
-	return nil
-}
-
-// checkPowerChange refuses, below featurelevel.PowerSince, a change whose new power would apply to earlier SVIDs.
-func (s *Service) checkPowerChange(old, e *identity.Entry) error {
-	if old == nil || s.cfg.State.Level() >= featurelevel.PowerSince || !e.Powerful() {
-		return nil
-	}
-	const instead = "Until every member runs this version (see \"countersign cluster status\"), delete the entry and " +
-		"create a new one instead"
-	if old.Expired(s.cfg.Now()) {
-		return fmt.Errorf("%w: privileged entry %s has expired and cannot be updated during an upgrade. %s",
-			identity.ErrPrecondition, old.ID, instead)
-	}
-	if e.Downstream && (!old.Downstream || old.SPIFFEID != e.SPIFFEID) {
-		return fmt.Errorf("%w: updating entry %s would give downstream CA privileges to existing SVIDs for %s. %s",
-			identity.ErrPrecondition, old.ID, e.SPIFFEID, instead)
 	}
 	return nil
 }

@@ -15,7 +15,6 @@ import (
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
@@ -91,7 +90,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 		k.CAPEM, k.JWKS = keys.CA, keys.JWKS
 	}
 	keepsAgents := old == nil || !kube.OtherKeys(old, &k) || (options.Try && replacesJoinInPlace(ctx, old, &k))
-	if keepsAgents || s.cfg.State.Level() < featurelevel.LastingKeys {
+	if keepsAgents {
 		return func(ctx context.Context) (identity.KubeCluster, error) {
 			return s.cfg.State.PutKubeCluster(ctx, k, old != nil)
 		}, nil
@@ -204,7 +203,7 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 		k.ManagedBy = cmp.Or(k.ManagedBy, old.ManagedBy)
 	}
 	kind := s.alone().KubeClusters(req)
-	if callmeta.WantsUnchanged(ctx) && s.cfg.State.Level() >= featurelevel.Apply { // a precondition needs that level
+	if callmeta.WantsUnchanged(ctx) {
 		asRead := txn.Record{Kind: kind.Table, Key: k.Name, Revision: req.Revision}
 		ctx = txn.Require(ctx, append(txn.Required(ctx), asRead))
 	}
@@ -219,11 +218,6 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	if k.Kubeconfig == "" && !s.cfg.State.Interests()[k.Name].Empty() {
 		s.cfg.Log.Warn("entries that select pod labels or owners cannot match in this Kubernetes cluster, because it "+
 			"is registered without a kubeconfig", "kube_cluster", k.Name)
-	}
-	if ok && kube.OtherKeys(old, &kept) && s.cfg.State.Level() < featurelevel.LastingKeys {
-		s.cfg.Log.Warn("agents that attested under the cluster's previous keys stay admitted until every member runs "+
-			"this version and you replace the cluster again; evict them if you do not trust those keys",
-			"kube_cluster", k.Name)
 	}
 	s.cfg.Log.Info("registered a Kubernetes cluster",
 		"kube_cluster", k.Name, "issuer", rpc.IssuersOf(req), "replaced", req.Replace)

@@ -41,7 +41,6 @@ type Config struct {
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.
 type Cluster interface {
 	Health(ctx context.Context) ([]peers.MemberHealth, error)
-	Lagging(all []peers.MemberHealth, revision uint64) []string
 	Members() []peers.MemberStatus
 	ReadBarrier(ctx context.Context) error
 	Staleness() time.Duration
@@ -93,9 +92,8 @@ type Pods interface {
 
 // Service serves most of the Admin API, and Examine of the Checkup API.
 type Service struct {
-	cfg       Config
-	staleness atomic.Int64                // the longest max_staleness that another member has reported
-	listing   atomic.Pointer[whereabouts] // what the first page of a list of agents learned, for its other pages
+	cfg     Config
+	listing atomic.Pointer[whereabouts] // what the first page of a list of agents learned, for its other pages
 }
 
 // New starts nothing.

@@ -35,12 +35,6 @@ func (p Planned) EntryIDs(n int) []string {
 	return ids
 }
 
-// BeginPower starts the power of an entry that was just written, unless a member is missing.
-func (p Planned) BeginPower(ctx context.Context, id string) (begun bool) {
-	e, ok := p.present.cfg.State.Entry(id)
-	return !ok || !p.present.beginSoon(ctx, *e).PowerSince.Equal(e.PowerSince) ||
-		!e.PowerSince.After(p.present.cfg.Now())
-}
 
 // CheckKubeCluster validates a registration that replaces old, which may be nil. otherKeys says that it must be written
 // by ReplaceKubeCluster.

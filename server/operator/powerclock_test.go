@@ -1,7 +1,6 @@
 package operator
 
 import (
-	"context"
 	"errors"
 	"testing"
 	"time"
@@ -10,48 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
-
-// An admin asks a member whose clock is behind. SVIDs that the other members issued earlier must not gain the power.
-func TestPowerBeginsByTheMajoritysClock(t *testing.T) {
-	r := newRotor(t)
-	r.State.ForceLevel(featurelevel.Digests - 1) // later, power goes by no clock
-	r.Crowd(nil)
-	health := r.Cluster.Health
-	r.Cluster.Health = func(ctx context.Context) ([]peers.MemberHealth, error) {
-		all, err := health(ctx)
-		for i := range all {
-			all[i].Applied = 1 << 40
-		}
-		return all, err
-	}
-	const behind = 3 * time.Hour
-	r.Jump(-behind)
-	check := func(what string, e *adminv1.Entry, err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		now := r.Now.Add(behind)
-		if kept, _ := r.State.Entry(e.Id); kept.Empowers(now.Add(-time.Minute)) || !kept.Empowers(now) {
-			t.Errorf("%s at %v, its power begins at %v", what, now, kept.PowerSince)
-		}
-	}
-	admin, ctx := r.srv, rpc.WithCall(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Local}})
-	e, err := admin.CreateEntry(ctx, &adminv1.Entry{
-		SpiffeId: "spiffe://example.org/boss", Selectors: []string{"k8s:cluster:c", "k8s:ns:ops"}, Admin: true,
-		ExpiresAt: timestamppb.New(r.Now.Add(behind + time.Hour)),
-	})
-	check("created", e, err)
-
-	r.Now = r.Now.Add(2 * time.Hour) // it has expired for all members but this one
-	e.ExpiresAt = nil
-	e, err = admin.UpdateEntry(ctx, e)
-	check("prolonged", e, err)
-}
 
 // Without a majority that agrees on the time, a power could begin hours ago or in a year.
 func TestNoPowerWithoutAnAgreedTime(t *testing.T) {

@@ -22,7 +22,7 @@ import (
 type TokenStore interface {
 	// JoinTokens returns up to limit tokens with IDs above after. next is empty on the last page.
 	JoinTokens(after string, limit int) (page []identity.JoinToken, next string, err error)
-	// RevokeJoinToken must fail with identity.ErrPrecondition for a token that was used. It needs level 4.
+	// RevokeJoinToken must fail with identity.ErrPrecondition for a token that was used.
 	RevokeJoinToken(ctx context.Context, now time.Time, id string) (identity.JoinToken, error)
 }
 

@@ -10,7 +10,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/state/bundlesize"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checkup"
@@ -65,9 +64,7 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	examineOwnBundle(x, s.cfg.State.Bundle())
-	if s.cfg.ClusterLevel != nil {
-		examineSizes(x, all, bundlesize.LimitAt(s.cfg.ClusterLevel()))
-	}
+	examineSizes(x, all)
 	known, err := s.refreshStates(ctx)
 	if err != nil {
 		// This happens at each change of the leader. The check "members" reports a leader that is missing or silent.

@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Federation, ClusterLevel and Probes are optional.
+// Config is what a Service needs. Only Federation and Probes are optional.
 type Config struct {
 	peers.Self
 	State      State
@@ -27,8 +27,6 @@ type Config struct {
 	Access     Access
 	Federation Settings
 	Writes     *write.Path
-	// ClusterLevel returns the cluster's feature level. Without it, no check warns of bundles near their limit.
-	ClusterLevel func() uint32
 	// Probes has the state of this member's outside dependencies. It may be nil.
 	Probes *probe.Monitor
 }

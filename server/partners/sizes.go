@@ -11,8 +11,8 @@ import (
 )
 
 // examineSizes warns before a partner's bundle outgrows its limit, or the room that the other bundles leave for it.
-func examineSizes(x *checkup.Report, all []identity.Federation, limit bundlesize.Size) {
-	free := bundlesize.MaxTotal
+func examineSizes(x *checkup.Report, all []identity.Federation) {
+	limit, free := bundlesize.Largest(), bundlesize.MaxTotal
 	for _, f := range all {
 		free -= bundlesize.Share(&f)
 	}
@@ -26,10 +26,7 @@ func examineSizes(x *checkup.Report, all []identity.Federation, limit bundlesize
 			continue
 		}
 		todo := "ask the trust domain's operators to publish fewer keys"
-		switch {
-		case limit != bundlesize.Largest():
-			todo = "upgrade all members and finish the upgrade, which raises the limits, or " + todo
-		case !size.Nears(limit):
+		if !size.Nears(limit) {
 			todo = "all federated bundles share one limit, so delete the federations that you no longer need, or " +
 				todo
 		}

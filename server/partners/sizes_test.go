@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/bundlesize"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
@@ -14,23 +13,20 @@ import (
 
 func TestBundleNearItsLimit(t *testing.T) {
 	for _, row := range []struct {
-		level                uint32
 		roots, bytes, others int
 		advice               string // empty: no finding
 	}{
-		{7, 25, 0, 0, ""},
-		{7, 26, 0, 0, "upgrade all members"},
-		{8, 204, 0, 0, ""},
-		{8, 205, 0, 0, "ask the trust domain's operators"},
-		{8, 1, 110 << 10, 0, "ask the trust domain's operators"},
-		{8, 1, 60 << 10, 93, ""},
-		{8, 1, 60 << 10, 94, "all federated bundles share"},
+		{204, 0, 0, ""},
+		{205, 0, 0, "ask the trust domain's operators"},
+		{1, 110 << 10, 0, "ask the trust domain's operators"},
+		{1, 60 << 10, 93, ""},
+		{1, 60 << 10, 94, "all federated bundles share"},
 	} {
 		all := make([]identity.Federation, 1+row.others)
 		all[0].Bundle = &identity.FederatedBundle{X509: make([][]byte, row.roots)}
 		all[0].Bundle.X509[0] = make([]byte, row.bytes)
 		var x checkup.Report
-		examineSizes(&x, all, bundlesize.LimitAt(row.level))
+		examineSizes(&x, all)
 		var advice string
 		for _, f := range x.Findings {
 			advice += f.Todo

@@ -39,8 +39,6 @@ const (
 	IdleInterval = time.Minute            // how often an idle background loop checks for work
 	RetryFirst   = 100 * time.Millisecond // a background loop's first delay after an error
 	RetryMost    = 5 * time.Second        // its longest delay
-	// contactTime is how long a member may go without hearing from the leader and still count as in contact.
-	contactTime = 5 * time.Second
 )
 
 // Cluster gives access to the consensus layer, as functions, because the services must not know how members agree.
@@ -166,16 +164,4 @@ func (v View) Dial(ctx context.Context, m identity.Member) (*grpc.ClientConn, er
 		return nil, err
 	}
 	return conn, nil
-}
-
-// Lagging returns the members that are out of contact with the leader or have not applied revision.
-func (v View) Lagging(all []MemberHealth, revision uint64) (ids []string) {
-	for _, m := range v.Members() {
-		if !slices.ContainsFunc(all, func(h MemberHealth) bool {
-			return h.ID == m.ID && h.Reachable && h.LastContact < contactTime && h.Applied >= revision
-		}) {
-			ids = append(ids, m.ID)
-		}
-	}
-	return ids
 }

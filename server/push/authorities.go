@@ -13,11 +13,7 @@ import (
 
 // revokedForProxies is revokedAuthorities for the current state.
 func (s *Service) revokedForProxies(bundle *identity.Bundle) []string {
-	var level uint32
-	if s.cfg.ClusterLevel != nil {
-		level = s.cfg.ClusterLevel()
-	}
-	return revokedAuthorities(rootban.Read(s.cfg.State, level, s.cfg.Compromised, s.cfg.Now()), bundle.X509)
+	return revokedAuthorities(rootban.Read(s.cfg.State, s.cfg.Compromised, s.cfg.Now()), bundle.X509)
 }
 
 // revokedAuthorities returns the IDs of the X.509 authorities whose connections proxies must close. These are the

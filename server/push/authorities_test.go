@@ -10,7 +10,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/internal/rootban"
 	"countersign.io/countersign/server/servertest"
@@ -123,24 +122,20 @@ func (s downstreamState) Rotations() []identity.Rotation    { return []identity.
 
 // The member has no list of compromised keys of its own, like one that has never been the leader.
 func TestUpstreamClusterDecidesWhetherItsRootIsStolen(t *testing.T) {
-	const level = featurelevel.UpstreamRevokedKeys
 	newCA := func() *x509.Certificate { return servertest.NewUpstream(t).Root }
 	root, between, other := newCA(), newCA(), newCA()
 	for name, c := range map[string]struct {
-		level                               uint32
 		revoked                             *x509.Certificate // by the upstream
 		untainted, emergency, trusted, want bool
 	}{
-		"the root merely left":                 {level: level},
-		"only our own key was stolen":          {level: level, emergency: true},
-		"another root was stolen":              {level: level, revoked: other, emergency: true},
-		"the root was stolen":                  {level: level, revoked: root, want: true},
-		"the root was stolen after we left":    {level: level, revoked: root, untainted: true, want: true},
-		"the stolen root is still in use":      {level: level, revoked: root, trusted: true},
-		"a company's root left in a taint":     {level: level, revoked: between, want: true},
-		"a company's root left routinely":      {level: level, revoked: between, untainted: true},
-		"the root merely left, at a low level": {level: level - 1},
-		"an emergency at a low level":          {level: level - 1, emergency: true, want: true},
+		"the root merely left":              {},
+		"only our own key was stolen":       {emergency: true},
+		"another root was stolen":           {revoked: other, emergency: true},
+		"the root was stolen":               {revoked: root, want: true},
+		"the root was stolen after we left": {revoked: root, untainted: true, want: true},
+		"the stolen root is still in use":   {revoked: root, trusted: true},
+		"a company's root left in a taint":  {revoked: between, want: true},
+		"a company's root left routinely":   {revoked: between, untainted: true},
 	} {
 		state := downstreamState{
 			old: identity.Authority{
@@ -160,7 +155,7 @@ func TestUpstreamClusterDecidesWhetherItsRootIsStolen(t *testing.T) {
 		if c.trusted {
 			bundle.X509 = state.old.Roots
 		}
-		s := &Service{cfg: Config{State: state, ClusterLevel: func() uint32 { return c.level }}}
+		s := &Service{cfg: Config{State: state}}
 		s.cfg.Now = time.Now
 		if got := slices.Contains(s.revokedForProxies(bundle), hex.EncodeToString(root.SubjectKeyId)); got != c.want {
 			t.Errorf("%s: proxies reject the root = %t, want %t", name, got, c.want)

@@ -30,8 +30,6 @@ type Config struct {
 	State  State
 	Access Access
 	Issuer Issuer
-	// ClusterLevel returns the cluster's level. Without it, agents use nothing that a level has added.
-	ClusterLevel func() uint32
 	// KubeClusters returns the registered ones. Without it, pods keep their SVIDs when theirs is registered anew.
 	KubeClusters func() []identity.KubeCluster
 	Partners     Partners
@@ -44,9 +42,7 @@ type Config struct {
 	Steady func() time.Time
 	// AgentChanged is called when an agent comes, goes or acknowledges a new bundle. It may be nil, and must not block.
 	AgentChanged func()
-	// AgentHasSeen is told the revision and bundle sequence in an agent's Hello, before the first push. It may be nil.
-	AgentHasSeen func(ctx context.Context, agent string, revision, sequence uint64)
-	// AgentHello is told the whole Hello at the same point. It must not block, and may be nil.
+	// AgentHello is told an agent's Hello before the first push. It must not block, and may be nil.
 	AgentHello func(agent string, hello *nodev1.Hello)
 	// CheckProvided must refuse the selectors of an identity provider's workload that is no longer served, with
 	// identity.ErrDenied. It must not block. It is needed if Issuer proves such workloads.

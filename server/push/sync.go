@@ -96,9 +96,6 @@ func (s *Service) admitAgent(ctx context.Context, sess *Session, hello *nodev1.H
 
 	sess.agentTag = origin.AgentTag(who.Agent)
 	s.catchUp(ctx, hello)
-	if s.cfg.AgentHasSeen != nil {
-		s.cfg.AgentHasSeen(ctx, who.Agent.ID, hello.Revision, hello.BundleSequence)
-	}
 	if s.cfg.AgentHello != nil {
 		s.cfg.AgentHello(who.Agent.ID, hello)
 	}

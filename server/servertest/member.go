@@ -19,9 +19,9 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -45,16 +45,16 @@ type Member struct {
 	started time.Time
 }
 
-// NewMember returns a member of a cluster at level 2.
+// NewMember returns a member of a cluster at the newest level.
 func NewMember(t testing.TB) *Member {
 	t.Helper()
 	td, now := spiffeid.RequireTrustDomainFromString("example.org"), time.Now()
 	r := &Member{
-		T: t, TD: td, State: storetest.New(t, td, 2), Audit: &Audit{}, Now: now, started: now,
+		T: t, TD: td, State: storetest.New(t, td, store.Level), Audit: &Audit{}, Now: now, started: now,
 		Others: map[string]func(*memberv1.ReportRequest) ([]*memberv1.ReportResponse, error){},
 	}
 	r.Self = peers.Self{
-		TrustDomain: td, MemberID: "m1", Version: "test", Level: 2, MaxStaleness: time.Hour,
+		TrustDomain: td, MemberID: "m1", Version: "test", Level: store.Level, MaxStaleness: time.Hour,
 		Now: func() time.Time { return r.Now }, Log: slog.New(slog.DiscardHandler),
 	}
 	r.Cluster = &peers.Cluster{
@@ -121,11 +121,10 @@ func (r *Member) Node(name string) identity.Agent {
 	return a
 }
 
-// Instance records the agent of a cloud instance, and raises the level to the one that it needs.
+// Instance records the agent of a cloud instance.
 func (r *Member) Instance(name string) identity.Agent {
 	r.T.Helper()
 	_, key := NewKey(r.T)
-	r.State.Must(r.State.SetLevel(r.T.Context(), max(featurelevel.AgentNames, r.State.Level())))
 	a, err := r.State.PutAgent(r.T.Context(), identity.Agent{
 		ID: r.TD.IDString() + "/countersign/agent/aws/" + name, Kind: node.KindAWS, AttestedAt: r.Now, Key: key,
 		Provider: "aws", ProviderSince: 1,
@@ -173,7 +172,7 @@ func (r *Member) Crowd(off map[string]time.Duration, silent ...string) *int {
 // Info encodes the MemberInfo of a healthy member.
 func Info(edits ...func(*peers.MemberInfo)) []byte {
 	i := peers.MemberInfo{
-		Version: "v2", Level: 2, Issuing: true, DiskFree: 1 << 40, DiskTotal: 1 << 41,
+		Version: "v2", Level: store.Level, Issuing: true, DiskFree: 1 << 40, DiskTotal: 1 << 41,
 		StartedAt: time.Unix(1e9, 0).UTC(), IssuerRenamed: true,
 	}
 	for _, e := range edits {

@@ -20,7 +20,6 @@ import (
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/secrets/secretcopy"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
@@ -47,11 +46,6 @@ func (s *Service) admitProvider(ctx context.Context, g secrets.Grant, key openKe
 	if key.Type() != transit.AES256GCM {
 		return key, fmt.Errorf("%w: transit key %s is of type %s, which cannot encrypt. Use a key of type %s",
 			identity.ErrInvalid, req.Key, key.Type(), transit.AES256GCM)
-	}
-	if level := s.cfg.State.Level(); level < featurelevel.KubernetesKeys {
-		return key, fmt.Errorf("%w: a KMS provider cannot be used until every member runs this version (it needs "+
-			"feature level %d, and the cluster is at %d). To see the versions, run: `countersign cluster status`",
-			identity.ErrPrecondition, featurelevel.KubernetesKeys, level)
 	}
 	_, err := s.cfg.Gate.Record(ctx, g, audit.UseTransit, audit.Detail{Key: "operation", Value: "mark_kubernetes"})
 	if err != nil {

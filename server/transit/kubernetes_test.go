@@ -17,7 +17,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/secret/transit"
 	"countersign.io/countersign/server/checkup"
@@ -84,9 +83,7 @@ func TestAProviderMarksItsKeyOnce(t *testing.T) {
 }
 
 func TestARefusedProviderMarksNothing(t *testing.T) {
-	w := newWorldAt(t, featurelevel.KubernetesKeys-1)
-	w.use(byProvider(), identity.ErrPrecondition)
-	w.state.Must(w.state.SetLevel(t.Context(), featurelevel.KubernetesKeys))
+	w := newWorld(t)
 	before := w.state.Revision()
 	w.recorded = func() error { return identity.ErrUnavailable }
 	w.use(byProvider(), identity.ErrUnavailable)

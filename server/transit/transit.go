@@ -45,7 +45,6 @@ type Config struct {
 type State interface {
 	Secret(name string) (*secret.Secret, error)
 	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
-	Level() uint32
 }
 
 // Gate decides and records the uses of keys. *secrets.Service implements it.

@@ -46,11 +46,10 @@ func (w *world) Record(ctx context.Context, events ...audit.Event) error {
 	return w.Audit.Record(ctx, events...)
 }
 
-func newWorld(t *testing.T) *world { return newWorldAt(t, store.Level) }
 
-func newWorldAt(t *testing.T, level uint32) *world {
+func newWorld(t *testing.T) *world {
 	m := newest.Member(t)
-	state := storetest.New(t, m.TD, level)
+	state := storetest.New(t, m.TD, store.Level)
 	w := &world{t: t, state: state, Audit: m.Audit, barrier: func() error { return nil }}
 	ring, err := seal.NewKeyring()
 	state.Must(err)

@@ -39,12 +39,7 @@ func (a *admin) evictSeveral(cmd *cobra.Command, ids []string, banned bool) erro
 
 	effects, evicted := &adminv1.PreviewResponse{}, 0
 	err = a.connectForMany(cmd, func(ctx context.Context, plain *grpc.ClientConn) error {
-		limited, cancel := a.oneCall(ctx)
-		defer cancel()
-		conn, err := client.AskEffects(limited, plain, callsStrictly(cmd))
-		if err != nil {
-			return err
-		}
+		conn := client.AskEffects(plain, callsStrictly(cmd))
 		for _, req := range requests {
 			if _, err := client.Call(ctx, a.oneCall, adminv1.NewAdminClient(conn).EvictAgent, req); err != nil {
 				return err

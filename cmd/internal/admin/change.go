@@ -52,10 +52,7 @@ type whoChanges struct {
 // change connects, has do make or preview one change, and prints the outcome with its effects.
 func (a *admin) change(cmd *cobra.Command, do func(context.Context, *client.Reporting) (outcome, error)) error {
 	return a.connect(cmd, func(ctx context.Context, plain *grpc.ClientConn) error {
-		conn, err := client.AskEffects(ctx, plain, callsStrictly(cmd))
-		if err != nil {
-			return err
-		}
+		conn := client.AskEffects(plain, callsStrictly(cmd))
 		out, err := do(ctx, conn)
 		return a.printChange(cmd, out, conn.Effects, err)
 	})

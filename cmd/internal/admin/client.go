@@ -67,8 +67,8 @@ func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration,
 		return err
 	}
 	defer l.Close()
-	if ctx, err = a.judge.ask(ctx, l.Conn); err != nil {
-		return l.Explain(err)
+	if a.judge == byMember {
+		ctx = client.Strictly(ctx)
 	}
 	return l.Explain(f(a.allowStale(ctx), l.Conn))
 }

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/admin/client"
@@ -119,9 +118,6 @@ func entryCreate(a *admin) *cobra.Command {
 			f.e.AdminRole = scopedRole(cmd, "admin-scope", f.e.AdminRole)
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				c := adminv1.NewAdminClient(conn)
-				if err := new(api.Levels).CheckEntry(ctx, c, f.e); err != nil {
-					return outcome{}, err
-				}
 				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).CreateEntry(ctx, f.e))
 				}
@@ -175,9 +171,6 @@ An empty value, as in --dns '', removes the field. That works for --dns, --commo
 				}
 				e.AdminRole = scopedRole(cmd, "admin-scope", e.AdminRole)
 				if err := editSelectors(e, add, remove); err != nil {
-					return outcome{}, err
-				}
-				if err := new(api.Levels).CheckEntry(ctx, c, e); err != nil {
 					return outcome{}, err
 				}
 				if isDryRun(cmd) {

@@ -101,7 +101,7 @@ func (fakeMember) Status(context.Context, *adminv1.Empty) (*adminv1.StatusRespon
 }
 
 func (fakeMember) ClusterStatus(context.Context, *adminv1.Empty) (*adminv1.ClusterStatusResponse, error) {
-	return &adminv1.ClusterStatusResponse{Level: featurelevel.Effects - 1}, nil
+	return &adminv1.ClusterStatusResponse{Level: featurelevel.Oldest}, nil
 }
 
 func (fakeMember) GetEntry(ctx context.Context, r *adminv1.NameRequest) (*adminv1.Entry, error) {

@@ -23,18 +23,14 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"countersign.io/countersign/api"
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/backup"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/member"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/store"
@@ -71,28 +67,9 @@ func startMember(t *testing.T, ts *testscript.TestScript, args []string) {
 	case <-time.After(time.Minute):
 		ts.Fatalf("the member is not ready")
 	}
-	awaitLevel(t, ts, c.AdminSocket)
 	ts.Setenv(args[0], c.AdminSocket)
 	ts.Setenv(args[0]+"_HEALTH", c.Health)
 	ts.Setenv("COUNTERSIGN_ADMIN_SOCKET", c.AdminSocket)
-}
-
-// awaitLevel waits until a new cluster has raised its level, which most commands need. It issues before that.
-func awaitLevel(t *testing.T, ts *testscript.TestScript, socket string) {
-	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	ts.Check(err)
-	defer conn.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	for {
-		status, err := adminv1.NewAdminClient(conn).ClusterStatus(ctx, &adminv1.Empty{})
-		if status.GetLevel() == store.Level {
-			return
-		}
-		if !retry.Sleep(ctx, 10*time.Millisecond) {
-			ts.Fatalf("the cluster stays at level %d: %v", status.GetLevel(), err)
-		}
-	}
 }
 
 // startTLSServers is "tls-servers". It writes an SVID of example.org to the folder alice, and sets variables to the

@@ -18,7 +18,6 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
@@ -225,9 +224,6 @@ func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, a.timeout+time.Duration(len(p.steps))*judgeTime)
 		defer cancel()
-	}
-	if _, err := client.AskEffects(ctx, conn, strict); err != nil {
-		return err
 	}
 	if err := rulefile.Judge(ctx, adminv1.NewPreviewClient(conn), p.steps); err != nil || !strict {
 		return err

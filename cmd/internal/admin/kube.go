@@ -137,10 +137,7 @@ revoked. To see where the revocation is enforced, run:
 // deleteKubeCluster warns of the SVIDs that remain valid.
 func deleteKubeCluster(ctx context.Context, cmd *cobra.Command, plain *grpc.ClientConn,
 	req *adminv1.NameRequest) error {
-	conn, err := client.AskEffects(ctx, plain, false)
-	if err != nil {
-		return err
-	}
+	conn := client.AskEffects(plain, false)
 	if _, err := adminv1.NewAdminClient(conn).DeleteKubeCluster(ctx, req); err != nil {
 		return err
 	}

@@ -21,7 +21,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
@@ -90,10 +89,8 @@ admin or a downstream cluster. The audit log records it as mint.x509.`,
 			}
 			var res *adminv1.MintX509Response
 			if err := a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-				if res, err = adminv1.NewMintClient(conn).MintX509(ctx, req); err != nil {
-					return err
-				}
-				return api.CheckMinted(req, res)
+				res, err = adminv1.NewMintClient(conn).MintX509(ctx, req)
+				return err
 			}); err != nil {
 				return err
 			}

@@ -49,7 +49,6 @@ func TestRecordOfRuns(t *testing.T) {
 // recordedMember notes the calls that it answers.
 type recordedMember struct {
 	mu    sync.Mutex
-	level uint32
 	calls []string
 }
 
@@ -83,7 +82,7 @@ func startRecordedMember(t *testing.T) *recordedMember {
 			}
 		}
 		if path.Base(method) == "ClusterStatus" {
-			answer.ProtoReflect().Set(fields.ByName("level"), protoreflect.ValueOfUint32(m.level))
+			answer.ProtoReflect().Set(fields.ByName("level"), protoreflect.ValueOfUint32(featurelevel.Oldest))
 		}
 		return nil
 	})
@@ -92,7 +91,6 @@ func startRecordedMember(t *testing.T) *recordedMember {
 
 // record runs a command in each of the ways that its flags and arguments allow.
 func (m *recordedMember) record(t *testing.T, c *cobra.Command) string {
-	const newest = featurelevel.EffectsOfDatabases // which is the last level that --strict depends on
 	lineFor := func(name, format string) []string {
 		if pathOf(c) == "acme client delete" {
 			name += "_1" // the part before it names the account
@@ -108,40 +106,36 @@ func (m *recordedMember) record(t *testing.T, c *cobra.Command) string {
 
 	lines := []string{c.CommandPath()}
 	add := func(label, outcome string) { lines = append(lines, "  "+label+": "+outcome) }
-	add("plain", m.run(t, newest, "", plain))
-	add("-o json", m.run(t, newest, "", lineFor("abc", "json")))
+	add("plain", m.run(t, "", plain))
+	add("-o json", m.run(t, "", lineFor("abc", "json")))
 
 	short := lineFor("ab", "table")
 	if strings.Contains(c.Use, " [") && c.ValidateArgs([]string{"ab"}) == nil {
 		short = append(short, "ab")
 	}
 	if !slices.Equal(short, plain) {
-		add("with the name ab", m.run(t, newest, "", short))
+		add("with the name ab", m.run(t, "", short))
 	}
 	if c.Flag("ignore") != nil {
-		add("--ignore ab", m.run(t, newest, "", with("--ignore", "ab")))
+		add("--ignore ab", m.run(t, "", with("--ignore", "ab")))
 	}
 	if c.Flag("dry-run") != nil {
-		add("--dry-run", m.run(t, newest, "", with("--dry-run")))
+		add("--dry-run", m.run(t, "", with("--dry-run")))
 	}
 	if c.Flag("strict") != nil {
-		strict := m.run(t, newest, "", with("--strict"))
-		add("--strict", strict)
-		if older := m.run(t, newest-1, "", with("--strict")); older != strict {
-			add(fmt.Sprintf("--strict at feature level %d", newest-1), older)
-		}
+		add("--strict", m.run(t, "", with("--strict")))
 	}
 	if c.Flag("dry-run") != nil && c.Flag("strict") != nil {
-		add("--dry-run --strict", m.run(t, newest, "", with("--dry-run", "--strict")))
+		add("--dry-run --strict", m.run(t, "", with("--dry-run", "--strict")))
 	}
 
 	if i := slices.Index(plain, "--confirm"); i >= 0 {
 		asking := slices.Delete(slices.Clone(plain), i, i+2)
-		add("typing abc", m.run(t, newest, "abc\n", asking))
-		add("typing yes", m.run(t, newest, "yes\n", asking))
-		add("--dry-run without --confirm", m.run(t, newest, "", append(asking, "--dry-run")))
-		add("--confirm ''", m.run(t, newest, "abc\n", with("--confirm", "")))
-		add("--confirm other --dry-run", m.run(t, newest, "", with("--confirm", "other", "--dry-run")))
+		add("typing abc", m.run(t, "abc\n", asking))
+		add("typing yes", m.run(t, "yes\n", asking))
+		add("--dry-run without --confirm", m.run(t, "", append(asking, "--dry-run")))
+		add("--confirm ''", m.run(t, "abc\n", with("--confirm", "")))
+		add("--confirm other --dry-run", m.run(t, "", with("--confirm", "other", "--dry-run")))
 	}
 	return strings.Join(lines, "\n")
 }
@@ -153,9 +147,9 @@ var toldLine = regexp.MustCompile(`(?m)^[A-Z].*`)
 var days = regexp.MustCompile(`\d+ days`)
 
 // run describes one run of a command. Its standard input has typed, or else a secret's value.
-func (m *recordedMember) run(t *testing.T, level uint32, typed string, args []string) string {
+func (m *recordedMember) run(t *testing.T, typed string, args []string) string {
 	m.mu.Lock()
-	m.level, m.calls = level, nil
+	m.calls = nil
 	m.mu.Unlock()
 
 	if typed == "" {

@@ -1,13 +1,9 @@
 package admin
 
 import (
-	"context"
-
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
 
 	"countersign.io/countersign/cmd/internal/admin/client"
-	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // judge says who decides whether a change has warnings.
@@ -15,8 +11,6 @@ type judge int
 
 const (
 	byMember judge = iota + 1
-	// byNewMember is for a change that a member of 0.4.0 would make without judging it.
-	byNewMember
 	// byCommand is for a command that looks ahead itself and calls warnFirst, or that calls change.
 	byCommand
 )
@@ -24,17 +18,6 @@ const (
 func callsStrictly(cmd *cobra.Command) bool {
 	strict, _ := cmd.Flags().GetBool("strict") // false without the flag
 	return strict
-}
-
-// ask returns the context for a command's calls, in which a member that judges them refuses a change with a warning.
-func (by judge) ask(ctx context.Context, conn *grpc.ClientConn) (context.Context, error) {
-	switch by {
-	case byMember:
-		return client.StrictlyAt(ctx, conn, featurelevel.EffectsOfAllKinds)
-	case byNewMember:
-		return client.StrictlyAt(ctx, conn, featurelevel.EffectsOfDatabases)
-	}
-	return ctx, nil
 }
 
 // warnFirst prints the warnings of a change that is still to be made. With --strict, it returns the refusal. In a

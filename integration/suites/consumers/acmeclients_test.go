@@ -49,8 +49,8 @@ func portOf(address string) string { return address[strings.LastIndex(address, "
 // awaitACME waits until accounts can be made, and every member is healthy and knows the leader.
 func awaitACME(w *harness.World) {
 	for _, m := range w.Members {
-		(&harness.Care{World: w}).Status(m, "the cluster is healthy at level 4",
-			func(s *harness.ClusterStatus) bool { return s.Healthy && s.Level >= 4 })
+		(&harness.Care{World: w}).Status(m, "the cluster is healthy",
+			func(s *harness.ClusterStatus) bool { return s.Healthy })
 	}
 }
 
@@ -411,8 +411,6 @@ func TestACMEClients(t *testing.T) {
 func TestACMEClientsRevoke(t *testing.T) {
 	harness.Slow(t, "acmeclients")
 	r := newACMERig(t)
-	(&harness.Care{World: r.World}).Status(r.Members[0], "the cluster is at level 5",
-		func(s *harness.ClusterStatus) bool { return s.Level >= 5 })
 	printed := r.shell.OK("countersign acme account create shop --id spiffe://example.org/edge/shop " +
 		"--dns '*.shop.example.org'")
 	r.shell.OK("countersign bundle show --format pem > roots.pem")

@@ -51,7 +51,7 @@ func TestApplyManual(t *testing.T) {
 		"GORACE=" + os.Getenv("GORACE"),
 	}
 	shell := &harness.Terminal{T: t, Ctx: w.Ctx, Dir: dir, Env: env, Enter: func(f func() error) error { return f() }}
-	// The level rises a moment after the start, and the job's member may be behind the admin's.
+	// The job's member may be behind the admin's.
 	run := func(line, want string) {
 		w.Eventually(line, func() error {
 			if out, stderr, err := shell.Run(line); err != nil || !strings.Contains(out, want) {

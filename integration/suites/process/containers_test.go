@@ -28,7 +28,6 @@ func TestSupplementaryGroups(t *testing.T) {
 	t.Parallel()
 	harness.NeedRoot(t)
 	w := harness.NewWorld(t, 1, "")
-	newestLevel(w)
 	w.AgentYAML = "workload: {supplementary_groups: true}\n"
 	group, err := user.LookupGroupId("1")
 	if err != nil {
@@ -109,7 +108,6 @@ func TestPodman(t *testing.T) {
 		t.Fatal(err)
 	}
 	w := harness.NewWorldOf(t, harness.Bin, 1, "", func(c *cluster.Cluster) { c.TrustDomain = "example.org" })
-	newestLevel(w)
 	dir, tool := filepath.Join(w.Dir, "podman"), cluster.Tool("podman")
 	engine := filepath.Join(dir, "api.sock")
 	if err := os.Mkdir(dir, 0o755); err != nil {

@@ -49,7 +49,7 @@ func TestMigrateFromSPIRE(t *testing.T) {
 
 	m.sh.OK("spire-server entry show -output json > entries.json && countersign import spire -f entries.json " +
 		"--parent spiffe://example.org/node=agent:kind:join_token > entries.yaml")
-	m.Eventually("the entries, once the level has risen", m.runs("countersign apply -f entries.yaml"))
+	m.Eventually("the entries", m.runs("countersign apply -f entries.yaml"))
 	m.doc("spire-server entry create")
 	m.start()
 	m.toCountersign(0)

@@ -49,7 +49,7 @@ func TestSPIREKeysOnlyForWorkloads(t *testing.T) {
 	theirs, selectors := spire.Active(), w.OnlyAgent()
 	agentPath := strings.TrimPrefix(selectors[3], "agent:id:"+td.IDString())
 	spire.MintInto(file("minted"), identity.MigrationPath)
-	w.Eventually("the start, once the level has risen", func() error {
+	w.Eventually("the start", func() error {
 		_, err := w.Admin(w.Ctx, "migrate", "spire", "start", "--address", spire.Address,
 			"--spire-svid", file("minted"))
 		return err

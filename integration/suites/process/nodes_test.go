@@ -69,19 +69,6 @@ func typeLines(w *harness.World, places map[string]string, prefix string) (outpu
 	return output
 }
 
-func newestLevel(w *harness.World) {
-	w.Eventually("the cluster is at level 4", func() error {
-		for _, m := range w.Members {
-			var status struct{ Level int }
-			out, err := m.Admin(w.Ctx, harness.Bin, "cluster", "status", "-o", "json")
-			if json.Unmarshal([]byte(out), &status) != nil || status.Level < 4 {
-				return fmt.Errorf("%v: %s", err, out)
-			}
-		}
-		return nil
-	})
-}
-
 type listedAgent struct{ ID, Kind, Name, Address, State string }
 
 // listed waits until the first member lists a connected agent of the kind.
@@ -157,7 +144,6 @@ func TestCloudInstances(t *testing.T) {
 			return nil
 		}
 	})
-	newestLevel(w)
 	uid := fmt.Sprint("unix:uid:", os.Getuid())
 	places := map[string]string{"https://ID.tokens.sts.global.api.aws": issuer.URL, "unix:user:www-data": uid}
 	harness.DeclarePlaces(t, places)

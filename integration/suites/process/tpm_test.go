@@ -78,7 +78,6 @@ func TestTPM(t *testing.T) {
 	harness.WriteFile(t, keys, nil)
 	w := harness.NewWorldOf(t, harness.Bin, 3, "tpm: {keys_file: "+keys+"}\n",
 		func(c *cluster.Cluster) { c.TrustDomain = "example.org" })
-	newestLevel(w)
 	certified, bare := startTPM(w, dir, "certified"), startTPM(w, dir, "bare")
 
 	places := map[string]string{"/dev/tpmrm0": bare, "unix:user:postgres": fmt.Sprint("unix:uid:", os.Getuid())}
@@ -108,7 +107,6 @@ func TestTPM(t *testing.T) {
 	a.Kill()
 
 	byCA := harness.NewWorld(t, 1, "tpm: {ca_file: "+ca+", private_ca: true}\n")
-	newestLevel(byCA)
 	byCA.CreateEntry("-s", "agent:kind:tpm", "--id", "spiffe://"+harness.TrustDomain+"/any")
 	a, stranger := machine(byCA, "a", "{tpm: {device: "+certified+"}}"), machine(byCA, "b", "{tpm: {device: "+bare+"}}")
 	byCA.Serves(a)

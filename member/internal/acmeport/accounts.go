@@ -103,11 +103,7 @@ func (r *request) GetExternalAccountKey(ctx context.Context, _, keyID string) (*
 // maxContactBytes bounds what a client can add to the replicated state.
 const maxContactBytes = 512
 
-// checkContact leaves in acc, and so in the answer, only a contact that will be stored.
-func (r *request) checkContact(acc *acme.Account) error {
-	if !r.cfg.Accounts.KeepsContacts() {
-		acc.Contact = nil
-	}
+func checkContact(acc *acme.Account) error {
 	if len(strings.Join(acc.Contact, ",")) > maxContactBytes {
 		return invalidContact("the contacts are too long (the limit is %d bytes in total)", maxContactBytes)
 	}
@@ -116,7 +112,7 @@ func (r *request) checkContact(acc *acme.Account) error {
 
 // CreateAccount is called once the binding is verified. One write adds the client and uses up the binding.
 func (r *request) CreateAccount(ctx context.Context, acc *acme.Account) error {
-	if err := r.checkContact(acc); err != nil {
+	if err := checkContact(acc); err != nil {
 		return err
 	}
 	c := identity.ACMEClient{ID: acc.Key.KeyID, Contact: acc.Contact} // smallstep has put the thumbprint into KeyID
@@ -151,7 +147,7 @@ func (r *request) updateContact(ctx context.Context, acc *acme.Account, contact 
 	}
 	stored := acc.Contact
 	acc.Contact = contact
-	if err := r.checkContact(acc); err != nil || slices.Equal(stored, acc.Contact) { // some clients always send it
+	if err := checkContact(acc); err != nil || slices.Equal(stored, acc.Contact) { // some clients always send it
 		return err
 	}
 	if err := r.cfg.Accounts.SetContact(ctx, r.account, r.client, acc.Contact); err != nil {

@@ -59,7 +59,6 @@ type Accounts interface {
 	ChangeKey(ctx context.Context, account, oldKey string, c identity.ACMEClient) error
 	BindingKey(ctx context.Context, keyID string) ([]byte, error)
 	Join(ctx context.Context, keyID string, c identity.ACMEClient) (account string, err error)
-	KeepsContacts() bool
 	SetContact(ctx context.Context, account, client string, contact []string) error
 	Deactivate(ctx context.Context, account, client string) error
 	Refused(ctx context.Context, account, client string, err error)

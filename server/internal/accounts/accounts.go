@@ -60,7 +60,6 @@ type Store interface {
 	clientWriter
 	revocationStore
 	Revision() uint64
-	Level() uint32
 	SetACMEContact(ctx context.Context, name, client string, contact []string) error
 }
 

@@ -2,7 +2,6 @@ package accounts
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -12,7 +11,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
 )
@@ -130,10 +128,6 @@ func (s *Service) ChangeKey(ctx context.Context, account, oldKey string, c ident
 	})
 }
 
-// KeepsContacts reports whether Join and SetContact can store a contact.
-func (s *Service) KeepsContacts() bool {
-	return s.cfg.Store.Level() >= featurelevel.ACMEContacts
-}
 
 // SetContact replaces a client's contact at its own request. It decides nothing, so it has no audit record.
 func (s *Service) SetContact(ctx context.Context, account, client string, contact []string) error {
@@ -182,7 +176,7 @@ func (s *Service) see(ctx context.Context, account, client string) {
 	ctx, cancel := context.WithTimeout(ctx, seeLimit)
 	defer cancel()
 	err := s.cfg.Store.SeeACMEClient(ctx, account, client, now)
-	if err != nil && !errors.Is(err, identity.ErrPrecondition) { // as below level 5
+	if err != nil {
 		s.cfg.Log.Debug("cannot record an ACME client's renewal", "client", name, "error", err)
 	}
 }

@@ -34,7 +34,6 @@ type Config struct {
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
-	Level() uint32
 	Members() []identity.Member
 	Bundle() *identity.Bundle
 	RootHistory() ([]anchor.Certificate, error)

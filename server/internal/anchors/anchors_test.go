@@ -41,9 +41,9 @@ type world struct {
 	stop  func()
 }
 
-func newWorld(t *testing.T, level uint32) *world {
+func newWorld(t *testing.T) *world {
 	w := &world{t: t, dir: filepath.Join(t.TempDir(), "audit")}
-	w.state = storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), level)
+	w.state = storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level)
 	w.admit()
 	w.start()
 	return w
@@ -133,7 +133,7 @@ func (w *world) cut(keep func(lines int) int) {
 
 func TestHeadsAreRare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, store.Level)
+		w := newWorld(t)
 		writes := func(during func()) uint64 {
 			before := w.state.Revision()
 			during()
@@ -156,24 +156,10 @@ func TestHeadsAreRare(t *testing.T) {
 	})
 }
 
-func TestHeadsWaitForLevel5(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, 4)
-		before := w.state.Revision()
-		if w.work(2 * time.Minute); w.state.Revision() != before {
-			t.Error("it writes below its level")
-		}
-		w.wantAlarms("at level 4", 0)
-		w.state.Must(w.state.SetLevel(t.Context(), 5))
-		if w.pass(interval); len(w.export().Logs[0].Heads) != 1 {
-			t.Errorf("after the upgrade: %+v", w.export().Logs)
-		}
-	})
-}
 
 func TestNoFalseAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, store.Level)
+		w := newWorld(t)
 		for name, change := range map[string]func(){
 			"a restart":                  func() {},
 			"a crash":                    func() { w.cut(func(n int) int { return n - 1 }) },
@@ -194,7 +180,7 @@ func TestNoFalseAlarm(t *testing.T) {
 
 func TestLossStaysUntilAcknowledged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, store.Level)
+		w := newWorld(t)
 		for i, change := range []func(){
 			func() { w.cut(func(n int) int { return n / 2 }) },
 			func() { os.RemoveAll(w.dir) },
@@ -231,7 +217,7 @@ func TestLossStaysUntilAcknowledged(t *testing.T) {
 
 func TestStoreTakesOnlyAComparedHead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, store.Level)
+		w := newWorld(t)
 		w.work(2 * time.Minute)
 		w.stop()
 		key, last := anchor.KeyName(w.key), w.export().Logs[0].Last()
@@ -269,7 +255,7 @@ func TestStoreTakesOnlyAComparedHead(t *testing.T) {
 
 func TestRootsOutliveTheirAuthorities(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w, ctx, x := newWorld(t, store.Level), t.Context(), identity.AuthorityX509
+		w, ctx, x := newWorld(t), t.Context(), identity.AuthorityX509
 		certs := map[string]*x509.Certificate{}
 		for _, id := range []string{"retired", "stolen", "active", "prepared"} {
 			key, public := newKey(t)

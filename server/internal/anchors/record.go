@@ -10,7 +10,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/anchor"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
@@ -84,7 +83,7 @@ func (s *Service) record(ctx context.Context, onlyLoss bool) (anchor.Head, error
 	registered := slices.ContainsFunc(s.cfg.State.Members(), func(m identity.Member) bool {
 		return m.ID == s.cfg.MemberID && len(m.Key) > 0 && bytes.Equal(m.Key, s.cfg.Key)
 	})
-	if !registered || s.cfg.State.Level() < featurelevel.AuditHeads {
+	if !registered {
 		return anchor.Head{}, nil
 	}
 	logs, err := s.cfg.State.AuditLogs()

@@ -21,7 +21,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
@@ -165,10 +164,6 @@ func (s *Service) serve(stream applyStream, dry bool) error {
 	})
 	if err != nil {
 		return err
-	}
-	if s.state.Level() < featurelevel.Apply {
-		return fmt.Errorf("%w: diff and apply are not available until every member runs this version. To see the "+
-			"versions, run: `countersign cluster status`", identity.ErrPrecondition)
 	}
 	ctx := stream.Context()
 	if dry {

@@ -310,11 +310,6 @@ func (x *run) commit(ctx context.Context) (err error) {
 		x.cfg.Log.Info("files applied", "owner", x.options.Owner, "changes", len(x.changes), "revision", x.revision)
 	}
 	x.recordOutcome(context.WithoutCancel(ctx), events[:attempted], err)
-	for i, ok := 0, err == nil; ok && i < len(x.changes); i++ {
-		if e, _ := x.changes[i].records.New.(*identity.Entry); e != nil && !e.PowerSince.IsZero() {
-			ok = x.future.operator.BeginPower(ctx, e.ID)
-		}
-	}
 	return err
 }
 

@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
@@ -25,7 +24,6 @@ import (
 
 // State is the replicated state; package store documents the methods.
 type State interface {
-	Level() uint32
 	History() epoch.History
 	Secret(name string) (*secret.Secret, error)
 	SecretEvents(name string) (put, destroyed uint64, err error)
@@ -107,9 +105,6 @@ func (s *Service) stateOf(name string, r secretcopy.Receipt) (secretv1.CopyState
 // Destroy withdraws the copies of a name that has no secret. It returns notFound unless a holder has reported one, so
 // that a misspelt name stays an error. It records the destruction even then, because a holder may be away.
 func (s *Service) Destroy(ctx context.Context, name string, notFound error) error {
-	if s.cfg.State.Level() < featurelevel.Epochs {
-		return notFound
-	}
 	notFound = fmt.Errorf("%w (check the name. Destroying a missing secret still removes any copies that workloads "+
 		"have cached)",
 		notFound)

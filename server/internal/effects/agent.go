@@ -7,16 +7,12 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/gather"
 )
 
 func (p *plan) banAgent(a *identity.Agent) {
 	p.loseAgent(a, true)
-	if p.cfg.State.Level() < featurelevel.LastingKeys { // below that level, a ban covers only this agent
-		return
-	}
 	var others []string
 	for _, o := range p.index.AgentsOfMachine(a) {
 		_, shutOut := p.cfg.State.BannedWith(o)

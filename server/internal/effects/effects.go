@@ -58,7 +58,6 @@ type State interface {
 	policyReader
 	nodeReader
 	indexes
-	Level() uint32
 }
 
 type ruleReader interface {

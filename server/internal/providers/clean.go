@@ -11,14 +11,13 @@ import (
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
 
-// Cleaner rewrites the providers and kube clusters whose files an earlier release stored with more than public keys. An
-// older member can still store one during an upgrade. A Cleaner belongs to one goroutine of the leader.
+// Cleaner rewrites the providers and kube clusters whose files an earlier release stored with more than public keys.
+// A Cleaner belongs to one goroutine of the leader.
 type Cleaner struct {
 	RPC       *rpc.Server
 	Providers Store // may be nil
@@ -30,11 +29,8 @@ type Cleaner struct {
 	clean map[txn.Record]bool // so that no file is parsed twice
 }
 
-// Clean rewrites each such record, unless somebody changes it meanwhile. That condition needs level 4.
+// Clean rewrites each such record, unless somebody changes it meanwhile.
 func (c *Cleaner) Clean(ctx context.Context) error {
-	if c.State.Level() < featurelevel.Apply {
-		return nil
-	}
 	var errs []error
 	before := c.clean
 	c.clean = map[txn.Record]bool{}

@@ -49,7 +49,6 @@ type State interface {
 	Agent(id string) (*identity.Agent, bool)
 	Entries(after string, limit int) (page []*identity.Entry, next string)
 	KubeClusters() []identity.KubeCluster
-	Level() uint32
 	Revision() uint64
 }
 

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"path"
 	"slices"
 	"strings"
 	"time"
@@ -17,7 +16,6 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
@@ -72,7 +70,7 @@ type personSearch struct {
 func (s *Service) revokePerson(ctx context.Context, req *adminv1.CreateRevocationRequest,
 	next revocation.Record) (*adminv1.Revocation, error) {
 	search := &personSearch{name: req.Person}
-	if effects.JudgedAsAWhole(ctx) || s.cfg.State.Level() < featurelevel.RevokedPeople {
+	if effects.JudgedAsAWhole(ctx) {
 		search.depth = promptLogs
 	}
 	out, err := s.commit(ctx, req, next, search)
@@ -121,10 +119,7 @@ func (s *Service) needsEvidence(ctx context.Context, r *revocation.Record, name 
 		}
 	}
 	named := slices.DeleteFunc(slices.Clone(people), func(p *logsearch.Person) bool { return !p.HasHad(name) })
-	switch {
-	case txn.InTrial(ctx):
-		return true
-	case s.cfg.State.Level() < featurelevel.RevokedPeople && planByNameAlone(&effects.Report{}, r, named) != nil:
+	if txn.InTrial(ctx) {
 		return true
 	}
 	return effects.JudgedAsAWhole(ctx) && len(named) == 0 && isLossy(name) // see warnOfLossyName
@@ -162,9 +157,6 @@ func (s *Service) planPeople(ctx context.Context, report *effects.Report, r *rev
 	if !known && len(named) == 0 && r.BlockUntil.After(r.CreatedAt) {
 		warnOfLossyName(report, name)
 	}
-	if s.cfg.State.Level() < featurelevel.RevokedPeople {
-		return withGaps(planByNameAlone(report, r, named), search.gaps)
-	}
 	for _, p := range named {
 		r.People = append(r.People, p.Key)
 		report.Lose("the sessions of %s would end", p)
@@ -189,36 +181,6 @@ func warnOfLossyName(report *effects.Report, name string) {
 }
 
 func isLossy(name string) bool { return !logsearch.FitsID(name) && !strings.Contains(name, "@") }
-
-// planByNameAlone is for a cluster that cannot store people yet.
-func planByNameAlone(report *effects.Report, r *revocation.Record, named []*logsearch.Person) error {
-	const limit = "until the cluster is at feature level 6, a revocation covers only the name that a person logs in " +
-		"with"
-	var others []string
-	covers := false
-	for _, p := range named {
-		for id := range p.IDs {
-			if isOf(r, id) {
-				covers = true
-			} else {
-				others = append(others, nameIn(id))
-			}
-		}
-	}
-	slices.Sort(others)
-	switch {
-	case len(others) > 0 && !covers:
-		return fmt.Errorf("%w: %s. Revoke %s instead", identity.ErrPrecondition, limit, strings.Join(others, " and "))
-	case len(others) > 0:
-		report.Warn(warning.AccessRemains, "%s. Revoke %s too", limit, strings.Join(others, " and "))
-	case r.BlockUntil.After(r.CreatedAt):
-		report.Warn(warning.AccessRemains, "%s, so the person can evade the block with a new username", limit)
-	}
-	return nil
-}
-
-// nameIn returns the name in a session's ID, in a spelling that --person takes.
-func nameIn(session string) string { return path.Base(path.Dir(session)) }
 
 // checkNotPastName keeps an admin who means the present owner of a name from letting in its earlier one.
 func checkNotPastName(r *revocation.Record, name string, people []*logsearch.Person) error {
@@ -261,10 +223,9 @@ func checkVerifiable(r *revocation.Record, name string) error {
 		identity.ErrPrecondition, name, r.ID)
 }
 
-// blocksNameAlone reports whether a person's block could have subjects, and has none.
+// blocksNameAlone reports whether a person's block has no subjects.
 func (s *Service) blocksNameAlone(r *revocation.Record) bool {
-	return kindOf(r) == ofPerson && len(r.People) == 0 && s.cfg.Now().Before(r.BlockUntil) &&
-		s.cfg.State.Level() >= featurelevel.RevokedPeople
+	return kindOf(r) == ofPerson && len(r.People) == 0 && s.cfg.Now().Before(r.BlockUntil)
 }
 
 // checkDeletionByName refuses a name that may mean somebody else than those whom the record covers. The name is the

@@ -60,7 +60,6 @@ type State interface {
 }
 
 type grants interface {
-	Level() uint32
 	Entries(after string, limit int) (entries []*identity.Entry, next string)
 	AgentsOfMachine(*identity.Agent) []*identity.Agent
 }

@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/rootcert"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -44,15 +43,11 @@ type View struct {
 }
 
 // Read returns the current view. own is this member's list of compromised keys.
-func Read(state State, level uint32, own *distrust.List, now time.Time) *View {
+func Read(state State, own *distrust.List, now time.Time) *View {
 	v := &View{Now: now}
-	afterEmergency := false
 	for _, r := range state.Rotations() {
-		if r.Kind == identity.AuthorityX509 && r.Compromised {
-			afterEmergency = true
-			if !r.Ended() {
-				v.Emergency = r.Old
-			}
+		if r.Kind == identity.AuthorityX509 && r.Compromised && !r.Ended() {
+			v.Emergency = r.Old
 		}
 	}
 	v.Authorities, v.Stored = state.Authorities(), state.LeftRoots()
@@ -64,9 +59,7 @@ func Read(state State, level uint32, own *distrust.List, now time.Time) *View {
 		}
 	}
 
-	// Below the feature level only the leader has the keys. The others see just the emergency rotation that follows.
-	known := level >= featurelevel.UpstreamRevokedKeys || !afterEmergency
-	if known && holders.HasUpstreamCluster(foreign, v.Authorities) {
+	if holders.HasUpstreamCluster(foreign, v.Authorities) {
 		v.RevokedAbove = new(distrust.List)
 		v.RevokedAbove.Add(own.Hashes()...)
 		v.RevokedAbove.Add(v.Upstream.RevokedKeys...)

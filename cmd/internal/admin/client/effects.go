@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"fmt"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -10,9 +9,6 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/featurelevel"
 )
 
 // Reporting is a connection on which a change reports who gains and who loses. It is for one call at a time.
@@ -24,35 +20,16 @@ type Reporting struct {
 }
 
 // AskEffects wraps a connection. With strict, the member refuses a change that has a warning.
-func AskEffects(ctx context.Context, conn grpc.ClientConnInterface, strict bool) (*Reporting, error) {
-	if !strict {
-		return &Reporting{ClientConnInterface: conn, mode: api.EffectsReport}, nil
+func AskEffects(conn grpc.ClientConnInterface, strict bool) *Reporting {
+	if strict {
+		return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}
 	}
-	if err := needStrict(ctx, conn, featurelevel.Effects); err != nil {
-		return nil, err
-	}
-	return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}, nil
+	return &Reporting{ClientConnInterface: conn, mode: api.EffectsReport}
 }
 
-// StrictlyAt returns a context in which the member refuses any change that has a warning. level is the feature level
-// from which members judge that kind of change.
-func StrictlyAt(ctx context.Context, conn grpc.ClientConnInterface, level uint32) (context.Context, error) {
-	err := needStrict(ctx, conn, level)
-	return metadata.AppendToOutgoingContext(ctx, api.EffectsKey, api.EffectsStrict), err
-}
-
-func needStrict(ctx context.Context, conn grpc.ClientConnInterface, level uint32) error {
-	// A cluster's level only rises, so this holds for whichever member takes the change. The member knows it without
-	// the others, so one that is down delays no strict ban.
-	st, err := adminv1.NewAdminClient(conn).ClusterStatus(callmeta.WithWaitLimit(ctx, 0), &adminv1.Empty{})
-	if err != nil {
-		return fmt.Errorf("checking whether every member supports --strict: %w", api.FromStatus(err))
-	}
-	if st.Level < level {
-		return fmt.Errorf("%w: --strict is not available until the upgrade of all members is finished, so nothing "+
-			"was changed. To see the members' versions, run: `countersign cluster status`", identity.ErrPrecondition)
-	}
-	return nil
+// Strictly returns a context in which the member refuses any change that has a warning.
+func Strictly(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, api.EffectsKey, api.EffectsStrict)
 }
 
 // Invoke makes a call, and keeps its report.

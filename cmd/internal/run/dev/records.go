@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/task/retry"
 )
 
 const (
@@ -78,10 +77,6 @@ func (d *Domain) writeRecords(ctx context.Context, agent *config.Agent) error {
 	defer conn.Close()
 
 	c := adminv1.NewAdminClient(conn)
-	if err := awaitLevel(ctx, c); err != nil {
-		return err
-	}
-
 	if d.Files != nil {
 		err = d.applyFiles(ctx, conn)
 	} else {
@@ -91,25 +86,6 @@ func (d *Domain) writeRecords(ctx context.Context, agent *config.Agent) error {
 		return err
 	}
 	return replaceAgent(ctx, c, agent)
-}
-
-// awaitLevel waits for the newest feature level, which a new or upgraded member may reach just after it begins to
-// issue. The files, the agent's name, its label and its persistent key all depend on the level.
-func awaitLevel(ctx context.Context, c adminv1.AdminClient) error {
-	for {
-		status, err := c.ClusterStatus(ctx, &adminv1.Empty{})
-		if err != nil {
-			return fmt.Errorf("asking for the feature level: %w", api.FromStatus(err))
-		}
-		// If the user has joined more members, an older one may hold the level back.
-		rising := len(status.Members) == 1 && status.Level < status.Members[0].Level
-		if status.Level > 1 && !rising {
-			return nil
-		}
-		if !retry.Sleep(ctx, 20*time.Millisecond) {
-			return ctx.Err()
-		}
-	}
 }
 
 func (d *Domain) applyFiles(ctx context.Context, conn *grpc.ClientConn) error {
