@@ -227,8 +227,8 @@ func checkOneHistory(at Source, all []*candidate) error {
 			identity.ErrPrecondition, at.Path(""), len(clusters), strings.Join(newestOfEach, " and "))
 	}
 
-	// Backups from before feature level 6 have no cluster name, and a return to a snapshot keeps the name. In both cases
-	// a leader has confirmed a later backup with a lower revision. An unconfirmed backup may simply hold an old state.
+	// Backups from before feature level 6 have no cluster name, and a return to a snapshot keeps the name. In both
+	// cases a leader has confirmed a later backup with a lower revision. An unconfirmed one may just hold an old state.
 	best, latest := all[0], all[0]
 	for _, b := range all {
 		if b.Confirmed && b.CreatedAt.After(latest.CreatedAt) {

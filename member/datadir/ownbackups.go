@@ -48,7 +48,8 @@ func (d *Dir) OwnBackups() (backups.Owned, error) {
 		return backups.Owned{}, fmt.Errorf("%s is damaged: %w", path, err)
 	}
 	if f.Version != 1 {
-		return backups.Owned{}, fmt.Errorf("%s has format version %d, but this release reads version 1", path, f.Version)
+		return backups.Owned{}, fmt.Errorf("%s has format version %d, but this release reads version 1",
+			path, f.Version)
 	}
 	return backups.Owned{Names: f.Names, Adopting: f.Adopting}, nil
 }
