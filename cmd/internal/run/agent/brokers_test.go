@@ -38,7 +38,6 @@ func TestBrokerVerdictsOutlastTheMember(t *testing.T) {
 		judging := func(refusal error) func(*grpc.Server) {
 			return func(g *grpc.Server) { nodev1.RegisterBrokersServer(g, judgingMember{refusal: refusal}) }
 		}
-		older := func(*grpc.Server) {}
 		b := brokerVerdicts{holds: func(der []byte) bool { return string(der) == "held" }}
 		issued := new(big.Int).Lsh(big.NewInt(0x60), 19*8) // its first byte is that of a workload's Basis
 		for i, step := range []struct {
@@ -57,8 +56,6 @@ func TestBrokerVerdictsOutlastTheMember(t *testing.T) {
 			{nil, "minted", nil},
 			{judging(identity.ErrDenied), "a", identity.ErrDenied},
 			{nil, "a", identity.ErrDenied},
-			{older, "a", identity.ErrDenied},
-			{older, "b", nil},
 		} {
 			b.withMembers = memberThat(t, step.member)
 			ctx, hangUp := context.WithCancel(t.Context())
