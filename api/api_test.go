@@ -30,11 +30,12 @@ func TestErrorsGoThereAndBack(t *testing.T) {
 		if !errors.Is(back, row.err) || back.Error() != err.Error() {
 			t.Errorf("%v came back as %v", err, back)
 		}
-		if !errors.Is(FromCode(row.code, ""), row.err) {
+		if !errors.Is(ErrorFromWire(&workloadv1.Error{Code: uint32(row.code), Message: ""}), row.err) {
 			t.Errorf("%v without a message is not the sentinel", row.code)
 		}
 	}
-	if ToStatus(nil) != nil || FromStatus(nil) != nil || FromCode(codes.OK, "x") != nil {
+	if ToStatus(nil) != nil || FromStatus(nil) != nil ||
+		ErrorFromWire(&workloadv1.Error{Code: uint32(codes.OK), Message: "x"}) != nil {
 		t.Error("nil is not nil")
 	}
 	plain := errors.New("a plain error")

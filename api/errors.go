@@ -126,12 +126,6 @@ func ErrorFromWire(e *workloadv1.Error) error {
 	return fmt.Errorf("%s: %s", code, message)
 }
 
-// FromCode is the error for a code and its message; nil for OK. The text is one line, because a peer's message may
-// quote a name whose line break would forge a line of output.
-func FromCode(code codes.Code, message string) error {
-	return ErrorFromWire(&workloadv1.Error{Code: uint32(code), Message: message})
-}
-
 // remoteError wraps a sentinel without adding its text, which the peer's message already contains.
 type remoteError struct {
 	sentinel  error

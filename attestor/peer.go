@@ -156,9 +156,6 @@ func (p *Peer) PID() int { return p.pid }
 // UID is the effective user ID that the caller had when it connected, in the agent's user namespace.
 func (p *Peer) UID() uint32 { return p.uid }
 
-// GID is the effective group ID that the caller had when it connected, in the agent's user namespace.
-func (p *Peer) GID() uint32 { return p.gid }
-
 // Alive reports an error wrapping ErrPeerChanged once the caller has exited, reaped or not. It costs one
 // system call.
 func (p *Peer) Alive() error {

@@ -67,7 +67,6 @@ const (
 	onRotation    kind = "rotation"
 	onFederation  kind = "federation"
 	onRules       kind = "intentions"
-	onServices    kind = "traffic"
 	onSecrets     kind = "secrets"
 	onRefusals    kind = "refusals"
 	onAudit       kind = "audit"

@@ -98,12 +98,3 @@ func (k *Checker) patternOf(r *intention.Request, denied bool, now time.Time) (m
 	}
 	return k.allowed.of(r.Method(), r.RawPath())
 }
-
-// MethodOverrides returns the headers from which some frameworks take a request's method.
-func MethodOverrides() []string { return intention.MethodOverrides() }
-
-// PathOverrides returns the headers from which some frameworks take a request's path.
-func PathOverrides() []string { return intention.PathOverrides() }
-
-// TunnelMethods returns the methods that are refused wherever HTTP is parsed.
-func TunnelMethods() []string { return intention.TunnelMethods() }

@@ -85,12 +85,9 @@ type OutsideService struct {
 	Rules   *intention.Set // nil: too many or unreadable, so strict pods refuse
 }
 
-// SetStrict sets the mode of the pod's namespace. Until the first call the proxy is strict and not ready. When
-// SetStrict returns, the plaintext connections that the mode forbids are closed.
-func (p *Proxy) SetStrict(strict bool) { p.SetMode(egress.Mode{Strict: strict}) }
-
-// SetMode is SetStrict for both labels of the namespace. They change in one step, so that a namespace that gets both at
-// once loses no connection to the outside. It is for Countersign's own commands.
+// SetMode sets both labels of the pod's namespace in one step, so that a namespace that gets both at once loses no
+// connection to the outside. Until the first call the proxy is strict and not ready. When SetMode returns, the
+// plaintext connections that the mode forbids are closed.
 func (p *Proxy) SetMode(m egress.Mode) {
 	p.change(func(s *state) {
 		s.hasMode, s.permissive, s.permissiveEgress = true, !m.Strict, m.Strict && m.PermissiveEgress

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
@@ -376,3 +377,5 @@ func TestInboundIsNoRelay(t *testing.T) {
 		t.Error("a connection without a destination would be served")
 	}
 }
+
+func (p *Proxy) SetStrict(strict bool) { p.SetMode(egress.Mode{Strict: strict}) }

@@ -59,7 +59,7 @@ type state struct {
 	rulesFor string
 	rulesEnd deadline
 
-	hasMode, permissive bool // see SetStrict
+	hasMode, permissive bool // see SetMode
 	permissiveEgress    bool // see SetMode; never together with permissive
 }
 

@@ -470,3 +470,13 @@ func (s *syncBuffer) String() string {
 	defer s.mu.Unlock()
 	return s.b.String()
 }
+
+// Barrier returns once this member has applied every write that was acknowledged anywhere before the call.
+// Errors are those of Propose; it changes nothing.
+func (n *Node) Barrier(ctx context.Context) error {
+	a, err := n.ask(ctx, request{kind: kindBarrier})
+	if err != nil {
+		return fmt.Errorf("catching up with the leader: %w", err)
+	}
+	return n.WaitApplied(ctx, a.index)
+}

@@ -161,21 +161,6 @@ func markLeader(all []MemberHealth, statuses []status, self string) {
 	}
 }
 
-// FailureTolerance is how many more voters may fail, of those in the list that can commit, before there is no
-// quorum; negative when there is none already.
-func FailureTolerance(members []MemberHealth) int {
-	voters, up := 0, 0
-	for _, m := range members {
-		if m.Voter {
-			voters++
-			if m.Reachable && m.Problem == "" {
-				up++
-			}
-		}
-	}
-	return up - (voters/2 + 1)
-}
-
 // ReadBarrier returns once this member has applied every write that was acknowledged anywhere before the call, so a
 // following read is linearizable. Unlike Barrier it adds no log entry: the leader has a quorum confirm its leadership.
 // It returns the errors of Propose, except ErrUnknownOutcome.

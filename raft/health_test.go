@@ -385,3 +385,18 @@ func TestHealthUntilLeavesAHungMember(t *testing.T) {
 		}
 	}
 }
+
+// FailureTolerance is how many more voters may fail, of those in the list that can commit, before there is no
+// quorum; negative when there is none already.
+func FailureTolerance(members []MemberHealth) int {
+	voters, up := 0, 0
+	for _, m := range members {
+		if m.Voter {
+			voters++
+			if m.Reachable && m.Problem == "" {
+				up++
+			}
+		}
+	}
+	return up - (voters/2 + 1)
+}

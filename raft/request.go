@@ -91,16 +91,6 @@ func (n *Node) Propose(ctx context.Context, cmd []byte) (_ []byte, err error) {
 	return a.result, nil
 }
 
-// Barrier returns once this member has applied every write that was acknowledged anywhere before the call.
-// Errors are those of Propose; it changes nothing.
-func (n *Node) Barrier(ctx context.Context) error {
-	a, err := n.ask(ctx, request{kind: kindBarrier})
-	if err != nil {
-		return fmt.Errorf("catching up with the leader: %w", err)
-	}
-	return n.WaitApplied(ctx, a.index)
-}
-
 // WaitApplied returns once the entry at index is applied on this member; index is that of an Entry.
 func (n *Node) WaitApplied(ctx context.Context, index uint64) error {
 	if n.fsm.wait(ctx, n.ctx.Done(), index) {

@@ -111,13 +111,6 @@ func LoadKeyring(ctx context.Context, path string, kek KEK, td spiffeid.TrustDom
 		path, f.KEK, all, advice)
 }
 
-// IfLost is the advice for a key-encryption key that is lost without a copy.
-//
-// Deprecated: Errors give this advice in other words, so do not look for this text in them.
-const IfLost = "If there is no copy of it anywhere, and other members run: " +
-	"remove this member (countersign cluster remove NAME, on one of them), empty its data folder and join it again. " +
-	"Never do so on all members: the certificate authority would be lost, and only a backup would bring it back"
-
 func parseKeyringFile(data []byte) (*keyringFile, error) {
 	if err := durable.Newer(data, keyringFileFormat); err != nil {
 		return nil, err

@@ -164,9 +164,6 @@ func TestProviderTokens(t *testing.T) {
 	wantError(t, w.issueOne(t, w.dial(t, cert), &workloadv1.Evidence{Token: token}), codes.Unauthenticated)
 	wantError(t, w.issueOne(t, w.dial(t, cert), &workloadv1.Evidence{Selectors: w.shop.Selectors}),
 		codes.PermissionDenied)
-	if _, err := w.srv.secrets.PodPrincipal(t.Context(), token); !strings.Contains(fmt.Sprint(err), "not from a pod") {
-		t.Errorf("as a pod's login at the Vault-compatible API: %v", err)
-	}
 }
 
 func TestProviderBoundsLifetimes(t *testing.T) {

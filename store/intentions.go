@@ -163,16 +163,6 @@ func (w *Writer) prepareIntention(now time.Time, r identity.Intention) (identity
 	return r, w.needLevel(level3, "intentions")
 }
 
-// CheckIntention returns the normalized rule, or the error that storing it under its ID would give now.
-func (w *Writer) CheckIntention(now time.Time, r identity.Intention) (identity.Intention, error) {
-	r, err := w.prepareIntention(now, r)
-	if err != nil {
-		return r, err
-	}
-	old, _ := w.store.Intention(r.ID)
-	return r, w.store.db.View(func(tx *bbolt.Tx) error { return state{tx}.admitIntention(old, &r, now) })
-}
-
 // CreateIntention normalizes a rule and stores it under the ID that the caller chose. Repeating the call is no error.
 // ErrExists: a different rule has the ID, or another rule (named) says the same. ErrExhausted: there are too many.
 func (w *Writer) CreateIntention(ctx context.Context, now time.Time, r identity.Intention) (identity.Intention, error) {

@@ -68,7 +68,7 @@ func TestIntentionsNeedLevel3(t *testing.T) {
 	ctx, r, n := t.Context(), ruleFor("a", "web", "db"), len(l.cmds)
 	for _, err := range []error{
 		errOfRule(w.CreateIntention(ctx, now, r)), errOfRule(w.UpdateIntention(ctx, now, r, 0)),
-		errOfRule(w.DeleteIntention(ctx, "a")), errOfRule(w.CheckIntention(now, r)),
+		errOfRule(w.DeleteIntention(ctx, "a")),
 	} {
 		wantErr(t, err, identity.ErrPrecondition, "needs feature level")
 	}

@@ -278,10 +278,3 @@ func (w *Writer) DropSealTerms(ctx context.Context, numbers ...uint32) error {
 	}
 	return w.doAtLevel(ctx, dropSealTerms, time.Time{}, sealTermsData{numbers})
 }
-
-// DropSealTerm drops one term.
-//
-// Deprecated: Use [Writer.DropSealTerms].
-func (w *Writer) DropSealTerm(ctx context.Context, number uint32) error {
-	return w.DropSealTerms(ctx, number)
-}

@@ -86,15 +86,6 @@ func FederationState(f *adminv1.FederationRelationship) string {
 	return "ok"
 }
 
-// Decision gives the verdict on a call, its reason and its rule.
-func Decision(d *adminv1.ExplainIntentionResponse_Decision) string {
-	line := d.GetVerdict() + ": " + d.GetReason()
-	if d.GetRule() != "" {
-		line += " (" + d.Rule + ")"
-	}
-	return line
-}
-
 // TrafficEnds returns who called, and whom.
 func TrafficEnds(f *identity.Flow) (from, to string) {
 	switch {

@@ -28,8 +28,6 @@ import (
 // docs/dev/KUBERNETES.md has the design.
 
 const (
-	// tokenLife is what NewToken asks for.
-	tokenLife = 24 * time.Hour
 	// maxStoredJWKS bounds what an API server can make the members replicate.
 	maxStoredJWKS = 64 << 10
 	// lapseAfter is how long an API server must refuse the members' token before that is a lapse. One that is starting,
@@ -241,11 +239,6 @@ func (j Joined) Reach(ctx context.Context) error {
 		return nil
 	}
 	return j.explain("asking the API server", err)
-}
-
-// NewToken is NewTokenFor a day.
-func (j Joined) NewToken(ctx context.Context, account string) (token []byte, expires time.Time, _ error) {
-	return j.NewTokenFor(ctx, account, tokenLife)
 }
 
 // NewTokenFor asks for another token of the account, which is "namespace/serviceaccount". The API server may grant a

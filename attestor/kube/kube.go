@@ -262,16 +262,3 @@ func othersOf(same []*cluster, c *cluster) string {
 	}
 	return strings.Join(names, ", ")
 }
-
-// CheckAgent reports whether the pod that the claims describe may be a node agent of its cluster, by the service
-// accounts that the cluster allow-lists.
-func CheckAgent(k *identity.KubeCluster, c *Claims) error {
-	account := c.Namespace + "/" + c.ServiceAccount
-	if k.Name != c.Cluster || !slices.Contains(k.AgentAccounts, account) {
-		return fmt.Errorf(
-			"%w: service account %s of Kubernetes cluster %q is not allowed to run agents. Add it to the cluster's "+
-				"agent accounts (--agent-account)",
-			identity.ErrDenied, account, c.Cluster)
-	}
-	return nil
-}

@@ -112,15 +112,3 @@ func (s *keySource) probe(ctx context.Context) error {
 	}
 	return nil
 }
-
-// CredentialVersion returns a text that changes with the cluster's kubeconfig, or "" if it has no API server.
-//
-// Deprecated: A rejection locks no credential in Kubernetes, so ProbeCluster can be repeated without a change.
-func (v *Verifier) CredentialVersion(name string) string {
-	for _, c := range v.clusters.Load().all {
-		if c.Name == name && c.api != nil {
-			return fmt.Sprintln(probe.FileVersions(c.Kubeconfig))
-		}
-	}
-	return ""
-}

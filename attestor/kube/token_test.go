@@ -398,21 +398,6 @@ func TestNewRefuses(t *testing.T) {
 	}
 }
 
-func TestCheckAgent(t *testing.T) {
-	k := &identity.KubeCluster{Name: "east", AgentAccounts: []string{"countersign/agent"}}
-	if err := CheckAgent(k, &Claims{Cluster: "east", Namespace: "countersign", ServiceAccount: "agent"}); err != nil {
-		t.Error(err)
-	}
-	for _, c := range []Claims{
-		{Cluster: "west", Namespace: "countersign", ServiceAccount: "agent"},
-		{Cluster: "east", Namespace: "prod", ServiceAccount: "agent"}, {Cluster: "east"},
-	} {
-		if err := CheckAgent(k, &c); !errors.Is(err, identity.ErrDenied) {
-			t.Errorf("%+v: %v", c, err)
-		}
-	}
-}
-
 func BenchmarkVerifyOffline(b *testing.B) {
 	c := newClock()
 	for _, alg := range []string{"ES256", "RS256"} {

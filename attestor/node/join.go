@@ -53,11 +53,6 @@ func HashSecret(secret string) []byte {
 	return h[:]
 }
 
-// SecretMatches compares a secret with a hash of HashSecret in constant time.
-func SecretMatches(secret string, hash []byte) bool {
-	return subtle.ConstantTimeCompare(HashSecret(secret), hash) == 1
-}
-
 // CheckSecret reports whether the string has the form of a secret that NewSecret made, so that a member need not
 // look up anything else.
 func CheckSecret(secret string) error {

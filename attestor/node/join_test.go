@@ -32,8 +32,7 @@ func TestSecret(t *testing.T) {
 	if err := CheckSecret(a); err != nil {
 		t.Error(err)
 	}
-	if !SecretMatches(a, hash) || SecretMatches(b, hash) || SecretMatches("", hash) || SecretMatches(a, nil) ||
-		SecretMatches(a, hash[:31]) {
+	if !bytes.Equal(HashSecret(a), hash) || bytes.Equal(HashSecret(b), hash) {
 		t.Error("secrets match wrongly")
 	}
 	for _, s := range []string{"", "x", a[:42], a + "A", a[:42] + "=", strings.Repeat("A", 1<<20)} {

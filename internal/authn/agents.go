@@ -1,7 +1,6 @@
 package authn
 
 import (
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -225,13 +224,4 @@ func BannedWithError(a *identity.Agent, other string) error {
 	return fmt.Errorf("%w: this agent is blocked, because agent %s is banned and has the same common name %q. If you "+
 		"trust this machine, give it a certificate with a different name, or %s",
 		identity.RefusedBanned, other, a.CommonName(), NewTokenAdvice(a))
-}
-
-// CheckNode judges only the condition node. If the SVID's agent is not on record, the error wraps identity.ErrNotFound.
-func (c *Checker) CheckNode(b identity.Basis) error {
-	err := (&inquiry{Checker: c, p: &Principal{Origin: origin.Origin{Basis: b}}, door: Lease}).node()
-	if _, ok := errors.AsType[*missing](err); ok {
-		return fmt.Errorf("%w: %w", err, identity.ErrNotFound)
-	}
-	return err
 }

@@ -15,11 +15,17 @@ import (
 // for the network.
 type State interface {
 	Entry(id string) (*identity.Entry, bool)
+	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
 	Entries(after string, limit int) (page []*identity.Entry, next string)
+	// AdminEntries returns the entries that give a role to exactly this SPIFFE ID. It runs at every issuance.
 	AdminEntries(id string) []*identity.Entry
 	Agent(id string) (*identity.Agent, bool)
 	Agents(after string, limit int) (page []*identity.Agent, next string)
+	// BannedWith returns a banned agent whose ban covers a: one with the same Kubernetes node or certificate common
+	// name, whichever came first. It must exempt an agent that joined by token after the ban, and agents that existed
+	// when a ban was made below level 3. It runs at every call of an agent.
 	BannedWith(a *identity.Agent) (id string, ok bool)
+	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
 	NodeBanned(cluster, node string) bool
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	KubeClusters() []identity.KubeCluster

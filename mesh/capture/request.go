@@ -94,18 +94,9 @@ func parseRequest(data []byte) (*request, error) {
 	return &r, nil
 }
 
-// Request asks the agent at socketPath to capture the connections of the caller's network namespace. It may be
+// RequestQueue asks the agent at socketPath to capture the connections of the caller's network namespace. It may be
 // repeated, and open connections survive that. The connections of the caller's user are exempt, so root is refused.
-func Request(ctx context.Context, socketPath string, pod *mesh.Pod) error {
-	queue, err := RequestQueue(ctx, socketPath, pod)
-	if queue != nil {
-		queue.Close()
-	}
-	return err
-}
-
-// RequestQueue is Request, and also returns the pod's queue, which the caller must serve. The queue is nil if the agent
-// or its kernel has none.
+// The caller must serve the pod's queue, which is nil if the agent or its kernel has none.
 func RequestQueue(ctx context.Context, socketPath string, pod *mesh.Pod) (*Queue, error) {
 	r := request{
 		Version: version, UID: uint32(os.Geteuid()),

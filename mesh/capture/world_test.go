@@ -67,7 +67,7 @@ func TestMain(m *testing.M) {
 	case role == "hand over":
 		err = send(context.Background(), os.Args[1], must(json.Marshal(validRequest())), 3)
 	default:
-		err = Request(context.Background(), os.Args[1], settings())
+		err = requestCapture(context.Background(), os.Args[1], settings())
 	}
 	if err != nil {
 		fmt.Print(err)
@@ -350,4 +350,13 @@ func openSocket(t *testing.T, s *Server, podUID string) (path string, socket io.
 	}
 	t.Cleanup(func() { socket.Close() })
 	return path, socket
+}
+
+// requestCapture is RequestQueue for a caller that serves no queue.
+func requestCapture(ctx context.Context, socketPath string, pod *mesh.Pod) error {
+	queue, err := RequestQueue(ctx, socketPath, pod)
+	if queue != nil {
+		queue.Close()
+	}
+	return err
 }

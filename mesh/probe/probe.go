@@ -58,13 +58,8 @@ type route struct {
 type routes []route
 
 // Handler serves each probe at its path At: 200 for success, else as Fail does. A probe without Timeout is a hook. The
-// handler starts nothing until it is called.
-func Handler(probes []mesh.Probe, podIP netip.Addr) (http.Handler, error) {
-	return HandlerFrom(probes, podIP, nil)
-}
-
-// HandlerFrom is Handler for a program that should see the kubelet's address. With a nil dial it sees the pod's.
-func HandlerFrom(probes []mesh.Probe, podIP netip.Addr, dial DialFrom) (http.Handler, error) {
+// handler starts nothing until it is called. With dial the program sees the kubelet's address, and with nil the pod's.
+func Handler(probes []mesh.Probe, podIP netip.Addr, dial DialFrom) (http.Handler, error) {
 	if len(probes) > 0 && (!podIP.IsValid() || podIP.IsUnspecified()) {
 		return nil, fmt.Errorf("the probes need the pod's address. Set %s from status.podIP", mesh.EnvPodIP)
 	}

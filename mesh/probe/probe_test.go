@@ -49,7 +49,7 @@ func closedPort(t *testing.T, open uint16) uint16 {
 func ask(t *testing.T, p mesh.Probe, method, path string) string {
 	t.Helper()
 	p.At = "/probe/a"
-	h, err := Handler([]mesh.Probe{p}, podIP)
+	h, err := Handler([]mesh.Probe{p}, podIP, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,7 +152,7 @@ func TestReasonsReachTheKubelet(t *testing.T) {
 		"failed-with-code-Unavailable":       {Kind: "grpc", Port: closedPort(t, open)},
 	} {
 		p.At, p.Timeout = "/probe/a", 20
-		h, err := Handler([]mesh.Probe{p}, podIP)
+		h, err := Handler([]mesh.Probe{p}, podIP, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -208,14 +208,14 @@ func TestBadProbes(t *testing.T) {
 		"timeout": {{At: at, Kind: "tcp", Port: 1, Timeout: -1}},
 		"header":  {{At: at, Kind: "http", Port: 1, Headers: [][]string{{secret}}}},
 	} {
-		if _, err := Handler(probes, podIP); err == nil || strings.Contains(err.Error(), secret) {
+		if _, err := Handler(probes, podIP, nil); err == nil || strings.Contains(err.Error(), secret) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := Handler([]mesh.Probe{good}, netip.Addr{}); err == nil {
+	if _, err := Handler([]mesh.Probe{good}, netip.Addr{}, nil); err == nil {
 		t.Error("a probe without the pod's address")
 	}
-	if _, err := Handler(nil, netip.Addr{}); err != nil {
+	if _, err := Handler(nil, netip.Addr{}, nil); err != nil {
 		t.Error(err)
 	}
 }
@@ -279,7 +279,7 @@ func TestProgramSeesWhoProbes(t *testing.T) {
 	for _, p := range []mesh.Probe{{Kind: "http", Timeout: 60}, {Kind: "tcp", Timeout: 60}, {Kind: "http"}} {
 		var seen sync.Map
 		p.At, p.Port = "/probe/a", port
-		h, err := HandlerFrom([]mesh.Probe{p}, podIP,
+		h, err := Handler([]mesh.Probe{p}, podIP,
 			func(_ context.Context, caller netip.Addr, to netip.AddrPort) (net.Conn, error) {
 				if seen.Store(caller, true); caller.String() != kubelet && !isHook(p) {
 					return nil, errors.New("not admitted")

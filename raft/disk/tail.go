@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"os"
 	"path/filepath"
 
@@ -21,11 +20,6 @@ const (
 	// keyRound is the stable value that names the tail's round.
 	keyRound = "TailRound"
 )
-
-// AllowTail has no effect.
-//
-// Deprecated: the tail file is only read, when an earlier release has left one.
-func (s *Log) AllowTail(func() bool, *slog.Logger) {}
 
 func (s *Log) tailPath() string { return filepath.Join(filepath.Dir(s.db.Path()), TailFile) }
 

@@ -38,48 +38,11 @@ type State interface {
 	authn.State
 	authn.Providers
 	authn.Accounts
-	entryReader
-	powerReader
-	kubeStore
-	agentReader
-	clusterReader
 	guardReader
-	AgentsOfMachine(a *identity.Agent) []*identity.Agent
-	Revocation(key string) (*revocation.Record, bool)
-}
-
-type entryReader interface {
-	Entry(id string) (*identity.Entry, bool)
-	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
-	Entries(after string, limit int) (entries []*identity.Entry, next string)
-}
-
-type powerReader interface {
-	// AdminEntries returns the entries that give a role to exactly this SPIFFE ID. It runs at every issuance.
-	AdminEntries(id string) []*identity.Entry
 	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
 	Downstream(id string) (*identity.Entry, bool)
-}
-
-type kubeStore interface {
-	KubeCluster(name string) (*identity.KubeCluster, bool)
-	KubeClusters() []identity.KubeCluster
-}
-
-type agentReader interface {
-	Agent(id string) (*identity.Agent, bool)
-	Agents(after string, limit int) (agents []*identity.Agent, next string)
-	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
-	NodeBanned(cluster, node string) bool
-	// BannedWith returns a banned agent whose ban covers a: one with the same Kubernetes node or certificate common
-	// name, whichever came first. It must exempt an agent that joined by token after the ban, and agents that existed
-	// when a ban was made below level 3. It runs at every call of an agent.
-	BannedWith(a *identity.Agent) (id string, ok bool)
-}
-
-type clusterReader interface {
-	Authorities() []identity.Authority
-	Members() []identity.Member
+	AgentsOfMachine(a *identity.Agent) []*identity.Agent
+	Revocation(key string) (*revocation.Record, bool)
 }
 
 // Service judges callers.

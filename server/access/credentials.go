@@ -89,16 +89,3 @@ func memberName(c rpc.Caller, refusal error) (string, error) {
 	}
 	return authn.MemberName(c.ID), nil
 }
-
-// CheckAdmin refuses a remote admin whose SVID does not give the needed role.
-func (s *Service) CheckAdmin(who rpc.Caller, method string, need identity.AdminRole) error {
-	door := authn.AdminChange
-	if need == identity.AdminReader {
-		door = authn.AdminRead
-	}
-	v, err := s.check(who, door)
-	if err == nil && !v.Role.Includes(need) {
-		return &authn.RoleError{Call: method, Need: need, Caller: who.ID.String(), Has: v.Roles()}
-	}
-	return err
-}

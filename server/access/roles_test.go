@@ -13,6 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -113,7 +114,7 @@ func TestRequestRaisesTheRoleOfItsCall(t *testing.T) {
 	}
 }
 
-func TestAdminNeedsTheRoleAndAnUntaintedAuthority(t *testing.T) {
+func TestAdminChangesOnlyUnderAnUntaintedAuthority(t *testing.T) {
 	m, s := withAdmins(t)
 	key, _ := servertest.NewKey(t)
 	id := spiffeid.RequireFromString(listedAdmin)
@@ -124,17 +125,17 @@ func TestAdminNeedsTheRoleAndAnUntaintedAuthority(t *testing.T) {
 	chain, err := x509.ParseCertificates(bytes.Join(svid.Chain, nil))
 	m.State.Must(err)
 	who := rpc.Caller{Kind: rpc.Remote, ID: id, Chain: &chain, Issued: svid.NotBefore, Expires: svid.NotAfter}
-	check := func(what string, need identity.AdminRole, want error) {
+	check := func(what string, door authn.Door, want error) {
 		t.Helper()
-		if err := s.CheckAdmin(who, "Call", need); !errors.Is(err, want) {
-			t.Errorf("%s, in a call for the role %s: got the error %v, want %v", what, need, err, want)
+		v, err := s.Admit(t.Context(), who, door)
+		if !errors.Is(err, want) || (err == nil && v.Role != identity.AdminOperator) {
+			t.Errorf("%s: got the role %q and the error %v, want an operator or %v", what, v.Role, err, want)
 		}
 	}
-	check("an operator", identity.AdminOperator, nil)
-	check("an operator", identity.AdminSecurity, identity.ErrDenied)
+	check("a change", authn.AdminChange, nil)
 	m.State.EditAuthorities(func(a *identity.Authority) { a.State = identity.AuthorityTainted })
-	check("under a tainted authority", identity.AdminReader, nil)
-	check("under a tainted authority", identity.AdminOperator, identity.ErrUnauthenticated)
+	check("a read under a tainted authority", authn.AdminRead, nil)
+	check("a change under a tainted authority", authn.AdminChange, identity.ErrUnauthenticated)
 }
 
 func TestEveryDeclarationCountsWhateverTheRoleOfItsCall(t *testing.T) {

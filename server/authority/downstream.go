@@ -420,15 +420,6 @@ func (s *Service) hasForeign(f identity.Foreign) bool {
 	return len(f.JWT) == 0
 }
 
-// EndKeysBelow calls ShortenKeysBelow and logs its error.
-//
-// Deprecated: Use ShortenKeysBelow.
-func (s *Service) EndKeysBelow(ctx context.Context) {
-	if err := s.ShortenKeysBelow(ctx); err != nil && ctx.Err() == nil {
-		s.cfg.Log.Warn("cannot expire the JWT keys of a downstream cluster", "error", err)
-	}
-}
-
 // ShortenKeysBelow shortens the JWT keys of a cluster whose downstream entry is gone to the longest token lifetime. An
 // operator who deletes the entry does not want to trust the keys for another year.
 func (s *Service) ShortenKeysBelow(ctx context.Context) error {

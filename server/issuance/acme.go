@@ -90,13 +90,8 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	return a, s.CheckNames(identity.Issuance{DNSNames: o.Names, IPAddresses: o.Addresses, CommonName: o.commonName(a)})
 }
 
-// CheckNames is CheckDNSNames for all names of a certificate.
+// CheckNames refuses a name that the authorities above do not allow, with identity.ErrInvalid.
 func (s *Service) CheckNames(names identity.Issuance) error { return s.cfg.CA.CheckNames(names) }
-
-// CheckDNSNames refuses a name that the authorities above do not allow, with identity.ErrInvalid.
-func (s *Service) CheckDNSNames(names []string) error {
-	return s.CheckNames(identity.Issuance{DNSNames: names})
-}
 
 // IssueACME signs the certificate of an order whose names are proved: check, prepare (which lints), record, sign.
 func (s *Service) IssueACME(ctx context.Context, o ACMEOrder, key crypto.PublicKey) (*ACMECertificate, error) {

@@ -1,7 +1,9 @@
 package issuance
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -54,7 +56,7 @@ func TestMatchingEntryThatGivesNothing(t *testing.T) {
 	}{
 		"a pod":                       {identity.Entry{SPIFFEID: web}, pod, nil},
 		"a pod of a removed cluster":  {identity.Entry{SPIFFEID: web}, "k8s:cluster:gone", denied},
-		"an unknown provider":         {identity.Entry{SPIFFEID: web}, "idp:name:ci", errNoProviders},
+		"an unknown provider":         {identity.Entry{SPIFFEID: web}, "idp:name:ci", errProviderEnded},
 		"an expired entry":            {identity.Entry{SPIFFEID: web, ExpiresAt: m.Now.Add(-time.Second)}, pod, denied},
 		"a process":                   {forProcesses, process, nil},
 		"a pod, by a process's entry": {forProcesses, pod, denied},
@@ -62,7 +64,7 @@ func TestMatchingEntryThatGivesNothing(t *testing.T) {
 		"another entry with its ID":   {identity.Entry{SPIFFEID: site}, pod, denied},
 	} {
 		state := &matchingState{State: m.State, entries: []*identity.Entry{&c.entry}}
-		s := New(Config{Self: m.Self, State: state, Access: allowAll{m.State}})
+		s := New(Config{Self: m.Self, State: state, Access: allowAll{m.State}, Providers: endedProviders{}})
 		grants, _, err := s.Entitled([]identity.Selector{c.workload}, m.Now)
 		if !errors.Is(err, c.want) || (len(grants) == 1) != (c.want == nil) {
 			t.Errorf("%s: got %d identities and the error %v, want the error %v", name, len(grants), err, c.want)
@@ -112,3 +114,14 @@ func TestBlockAddsNoAccess(t *testing.T) {
 		}
 	}
 }
+
+var errProviderEnded = fmt.Errorf("%w: the provider was deleted", identity.ErrDenied)
+
+// endedProviders takes every token for a pod's.
+type endedProviders struct{}
+
+func (endedProviders) Prove(context.Context, []byte) ([]identity.Selector, time.Time, error) {
+	return nil, time.Time{}, nil
+}
+
+func (endedProviders) CheckWorkload([]identity.Selector) error { return errProviderEnded }

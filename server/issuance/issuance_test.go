@@ -95,7 +95,8 @@ func FuzzEvidence(f *testing.F) {
 				t.Fatalf("proven: %v (error %v)", sel, err)
 			}
 		}
-		if _, err := (&Service{}).Prove(t.Context(), rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}}, &ev); err == nil {
+		if _, err := New(Config{Providers: endedProviders{}}).Prove(t.Context(),
+			rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}}, &ev); err == nil {
 			t.Fatal("a guest has proved something without a token")
 		}
 	})

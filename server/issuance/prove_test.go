@@ -62,7 +62,9 @@ func (withBannedNode) FactsMatter([]identity.Selector) bool { return true }
 func TestWhoMayProveAPod(t *testing.T) {
 	type evidence = workloadv1.Evidence
 	m := newest.Member(t)
-	s := New(Config{Self: m.Self, State: withBannedNode{m.State}, Pods: nodeTokens{}, RPC: m.RPC})
+	s := New(Config{
+		Self: m.Self, State: withBannedNode{m.State}, Pods: nodeTokens{}, RPC: m.RPC, Providers: endedProviders{},
+	})
 	s.LoadClusters()
 	agentOn := func(cluster, node string) rpc.Call {
 		record := &identity.Agent{KubeCluster: cluster, KubeNode: node}

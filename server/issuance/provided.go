@@ -2,7 +2,6 @@ package issuance
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -22,8 +21,6 @@ type Providers interface {
 	// Prove must return sorted idp: selectors, and the time by which everything issued for them must end. It must
 	// return neither selectors nor an error for a pod's token. A slow provider must delay no other token.
 	Prove(ctx context.Context, token []byte) ([]identity.Selector, time.Time, error)
-	// Check must refuse a registration that has ended, with identity.ErrDenied. since is its Provider.Since.
-	Check(since uint64) error
 	// CheckWorkload must refuse selectors from Prove, with identity.ErrDenied, if their registration has ended or
 	// their cloud instance is banned. It must not block.
 	CheckWorkload(sel []identity.Selector) error
@@ -32,9 +29,6 @@ type Providers interface {
 // proveProvided returns neither selectors nor an error for a pod's token. It takes none of the slots of VerifyToken,
 // which the tokens of a slow provider could fill.
 func (s *Service) proveProvided(ctx context.Context, token string) ([]identity.Selector, time.Time, error) {
-	if s.cfg.Providers == nil {
-		return nil, time.Time{}, nil
-	}
 	start := time.Now()
 	sel, until, err := s.cfg.Providers.Prove(ctx, []byte(token))
 	if sel != nil || err != nil {
@@ -44,15 +38,10 @@ func (s *Service) proveProvided(ctx context.Context, token string) ([]identity.S
 	return sel, until, err
 }
 
-var errNoProviders = fmt.Errorf("%w: this member has no identity providers", identity.ErrDenied)
-
 // checkProvided accepts the selectors of any workload that has no provider.
 func (s *Service) checkProvided(sel []identity.Selector) error {
 	if provider, _ := identity.ProviderOf(sel); provider == "" {
 		return nil
-	}
-	if s.cfg.Providers == nil {
-		return errNoProviders
 	}
 	return s.cfg.Providers.CheckWorkload(sel)
 }

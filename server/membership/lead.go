@@ -10,15 +10,6 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-// RegisterMembers calls UpdateMemberList and logs its error.
-//
-// Deprecated: Use UpdateMemberList.
-func (s *Service) RegisterMembers(ctx context.Context) {
-	if err := s.UpdateMemberList(ctx); err != nil && ctx.Err() == nil {
-		s.cfg.Log.Warn("cannot update the member list", "error", err)
-	}
-}
-
 // UpdateMemberList makes the member list, from which agents learn addresses, match the consensus group. It adds the
 // first member and members whose admission was interrupted, updates addresses, and drops removed members.
 func (s *Service) UpdateMemberList(ctx context.Context) error {

@@ -5,7 +5,6 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/internal/effects"
@@ -32,32 +31,6 @@ func serviceWith(t *testing.T, records kubeRecords) *Service {
 	records.State = r.State
 	cfg.State = records
 	return New(cfg)
-}
-
-func TestCheckKubeClusterWarnsOfEntriesWithoutACluster(t *testing.T) {
-	type cluster = identity.KubeCluster
-	keys := idptest.New(t).JWKS()
-	main := cluster{Name: "main", Issuer: "https://main.test", Audience: "a", JWKS: keys}
-	west := cluster{Name: "west", Issuer: "https://west.test", Audience: "a", JWKS: keys}
-
-	for name, c := range map[string]struct {
-		clusters []cluster
-		old      *cluster
-		selector identity.Selector
-		warns    bool
-	}{
-		"second cluster":     {[]cluster{main}, nil, "k8s:ns:shop", true},
-		"first cluster":      {nil, nil, "k8s:ns:shop", false},
-		"replacement":        {[]cluster{main, west}, &west, "k8s:ns:shop", false},
-		"entry of a cluster": {[]cluster{main}, nil, "k8s:cluster:main", false},
-	} {
-		entries := []*identity.Entry{{ID: "web", Selectors: []identity.Selector{c.selector}}}
-		s := serviceWith(t, kubeRecords{clusters: c.clusters, entries: entries})
-		_, got, err := s.alone().CheckKubeCluster(t.Context(), c.old, api.KubeClusterToWire(&west))
-		if err != nil || strings.Contains(strings.Join(got, "\n"), "can also match 1 entry") != c.warns {
-			t.Errorf("%s: got %q, %v; want a warning: %t", name, got, err, c.warns)
-		}
-	}
 }
 
 func TestOnlyANewConflictOfIssuersIsRejected(t *testing.T) {

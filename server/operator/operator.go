@@ -74,7 +74,6 @@ type Push interface {
 	Addresses() []string
 	AgentStatus(agentID string) usage.AgentStatus
 	ConnectedAgents() int
-	CountHolders(entry string) int
 	CountWorkloads(sel []identity.Selector) int
 }
 

@@ -107,13 +107,5 @@ func (s *Service) checkRelationship(f *identity.Federation, kept *identity.Feder
 	return nil
 }
 
-// Check returns the relationship to store. kept is the bundle that is stored for it, or nil.
-//
-// Deprecated: Federations makes these checks.
-func (p Planned) Check(req *adminv1.PutFederationRequest, kept *identity.FederatedBundle) (identity.Federation, error) {
-	f, err := p.after.relationshipFromWire(req)
-	return f, cmp.Or(err, p.after.checkRelationship(&f, kept))
-}
-
 // EntryWarnings is that of Service.
 func (p Planned) EntryWarnings(e *identity.Entry) []string { return p.after.EntryWarnings(e) }

@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -55,18 +54,11 @@ type State interface {
 	// AgentCount runs each time an agent connects.
 	AgentCount() int
 	Bundle() *identity.Bundle
-	Members() []identity.Member
 	Revision() uint64
-	ruleReader
-	Revocations() *revocation.Set
 	Foreign() []identity.Foreign
 	LeftRoots() []identity.LeftRoot
 	Rotations() []identity.Rotation
 	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
-}
-
-type ruleReader interface {
-	Authorities() []identity.Authority
 	// IntentionSet returns a destination's rules by ID, and the revision of the state that had exactly those.
 	IntentionSet(spiffeID string) ([]*identity.Intention, uint64)
 }
@@ -82,7 +74,6 @@ type Audit interface {
 
 // Access decides which callers are served. *access.Service implements it.
 type Access interface {
-	CheckPod(id string) error
 	CheckServed(id string) error
 	// LiveAgent must refuse a banned or evicted agent and an expired SVID.
 	LiveAgent(c rpc.Caller) (*identity.Agent, error)

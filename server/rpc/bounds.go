@@ -43,9 +43,6 @@ func (s *Server) WaitForVerification(ctx context.Context) (release func(), err e
 	}
 }
 
-// Backdate is how long before its issuance an SVID begins.
-const Backdate = 10 * time.Second
-
 // NoLeader reports whether a write failed because there was no leader.
 func NoLeader(err error) bool {
 	return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)

@@ -5,7 +5,6 @@ import (
 	"crypto/x509"
 	"fmt"
 	"net/netip"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -137,16 +136,6 @@ type shared struct {
 	authority  atomic.Pointer[string]    // the ID of the one above Chain; finding it verifies signatures
 	extended   atomic.Pointer[time.Time] // see Extend
 	extensions atomic.Int64
-}
-
-// IssuedUnder reports whether a member's issuer signed the caller's certificate, below one of the authorities that is
-// still valid. The bundle cannot tell: it holds an upstream's roots, under which other CAs and revoked authorities
-// verify too.
-func (c Caller) IssuedUnder(authorities []identity.Authority, now time.Time) bool {
-	id := c.Authority(func() []identity.Authority { return authorities }, now)
-	return id != "" && slices.ContainsFunc(authorities, func(a identity.Authority) bool {
-		return a.ID == id && a.Kind == identity.AuthorityX509 && a.State.Vouched()
-	})
 }
 
 // Authority returns the ID of the authority below which a member's issuer signed the caller's certificate, or "". A

@@ -32,7 +32,7 @@ func (c Caller) ServedUntil() time.Time {
 
 // Extend serves an agent's connection until a renewed SVID ends, and reports whether it does. It does not if that SVID
 // is under another authority than the handshake's certificate, or outlasts that certificate's issuer, because
-// IssuedUnder would then refuse the connection too early.
+// the check of its authority would then refuse the connection too early.
 func (c Caller) Extend(authority string, until time.Time) bool {
 	if c.Kind != Agent || c.shared == nil {
 		return false

@@ -9,7 +9,7 @@ import (
 )
 
 // manifestCalls holds the rows for configuration as files. Each change in a Diff, Apply or Try also goes by the row of
-// its own call: see AuthorizePart.
+// its own call: see ScopesOfPart.
 var manifestCalls = map[string]Row{
 	adminv1.Manifests_Export_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader, Leader: confirmUnlessStale,
@@ -27,12 +27,6 @@ var manifestCalls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminReader, Leader: confirmUnlessStale,
 		Action: "admin.preview", Mode: AuditRead, Of: "a change",
 	},
-}
-
-// AuthorizePart refuses a part of the current call, unless the caller could make it as a call of its own.
-func (s *Server) AuthorizePart(ctx context.Context, method string, req any) error {
-	_, err := s.ScopesOfPart(ctx, method, req)
-	return err
 }
 
 // RoleOfPart returns the role that a part of the current call would need as a call of its own.

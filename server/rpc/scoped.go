@@ -32,8 +32,9 @@ func (s *Server) limitOf(v authn.Verdict, who Caller, method string, need identi
 	return nil, err
 }
 
-// ScopesOfPart is AuthorizePart for a change of a record. It also returns the scopes within which the change must lie,
-// which the caller must check. They are nil if the admin has the role in the whole trust domain.
+// ScopesOfPart refuses a part of the current call, unless the caller could make it as a call of its own. It returns the
+// scopes within which the change must lie, which the caller must check. They are nil if the admin has the role in the
+// whole trust domain.
 func (s *Server) ScopesOfPart(ctx context.Context, method string, req any) (scope.Set, error) {
 	who, row := CallOf(ctx).Caller, RowOf(method)
 	if who.Kind&row.By&(Local|Remote) == 0 {

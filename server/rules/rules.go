@@ -80,7 +80,6 @@ type Reads interface {
 
 // Writes must validate and normalize the rule.
 type Writes interface {
-	CheckIntention(now time.Time, r identity.Intention) (identity.Intention, error)
 	CreateIntention(ctx context.Context, now time.Time, r identity.Intention) (identity.Intention, error)
 	UpdateIntention(ctx context.Context, now time.Time, r identity.Intention,
 		ifRevision uint64) (identity.Intention, error)

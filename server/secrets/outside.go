@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/vaultlogin"
@@ -108,18 +107,4 @@ func (s *Service) CheckLeaseAccess(p Principal, database string) error {
 		return identity.ErrNotFound
 	}
 	return p.checkRestriction(name, s.decide(p.IDs, name, secret.Read))
-}
-
-// PodPrincipal takes the issuing walk for a pod's token that came without an agent and outside gRPC. The caller limits
-// the rate, and records a refusal.
-func (s *Service) PodPrincipal(ctx context.Context, token string) (Principal, error) {
-	ctx = rpc.WithCall(ctx, rpc.Call{Caller: rpc.Caller{Kind: rpc.Guest}})
-	p, err := s.principalOf(ctx, &workloadv1.Evidence{Token: token}, readCost)
-	if provider, _ := identity.ProviderOf(p.Selectors); provider != "" {
-		return Principal{}, fmt.Errorf("%w: this login method only accepts pods' tokens. This token is from an "+
-			"identity provider, not from a pod. Exchange it for an SVID (docs/identities/ci-jobs.md), and log in "+
-			"with the SVID",
-			identity.ErrUnauthenticated)
-	}
-	return p, err
 }

@@ -9,7 +9,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -35,22 +34,6 @@ func (s *Service) findPolicy(ctx context.Context, p *secret.Policy) (*secret.Pol
 	return write.Find(ctx, s.cfg.Writes, p.Key(), func(string) (*secret.Policy, bool) {
 		return s.cfg.State.SecretPolicy(p.Prefix, p.ID)
 	})
-}
-
-// CheckPlannedPolicy makes the checks of SetSecretPolicy for a change in a transaction. after must judge by the state
-// after that transaction.
-//
-// Deprecated: A Server does not call it.
-func (s *Service) CheckPlannedPolicy(after Access, req *adminv1.SecretPolicy) (warnings []string, err error) {
-	var r effects.Report
-	p, err := parsePolicy(req)
-	if err != nil {
-		return nil, err
-	}
-	ctx := txn.Trial(context.Background())
-	old, _ := s.findPolicy(ctx, &p) // a trial asks nobody
-	_, err = write.Policies(s.cfg.State, after).Plan(ctx, &r, old, &p)
-	return r.Texts(), err
 }
 
 // SetSecretPolicy creates or replaces a policy.

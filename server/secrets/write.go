@@ -192,18 +192,3 @@ func (s *Service) DeleteInternal(ctx context.Context, name, ifID string) error {
 	_, err := s.cfg.State.DestroySecret(ctx, name, 0, ifID)
 	return err
 }
-
-// ListInternal returns all full names under a reserved prefix, in order.
-func (s *Service) ListInternal(prefix string) (names []string, err error) {
-	if err := checkReserved(prefix); err != nil {
-		return nil, err
-	}
-	for after, more := "", true; more; more = after != "" {
-		var page []string
-		if page, after, err = s.cfg.State.SecretNames(prefix, after, listPage); err != nil {
-			return nil, err
-		}
-		names = append(names, page...)
-	}
-	return names, nil
-}

@@ -16,7 +16,6 @@ import (
 
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	"countersign.io/countersign/intention"
-	"countersign.io/countersign/proxy"
 )
 
 const headerXFCC = "X-Forwarded-Client-Cert"
@@ -87,7 +86,9 @@ func requestOf(h *envoyv1.AttributeContext_HttpRequest) (*http.Request, []string
 		}
 		names, r.Header[name] = append(names, name), []string{value}
 		if joined && strings.Contains(value, ",") &&
-			slices.ContainsFunc(proxy.PathOverrides(), func(o string) bool { return intention.SimilarName(name, o) }) {
+			slices.ContainsFunc(intention.PathOverrides(), func(o string) bool {
+				return intention.SimilarName(name, o)
+			}) {
 			r.Header[name] = append(r.Header[name], strings.Split(value, ",")...) // each may have been a line
 		}
 	}

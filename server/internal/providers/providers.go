@@ -135,17 +135,6 @@ func (s *Service) current(p *identity.Provider) bool {
 	return ok && now.Revision == p.Revision
 }
 
-var errEnded = fmt.Errorf("%w: the workload's attestation is no longer valid, because its identity provider was "+
-	"deleted or reconfigured (issuer, audience or conditions)", identity.ErrDenied)
-
-// Check refuses a registration that has ended. since is its identity.Provider.Since, which is all that an SVID holds.
-func (s *Service) Check(since uint64) error {
-	if !slices.ContainsFunc(s.cfg.Store.Providers(), func(p identity.Provider) bool { return p.Since == since }) {
-		return errEnded
-	}
-	return nil
-}
-
 // CheckWorkload refuses selectors from Prove if their registration has ended, or if their cloud instance is banned.
 func (s *Service) CheckWorkload(sel []identity.Selector) error {
 	name, since := identity.ProviderOf(sel)

@@ -113,9 +113,4 @@ func TestNothingCarriesOverToANewRegistration(t *testing.T) {
 	if _, _, err := s.VerifyInstance(t.Context(), token); !errors.Is(err, identity.RefusedToken) {
 		t.Errorf("a token that the old registration verified: got the error %v, want a rejection", err)
 	}
-	for since, want := range map[uint64]error{1: identity.ErrDenied, 2: nil} {
-		if err := s.Check(since); !errors.Is(err, want) {
-			t.Errorf("an SVID of registration %d: got the error %v, want %v", since, err, want)
-		}
-	}
 }

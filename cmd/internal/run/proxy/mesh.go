@@ -96,7 +96,7 @@ func parseMesh(c *Config) (*pod, error) {
 	p.request = func(ctx context.Context) (*capture.Queue, error) {
 		return capture.RequestQueue(ctx, path.Join(mesh.VolumePath, mesh.CaptureSocket), settings)
 	}
-	if p.probes, err = probe.HandlerFrom(settings.Probes, ip, p.source.Dial); err != nil {
+	if p.probes, err = probe.Handler(settings.Probes, ip, p.source.Dial); err != nil {
 		return nil, fmt.Errorf("--mesh: %w", err)
 	}
 	return p, nil
