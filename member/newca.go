@@ -10,8 +10,12 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"time"
 
+	"google.golang.org/grpc"
+
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
@@ -208,19 +212,41 @@ func (m *member) awaitFirstStart(ctx context.Context) error {
 		return fmt.Errorf("opening data_dir: %w", err)
 	}
 
+	reason := m.checkFirstStart(ctx, locked)
+	if !errors.Is(reason, errEarlierCA) {
+		return reason
+	}
+	return m.waitForAdmin(ctx, locked, reason)
+}
+
+// waitForAdmin repeats checkFirstStart. Meanwhile the admin socket answers every call with the reason.
+func (m *member) waitForAdmin(ctx context.Context, locked fs.FileInfo, reason error) error {
 	defer m.newCAWait.Store(nil)
-	for {
-		err := m.checkFirstStart(ctx, locked)
-		if !errors.Is(err, errEarlierCA) {
-			return err
+	m.reportNewCAWait(reason)
+
+	explainer := grpc.NewServer(grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error {
+		return api.ToStatus(m.starting())
+	}))
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = explainer.Serve(m.admin) }) // the log and /ready have the reason too
+
+	for errors.Is(reason, errEarlierCA) && retry.Sleep(ctx, newCARetry) {
+		if reason = m.checkFirstStart(ctx, locked); errors.Is(reason, errEarlierCA) {
+			m.reportNewCAWait(reason)
 		}
-		text := err.Error()
-		if was := m.newCAWait.Swap(&text); was == nil || *was != text {
-			m.log.Error("waiting instead of creating a new CA", "error", err)
-		}
-		if !retry.Sleep(ctx, newCARetry) {
-			return fmt.Errorf("waiting was interrupted: %w", err)
-		}
+	}
+	explainer.Stop()
+	serving.Wait()
+	if reason != nil {
+		return reason
+	}
+	return m.listenAdmin(ctx) // the explainer has closed the socket
+}
+
+func (m *member) reportNewCAWait(reason error) {
+	text := reason.Error()
+	if was := m.newCAWait.Swap(&text); was == nil || *was != text {
+		m.log.Error("waiting instead of creating a new CA", "error", reason)
 	}
 }
 

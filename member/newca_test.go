@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -69,7 +70,9 @@ func (s firstMachine) start() (m *member, ended <-chan error, stop func()) {
 		s.t.Fatal(err)
 	}
 	m = newMember(c, slog.New(slog.DiscardHandler))
-	m.configPath = s.path("server.yaml")
+	m.configPath, m.c.AdminSocket = s.path("server.yaml"), s.path("admin.sock")
+	m.bindAdmin = func(string) (net.Listener, error) { return unboundPort{}, nil }
+	m.admin = unboundPort{}
 
 	ctx, cancel := context.WithCancel(s.t.Context())
 	done := make(chan error, 1)

@@ -39,9 +39,12 @@ func TestEmptyDiskStartsNoSecondCA(t *testing.T) {
 
 	startWithoutData()
 	out, err := exec.CommandContext(w.Ctx, filepath.Join(harness.Bin, "countersign"), "check", "-c", conf,
-		"--socket", m.Socket, "--timeout", "2s").Output()
+		"--socket", m.Socket).Output()
 	if err == nil || strings.Contains(string(out), "Healthy") || !strings.Contains(string(out), "has no data") {
 		t.Errorf("check printed %q and ended with %v, want it to report the member without data", out, err)
+	}
+	if _, err := w.Admin(w.Ctx, "status"); err == nil || !strings.Contains(err.Error(), "allow-new-ca") {
+		t.Errorf("status ended with %v, want the reason why the member waits", err)
 	}
 	must(os.Rename(data, data+".below"))
 	must(os.Rename(data+".unmounted", data))

@@ -106,7 +106,7 @@ func (a *Answers) abandonStart(ctx context.Context, err error, outcome string) e
 // adviseStart says how to start the service without --start.
 func (a *Answers) adviseStart(out io.Writer) {
 	s := a.service()
-	if a.Production && a.Role == RoleFirst {
+	if a.Production && a.Role == RoleFirst && !a.found.configured {
 		fmt.Fprintln(out, "\nThe first start creates a new CA. If you are restoring a backup, first run:"+
 			"\n\n  countersign backup restore FILE -c", shellword.Quote(s.file))
 	}
