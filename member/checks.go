@@ -241,7 +241,7 @@ func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
 		x.Put(finding.Finding{
 			Severity: checkup.Notice,
 			Subject:  place.Member(c.Name),
-			Problem:  "this member could start a second, separate CA if its machine were rebuilt with the same settings",
+			Problem:  "this member could start a second, separate CA if its machine were rebuilt",
 			Remedy: "list the other members' addresses in cluster.peers in this member's server.yaml, and restart " +
 				"the member",
 		})

@@ -122,12 +122,11 @@ func (g newCAGuard) findSign(ctx context.Context, granted bool) (string, error) 
 	return object + " has the roots of an earlier one", nil
 }
 
-// findLeftover returns a file that only a member of a cluster writes, or "". A first start that was interrupted leaves
-// none of them.
+// findLeftover returns a file that only a member of a cluster writes, or "". An interrupted first start leaves none of
+// them, and neither does an interrupted restore, which has an error of its own.
 func (g newCAGuard) findLeftover() string {
 	for _, name := range []string{
-		"authorities.json", "applied", "clock.json", "backup.json", "own-backups.json",
-		distrust.FileName, revocation.FileName,
+		"authorities.json", "applied", "backup.json", "own-backups.json", distrust.FileName, revocation.FileName,
 	} {
 		if path := filepath.Join(g.c.DataDir, name); isPresent(path) {
 			return path
@@ -167,7 +166,8 @@ func (g newCAGuard) remember(sign string) {
 	if note, _ := firststart.Read(g.c.DataDir); note.State == firststart.Refused || note.IsForced(now) {
 		return
 	}
-	if err := firststart.Write(g.c.DataDir, firststart.Note{State: firststart.Refused, At: now, Sign: sign}); err != nil {
+	refused := firststart.Note{State: firststart.Refused, At: now, Sign: sign}
+	if err := firststart.Write(g.c.DataDir, refused); err != nil {
 		g.log.Warn("cannot record in data_dir that there has been a CA", "error", err)
 	}
 }

@@ -197,7 +197,10 @@ func TestWhatEndsTheWait(t *testing.T) {
 			act: func(s firstMachine) { s.move("unmounted/member.json", "data/member.json") }, goingOn: true,
 		},
 		"every sign is removed": {
-			act:     func(s firstMachine) { s.move("server.yaml.started", "a"); s.move("data/"+firststart.FileName, "b") },
+			act: func(s firstMachine) {
+				s.move("server.yaml.started", "a")
+				s.move("data/"+firststart.FileName, "b")
+			},
 			goingOn: true,
 		},
 	} {

@@ -70,8 +70,9 @@ func checkWouldCreateCA(c *config.Server) error {
 	_, err := os.Lstat(filepath.Join(c.DataDir, "member.json"))
 	switch {
 	case err == nil:
-		return fmt.Errorf("%w: data_dir %s holds a member's data, so the member creates no CA. To start over, stop the "+
-			"member, move that directory away, and repeat the command", identity.ErrPrecondition, c.DataDir)
+		return fmt.Errorf("%w: data_dir %s holds a member's data, so the member creates no CA. To start over, "+
+			"stop the member, move that directory away, and repeat the command",
+			identity.ErrPrecondition, c.DataDir)
 	case !errors.Is(err, fs.ErrNotExist):
 		return fmt.Errorf("reading data_dir: %w", err)
 	case c.JoinTokenFile != "":

@@ -26,7 +26,8 @@ func TestOnlyNewSettingsGrantAFirstStart(t *testing.T) {
 		// Files of earlier releases are recognized by this text, so it is spelled out here.
 		const comment = "\n# Neither of these can change once the member has data.\n"
 		files := s.files()
-		if _, marked := files["etc/server.yaml.started"]; marked || !strings.Contains(files["etc/server.yaml"], comment) {
+		_, marked := files["etc/server.yaml.started"]
+		if marked || !strings.Contains(files["etc/server.yaml"], comment) {
 			t.Errorf("got the files %q, want settings that need a grant, and no mark of the trial", files)
 		}
 
