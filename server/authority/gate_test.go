@@ -355,15 +355,15 @@ func TestUseGate(t *testing.T) {
 		}, []string{"m1=no record of its earlier SVIDs"}, 24 * time.Hour},
 		{"of an older version", func(r *rotor, old identity.Authority) {
 			r.push.HandleAck(r.connect(r.Node("a")), &nodev1.Ack{BundleSequence: r.State.Bundle().Sequence})
-		}, []string{id("a") + "=older version"}, bound},
+		}, []string{id("a") + "=has not reported"}, bound},
 		{"connected and silent", func(r *rotor, _ identity.Authority) {
 			r.connect(r.Node("a"))
-		}, []string{id("a") + "=does not report"}, bound},
+		}, []string{id("a") + "=has not reported"}, bound},
 		{"the newer of two streams is silent", func(r *rotor, _ identity.Authority) {
 			a := r.Node("a")
 			r.says(r.connect(a))
 			r.connect(a)
-		}, []string{id("a") + "=does not report"}, bound},
+		}, []string{id("a") + "=has not reported"}, bound},
 		{"not connected", func(r *rotor, _ identity.Authority) {
 			r.Node("a")
 		}, []string{id("a") + "=is not connected to any member"}, bound},
