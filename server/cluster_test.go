@@ -116,8 +116,8 @@ func TestClusterStatus(t *testing.T) {
 		s.TrustDomain != "example.org" {
 		t.Errorf("%v", s)
 	}
-	if m := s.Members[1]; !m.Healthy || m.Version != "v2" || m.Level != 2 || m.DiskFree != 1<<40 || !m.Issuing ||
-		m.StartedAt.AsTime().Unix() != 1e9 || m.AppliedIndex != 100 {
+	if m := s.Members[1]; !m.Healthy || m.Version != "v2" || m.Level != store.Level || m.DiskFree != 1<<40 ||
+		!m.Issuing || m.StartedAt.AsTime().Unix() != 1e9 || m.AppliedIndex != 100 {
 		t.Errorf("%v", m)
 	}
 	// A member whose disk hangs answers, but is no reserve. One whose HSM hangs still helps to commit.
@@ -359,7 +359,7 @@ func TestJoinOrder(t *testing.T) {
 	mu.Lock()
 	fail, did = nil, nil
 	mu.Unlock()
-	if _, err := c.Join(ctx, req("m2", 9)); err != nil {
+	if _, err := c.Join(ctx, req("m2", store.Level)); err != nil {
 		t.Fatal(err)
 	}
 	_, err = c.Join(ctx, req("m3", store.Level))

@@ -52,7 +52,8 @@ func TestMarksRiseAcrossLevelsAndEpochs(t *testing.T) {
 	ctx := t.Context()
 	s, w, _ := newStoreAt(t, 1)
 	noErr(t, w.SetLevel(ctx, level5))
-	noErr(t, w.RaiseSequence(ctx, revocation.SequenceAt(epochTime))) // as a leader of 0.4.0 does
+	noErr(t, w.RaiseSequence(ctx, revocation.SequenceAt(epochTime))) // as a leader did after a restart
+	must[revocation.Record](t)(w.Revoke(ctx, floorAt(epochTime)))
 	last := revokeWeb(t, w, epochTime).Revision
 	if floor := floorAt(epochTime).Revision; last <= floor {
 		t.Errorf("at level 5 a revocation after a restart has mark %d, want more than %d", last, floor)
