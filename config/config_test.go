@@ -383,6 +383,9 @@ func document(t *testing.T) string {
 func fields(b *strings.Builder, prefix string, v reflect.Value, comments map[string]string) {
 	for i := range v.NumField() {
 		f, x := v.Type().Field(i), v.Field(i)
+		if !f.IsExported() {
+			continue
+		}
 		name := prefix + f.Tag.Get("yaml")
 		if x.Kind() == reflect.Pointer {
 			if x.IsNil() {

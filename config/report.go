@@ -65,7 +65,7 @@ func defaultFrom(key string) []string {
 	switch key {
 	case "max_staleness":
 		return []string{"x509_ttl"}
-	case "seal.key", "audit.file.dir", "backup.key":
+	case "seal.key", "audit.file.dir":
 		return []string{"data_dir", "seal.key"}
 	case "advertise":
 		return []string{"listen", "name"}

@@ -65,7 +65,12 @@ type Server struct {
 	Drafts       ServerDrafts  `yaml:"drafts"`
 	Log          Log           `yaml:"log"`
 	Traces       Traces        `yaml:"traces"`
+
+	dir string
 }
+
+// Dir returns the absolute path of the directory that holds the member's file. It is empty unless LoadServer read it.
+func (c *Server) Dir() string { return c.dir }
 
 // The values of ca.rotation.
 const (
@@ -144,7 +149,8 @@ type Backup struct {
 	Dir   string        `yaml:"dir"`
 	Every time.Duration `yaml:"every"` // how often a backup is made, 1m to 365d
 	Keep  int           `yaml:"keep"`  // how many scheduled backups are kept
-	Key   string        `yaml:"key"`   // URI of the key that opens backups; default: the value of seal.key
+	// URI of the key of this member's backups; empty: the cluster's backup key, or seal.key while the cluster has none
+	Key string `yaml:"key"`
 	// newest, or the name of a file in dir: a pod of kubernetes.stateful_set that would begin a new cluster restores
 	// the lost one from this backup instead
 	Restore string `yaml:"restore"`
@@ -233,7 +239,6 @@ func (c *Server) complete() {
 	if c.Backup.Keep == 0 {
 		c.Backup.Keep = 7
 	}
-	def(&c.Backup.Key, c.Seal.Key)
 	c.OIDC.complete(&c.Public)
 	c.Public.complete(c.Advertise)
 	c.VaultAPI.complete(c.TrustDomain)
@@ -326,7 +331,9 @@ func (c *Server) check() *faults {
 	if c.Backup.Keep < 1 || c.Backup.Keep > 10000 {
 		f.add("backup.keep is %d, but must be from 1 to 10000", c.Backup.Keep)
 	}
-	f.uri("backup.key", c.Backup.Key)
+	if c.Backup.Key != "" {
+		f.uri("backup.key", c.Backup.Key)
+	}
 	switch r := c.Backup.Restore; {
 	case r == "":
 	case c.Backup.Dir == "" || !c.Kubernetes.Forms():

@@ -64,6 +64,9 @@ func settings(t reflect.Type, path string) map[string]any {
 	add = func(t reflect.Type) {
 		for i := range t.NumField() {
 			f := t.Field(i)
+			if !f.IsExported() {
+				continue
+			}
 			name, inline, _ := strings.Cut(f.Tag.Get("yaml"), ",")
 			if inline == "inline" {
 				add(f.Type)
@@ -172,6 +175,9 @@ func places(t reflect.Type, at []string) (out [][]string) {
 	}
 	for i := range t.NumField() {
 		f := t.Field(i)
+		if !f.IsExported() {
+			continue
+		}
 		name, inline, _ := strings.Cut(f.Tag.Get("yaml"), ",")
 		if inline == "inline" {
 			out = append(out, places(f.Type, at)...)

@@ -54,8 +54,9 @@ const requiredSettings = "version: 1\ntrust_domain: example.org\nname: ca-1\n"
 // settingsOf returns the top-level keys of a settings file.
 func settingsOf[T any]() (keys []string) {
 	for field := range reflect.TypeFor[T]().Fields() {
-		key, _, _ := strings.Cut(field.Tag.Get("yaml"), ",")
-		keys = append(keys, key)
+		if key, _, _ := strings.Cut(field.Tag.Get("yaml"), ","); field.IsExported() {
+			keys = append(keys, key)
+		}
 	}
 	return keys
 }

@@ -23,7 +23,7 @@ const confirmTimeout = 5 * time.Second
 
 // saveRequested writes a backup for an operator, and notes for countersign check which revision it includes.
 func (m *member) saveRequested(ctx context.Context, w io.Writer) error {
-	revision, err := m.writeBackup(ctx, w)
+	revision, err := m.writeBackup(ctx, w, m.checkBackupKeySurvives)
 	if err == nil && !callmeta.ReceiptPromised(ctx) {
 		m.noteBackup(revision)
 	}
@@ -48,39 +48,47 @@ func (m *member) noteBackup(revision uint64) {
 
 // saveBackup writes a backup of this member's state as of now.
 func (m *member) saveBackup(ctx context.Context, w io.Writer) error {
-	_, err := m.writeBackup(ctx, w)
+	_, err := m.writeBackup(ctx, w, func() error { return nil })
 	return err
 }
 
-// writeBackup is saveBackup, and also returns the revision in the backup's header.
-func (m *member) writeBackup(ctx context.Context, w io.Writer) (uint64, error) {
-	kek, closeKEK, err := m.openBackupKey(ctx)
+// writeBackup is saveBackup, and also returns the revision in the backup's header. It calls allow once the state is
+// loaded, because only then does it show whether the cluster has a backup key.
+func (m *member) writeBackup(ctx context.Context, w io.Writer, allow func() error) (uint64, error) {
+	confirmed, err := m.checkStateComplete(ctx)
+	if err == nil {
+		err = allow()
+	}
 	if err != nil {
 		return 0, err
 	}
-	defer closeKEK()
-	if sealkey.InFolder(m.c.Backup.Key, m.c.DataDir) {
+	if sealkey.InFolder(m.backupKeyURI(), m.c.DataDir) {
 		callmeta.MarkKeyInData(ctx)
 	}
-	confirmed, err := m.checkStateComplete(ctx)
-	if err != nil {
-		return 0, err
-	}
 
-	revision, err := m.encodeBackup(ctx, w, kek, confirmed)
+	revision, err := m.encodeBackup(ctx, w, confirmed)
 	if err == nil {
 		m.backupKeyWorked(ctx)
 	}
 	return revision, err
 }
 
-func (m *member) encodeBackup(ctx context.Context, w io.Writer, kek seal.KEK, confirmed bool) (uint64, error) {
+func (m *member) encodeBackup(ctx context.Context, w io.Writer, confirmed bool) (uint64, error) {
 	revision := m.store.Revision() // before the snapshot, so that the header never claims too much
 	snap, keyring, err := m.snapshotWithKeyring()
 	if err != nil {
 		return 0, err
 	}
 	defer snap.Release()
+
+	// The key is chosen after the snapshot. Otherwise a key that was replaced in between, because it was stolen, would
+	// encrypt a state that holds its successor.
+	kek, closeKEK, err := m.openBackupKey(ctx)
+	if err != nil {
+		return 0, err
+	}
+	defer closeKEK()
+
 	h := backup.Header{
 		TrustDomain: m.td.Name(), Member: m.c.Name, Version: m.version, Level: m.store.Level(),
 		CreatedAt: m.hooks.now().UTC().Truncate(time.Second), Revision: revision, Confirmed: confirmed,
@@ -104,16 +112,22 @@ func (m *member) recordBackup(file string, err error) {
 		m.probes.Retry(backupKeyID())
 	}
 	e := audit.Event{
-		Action: "backup.make", Outcome: audit.OK, Who: audit.Who{Kind: "self"}, Subjects: []string{file},
+		Action: "backup.make", Outcome: audit.OK, Who: m.auditSelf(), Subjects: []string{file},
 		Revision: m.store.Revision(),
-	}
-	if id, idErr := identity.MemberID(m.td, m.c.Name); idErr == nil {
-		e.Who.ID = id.String()
 	}
 	if err != nil {
 		e.Outcome, e.Reason = audit.Failed, err.Error()
 	}
 	m.audit.Note("", e)
+}
+
+// auditSelf names this member as the actor of an audit record.
+func (m *member) auditSelf() audit.Who {
+	who := audit.Who{Kind: "self"}
+	if id, err := identity.MemberID(m.td, m.c.Name); err == nil {
+		who.ID = id.String()
+	}
+	return who
 }
 
 // checkStateComplete reports whether a leader confirms that this member has every acknowledged write. Without a leader
@@ -186,13 +200,4 @@ func (e contextWriter) Write(p []byte) (int, error) {
 		return 0, err
 	}
 	return e.w.Write(p)
-}
-
-// openBackupKey opens backup.key, but does not repeat a PIN that was refused.
-func (m *member) openBackupKey(ctx context.Context) (kek seal.KEK, closeKEK func(), err error) {
-	err = m.pins.Try(loginOf(m.c.Backup.Key), func() error {
-		kek, closeKEK, err = sealkey.OpenBackup(ctx, m.c)
-		return err
-	})
-	return kek, closeKEK, err
 }

@@ -14,7 +14,7 @@ import (
 // after five rejected logins, and that would keep every member from restarting. An HSM needs no such care, because
 // m.pins does not repeat a PIN that was refused.
 func (m *member) backupRisksCredential(err error) bool {
-	if !strings.HasPrefix(m.c.Backup.Key, "transit:") {
+	if !strings.HasPrefix(m.backupKeyURI(), "transit:") {
 		return false
 	}
 	return vault.SecretIDRejected(err) || m.backupTokenIsLimited()

@@ -231,7 +231,8 @@ func (m *member) info() []byte {
 	if m.serving.Load() != nil && m.machineRoots != "" { // it may still be written until serving is set
 		i.Settings["x509pop.ca_file"] = m.machineRoots
 	}
-	i.BackupRevision, i.BackupKeyInData = m.backedUp.Load(), new(sealkey.InFolder(m.c.Backup.Key, m.c.DataDir))
+	i.BackupRevision = m.backedUp.Load()
+	m.reportBackupKey(&i)
 	i.SealKeyInData = new(sealkey.InFolder(m.c.Seal.Key, m.c.DataDir))
 	if m.serving.Load() != nil && m.backups != nil { // m.backups may still be written until serving is set
 		b := m.backups

@@ -22,7 +22,7 @@ func (m *member) sealing() membership.Sealing {
 	return membership.Sealing{
 		Seal: m.sealForAll, Keyring: func() ([]byte, error) { return m.data.Keyring.Plain(), nil },
 		Keys: m.data.DataKeys, Active: m.data.Keyring.Active, TermOf: seal.TermOf,
-		Open: m.data.Keyring.Open, Retain: m.data.RetainKeys, Rewrap: m.data.DataKeys.Rewrap, Fetch: m.fetchKeyring,
+		Open: m.data.Keyring.Open, Retain: m.data.RetainKeys, Rewrap: m.rewrap, Fetch: m.fetchKeyring,
 		Trouble: m.sealTrouble,
 	}
 }

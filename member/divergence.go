@@ -84,16 +84,11 @@ func (m *member) completeCopy(ctx context.Context, dir string) error {
 	}
 	ctx, cancel := idle.WithTimeout(ctx, 5*time.Minute, context.DeadlineExceeded)
 	defer cancel()
-	kek, closeKEK, err := m.openBackupKey(ctx)
-	if err != nil {
-		return err
-	}
-	defer closeKEK()
 	f, err := os.OpenFile(filepath.Join(dir, "backup"), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
-	_, err = m.encodeBackup(ctx, idle.Writer(ctx, f), kek, false)
+	_, err = m.encodeBackup(ctx, idle.Writer(ctx, f), false)
 	return errors.Join(err, f.Sync(), f.Close())
 }
 

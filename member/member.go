@@ -114,6 +114,8 @@ type member struct {
 	holdsLevelSince  time.Time       // set before raft starts
 	backedUp         atomic.Uint64   // see noteBackup
 	notingBackup     sync.Mutex
+	firstKeyFile     string // see sealkey.FirstBackupKey; set before raft starts
+	copyingBackupKey sync.Mutex
 	timings          *timings
 	debug            diagnostics.Source
 	copies           atomic.Pointer[[]peers.SavedCopy] // of a diverged state; set before raft starts
@@ -280,6 +282,7 @@ func (m *member) serve(ctx context.Context, ready func()) (err error) {
 	g.Go(func() error { return m.node.Run(ctx) })
 	g.Go(func() error { m.learnPeerKeys(ctx); return nil })
 	g.Go(func() error { m.restoreRevocations(ctx); return nil })
+	g.Go(func() error { m.keepBackupKey(ctx); return nil })
 	g.Go(func() error {
 		m.node.Leadership(ctx, func(ctx context.Context) {
 			if !m.server.AwaitLevel(ctx) {

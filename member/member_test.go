@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -39,6 +40,7 @@ func testConfig(t *testing.T, more ...string) *config.Server {
 	if err != nil {
 		t.Fatal(err)
 	}
+	c.Backup.Key = cmp.Or(c.Backup.Key, c.Seal.Key) // as an admin sets it who has a copy of that file
 	return c
 }
 

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/member/internal/levelhold"
+	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
@@ -44,7 +45,7 @@ func (m *member) open(ctx context.Context) error {
 	}
 	m.forming.Store(nil)
 	m.closers = append(m.closers, m.data)
-	m.td = m.data.TrustDomain
+	m.td, m.firstKeyFile = m.data.TrustDomain, sealkey.FirstBackupKey(c)
 	if m.data.Vault != nil {
 		m.run(context.WithoutCancel(ctx), m.data.Vault.Run)
 	}
@@ -218,6 +219,7 @@ func (m *member) replicate(ctx context.Context) error {
 				Trusted: m.development,
 			},
 			Backup: m.saveRequested, BackupStored: m.backupStored, Degraded: m.degraded,
+			BackupKey: m.backupKeyFingerprint,
 		},
 		Authority: server.Authorities{
 			KeySettings: authority.KeySettings{

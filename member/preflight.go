@@ -76,7 +76,7 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 			doubt("kubernetes.kubeconfig", err)
 		}
 	}
-	if c.Backup.Key != c.Seal.Key {
+	if c.Backup.Key != "" && c.Backup.Key != c.Seal.Key {
 		doubt("backup.key", preflightBackupKey(ctx, c))
 	}
 	if filepath.IsAbs(c.Backup.Dir) {

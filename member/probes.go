@@ -54,7 +54,7 @@ func (m *member) dependencies() []probe.Dependency {
 			Version: probe.FileVersions(c.Backup.CredentialsFile, c.Backup.CAFile),
 		})
 	}
-	if m.backups != nil && c.Backup.Key != c.Seal.Key {
+	if m.backups != nil && c.Backup.Key != "" && c.Backup.Key != c.Seal.Key {
 		all = append(all, probe.Dependency{
 			ID: backupKeyID(), Local: isKeyFile(c.Backup.Key),
 			Version: probe.FileVersions(pinFile(c.Backup.Key)) + vaultVersion(c.Seal.Vault),

@@ -102,12 +102,12 @@ func (m *member) tryBackupKey(ctx context.Context) error {
 
 // backupKeyWorked ends the warning about backup.key after a real backup, which logs in to Vault with its own client.
 func (m *member) backupKeyWorked(ctx context.Context) {
-	id := backupKeyID()
-	if m.c.Backup.Key == m.c.Seal.Key {
+	id, uri := backupKeyID(), m.backupKeyURI()
+	if uri == m.c.Seal.Key {
 		id = sealKeyID()
 	}
 
-	if m.probes.Result(id).State == probe.StateFailing && strings.HasPrefix(m.c.Backup.Key, "transit:") {
+	if m.probes.Result(id).State == probe.StateFailing && strings.HasPrefix(uri, "transit:") {
 		m.data.Vault.ResumeLogins(ctx)
 	}
 	m.probes.Accepted(id)

@@ -87,6 +87,7 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 	if err != nil {
 		return nil, err
 	}
+	d.KeysOf = c
 	res, err := d.Restore(ctx, own, path, began, p)
 	if err != nil {
 		return nil, err

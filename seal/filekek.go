@@ -58,7 +58,17 @@ func openFileKEK(ctx context.Context, path string, mustExist bool) (KEK, error) 
 	return &fileKEK{uri: (&url.URL{Scheme: "file", Path: abs}).String(), aead: aead}, nil
 }
 
-// URI is file://PATH.
+// NewKEK returns a key that is held in memory, under a URI of the caller's choice. Its ciphertexts are those of a key
+// file with the same 32 bytes. It does not retain key.
+func NewKEK(uri string, key []byte) (KEK, error) {
+	aead, err := newAEAD(key)
+	if err != nil {
+		return nil, fmt.Errorf("opening %s: %w", uri, err)
+	}
+	return &fileKEK{uri: uri, aead: aead}, nil
+}
+
+// URI is file://PATH for a key from a file.
 func (k *fileKEK) URI() string { return k.uri }
 
 // Wrap implements KEK.

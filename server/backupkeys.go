@@ -2,48 +2,57 @@ package server
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/backupkeys"
+	"countersign.io/countersign/server/peers"
 )
 
-// examineBackupKeys finds members whose backups open only with a file in their data_dir. These are only notices,
-// because a cluster may save all its backups at one member, and the operator may have a copy of the file.
-func examineBackupKeys(x *checkup.Report) {
-	var inData, elsewhere []string
-	for id, info := range x.Infos {
-		switch {
-		case info.BackupKeyInData == nil:
-		case *info.BackupKeyInData:
-			inData = append(inData, id)
+func (s *Server) backupKeys() backupkeys.Service {
+	return backupkeys.Service{TrustDomain: s.cfg.TrustDomain, State: s.cfg.State, Seal: s.cfg.Sealing.Seal}
+}
+
+// examineBackupKeys finds members whose backups open only with a file that is lost together with them, and members
+// whose key file overrides the cluster's backup key. These are only notices, because a cluster may save all its backups
+// at one member, and the operator may have a copy of the file.
+func examineBackupKeys(x *checkup.Report, clusterHasKey bool) {
+	const remedy = "give the cluster a backup key with \"countersign backup key set\", or set the same backup.key on " +
+		"every member (docs/operate/backup.md#the-backup-key)"
+	members := slices.Sorted(maps.Keys(x.Infos))
+	safe := slices.IndexFunc(members, func(id string) bool {
+		return x.Infos[id].BackupKeyInData != nil && !backupKeyDiesWith(x.Infos[id])
+	})
+
+	for _, id := range members {
+		f := finding.Finding{Severity: checkup.Notice, Subject: place.Member(id), Remedy: remedy}
+		switch info := x.Infos[id]; {
+		case clusterHasKey && info.BackupKeyFile:
+			f.Problem = "this member encrypts its backups with the readable file in backup.key, although the cluster " +
+				"has a backup key"
+			f.Remedy = "remove the setting backup.key, restart the member, and delete the file once you have a copy " +
+				"elsewhere (docs/operate/backup.md#convert-a-cluster-with-key-files)"
+		case !backupKeyDiesWith(info):
+			continue
+		case safe >= 0: // as after init join
+			f.Problem = "this member encrypts its backups with a different key than " + members[safe] +
+				". The key is a file that would be lost together with the member"
+		case info.BackupEvery > 0:
+			f.Problem = "this member's scheduled backups can only be decrypted with a key file on its own disk. " +
+				"If that file is lost, the backups are useless"
 		default:
-			elsewhere = append(elsewhere, id)
+			continue
 		}
+		x.Put(f)
 	}
-	slices.Sort(inData)
-	for _, id := range inData {
-		switch {
-		case len(elsewhere) > 0: // as after init join
-			x.Put(finding.Finding{
-				Severity: checkup.Notice,
-				Subject:  place.Member(id),
-				Problem: "this member encrypts its backups with a different key than " + slices.Min(elsewhere) +
-					". The key is a file in data_dir, so it would be lost together with the data",
-				Remedy: "set the same backup.key on every member (docs/operate/backup.md)",
-			})
-		case x.Infos[id].BackupEvery > 0:
-			x.Put(finding.Finding{
-				Severity: checkup.Notice,
-				Subject:  place.Member(id),
-				Problem: "this member's scheduled backups can only be decrypted with a key file in its data_dir. " +
-					"If that file is lost, the backups are useless",
-				Remedy: "set backup.key, or keep a copy of that file in a safe place (docs/operate/backup.md)",
-			})
-		}
-	}
+}
+
+func backupKeyDiesWith(member peers.MemberInfo) bool {
+	return member.BackupsUseSealFile || (member.BackupKeyInData != nil && *member.BackupKeyInData)
 }
 
 // examineUnsavedAuthorities finds authorities that sign, and that have changed since the newest backup. A scheduled

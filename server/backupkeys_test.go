@@ -12,18 +12,24 @@ import (
 func TestExamineBackupKeys(t *testing.T) {
 	inData, elsewhere := peers.MemberInfo{BackupKeyInData: new(true)}, peers.MemberInfo{BackupKeyInData: new(false)}
 	scheduled := peers.MemberInfo{BackupKeyInData: new(true), BackupEvery: 3600}
+	sealFile := peers.MemberInfo{BackupKeyInData: new(false), BackupsUseSealFile: true, BackupEvery: 3600}
+	keyFile := peers.MemberInfo{BackupKeyInData: new(false), BackupKeyFile: true}
 	for name, c := range map[string]struct {
-		a, b peers.MemberInfo
-		want []string
+		a, b          peers.MemberInfo
+		clusterHasKey bool
+		want          []string
 	}{
-		"one lacks the other's key": {inData, elsewhere, []string{"member a"}},
-		"both have a key":           {elsewhere, elsewhere, nil},
-		"both have the default":     {inData, inData, nil},
-		"a schedule without a key":  {scheduled, inData, []string{"member a"}},
-		"an older version":          {inData, peers.MemberInfo{}, nil},
+		"one lacks the other's key":   {inData, elsewhere, false, []string{"member a"}},
+		"both have a key":             {keyFile, keyFile, false, nil},
+		"both have the default":       {inData, inData, false, nil},
+		"a schedule without a key":    {scheduled, inData, false, []string{"member a"}},
+		"a seal key outside the data": {sealFile, inData, false, []string{"member a"}},
+		"an older version":            {inData, peers.MemberInfo{}, false, nil},
+		"both use the cluster's key":  {elsewhere, elsewhere, true, nil},
+		"a conversion is unfinished":  {elsewhere, keyFile, true, []string{"member b"}},
 	} {
 		x := &checkup.Report{Infos: map[string]peers.MemberInfo{"a": c.a, "b": c.b}}
-		examineBackupKeys(x)
+		examineBackupKeys(x, c.clusterHasKey)
 		var got []string
 		for _, f := range x.Findings {
 			got = append(got, f.Where)

@@ -30,7 +30,8 @@ func (s *Server) declaredChecks() checks.List {
 		})),
 		checks.New("backups", cluster(func(ctx context.Context, x *checkup.Report) {
 			s.membership.ExamineBackups(ctx, x)
-			examineBackupKeys(x)
+			_, hasKey := s.cfg.State.BackupKey()
+			examineBackupKeys(x, hasKey)
 			s.authority.ExamineRevocations(ctx, x)
 			examineUnsavedAuthorities(x, s.cfg.State.Authorities())
 		}), records(s.transit.ExamineBackups)),

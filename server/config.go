@@ -34,6 +34,7 @@ import (
 	"countersign.io/countersign/server/internal/accounts"
 	"countersign.io/countersign/server/internal/anchors"
 	"countersign.io/countersign/server/internal/apply"
+	"countersign.io/countersign/server/internal/backupkeys"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
@@ -153,6 +154,8 @@ type Disk struct {
 	Backup      func(ctx context.Context, w io.Writer) error // see export.Config
 	// BackupStored is told the revision of a backup that a client has stored. It may be nil.
 	BackupStored func(revision uint64)
+	// BackupKey is that of operator.Config.
+	BackupKey func() string
 	// Degraded reports problems outside this package, such as failing backups.
 	Degraded func() []string
 }
@@ -171,6 +174,7 @@ type State interface {
 	apply.State
 	authority.GateState
 	authority.State
+	backupkeys.State
 	census.State
 	clock.State
 	copies.State

@@ -36,7 +36,8 @@ import (
 func roleOfRPC() map[string]identity.AdminRole {
 	out := map[string]identity.AdminRole{}
 	for role, methods := range map[identity.AdminRole]string{
-		identity.AdminReader: `Admin/ListKubeClusters Admin/GetEntry Admin/ListEntries Admin/ListAgents Admin/GetAgent Admin/GetBundle Admin/Status
+		identity.AdminReader: `BackupKeys/GetBackupKey
+			Admin/ListKubeClusters Admin/GetEntry Admin/ListEntries Admin/ListAgents Admin/GetAgent Admin/GetBundle Admin/Status
 			Admin/ClusterStatus Admin/ListAuthorities JoinTokens/ListJoinTokens Admin/SealStatus Admin/QueryAudit Audit/QueryCluster Checkup/Examine Checkup/Clock Trust/GetRotation Trust/WatchRotation
 			Intentions/GetIntention Intentions/ListIntentions Intentions/IntentionStatus Intentions/ExplainIntention Intentions/ListTraffic Mesh/ListMesh
 			Secrets/ListSecrets Secrets/ShowSecret Secrets/ListSecretPolicies Secrets/CheckSecretAccess Secrets/ListSecretUses
@@ -62,6 +63,7 @@ func roleOfRPC() map[string]identity.AdminRole {
 			Manifests/Apply Revocations/DeleteRevocation
 			Preview/CreateEntry Preview/UpdateEntry Preview/DeleteEntry Mint/MintX509 Mint/MintJWT`,
 		identity.AdminSecurity: `Admin/AddKubeCluster Admin/DeleteKubeCluster Admin/RotateSeal Admin/RewrapSeal Admin/DropSeal Admin/RemoveMember Admin/SaveBackup BackupReceipts/ConfirmBackup
+			BackupKeys/SetBackupKey
 			Preview/AddKubeCluster Preview/DeleteKubeCluster Preview/RemoveMember Preview/RotateSeal Preview/DropSeal
 			Federation/CreateFederation Federation/UpdateFederation Federation/DeleteFederation Trust/Rotate Trust/ChangeRotation Trust/Rollback Trust/AllowRoot Trust/PrepareAuthority Trust/ActivateAuthority Trust/TaintAuthority Trust/RevokeAuthority
 			Databases/AddDatabase Databases/ResumeDatabase Databases/DeleteDatabase Providers/AddProvider Providers/DeleteProvider

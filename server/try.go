@@ -86,6 +86,10 @@ func (s *Server) newTrials() trials {
 		func(*adminv1.FinishUpgradeRequest) string {
 			return "the cluster's feature level would be raised, which rules out a rollback to the earlier release"
 		})
+	addTrial(t, adminv1.BackupKeys_SetBackupKey_FullMethodName, s.backupKeys().SetBackupKey,
+		func(*adminv1.SetBackupKeyRequest) string {
+			return "the cluster would encrypt its backups with this key"
+		})
 	addTrial(t, adminv1.Admin_CreateToken_FullMethodName, s.operator.CreateToken,
 		func(r *adminv1.CreateTokenRequest) string {
 			return "a join token would be created for one " + r.Purpose

@@ -194,7 +194,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.operator = operator.New(demand(m, operator.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, Pods: c.Pods, Access: s.access,
 		Clock: s.clock, Push: s.push, Partners: s.partners, Planner: s.planner, Writes: writes, Joined: s.joined,
-		Gather: s.gather,
+		Gather: s.gather, BackupKey: c.BackupKey,
 		Health: demand(m, operator.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
 			Census: func(ctx context.Context) census.Result {
@@ -496,6 +496,7 @@ func (s *Server) registerServices() {
 		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})
 		adminv1.RegisterLoggingServer(g, logging.Service{Member: s.cfg.MemberID, Switch: s.cfg.LogLevel})
 		adminv1.RegisterBackupReceiptsServer(g, callmeta.Receipts{Stored: s.cfg.BackupStored})
+		adminv1.RegisterBackupKeysServer(g, s.backupKeys())
 		adminv1.RegisterDebugServer(g, debug)
 		adminv1.RegisterSecretSyncsServer(g, syncs.Service{Read: s.secrets.ReadForSync, Record: s.rpc.Record})
 		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})

@@ -227,8 +227,11 @@ func newWorldOn(t testing.TB, lc rpc.ListenConfig, edits ...func(*Config)) *worl
 			Keyring: func() ([]byte, error) { return []byte("the keyring"), nil },
 		},
 		Authority: Authorities{KeySettings: authority.KeySettings{Open: servertest.FakeOpen}},
-		Disk:      Disk{Keep: func() error { w.kept.Add(1); return nil }},
-		Audit:     w.audit,
+		Disk: Disk{
+			Keep:      func() error { w.kept.Add(1); return nil },
+			BackupKey: func() string { return "" },
+		},
+		Audit: w.audit,
 	}
 	// tests move the clock as if the time passed
 	cfg.Clock.Uptime = func() time.Duration { return cfg.Now().Sub(time.Unix(0, 0)) }

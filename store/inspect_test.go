@@ -49,6 +49,9 @@ func TestInspect(t *testing.T) {
 		Federations: len(s.Federations()), Intentions: s.Counts().Intentions,
 		Secrets: s.SecretUsage().Secrets, SecretPolicies: len(s.SecretPolicies()),
 	}
+	if key, ok := s.BackupKey(); ok {
+		want.BackupKey = key.Fingerprint
+	}
 	if got != want || got.JoinTokens == 0 || got.SealTerms == 0 || got.Agents == 0 || got.Federations == 0 {
 		t.Errorf("got %+v\nwant %+v", got, want)
 	}

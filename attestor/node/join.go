@@ -22,6 +22,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/keyfile"
 )
 
 // Limits of a join token string.
@@ -73,6 +74,9 @@ type Token struct {
 	Pin       string   // CA pin: sha256:HEX of the root's SubjectPublicKeyInfo
 	Secret    string   // one-time
 	Purpose   string   // identity.JoinAgent or identity.JoinServer
+	// BackupKey is the fingerprint of the cluster's backup key, if it has one. Only a member's token has it, from
+	// feature level 10 on, because earlier releases reject a token with a field that they do not know.
+	BackupKey string
 }
 
 // tokenJSON is the wire form: another type, so that Token's own methods cannot write the secret by accident.
@@ -81,6 +85,7 @@ type tokenJSON struct {
 	Pin       string   `json:"pin"`
 	Secret    string   `json:"secret"`
 	Purpose   string   `json:"purpose"`
+	BackupKey string   `json:"backup_key,omitempty"`
 }
 
 // String is the token without its secret.
@@ -175,6 +180,9 @@ func checkToken(t Token) error {
 	if t.Purpose != identity.JoinAgent && t.Purpose != identity.JoinServer {
 		return fmt.Errorf("%w: the join token's purpose is neither %s nor %s",
 			identity.ErrInvalid, identity.JoinAgent, identity.JoinServer)
+	}
+	if t.BackupKey != "" && !keyfile.IsFingerprint(t.BackupKey) {
+		return fmt.Errorf("%w: the fingerprint of the backup key in the join token is malformed", identity.ErrInvalid)
 	}
 	return CheckSecret(t.Secret)
 }

@@ -1,7 +1,7 @@
 """Compares a backup key with a member's, or installs it: backup-key.py compare|install GIVEN INSTALLED
 
-It accepts the same forms of a key as "countersign init", and is for the members that init does not set up. It installs
-the key raw, because release 0.9.0 reads no other form, and it never replaces a key.
+It accepts the same forms of a key as "countersign init", and is for members whose backup.key names a file. It never
+replaces a key.
 """
 import base64
 import os

@@ -59,18 +59,26 @@
       delegate_to: "{{ item }}"
       loop: "{{ groups.members }}"
       register: backup_keys
+    - name: Look for the cluster's own backup key
+      stat: {path: /var/lib/countersign/backup-key.sealed, get_checksum: false}
+      delegate_to: "{{ item }}"
+      loop: "{{ with_data }}"
+      register: sealed_keys
+    - name: Decide whether members get the backup key from the cluster
+      set_fact:
+        key_in_cluster: "{{ shared_key == '' and sealed_keys.results | selectattr('stat.exists') | list | length > 0 }}"
     # Only a cluster that has run without a backup key gets new members without one.
     - name: Decide whether new members are for production
       vars: {found: "{{ backup_keys.results | selectattr('stat.exists') | map(attribute='item') | list }}"}
       set_fact:
-        with_key: "{{ found }}"
-        production: "{{ has_key or shared_key != '' or found | length > 0 or with_data | length == 0 }}"
+        with_key: "{{ [] if key_in_cluster else found }}"
+        production: "{{ has_key or key_in_cluster or shared_key != '' or found | length > 0 or with_data | length == 0 }}"
     - name: Check that no member needs a backup.key that is missing here
       assert:
         that: has_key or with_data | difference(with_key) | length == 0
         fail_msg: shared.yaml names a backup key that a member lacks. Put your copy of that key into backup.key.
       when: shared_key.startswith('file:')
-    - when: has_key and key_is_file
+    - when: has_key and key_is_file and not key_in_cluster
       block:
         - name: Upload the backup key
           copy: {src: backup.key, dest: /run/backup.key, mode: "0600"}
@@ -96,10 +104,11 @@
   serial: 1
   vars:
     is_new: true
-    init_installs_keys: "{{ production and '--production' in init_help.stdout }}"
+    init_installs_keys: "{{ production }}"
+    # If the cluster has the key, init only compares this one with it.
     production_flags: >-
-      {{ '--production' if init_installs_keys else '' }}
-      {{ '--backup-key-file /run/backup.key' if init_installs_keys and key_is_file else '' }}
+      {{ '--production' if production else '' }}
+      {{ '--backup-key-file /run/backup.key' if has_key and key_is_file else '' }}
     # A member that has lost only its data keeps the name in its server.yaml.
     init_flags: >-
       {{ production_flags }} {{ '--shared-file /etc/countersign/shared.yaml' if shared else '' }}
@@ -110,7 +119,7 @@
       when: inventory_hostname in with_data
     - name: Check that there is a backup key
       assert:
-        that: has_key or not key_is_file or not production
+        that: has_key or key_in_cluster or not key_is_file or not production
         fail_msg: >-
           A new member needs backup.key beside site.yaml. Put your copy of the cluster's key there.
           Only for a new cluster, create one as README.md shows.
@@ -126,14 +135,6 @@
           register: dpkg
           changed_when: "'Setting up' in dpkg.stdout"
           failed_when: dpkg.rc != 0 or 'still runs the old release' in dpkg.stderr
-    - name: Ask whether this release has --production
-      command: countersign init --help
-      register: init_help
-      changed_when: false
-    - name: Check that the member will get its backup key
-      assert:
-        that: init_installs_keys or shared_key != '' or not production
-        fail_msg: This release has no "init --production". Use a newer package, or name the keys in shared.yaml.
     - import_tasks: shared-tasks.yaml
       when: shared != ''
     - name: Ask whether the member has a configuration
@@ -145,7 +146,7 @@
         - name: Upload the backup key
           copy: {src: backup.key, dest: /run/backup.key, mode: "0600"}
           diff: false
-          when: init_installs_keys and key_is_file
+          when: has_key and key_is_file
         - name: Create the cluster
           command: countersign init first {{ init_flags }} --peers {{ groups.members | join(',') }} --start
           when: inventory_hostname == ca
@@ -250,6 +251,30 @@
         test /proc/$(systemctl show --value -p MainPID {{ unit }})/exe -ef /usr/bin/{{ unit }} ||
         { echo {{ unit }} still runs the old release. Check its configuration, and restart it. >&2; exit 1; }
       changed_when: false
+
+- name: Give an existing cluster its backup key
+  hosts: members
+  gather_facts: false
+  run_once: true
+  tasks:
+    - when: has_key and shared_key == '' and not key_in_cluster and with_data | length > 0
+      delegate_to: "{{ ca }}"
+      block:
+        - name: Ask for the feature level
+          command: countersign cluster status -o json
+          register: status
+          changed_when: false
+        - name: Upload the backup key
+          copy: {src: backup.key, dest: /run/backup.key, mode: "0600"}
+          diff: false
+          changed_when: false
+        - name: Set the backup key
+          command: countersign backup key set /run/backup.key
+          when: (status.stdout | from_json).level >= 10
+      always:
+        - name: Delete the uploaded key
+          file: {path: /run/backup.key, state: absent}
+          changed_when: false
 
 - name: Set up or upgrade the machines
   hosts: machines

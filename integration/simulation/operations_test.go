@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -189,6 +190,10 @@ var operations = map[string]operation{
 		a.change(&adminv1.ConfirmTimeRequest{Date: time.Now().UTC().Format(time.DateOnly)}, nil)
 	}},
 	adminv1.BackupReceipts_ConfirmBackup_FullMethodName: {1, send(&adminv1.ConfirmBackupRequest{Revision: 1})},
+	adminv1.BackupKeys_SetBackupKey_FullMethodName: {1, func(a *admin) {
+		key := bytes.Repeat([]byte{byte(a.rand.IntN(3))}, 32)
+		a.change(&adminv1.SetBackupKeyRequest{Key: key, Replace: true}, nil)
+	}},
 
 	adminv1.Logging_SetLogLevel_FullMethodName: {1, send(&adminv1.SetLogLevelRequest{
 		Level: "debug", Duration: durationpb.New(10 * time.Second),

@@ -123,7 +123,8 @@ func newWorld(ctx context.Context, dir string, o options, out io.Writer) (*world
 			return err
 		}
 		m.Env = []string{c.env(), "COUNTERSIGN_FAULT_SNAPSHOTS=200 50 5s"}
-		w.ServerYAML = common + w.edges.settings(m.Dir)
+		backupKey := "backup: {key: 'file:" + m.Dir + "/data/kek'}\n" // restore keeps a copy of that file
+		w.ServerYAML = common + backupKey + w.edges.settings(m.Dir)
 		w.machines = append(w.machines, &machine{Member: m, clock: c, in: true})
 		return c.set(w.later)
 	}

@@ -1,6 +1,7 @@
 package backups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,14 +23,15 @@ import (
 // the work. done is called at the end of that stage. A nil Progress shows nothing.
 type Progress func(stage string, r io.Reader, size int64) (wrapped io.Reader, done func())
 
-// Read opens the backup in f with backup.key, from its start, and passes it to use. A zero td accepts any trust domain.
+// Read opens the backup in f with the keys of c, from its start, and passes it to use. A zero td accepts any trust
+// domain.
 func Read(
 	ctx context.Context, c *config.Server, f io.ReadSeeker, td spiffeid.TrustDomain, p Progress, stage string,
 	use func(*backup.Backup) error,
 ) error {
 	kek, closeKEK, err := sealkey.OpenBackup(ctx, c)
 	if err != nil {
-		return explainMissingKey(err, c.Backup.Key)
+		return explainMissingKey(err, cmp.Or(c.Backup.Key, c.Seal.Key))
 	}
 	defer closeKEK()
 	size, err := sizeOf(f)

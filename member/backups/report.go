@@ -29,4 +29,6 @@ type StateReport struct {
 
 	Secrets        int `json:"secrets,omitempty"`
 	SecretPolicies int `json:"secret_policies,omitempty"`
+
+	BackupKey string `json:"backup_key,omitempty"` // the fingerprint of the cluster's backup key
 }

@@ -63,5 +63,6 @@ func ReportState(s store.Summary) *StateReport {
 		Entries: s.Entries, KubeClusters: s.KubeClusters, JoinTokens: s.JoinTokens, Agents: s.Agents, Banned: s.Banned,
 		Authorities: s.Authorities, Members: s.Members, SealTerms: s.SealTerms, Foreign: s.Foreign,
 		Federations: s.Federations, Intentions: s.Intentions, Secrets: s.Secrets, SecretPolicies: s.SecretPolicies,
+		BackupKey: s.BackupKey,
 	}
 }

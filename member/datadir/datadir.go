@@ -44,6 +44,7 @@ import (
 //	revocations.json  the revocations of SVIDs that it has seen, until they expire
 //	backup.json       a revision of the present history that a backup includes
 //	own-backups.json  the backups that were made from this folder, which are the only ones that the member deletes
+//	backup-key.sealed the cluster's backup key, wrapped under the key-encryption key
 //	left              the member left its cluster: the rest is forgotten at the next start, see left.go
 //	raft/, state/     the log and the state
 //
@@ -56,6 +57,8 @@ type Dir struct {
 	Vault       *vault.Client // the client of seal.vault, or nil
 	// StartCommand is how the operator starts this member, for the steps that Restore returns. It may be empty.
 	StartCommand string
+	// KeysOf is the configuration whose keys decrypt the backup in Restore. If it is nil, the restored member's do.
+	KeysOf *config.Server
 
 	path    string
 	member  memberFile

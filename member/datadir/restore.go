@@ -89,9 +89,10 @@ func (d *Dir) Restore(
 	}
 	rescue := kubernetesRescue(h, now)
 	var keySteps []string
-	sum, authorities, err := backups.VerifyKeys(ctx, c, f, d.TrustDomain, p, func(key *secret.Sealed, r *seal.Keyring) {
+	noteKey := func(key *secret.Sealed, r *seal.Keyring) {
 		keySteps = append(keySteps, d.kubernetesSteps(key, r, rescue)...)
-	})
+	}
+	sum, authorities, err := backups.VerifyKeys(ctx, cmp.Or(d.KeysOf, c), f, d.TrustDomain, p, noteKey)
 	if err == nil {
 		err = backups.CheckRestorable(sum.Authorities)
 	}
@@ -108,6 +109,7 @@ func (d *Dir) Restore(
 	}
 	res.State = backups.ReportState(out)
 	res.Next = append(nextSteps(sum, h, cmp.Or(d.StartCommand, "countersign server run")), keySteps...)
+	res.Next = append(res.Next, backupKeyStep(c, sum.BackupKey))
 	res.Next = append(res.Next, laterKeysStep(sum.KubeClusters > 0 || len(keySteps) > 0, rescue))
 	for _, a := range authorities {
 		if a.State.Vouched() {
@@ -125,7 +127,7 @@ func (d *Dir) Restore(
 	return res, nil
 }
 
-// checkEmpty refuses a folder that holds anything but the key, the lock, the note about the first start, the lists of
+// checkEmpty refuses a folder that holds anything but the keys, the lock, the note about the first start, the lists of
 // compromised keys and of revocations, and the remains of an interrupted restore.
 func (d *Dir) checkEmpty() error {
 	list, err := os.ReadDir(d.path)
@@ -144,13 +146,13 @@ func (d *Dir) checkEmpty() error {
 	}
 	names = slices.DeleteFunc(names, func(n string) bool {
 		return n == "kek" || n == "lock" || n == "lost+found" || n == distrust.FileName || n == revocation.FileName ||
-			n == firststart.FileName
+			n == firststart.FileName || n == sealkey.BackupKeyFile
 	})
 	if len(names) > 0 {
 		return fmt.Errorf("%w: cannot restore, because data_dir %s is not empty (%s). Use another directory, or move "+
-			"everything away except %s, %s and the key file kek. The restore uses those three files if they exist",
+			"everything away except %s, %s and the key files kek and %s. The restore uses those files if they exist",
 			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "),
-			distrust.FileName, revocation.FileName)
+			distrust.FileName, revocation.FileName, sealkey.BackupKeyFile)
 	}
 	return nil
 }
@@ -247,7 +249,7 @@ func (d *Dir) restoreState(
 	ctx context.Context, c *config.Server, p backups.Progress, f io.ReadSeeker, sum store.Summary, now time.Time,
 ) (out store.Summary, keyring *seal.Keyring, err error) {
 	revision := restoreRevision(sum.Revision, now)
-	err = backups.Read(ctx, c, f, d.TrustDomain, p, "restoring", func(b *backup.Backup) error {
+	err = backups.Read(ctx, cmp.Or(d.KeysOf, c), f, d.TrustDomain, p, "restoring", func(b *backup.Backup) error {
 		keyring = b.Keyring
 		return raft.RestoreSnapshot(d.File("raft"), c.Name, c.Advertise, revision, now, func(w io.Writer) error {
 			var err error

@@ -1,7 +1,9 @@
-// Package sealkey opens the key-encryption keys that a member's configuration names: seal.key and backup.key.
+// Package sealkey opens the key-encryption keys that a member's configuration names: seal.key and backup.key. It
+// also reads and writes the copies of the cluster's backup key.
 package sealkey
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -30,17 +32,35 @@ func Open(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK func(), e
 	return kek, closer(kek, client), nil
 }
 
-// OpenBackup opens the key that seals and opens backups. It is never made here: nobody would have a copy of it.
+// OpenBackup opens the key that decrypts backups, and needs no running member. That is backup.key if it is set.
+// Otherwise the result tries this machine's copies of the cluster's backup key, and then the seal key itself.
 func OpenBackup(ctx context.Context, c *config.Server) (_ seal.KEK, closeKEK func(), err error) {
+	kek, closeKEK, err := OpenForBackups(ctx, c, cmp.Or(c.Backup.Key, c.Seal.Key))
+	if err == nil && c.Backup.Key == "" {
+		kek = withCopies(kek, c)
+	}
+	return kek, closeKEK, err
+}
+
+// OpenForBackups opens backup.key or seal.key. The key is never made here: nobody would have a copy of it.
+func OpenForBackups(ctx context.Context, c *config.Server, uri string) (_ seal.KEK, closeKEK func(), err error) {
+	kek, closeKEK, err := openExisting(ctx, c, uri)
+	if err != nil {
+		return nil, nil, fmt.Errorf("%w: cannot load the backup encryption key (backup.key, or --key): %w",
+			identity.ErrPrecondition, err)
+	}
+	return kek, closeKEK, nil
+}
+
+func openExisting(ctx context.Context, c *config.Server, uri string) (_ seal.KEK, closeKEK func(), err error) {
 	o, client, err := Options(c)
 	if err != nil {
 		return nil, nil, err
 	}
 	o.MustExist = true
-	kek, err := seal.OpenKEK(ctx, c.Backup.Key, o)
+	kek, err := seal.OpenKEK(ctx, uri, o)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w: cannot load the backup encryption key (backup.key, or --key): %w",
-			identity.ErrPrecondition, err)
+		return nil, nil, err
 	}
 	return kek, closer(kek, client), nil
 }

@@ -112,9 +112,11 @@ func (s *Service) CreateToken(ctx context.Context,
 		ID: newID(), Hash: hash, Purpose: req.Purpose, KubeCluster: req.KubeCluster, KubeNode: req.KubeNode,
 		ExpiresAt: s.cfg.Now().Add(ttl).UTC().Truncate(time.Second), Name: req.Name, Labels: req.Labels,
 	}
-	text, err := node.FormatToken(node.Token{
-		Addresses: s.tokenAddresses(), Pin: pin, Secret: secret, Purpose: req.Purpose,
-	})
+	content := node.Token{Addresses: s.tokenAddresses(), Pin: pin, Secret: secret, Purpose: req.Purpose}
+	if req.Purpose == identity.JoinServer {
+		content.BackupKey = s.cfg.BackupKey()
+	}
+	text, err := node.FormatToken(content)
 	if err != nil {
 		return nil, err
 	}

@@ -36,6 +36,8 @@ type Config struct {
 	Writes   *write.Path
 	Joined   *joined.Service
 	Gather   *gather.Service // nil: checks and previews cover only this member
+	// BackupKey returns the fingerprint of the backup key that a joining member will get, or "".
+	BackupKey func() string
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.

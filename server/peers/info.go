@@ -40,7 +40,11 @@ type MemberInfo struct {
 	HoldsLevelSince time.Time `json:"holds_level_since,omitzero"`
 	// BackupKeyInData says whether the key of its backups is a file in its data_dir; nil: its version does not say.
 	BackupKeyInData *bool `json:"backup_key_in_data,omitempty"`
-	// SealKeyInData says the same of its key-encryption key.
+	// BackupKeyFile says that its backup.key names a file that it could do without. BackupsUseSealFile says that its
+	// backups are encrypted with a seal key in a file, for lack of any other key.
+	BackupKeyFile      bool `json:"backup_key_file,omitempty"`
+	BackupsUseSealFile bool `json:"backups_use_seal_file,omitempty"`
+	// SealKeyInData says whether its key-encryption key is a file in its data_dir; nil: its version does not say.
 	SealKeyInData *bool `json:"seal_key_in_data,omitempty"`
 	// Settings holds those that all members should share, by their names in server.yaml, unless they have their default
 	// value; nil: its version does not say. Since release 0.10.0 it always has the lifetimes, such as x509_ttl.

@@ -216,6 +216,14 @@ var calls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminSecurity,
 		Action: "admin.confirm_backup", Mode: AuditChange, Of: "backup", AnyLevel: true,
 	},
+	adminv1.BackupKeys_GetBackupKey_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminReader, Leader: confirmUnlessStale,
+		Action: "admin.get_backup_key", Mode: AuditRead, Of: "backup",
+	},
+	adminv1.BackupKeys_SetBackupKey_FullMethodName: {
+		By: Local | Remote, Role: identity.AdminSecurity, Leader: confirmAlways,
+		Action: "admin.set_backup_key", Mode: AuditChange, Of: "backup",
+	},
 	// An auditor needs no right to change anything.
 	adminv1.Admin_QueryAudit_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader,

@@ -30,11 +30,11 @@ func backupCommand(a *admin) *cobra.Command {
 		Long: `Save, inspect, test and restore backups of the cluster. The guides are docs/operate/backup.md and
 docs/operate/restore.md. FILE may be an object in a bucket: s3://BUCKET/NAME?endpoint=https://HOST&region=REGION.
 
-A backup is encrypted with the key that backup.key names. It cannot be restored without that key, so keep a copy of the
-key elsewhere.`,
+A backup is encrypted with the cluster's backup key, or with the key that the setting backup.key names. It cannot be
+restored without that key, so keep a copy of the key elsewhere.`,
 	}
 	a.flags(cmd)
-	cmd.AddCommand(backupSave(a), backupInspect(a), backupRehearse(a), backupRestore(a))
+	cmd.AddCommand(backupSave(a), backupInspect(a), backupRehearse(a), backupRestore(a), backupKeyCommand(a))
 	return cmd
 }
 
@@ -51,7 +51,10 @@ a bucket (s3://BUCKET/NAME?endpoint=https://HOST&region=REGION), or "-" for stan
 output on standard output, which the other backup commands reject.
 
 If the cluster has no leader, the backup holds this member's own state and is marked as unconfirmed. A member that may
-have lost data in a restart refuses to save a backup.`,
+have lost data in a restart refuses to save a backup.
+
+The command fails if only the member's seal key file could decrypt the backup, because that file is lost with the member.
+Give the cluster a backup key ("backup key set"), or copy that file elsewhere and name it in backup.key.`,
 		Example: `  countersign backup save /srv/backup/countersign-$(date +%F)
   countersign backup save - | ssh vault 'cat > countersign.backup'`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -166,8 +169,8 @@ func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, e
 	}
 	if err == nil && keyInData {
 		warn(cmd, fmt.Sprintf("the only key that can decrypt this backup (%s) is in the data_dir of member %s. If "+
-			"that directory is lost, the backup cannot be restored. Copy the key elsewhere now, or set backup.key on "+
-			"that member and save a new backup", h.Key, h.Member))
+			"that directory is lost, the backup cannot be restored. Make sure that you have a copy of the key "+
+			"elsewhere", h.Key, h.Member))
 	}
 	return h, err
 }
@@ -178,7 +181,7 @@ func backupInspect(a *admin) *cobra.Command {
 		Use: "inspect FILE", Short: "Show a backup's header or, with its key, verify it and count its contents",
 		Args: cobra.ExactArgs(1),
 		Long: `Show a backup's header and check the file's length. Without the key, the header is not authenticated: only its checksum
-is checked. With the key (--key, or backup.key in the configuration), verify the whole backup and count its records.`,
+is checked. With the key (--key, or a member's configuration), verify the whole backup and count its records.`,
 		Example: `  countersign backup inspect countersign.backup
   countersign backup inspect countersign.backup --key file:/media/key/kek
   countersign backup inspect countersign.backup -c /etc/countersign/server.yaml -o json`,
@@ -199,7 +202,7 @@ is checked. With the key (--key, or backup.key in the configuration), verify the
 			if r.Header, err = backups.ReadHeader(f); err != nil {
 				return withFileName(args[0], err)
 			}
-			if c.Backup.Key != "" {
+			if key != "" || file != "" {
 				if r.State, err = verifyBackup(cmd, c, f); err != nil {
 					return withFileName(args[0], err)
 				}
@@ -212,7 +215,7 @@ is checked. With the key (--key, or backup.key in the configuration), verify the
 		},
 	}, behaviour{files: readsFiles})
 	inspect.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, such as file:/media/key/kek")
-	inspect.Flags().StringVarP(&file, "config", "c", "", "configuration file whose backup.key decrypts the backup")
+	inspect.Flags().StringVarP(&file, "config", "c", "", "configuration file of a member that has the backup's key")
 	return inspect
 }
 

@@ -33,10 +33,13 @@ It overwrites no configuration but the unedited file that the package installed.
 file kek beside the configuration. A new first member may create a CA once. That grant is kept in the data directory, so
 mount its disk before you run init.
 
---production sets a new member up with a backup every 6 hours into
-/var/lib/countersign-backup. It installs the backup key from --backup-key-file, and never generates that key or replaces
-any. Settings that --shared-file has are left to that file. With --start, it also enables the timers for "check" and
+--production sets a new member up with a backup every 6 hours into /var/lib/countersign-backup. Settings that
+--shared-file has are left to that file. With --start, it also enables the timers for "check" and
 "backup rehearse". To restore a backup, omit --start until "backup restore" has succeeded.
+
+--backup-key-file gives a new cluster its backup key, which --production requires. init stores the key encrypted with the
+seal key, and never generates or replaces one. A member that joins gets the key from the cluster, and init refuses a
+different one. Only if the cluster has no backup key does "init join --production" need the file.
 
 With --ensure, a script can repeat the command. A machine that has joined needs no token and is left alone, and one
 that has never joined gets the new token. Flags that contradict the existing file are an error. In the output of
@@ -63,9 +66,6 @@ member without data, which is stopped and disabled. That also happens if the com
 			}
 			if cmd.Flags().Changed("wait") && !a.Start {
 				return fmt.Errorf("%w: --wait requires --start", identity.ErrInvalid)
-			}
-			if cmd.Flags().Changed("backup-key-file") && !a.Production {
-				return fmt.Errorf("%w: --backup-key-file requires --production", identity.ErrInvalid)
 			}
 
 			text := cmd.OutOrStdout()
@@ -94,9 +94,9 @@ member without data, which is stopped and disabled. That also happens if the com
 	f.StringSliceVar(&a.Peers, "peers", nil,
 		"HOST or HOST:PORT of the members that will join the first; while one answers, it creates no second CA")
 	f.BoolVar(&a.Production, "production", false,
-		"give a new member a backup key and scheduled backups")
+		"give a new member scheduled backups, and with --start the timers that check and rehearse them")
 	f.StringVar(&a.BackupKeyFile, "backup-key-file", "",
-		"for --production, the file with the cluster's backup key: 32 bytes as base64, hex or raw")
+		"file with the cluster's backup key: 32 bytes as base64, hex or raw")
 	f.BoolVar(&a.Ensure, "ensure", false, "do only what is missing, so that the command can be repeated")
 	f.BoolVar(&a.ReplaceToken, "replace-token", false, "give an agent a new token, even if it has joined or is banned")
 	f.BoolVar(&a.Start, "start", false, "enable and start the systemd service, and wait until it is ready")

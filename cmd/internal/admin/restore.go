@@ -3,6 +3,7 @@
 package admin
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -30,8 +31,8 @@ func backupRestore(a *admin) *cobra.Command {
 		Args:        cobra.MatchAll(cobra.ExactArgs(1), cli.NoEmptyArgument),
 		Annotations: map[string]string{cli.Warns: "true"},
 		Long: `Restore the cluster from a backup, on this machine, after all its members are lost. The configured data_dir must be
-absent, empty, or hold only the key encryption key (kek). If the backup's key was lost with the member, pass your saved
-copy with --key. The whole backup is verified before anything is written.
+absent, empty, or hold only key files. If the backup's key was lost with the member, pass your saved copy with --key.
+The whole backup is verified before anything is written.
 
 DIR is a directory of backups, or their prefix in a bucket. The command chooses the backup with the newest data, which
 is not always the newest file, and says what it passed over. It refuses to choose between the backups of two clusters.
@@ -48,20 +49,20 @@ cluster, in conflict with the restored one.`,
 			if err != nil {
 				return err
 			}
-			configured := c.Backup.Key
-			if key != "" {
-				c.Backup.Key = key
-			}
 			d, err := datadir.At(c)
 			if err != nil {
 				return err
+			}
+			d.KeysOf = new(*c) // the restored member's own settings decide which key is in force afterwards
+			if key != "" {
+				d.KeysOf.Backup.Key = key
 			}
 			hasUnit := service.Runs(cmd.Context(), "countersign", file)
 			d.StartCommand = "countersign server run -c " + shellword.Quote(file)
 			if hasUnit {
 				d.StartCommand = "systemctl enable --now countersign"
 			}
-			choice, err := backups.Choose(cmd.Context(), c, args[0])
+			choice, err := backups.Choose(cmd.Context(), d.KeysOf, args[0])
 			if err != nil {
 				return err
 			}
@@ -73,10 +74,6 @@ cluster, in conflict with the restored one.`,
 				res.Next = append(res.Next, "Once the member runs, enable its timers: `systemctl enable --now "+
 					"countersign-check.timer countersign-rehearse.timer`")
 			}
-			if sealkey.InFolder(configured, c.DataDir) {
-				res.Next = append(res.Next, "Keep a copy of the key "+configured+" elsewhere. It decrypts this "+
-					"member's future backups, and would be lost together with data_dir")
-			}
 			a.confirm("Restored member %s in %s", res.Member, res.DataDir)
 			report := struct {
 				*datadir.Restored
@@ -85,7 +82,7 @@ cluster, in conflict with the restored one.`,
 			return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return restoredTable(res, choice) })
 		},
 	}, behaviour{files: createsFiles})
-	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
+	restoreCmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if this machine lacks it")
 	restoreCmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml",
 		"configuration file of the member to restore")
 	return restoreCmd
@@ -150,11 +147,11 @@ with the newest data, whichever member made it.`,
 			if err != nil {
 				return err
 			}
-			if sealkey.InFolder(c.Backup.Key, c.DataDir) {
+			if used := cmp.Or(c.Backup.Key, res.Backup.Header.Key); sealkey.InFolder(used, c.DataDir) {
 				fmt.Fprintf(cmd.ErrOrStderr(),
 					"warning: the backup's key is inside data_dir, so losing that directory would make the backup "+
 						"useless. Keep a copy of %s elsewhere\n",
-					c.Backup.Key)
+					used)
 			}
 			report := struct {
 				*member.Rehearsal
@@ -163,7 +160,7 @@ with the newest data, whichever member made it.`,
 			return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return rehearsalTable(res, choice) })
 		},
 	}, behaviour{files: readsFiles})
-	cmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if it is not backup.key")
+	cmd.Flags().StringVar(&key, "key", "", "URI of the key that decrypts the backup, if this machine lacks it")
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/server.yaml", "configuration file of a member")
 	return cmd
 }

@@ -101,7 +101,7 @@ var notWalked = []string{
 	"audit verify", "backup inspect", "backup rehearse", "backup restore", "backup save", "bundle set",
 	"cluster recover", "console", "controller run", "database add", "federation accept", "federation invite",
 	"intention simulate", "migrate spire start", "secret import", "x509 mint",
-	"apply", "diff", "debug", "kube join", "kube leave", "controller webhook",
+	"apply", "diff", "debug", "kube join", "kube leave", "controller webhook", "backup key set",
 }
 
 // neededFlags are those without which a command does not ask the member.

@@ -17,6 +17,7 @@ import (
 // TestBackupOnAFullDisk: a backup that does not fit leaves the previous file and no partial one.
 func TestBackupOnAFullDisk(t *testing.T) {
 	w := harness.WorldOf(t, 1, "")
+	w.SetBackupKey()
 	small := filepath.Join(t.TempDir(), "small")
 	if err := os.Mkdir(small, 0o700); err != nil {
 		t.Fatal(err)
@@ -67,8 +68,7 @@ func TestBackupOnAFullDisk(t *testing.T) {
 	large := filepath.Join(p.Member.Dir, "large")
 	w.MustAdmin("backup", "save", large)
 	p.YAML = strings.Replace(p.YAML, p.Data(""), filepath.Join(small, "data"), 1)
-	p.Configure(t, "seal: {key: 'file:"+p.Member.Dir+"/kek'}\nbackup: {key: 'file:"+
-		filepath.Join(w.Members[0].Dir, "data", "kek")+"'}\n")
+	p.Configure(t, "seal: {key: 'file:"+p.Member.Dir+"/kek'}\nbackup: {key: '"+w.BackupKey()+"'}\n")
 	conf := filepath.Join(p.Member.Dir, "server.yaml")
 	p.Refused(t, harness.ExitFailure, []string{"no space left on device"}, "countersign", "backup", "restore",
 		large, "-c", conf)

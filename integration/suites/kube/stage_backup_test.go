@@ -74,6 +74,7 @@ func TestStageBackup(t *testing.T) {
 	m := p.Terminal()
 	values := "image: {registry: node.test, tag: it}\nlogFormat: text\nmembers: {antiAffinity: preferred, config: " +
 		"{x509_ttl: 20s, max_staleness: 1m}}\nbundle: {namespaces: countersign.io/bundle=true}\n"
+	m.OK("head -c 32 /dev/urandom | base64 > backup.key") // the page links to the line that creates it
 	page := backupsPage(t, "## On a shared volume\n", "## In a bucket, from Kubernetes\n")
 	from := slices.Index(page, "backup:")
 	if from < 0 {

@@ -40,7 +40,7 @@ func TestAnsible(t *testing.T) {
 	f.run("admin", "echo secret >/root/ansible/backup.key")
 	f.fails("admin", playbook("old", ""), "must contain exactly 32")
 	f.run("ca-1", noData)
-	f.run("admin", "cd /root/ansible; rm backup.key; "+f.blocksOf(twoMachinesPage, "Create the backup key")[0])
+	f.run("admin", "cd /root/ansible; rm backup.key; "+f.blocksOf(backupPage, "Create the key")[0])
 
 	t.Log("Interrupted runs recover after their tokens have expired.")
 	f.interruptPlaybook("ca-2", "countersign", "members")
@@ -129,12 +129,12 @@ func TestAnsibleProduction(t *testing.T) {
 	f.run("admin", saveKey+"; cp -r /packages/ansible /root")
 	inPlaybook := func(script string) { f.run("admin", "cd /root/ansible; "+script) }
 
-	t.Log("The members get the settings and a raw key, and an allow that has left the file is deleted.")
+	t.Log("The members get the settings, the cluster gets the key, and an allow that has left the file is deleted.")
 	f.saveBlock("admin", sealingPage, "/etc/countersign/server.yaml", "seal.yaml")
 	f.saveBlock("admin", backupPage, "/etc/countersign/server.yaml", "backup.yaml")
-	inPlaybook("cat /tmp/{seal,backup}.yaml >shared.yaml; sed -i '/^intentions:/,$d' access.yaml")
+	inPlaybook("echo 'backup: {key: \"file:/etc/countersign/backup.key\"}' >shared.yaml")
 	f.fails("admin", playbook("old", ""), "names a backup key that a member lacks")
-	inPlaybook("cp /tmp/backup.key .")
+	inPlaybook("cat /tmp/{seal,backup}.yaml >shared.yaml; sed -i '/^intentions:/,$d' access.yaml; cp /tmp/backup.key .")
 	f.run("admin", playbook("old", ""))
 	for _, name := range fleetMembers {
 		f.checkProduction(name, roots)
@@ -154,7 +154,7 @@ func TestAnsibleProduction(t *testing.T) {
 	f.run("web-1", "rm /etc/countersign/agent.name")
 	f.fails("admin", playbook("old", "--limit web-2"), "No agent is named web-2")
 
-	t.Log("A rebuilt member returns only with the settings and the right backup key, whatever its old name was.")
+	t.Log("A rebuilt member returns only with the settings and without a wrong key, whatever its old name was.")
 	f.build("ca-1")
 	f.run("admin", pasteKey)
 	rebuild := f.blocksOf(productionPage, "Rebuild a member")
@@ -163,12 +163,10 @@ func TestAnsibleProduction(t *testing.T) {
 	rejoin := playbook("old", "--limit ca-1 -e rejoin=ca-1")
 	inPlaybook("mv shared.yaml away")
 	f.fails("admin", rejoin, "shared_file: /etc/countersign/shared.yaml")
-	inPlaybook("mv away shared.yaml")
-	f.fails("admin", rejoin, "needs backup.key")
-	inPlaybook("head -c 32 /dev/zero | base64 >backup.key")
-	f.fails("admin", rejoin, "A member has another backup key")
-	f.run("ca-2", "test ! -e /run/backup.key")
-	inPlaybook("base64 -d /tmp/backup.key | od -An -v -tx1 >backup.key")
+	inPlaybook("mv away shared.yaml; head -c 32 /dev/zero | base64 >backup.key")
+	f.fails("admin", rejoin, "different backup key than the cluster has")
+	f.run("ca-1", "test ! -e /run/backup.key")
+	inPlaybook("rm backup.key")
 	f.run("admin", rejoin)
 	f.checkProduction("ca-1", roots)
 

@@ -74,6 +74,7 @@ func (f *fleet) build(name string) {
 func (f *fleet) copyCheckout() {
 	f.run("admin", "cp /packages/ansible/access.yaml .; "+
 		"install -D /packages/old/*.deb bin/package/countersign_0_amd64.deb")
+	f.typeBlocks(f.blocksOf(backupPage, "Create the key")...)
 }
 
 func (f *fleet) try(name, script string) (string, error) {

@@ -15,10 +15,10 @@ const (
 	sealingPage     = "docs/operate/sealing.md"
 	backupPage      = "docs/operate/backup.md"
 
-	showPins        = "countersign bundle show | grep -o 'sha256:[0-9a-f]*'"
-	hashKeys        = "sha256sum /etc/countersign/{kek,backup.key}"
-	productionFlags = "--production --backup-key-file /run/backup.key"
-	loseData        = "systemctl stop countersign; rm -r /var/lib/countersign; systemctl start --no-block countersign"
+	showPins = "countersign bundle show | grep -o 'sha256:[0-9a-f]*'"
+	hashKeys = "sha256sum /etc/countersign/kek; countersign backup key show"
+	keyFlag  = "--backup-key-file /run/backup.key"
+	loseData = "systemctl stop countersign; rm -r /var/lib/countersign; systemctl start --no-block countersign"
 
 	// The file "manager" stands for the password manager. What comes out of it has the line ending of Windows.
 	saveKey       = "cp backup.key manager"
@@ -54,11 +54,12 @@ func TestProduction(t *testing.T) {
 
 	t.Log("Typing the first page again, with a new key, replaces none.")
 	keys := f.run("ca-1", hashKeys)
-	f.typeBlocks(f.blocksOf(twoMachinesPage, "Create the backup key")...)
+	f.typeBlocks(f.blocksOf(backupPage, "Create the key")...)
 	f.blockFails(f.blocksOf(twoMachinesPage, "Start the members")[0], "different backup key")
 	f.prints("ca-1", hashKeys, keys)
 
 	f.checkRebuilding()
+	f.run("admin", pasteKey)
 	f.typeBlocks(finish...)
 	for _, name := range fleetMembers {
 		f.checkProduction(name, roots)
@@ -74,7 +75,8 @@ func TestProduction(t *testing.T) {
 	f.await("web-1", callAPI)
 
 	t.Log("A purge removes the timers, and keeps the backups and their key.")
-	f.run("ca-3", "dpkg -P countersign; ls /var/lib/countersign-backup/*.backup; "+hashKeys)
+	f.run("ca-3", "dpkg -P countersign; ls /var/lib/countersign-backup/*.backup; "+
+		"ls /etc/countersign/kek /var/lib/countersign/backup-key.sealed")
 	f.run("ca-3",
 		`test -z "$(find /etc/systemd/system -name 'countersign*'; systemctl list-timers | grep countersign)"`)
 }
@@ -84,7 +86,8 @@ func (f *fleet) checkRebuilding() {
 	rebuild := f.blocksOf(productionPage, "Rebuild a member")
 	remove, join := rebuild[0], rebuild[1]
 	survivors, keys := f.processes("countersign", "ca-2", "ca-3"), f.run("ca-1", hashKeys)
-	f.run("admin", pasteKey+"; cp /packages/new/*.deb bin/package/countersign_0_amd64.deb")
+	f.run("admin", "test ! -e backup.key; test ! -e saved.key") // a rebuild needs no key
+	f.run("admin", "cp /packages/new/*.deb bin/package/countersign_0_amd64.deb")
 
 	f.t.Log("A member that has data is neither removed nor upgraded.")
 	f.blockFails(remove, "")
@@ -112,10 +115,9 @@ func (f *fleet) checkRebuilding() {
 	f.t.Log("A rebuilt member does not get another backup key than the cluster has.")
 	f.build("ca-1")
 	f.typeBlocks(remove)
-	f.run("admin", pasteWrongKey)
-	f.blockFails(join, "decrypt")
-	f.run("ca-1", "test ! -e /etc/countersign/backup.key")
-	f.run("admin", pasteKey)
+	f.run("ca-1", "head -c 32 /dev/zero >/run/backup.key")
+	f.blockFails(strings.Replace(join, "--production", "--production "+keyFlag, 1), "different backup key")
+	f.run("ca-1", "rm /run/backup.key; test ! -e /etc/countersign/server.token")
 	f.typeBlocks(join)
 	f.prints("ca-2", "countersign cluster members -o name | sort | xargs", "ca-1 ca-2 ca-3")
 
@@ -135,7 +137,7 @@ func (f *fleet) checkRestoring() {
 	f.t.Log("After a failed restore, the next block creates no CA.")
 	f.blockFails(restore[0], "decrypt")
 	f.blockFails(restore[1], "")
-	f.run("ca-1", "test ! -e /var/lib/countersign/member.json; test ! -e /etc/countersign/backup.key")
+	f.run("ca-1", "test ! -e /var/lib/countersign/member.json; test ! -e /etc/countersign/backup-key.sealed")
 
 	f.t.Log("Nobody joins a CA that was created by mistake.")
 	f.run("ca-1", "countersign init first --trust-domain example.org --name ca-1 --advertise ca-1 "+
@@ -151,6 +153,9 @@ func (f *fleet) checkRestoring() {
 		strings.Contains(steps, "Kubernetes API") {
 		f.t.Error("want a step that starts the service, and none for server run or Kubernetes")
 	}
+	if !strings.Contains(strings.Join(strings.Fields(steps), " "), "is in force again") {
+		f.t.Error("want a step that names the backup key")
+	}
 	if !strings.Contains(strings.ToLower(steps), "passed over") {
 		f.t.Error("want the restore to name the other members' backups, which it passed over")
 	}
@@ -164,39 +169,40 @@ func TestConvertMembers(t *testing.T) {
 	const server = "/etc/countersign/server.yaml"
 	f := newFleet(t, 7)
 	f.copyCheckout()
-	f.typeWithoutProduction("Create the backup key", "Install the package", "Start the members")
+	f.typeWithoutProduction("Install the package", "Start the members")
 	roots := f.run("ca-1", showPins)
 	start := f.blocksOf(twoMachinesPage, "Start the members")[0]
 	seal, backups := f.blocksOf(sealingPage, "Convert a member"), f.blocksOf(backupPage, "On a schedule")
 
 	f.blockFails(start, "sealing.md#convert-a-member and docs/operate/backup.md#on-a-schedule")
-	f.run("ca-1", "test ! -e /etc/countersign/kek; test ! -e /etc/countersign/backup.key")
+	f.run("ca-1", "test ! -e /etc/countersign/kek; test ! -e /etc/countersign/backup-key.sealed")
+	f.fails("ca-1", "countersign backup save lost.backup", "no backup key")
 
-	f.run("admin", "rm backup.key; "+backups[0]+"; "+saveKey)
+	t.Log("The line that creates the key keeps an existing one, and makes it private.")
+	create := f.blocksOf(backupPage, "Create the key")[0]
+	give := f.blocksOf(backupPage, "Give the key to the cluster")[0]
+	f.run("admin", saveKey+"; chmod 644 backup.key; "+create+"; cmp backup.key manager")
+	f.prints("admin", "stat -c %a backup.key", "600")
+	f.typeBlocks(give, give)
 	for _, name := range fleetMembers {
 		f.run(name, asTyped(seal[0]))
 		f.saveBlock(name, sealingPage, server, "seal.yaml")
 		f.run(name, "cat seal.yaml >>"+server+"; "+seal[1])
 		f.run(name, "sed -i /old_keys/d "+server+"; rm /var/lib/countersign/kek")
 
-		const hexKey = "head -c 32 /dev/zero | od -An -v -tx1 | tr -d ' ' >/run/backup.key\n"
-		f.fails(name, hexKey+asTyped(backups[1]), "not a key in base64")
-		f.run(name, "test ! -e /etc/countersign/backup.key")
-		f.run("admin", "ssh "+name+" sudo install -m 600 /dev/stdin /run/backup.key <backup.key")
-		f.run(name, asTyped(backups[1]))
 		f.saveBlock(name, backupPage, server, "backup.yaml")
 		f.run(name, "cat backup.yaml >>"+server)
-		f.run(name, asTyped(backups[2]))
+		f.run(name, asTyped(backups[0]))
 		f.checkProduction(name, roots)
 	}
 
 	t.Log("The steps replace no key, and restart no member whose settings are faulty.")
 	keys, running := f.run("ca-1", hashKeys), f.processes("countersign", fleetMembers...)
 	f.run("ca-1", asTyped(seal[0]))
-	f.fails("ca-1", "head -c 32 /dev/zero | base64 >/run/backup.key\n"+asTyped(backups[1]), "differ")
+	f.fails("admin", "cd $(mktemp -d); "+create+"; "+give, "different backup key")
 	f.run("ca-1", "echo 'nonsense: 1' >>"+server)
 	f.fails("ca-1", seal[1], "nonsense")
-	f.fails("ca-1", asTyped(backups[2]), "nonsense")
+	f.fails("ca-1", asTyped(backups[0]), "nonsense")
 	f.run("ca-1", "sed -i /nonsense/d "+server)
 
 	t.Log("The first page now finds its settings in effect.")
@@ -212,9 +218,9 @@ func (f *fleet) checkProduction(name, roots string) {
 	f.t.Helper()
 	f.prints(name, showPins, roots)
 	f.prints(name, "countersign seal status | grep "+name, "file:/etc/countersign/kek")
-	f.prints(name, "stat -c '%U %a %s' /etc/countersign/{kek,backup.key} | xargs",
-		"countersign 600 32 countersign 600 32")
-	f.run(name, "test ! -e /run/backup.key")
+	f.prints(name, "stat -c '%U %a %s' /etc/countersign/kek", "countersign 600 32")
+	f.run(name, "test ! -e /run/backup.key; test ! -e /etc/countersign/backup.key")
+	f.await(name, "test -e /var/lib/countersign/backup-key.sealed")
 	f.await(name, "ls /var/lib/countersign-backup/countersign-*.backup")
 	f.run(name, "for job in countersign-{check,rehearse}; do systemctl is-enabled $job.timer; "+
 		"systemctl is-active $job.timer; done; systemctl start countersign-rehearse")
@@ -239,7 +245,7 @@ func (f *fleet) checkOnFailure(name string) {
 func (f *fleet) typeWithoutProduction(headings ...string) {
 	f.t.Helper()
 	for _, block := range f.blocksOf(twoMachinesPage, headings...) {
-		f.typeBlocks(strings.ReplaceAll(block, productionFlags, ""))
+		f.typeBlocks(strings.NewReplacer("--production", "", keyFlag, "").Replace(block))
 	}
 	// Up to release 0.10.0, such members have their seal key in the data directory.
 	for _, name := range fleetMembers {

@@ -68,8 +68,7 @@ func TestTwoMachines(t *testing.T) {
 
 // checkTimers checks what --production --start does about the timers of a running member.
 func (f *fleet) checkTimers(name string) {
-	const again = "countersign init first --production --backup-key-file /etc/countersign/backup.key --ensure " +
-		"--start -o json"
+	const again = "countersign init first --production --ensure --start -o json"
 	f.prints(name, again, `"changed": false`)
 	f.fails(name, "systemctl -q disable --now countersign-check.timer; systemctl -q mask countersign-check.timer; "+
 		again, "missing or masked")

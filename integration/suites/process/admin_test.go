@@ -181,6 +181,7 @@ func TestRemoteAdminLosesPower(t *testing.T) {
 	if r := carol("seal", "rotate", "-o", "json"); r.Code != 0 {
 		t.Fatalf("exit code %d: %s", r.Code, r.Errs)
 	}
+	w.SetBackupKey()
 	if r := carol("backup", "save", filepath.Join(w.Dir, "backup")); r.Code != 0 {
 		t.Fatalf("exit code %d: %s", r.Code, r.Errs)
 	}

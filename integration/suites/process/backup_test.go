@@ -273,6 +273,7 @@ func TestBackupsThatFail(t *testing.T) {
 	})
 	// A manual backup does not depend on that folder. It is neither overwritten nor left incomplete.
 	file := filepath.Join(t.TempDir(), "backup")
+	w.SetBackupKey()
 	w.MustAdmin("backup", "save", file)
 	if out, err := w.Admin(w.Ctx, "backup", "save", file); err == nil || !strings.Contains(err.Error(), "--force") {
 		t.Errorf("over another: %s, %v", out, err)

@@ -20,6 +20,7 @@ func TestRestoreAfterACompromise(t *testing.T) {
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", "spiffe://"+harness.TrustDomain+"/me")...)
 	w.KeyIsOnRecord(a)
 	file, data := filepath.Join(w.Dir, "backup"), filepath.Join(m.Dir, "data")
+	w.SetBackupKey()
 	w.MustAdmin("backup", "save", file)
 	taint := []string{"authority", "taint", "--now", "--use-deadline", "10s", "--kind", "x509"}
 	w.MustAdmin(append(taint, "--watch")...)
@@ -35,7 +36,7 @@ func TestRestoreAfterACompromise(t *testing.T) {
 		t.Fatal(err)
 	}
 	out, err := m.Admin(w.Ctx, harness.Bin, "backup", "restore", file, "-c", filepath.Join(m.Dir, "server.yaml"),
-		"--key", "file:"+data+".lost/kek")
+		"--key", w.BackupKey())
 	if err != nil || !strings.Contains(out, strings.Join(taint, " ")) {
 		t.Fatalf("restore says %s, %v", out, err)
 	}

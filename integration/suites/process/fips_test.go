@@ -34,10 +34,12 @@ func TestStrictFIPS(t *testing.T) {
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}
+	w.SetBackupKey()
 	for _, line := range []string{
 		"secret put a -f -", "seal rotate", "bundle prepare", "bundle show --format spiffe",
 		"jwt mint --audience a --id spiffe://" + harness.TrustDomain + "/a",
 		"backup save b", "backup rehearse b -c " + filepath.Join(m.Dir, "server.yaml"),
+		"backup inspect b --key " + w.BackupKey(),
 	} {
 		if out, err := run("countersign", line); err != nil {
 			t.Errorf("%s: %v: %s", line, err, out)

@@ -32,6 +32,7 @@ func TestRenewalKeepsItsPredecessor(t *testing.T) {
 	first := w.X509Authorities()["active"].ID
 	backup, data := filepath.Join(w.Dir, "backup"), filepath.Join(m.Dir, "data")
 	harness.WriteFile(t, filepath.Join(w.Dir, "join"), []byte(w.MustAdmin("token", "create", "--agent")))
+	w.SetBackupKey()
 	w.MustAdmin("backup", "save", backup)
 
 	// Another path to the same certificate causes the renewal that otherwise comes at half of the lifetime.
@@ -65,7 +66,7 @@ func TestRenewalKeepsItsPredecessor(t *testing.T) {
 	m.Stop()
 	harness.WriteFile(t, config, before)
 	must(os.Rename(data, data+".lost"))
-	_, err = m.Admin(w.Ctx, harness.Bin, "backup", "restore", backup, "-c", config, "--key", "file:"+data+".lost/kek")
+	_, err = m.Admin(w.Ctx, harness.Bin, "backup", "restore", backup, "-c", config, "--key", w.BackupKey())
 	must(err)
 	must(w.RestartMember(w.Ctx, m))
 	w.Reboot(a)

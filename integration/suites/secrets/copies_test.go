@@ -66,7 +66,7 @@ func restore(b *harness.Broker) string {
 	if err := os.Rename(filepath.Join(m.Dir, "data"), filepath.Join(m.Dir, "lost")); err != nil {
 		b.T.Fatal(err)
 	}
-	out := b.Sh("countersign backup restore ca.backup -c %s/server.yaml --key file:%[1]s/lost/kek -o json", m.Dir)
+	out := b.Sh("countersign backup restore ca.backup -c %s/server.yaml --key %s -o json", m.Dir, b.BackupKey())
 	if err := b.RestartMember(b.Ctx, m); err != nil {
 		b.T.Fatal(err)
 	}
@@ -80,6 +80,7 @@ func TestCopiesOutliveARestore(t *testing.T) {
 			b := harness.NewBroker(t, harness.Bin, 1, "")
 			b.Allow("shop/", "read")
 			b.Put("shop/changed")
+			b.SetBackupKey()
 			b.Sh("countersign backup save ca.backup")
 			values, files := map[string]string{}, map[string]string{}
 			for _, name := range []string{"shop/changed", "shop/new", "shop/denied"} {
@@ -200,6 +201,7 @@ func TestLostKeyVersionsAreReported(t *testing.T) {
 		})
 	}
 	isAt("v1")
+	b.SetBackupKey()
 	b.Sh("countersign backup save ca.backup && countersign transit rotate kube")
 	isAt("v2")
 	checkSays(b, false, "lost version")

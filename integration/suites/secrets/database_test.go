@@ -236,6 +236,7 @@ func TestDatabaseRestore(t *testing.T) {
 	w.Entry("2")
 	l, session := w.Login("shop", "1")
 	live, backup := w.Members[0], filepath.Join(w.Dir, "backup")
+	w.SetBackupKey()
 	w.MustAdmin("backup", "save", backup)
 
 	clone := &cluster.Member{
@@ -248,8 +249,7 @@ func TestDatabaseRestore(t *testing.T) {
 	own := filepath.Join(clone.Dir, "server.yaml")
 	harness.WriteFile(t, own, []byte(strings.NewReplacer(
 		live.Dir, clone.Dir, live.Address, clone.Address, live.Health, clone.Health).Replace(string(conf))))
-	_, err = clone.Admin(w.Ctx, harness.Bin, "backup", "restore", backup, "-c", own, "--key",
-		"file:"+live.Dir+"/data/kek")
+	_, err = clone.Admin(w.Ctx, harness.Bin, "backup", "restore", backup, "-c", own, "--key", w.BackupKey())
 	w.Must(err)
 	w.Must(w.RestartMember(w.Ctx, clone))
 	w.Members = []*cluster.Member{clone, live}

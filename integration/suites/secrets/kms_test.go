@@ -256,6 +256,7 @@ func TestKMS(t *testing.T) {
 	harness.Slow(t, "kubernetes", "kubeapi")
 	harness.TypesManual(t)
 	w := newKMSWorld(t)
+	w.SetBackupKey()
 	all, first, last := w.machines, w.machines[0], w.machines[2]
 	if name := w.write(first); !strings.Contains(w.stored(name), w.secrets[name]) {
 		t.Fatal("the test does not find the plaintext of a Secret that is not encrypted")
@@ -329,7 +330,7 @@ func TestKMS(t *testing.T) {
 		w.must(os.Rename(filepath.Join(m.Dir, "data"), filepath.Join(m.Dir, "lost")))
 	}
 	m := w.Members[0]
-	w.shell.OK(fmt.Sprintf("countersign backup restore v2.backup -c %s/server.yaml --key file:%[1]s/lost/kek", m.Dir))
+	w.shell.OK(fmt.Sprintf("countersign backup restore v2.backup -c %s/server.yaml --key %s", m.Dir, w.BackupKey()))
 	w.must(w.RestartMember(w.Ctx, m))
 	if id := w.rewrite("v2", first); id != second {
 		t.Errorf("version 2 had the key ID %s, and now has %s", second, id)

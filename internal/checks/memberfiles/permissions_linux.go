@@ -25,6 +25,30 @@ func (f Files) ExamineKeyDisks(x *Report) {
 	for _, path := range f.keyFiles() {
 		fileCheck{f, x}.noteSharedDisk(path, f.Config.DataDir)
 	}
+	fileCheck{f, x}.noteKeyBesideBackups()
+}
+
+// noteKeyBesideBackups finds a readable backup key that undoes the protection of a seal key that is kept elsewhere. If
+// the seal key is on that disk too, a conversion would gain nothing.
+func (f fileCheck) noteKeyBesideBackups() {
+	c := f.Config
+	key, isFile := strings.CutPrefix(c.Backup.Key, "file:")
+	sealKey := strings.TrimPrefix(c.Seal.Key, "file:")
+	if !isFile || !onOneDisk(key, c.Backup.Dir) || onOneDisk(sealKey, c.Backup.Dir) {
+		return
+	}
+	f.reportOnce(finding.Finding{
+		Severity: severityNotice,
+		Subject:  f.at(c.Backup.Dir),
+		Problem: "the backups are on the same file system as their key (backup.key), so anyone who gets the disk can " +
+			"sign as your CA, without the seal key",
+		Remedy: "let the cluster keep the backup key (docs/operate/backup.md#convert-a-cluster-with-key-files)",
+	})
+}
+
+func onOneDisk(a, b string) bool {
+	var x, y unix.Stat_t
+	return unix.Stat(a, &x) == nil && unix.Stat(b, &y) == nil && x.Dev == y.Dev
 }
 
 func (f Files) keyFiles() (paths []string) {
@@ -174,8 +198,7 @@ func (f fileCheck) writableByOthers(path, why string) {
 // noteSharedDisk says if a key is on the same file system as the data that it protects, because a stolen disk would
 // hold both.
 func (f fileCheck) noteSharedDisk(key, data string) {
-	var k, d unix.Stat_t
-	if unix.Stat(key, &k) != nil || unix.Stat(data, &d) != nil || k.Dev != d.Dev {
+	if !onOneDisk(key, data) {
 		return
 	}
 

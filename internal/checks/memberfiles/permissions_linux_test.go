@@ -1,6 +1,7 @@
 package memberfiles
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -86,5 +87,18 @@ func TestCheckFiles(t *testing.T) {
 	c.Config.Seal.Key, c.Config.Backup.Key = "pkcs11:token=x", "pkcs11:token=x"
 	if got := found(c); len(got) != 0 {
 		t.Errorf("found %q", got)
+	}
+}
+
+func TestBackupKeyBesideTheBackups(t *testing.T) {
+	for sealKey, want := range map[string]bool{"pkcs11:token=x": true, "": false} {
+		c := installation(t, "")
+		c.Config.Backup.Key = "file:" + filepath.Join(filepath.Dir(c.ConfigPath), "token")
+		c.Config.Seal.Key = cmp.Or(sealKey, c.Config.Seal.Key)
+		r := &Report{Check: "kek-here"}
+		c.ExamineKeyDisks(r)
+		if got := strings.Contains(fmt.Sprint(r.Findings), "same file system as their key"); got != want {
+			t.Errorf("with the seal key %q: found %v, want that finding: %t", sealKey, r.Findings, want)
+		}
 	}
 }

@@ -25,7 +25,7 @@ const (
 // No text form of a key is that short. A raw key with a line break after it is rejected instead of trimmed, since
 // whatever added that byte may have changed others too.
 //
-// examples/ansible/backup-key.py applies the same rules for members that run release 0.9.0.
+// examples/ansible/backup-key.py applies the same rules where it compares key files.
 func Decode(file []byte) (key []byte, ok bool) {
 	if len(file) == KeyBytes {
 		return bytes.Clone(file), true

@@ -155,6 +155,10 @@ var groups = []group{
 		"a member makes a scheduled backup, or has replaced its diverged state", "the file or directory",
 	},
 	{
+		[]action{{"backup.set_key", "set the backup key"}},
+		"a first member gives the cluster the backup key that `init` stored", "the key's fingerprint",
+	},
+	{
 		[]action{
 			{audit.LogOpened, "open its audit log"}, {audit.LogClosed, "close its audit log"},
 			{audit.LogCheckpoint, "sign its audit log"}, {audit.LogRemoved, "delete old audit files"},

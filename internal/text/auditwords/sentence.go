@@ -128,9 +128,10 @@ func splitSubjects(e *audit.Event) (actors, objects []string) {
 
 // adminPhrases has the admins' actions whose names do not make a clear phrase.
 var adminPhrases = map[string]string{
-	// Neither gives a value or a key, so they must not read as if they did.
+	// None of these gives a value or a key, so they must not read as if they did.
 	"show_secret":     "list the versions of secret",
 	"get_transit_key": "describe transit key",
+	"get_backup_key":  "describe the backup key",
 
 	"abort_migration":   "abort the migration from SPIRE",
 	"acknowledge_loss":  "acknowledge the loss of audit records",
@@ -156,6 +157,7 @@ var adminPhrases = map[string]string{
 	"rotate":            "request a rotation of",
 	"rotate_seal":       "rotate the data key",
 	"save_backup":       "save a backup",
+	"set_backup_key":    "set the backup key",
 	"start_migration":   "begin a migration from SPIRE",
 	"transfer_leader":   "transfer leadership to",
 	"whoami":            "read their own identity and role",
@@ -167,6 +169,7 @@ var placeholders = map[string]string{
 	"admin.finish_upgrade": "cluster", "admin.transfer_leader": "leadership", "admin.confirm_time": "clock",
 	"admin.rotate_seal": "seal", "admin.rewrap_seal": "seal", "admin.drop_seal": "seal",
 	"admin.save_backup": "backup", "admin.confirm_backup": "backup", "admin.set_log_level": "log level",
+	"admin.get_backup_key": "backup", "admin.set_backup_key": "backup",
 	"admin.start_migration": "spire", "admin.finish_migration": "spire", "admin.abort_migration": "spire",
 }
 

@@ -58,12 +58,13 @@ var Kinds = []Kind{
 	{"kek", "countersign seal status",
 		"a key-encryption key that is stored in a file, or that only some members keep in `data_dir`"},
 	{"kek-here", "countersign seal status",
-		"a key-encryption key on the same file system as the data that it protects"},
+		"a key-encryption key on the same file system as the data that it protects, or a readable backup key " +
+			"beside the backups"},
 	{"files", "", "a member's files that other users of its machine can read or change"},
 	{"agent-here", "", "an agent on this machine that could read the member's keys"},
 	{"backups", "countersign status",
-		"backups that are old or missing, lack a key or a revocation, or depend on a key in `data_dir`; " +
-			"a backup target that cannot be used"},
+		"backups that are old or missing, lack a key or a revocation, or depend on a key that is lost with its " +
+			"member; a key file that overrides the cluster's backup key; a backup target that cannot be used"},
 	{"agents", "countersign agent list",
 		"agents that lack the current bundle, cannot apply updates, were cloned, have the name of a later agent, " +
 			"or have been disconnected for ten minutes (a notice if they are absent since a member's recent start); " +

@@ -2,7 +2,6 @@ package setup
 
 import (
 	"crypto/rand"
-	"crypto/subtle"
 	"errors"
 	"fmt"
 	"io"
@@ -25,97 +24,20 @@ type keyFile struct {
 }
 
 func (p *production) clearKeys() {
+	clear(p.given)
 	for _, k := range p.keys {
 		clear(k.key)
 	}
 }
 
-// planKeys decides which key files to write. It makes all checks, so that a failure changes nothing.
+// planKeys decides on the settings and the seal key. It makes all checks, so that a failure changes nothing.
 func (a *Answers) planKeys() error {
 	if !a.found.configured {
 		if err := a.chooseSettings(); err != nil {
 			return err
 		}
 	}
-	if err := a.planBackupKey(); err != nil {
-		return err
-	}
 	return a.planSealKey()
-}
-
-// planBackupKey never generates a key, because nobody would have a copy of it after the loss of all members.
-func (a *Answers) planBackupKey() error {
-	path := keyPath(a.production.settings.backupKey)
-	switch {
-	case path == "" && a.BackupKeyFile == "":
-		return nil
-	case path == "":
-		return fmt.Errorf("%w: --backup-key-file would not be used, because the setting backup.key does not have the "+
-			"form file:/PATH. Remove the flag, or correct the setting", identity.ErrInvalid)
-	case a.BackupKeyFile == "":
-		return fmt.Errorf("%w: --production requires --backup-key-file. All members use the same backup key, so give "+
-			"your copy of it. Only for a new cluster, create one: `(umask 077; set -C; head -c 32 /dev/urandom | "+
-			"base64 > backup.key)`", identity.ErrInvalid)
-	}
-
-	if err := a.checkNotSealKey(); err != nil {
-		return err
-	}
-	given, err := readGivenKey(a.BackupKeyFile)
-	if err != nil {
-		return err
-	}
-	installed, err := a.inspectKeyFile("backup.key", path)
-	defer clear(installed.key)
-	a.production.keys = append(a.production.keys, keyFile{path: path, key: given, found: installed.found})
-	if err != nil {
-		return err
-	}
-
-	if installed.found != nil && subtle.ConstantTimeCompare(installed.key, given) != 1 {
-		return fmt.Errorf("%w: %s already holds a different backup key than %s. Nothing was changed. Give your copy "+
-			"of the installed key. Only if that key is the wrong one, move it to a safe place, because backups may "+
-			"need it, and repeat the command", identity.ErrPrecondition, path, a.BackupKeyFile)
-	}
-	return nil
-}
-
-// checkNotSealKey rejects the other key that is near at hand. The other members do not have it, and init's advice to
-// delete the given file would leave this member unable to open its keyring.
-func (a *Answers) checkNotSealKey() error {
-	s := a.production.settings
-	for _, uri := range append([]string{s.sealKey}, s.oldSealKeys...) {
-		if keyIsAt(a.BackupKeyFile, uri) && !keyIsAt(a.BackupKeyFile, s.backupKey) {
-			return fmt.Errorf("%w: --backup-key-file %s is a seal key of this member. Give the cluster's backup key. "+
-				"Only if your backups were encrypted with this seal key, give a copy of the file",
-				identity.ErrInvalid, a.BackupKeyFile)
-		}
-	}
-	return nil
-}
-
-func readGivenKey(path string) ([]byte, error) {
-	if durable.IsStdin(path) {
-		return nil, fmt.Errorf("%w: --backup-key-file takes a regular file, and not standard input",
-			identity.ErrInvalid)
-	}
-
-	file, err := input.ReadFile(path, keyfile.MaxBytes)
-	defer clear(file)
-	if _, isKey := keyfile.Decode([]byte(path)); err != nil && isKey && len(path) != keyfile.KeyBytes {
-		return nil, fmt.Errorf("%w: cannot read --backup-key-file. It takes a file name, and not the key itself",
-			identity.ErrInvalid)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%w: reading --backup-key-file: %w", identity.ErrInvalid, err)
-	}
-
-	key, ok := keyfile.Decode(file)
-	if !ok {
-		return nil, fmt.Errorf("%w: --backup-key-file %s must contain %s. Check that you have copied the whole key, "+
-			"and nothing else", identity.ErrInvalid, path, keyfile.Forms)
-	}
-	return key, nil
 }
 
 // planSealKey keeps an existing key. It makes none beside a keyring, which a new key could never open. The new file

@@ -11,7 +11,6 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/shellword"
 )
 
 // This file has the settings and the advice of --production. keys.go has its key files.
@@ -27,6 +26,9 @@ const (
 type production struct {
 	settings productionSettings // from the existing configuration, or else from the shared file and init's defaults
 	keys     []keyFile
+
+	given      []byte // the key in --backup-key-file
+	wrapsGiven bool   // init stores that key under the seal key
 }
 
 // productionSettings are the settings that make a member fit for production.
@@ -56,7 +58,7 @@ func (s productionSettings) gaps(dataDir string) string {
 	}
 
 	switch {
-	case s.backupKey == "", keyIsAt(keyPath(s.backupKey), s.sealKey):
+	case keyIsAt(keyPath(s.backupKey), s.sealKey):
 		gaps = append(gaps, "backup.key names no key of its own")
 	case keyIsIn(dataDir, s.backupKey):
 		gaps = append(gaps, "backup.key is in the data directory")
@@ -138,10 +140,12 @@ func (a *Answers) chooseSettings() error {
 		}
 	}
 	fill("seal.key", &s.sealKey, a.ownSealKey())
-	fill("backup.key", &s.backupKey, keyURI(filepath.Join(a.Dir, "backup.key")))
 	fill("backup.dir", &s.backupDir, packageBackupDir)
+	return a.checkNewSettings()
+}
 
-	if gaps := s.gaps(a.dataDir()); gaps != "" {
+func (a *Answers) checkNewSettings() error {
+	if gaps := a.production.settings.gaps(a.dataDir()); gaps != "" {
 		return fmt.Errorf("%w: --production cannot use these settings (%s). Nothing was changed. Correct the shared "+
 			"file, or choose a --dir outside the data directory", identity.ErrInvalid, gaps)
 	}
@@ -162,8 +166,11 @@ func (a *Answers) renderProduction() string {
 		return name + ":\n" + text
 	}
 
-	text := section("seal", setting("key", s.sealKey)) +
-		section("backup", setting("dir", s.backupDir), "every: 6h\n", "keep: 28\n", setting("key", s.backupKey))
+	backup := []string{setting("dir", s.backupDir), "every: 6h\n", "keep: 28\n"}
+	if s.backupKey != "" {
+		backup = append(backup, setting("key", s.backupKey))
+	}
+	text := section("seal", setting("key", s.sealKey)) + section("backup", backup...)
 	if text == "" {
 		return ""
 	}
@@ -171,30 +178,32 @@ func (a *Answers) renderProduction() string {
 		text
 }
 
-// adviseProduction says what is left for a person to do.
-func (a *Answers) adviseProduction(out io.Writer) {
+// adviseNext says what is left for a person to do.
+func (a *Answers) adviseNext(out io.Writer) {
+	if a.Production {
+		a.adviseProduction()
+	} else {
+		a.adviseOfBackupKey()
+	}
+	if len(a.result.Next) > 0 {
+		fmt.Fprintln(out, "\nLeft for you to do:")
+	}
+	for _, step := range a.result.Next {
+		fmt.Fprintf(out, "  - %s.\n", step)
+	}
+}
+
+func (a *Answers) adviseProduction() {
 	s := a.production.settings
 	if _, err := os.Stat(s.backupDir); err != nil && s.backupDir == packageBackupDir {
 		a.result.Next = append(a.result.Next, "Create "+packageBackupDir+" for the member's user, with mode 0700. "+
 			"The package usually provides it")
 	}
-	if keyPath(s.backupKey) != "" {
-		a.result.Next = append(a.result.Next, "Keep the backup key in a password manager, and test that copy "+
-			"against a backup. You cannot restore without it")
-		if !keyIsAt(a.BackupKeyFile, s.backupKey) {
-			a.result.Next = append(a.result.Next, "Then delete "+shellword.Quote(a.BackupKeyFile)+
-				" from this machine. The member has its own copy")
-		}
-	}
+	a.adviseOfBackupKey()
 	if !config.IsBucket(s.backupDir) {
 		a.result.Next = append(a.result.Next, "Copy the backups in "+s.backupDir+" to another machine regularly")
 	}
 	a.result.Next = append(a.result.Next,
 		"Give the timers' services an OnFailure=, so that somebody learns of a failed check or rehearsal",
 		"Go through the rest of "+productionPage)
-
-	fmt.Fprintln(out, "\nLeft for you to do:")
-	for _, step := range a.result.Next {
-		fmt.Fprintf(out, "  - %s.\n", step)
-	}
 }

@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/identity"
 )
 
 const (
@@ -31,6 +30,8 @@ type site struct {
 	Answers
 	t    *testing.T
 	root string
+
+	clusterKey string // the backup key of the cluster that a member joins, if it has one
 }
 
 func newSite(t *testing.T) *site {
@@ -94,7 +95,7 @@ func (s *site) files() map[string]string {
 
 func (s *site) run() (*Result, error) {
 	if s.Role == RoleJoin {
-		return piping(s.t, s.Answers, token(s.t, identity.JoinServer))
+		return piping(s.t, s.Answers, tokenOfClusterWith(s.t, s.clusterKey))
 	}
 	return piping(s.t, s.Answers, "")
 }
@@ -154,20 +155,18 @@ func TestProductionSetsUpANewMember(t *testing.T) {
 	for _, role := range []string{RoleFirst, RoleJoin} {
 		for _, form := range []string{someKey, asBase64(someKey), hex.EncodeToString([]byte(someKey)) + "\r\n"} {
 			s := newSite(t)
-			s.Role = role
+			s.Role, s.clusterKey = role, someKey
 			s.put("upload", form)
 			s.put("etc/server.yaml", defaultServer)
 			next := strings.Join(s.succeeds().Next, "\n")
 
 			c := s.config()
-			want := config.Backup{
-				Dir: packageBackupDir, Every: 6 * time.Hour, Keep: 28, Key: "file:" + s.Dir + "/backup.key",
-			}
+			want := config.Backup{Dir: packageBackupDir, Every: 6 * time.Hour, Keep: 28}
 			if c.Backup != want || c.Seal.Key != "file:"+s.Dir+"/kek" || len(c.Seal.OldKeys) > 0 {
 				t.Errorf("%s: seal = %+v and backup = %+v, want a key in --dir and %+v", role, c.Seal, c.Backup, want)
 			}
-			if got := s.key("etc/backup.key"); got != someKey {
-				t.Errorf("%s: installed %q from %q, want the raw key", role, got, form)
+			if role == RoleFirst {
+				s.opensBackupsOf(someKey)
 			}
 			if strings.Contains(s.files()["etc/server.yaml"], "#seal:") {
 				t.Errorf("%s: server.yaml still offers a second seal section", role)
@@ -210,12 +209,14 @@ func TestProductionRejectsBadInput(t *testing.T) {
 		"the key as a name": {func(s *site) { s.BackupKeyFile = asBase64(someKey) }, "not the key itself"},
 		"a bad address":     {func(s *site) { s.Advertise = "0.0.0.0" }, "wildcard"},
 		"keys in the data":  {func(s *site) { s.DataDir = s.root }, "seal.key is in the data directory"},
-		"another key":       {func(s *site) { s.put("etc/backup.key", otherKey) }, "different backup key"},
+		"another key": {
+			func(s *site) { s.Role = RoleJoin; s.put("etc/backup.key", otherKey) }, "different backup key",
+		},
 		"an agent": {
 			func(s *site) { s.Answers = Answers{Role: RoleAgent, Dir: s.Dir, Production: true} }, "only a member",
 		},
 		"damaged backup key": {
-			func(s *site) { s.put("etc/backup.key", someKey[:9]) }, "never replaces",
+			func(s *site) { s.Role = RoleJoin; s.put("etc/backup.key", someKey[:9]) }, "never replaces",
 		},
 		"damaged seal key": {func(s *site) { s.put("etc/kek", "") }, "never replaces"},
 		"a keyring":        {func(s *site) { s.put("data/keyring", "x") }, "could not decrypt"},
@@ -244,7 +245,7 @@ func TestProductionRejectsBadInput(t *testing.T) {
 			func(s *site) {
 				s.put("etc/x", "")
 				s.link("etc", "l")
-				s.share("seal: {key: 'file:ROOT/l/backup.key'}")
+				s.share("seal: {key: 'file:ROOT/l/b'}\nbackup: {key: 'file:ROOT/etc/b'}")
 			},
 			"of its own",
 		},
@@ -257,8 +258,10 @@ func TestProductionRejectsBadInput(t *testing.T) {
 		"shared seal key only": {
 			func(s *site) { s.share("seal: {key: 'awskms:k'}"); s.BackupKeyFile = "" }, "requires --backup-key",
 		},
-		"unused backup key":   {func(s *site) { s.share("backup: {key: 'awskms:k'}") }, "would not be used"},
-		"one file for both":   {func(s *site) { s.share("seal: {key: 'file://ROOT/etc/backup.key'}") }, "of its own"},
+		"unused backup key": {func(s *site) { s.share("backup: {key: 'awskms:k'}") }, "would not be used"},
+		"one file for both": {
+			func(s *site) { s.Role = RoleJoin; s.share("seal: {key: 'file://ROOT/etc/backup.key'}") }, "of its own",
+		},
 		"shared key in data":  {func(s *site) { s.share("seal: {key: 'file:ROOT/data/kek'}") }, "data directory"},
 		"shared empty dir":    {func(s *site) { s.share("backup: {dir: ''}") }, "backup.dir is not set"},
 		"a missing directory": {func(s *site) { s.share("seal: {key: 'file:ROOT/mnt/kek'}") }, "mount its directory"},
@@ -297,8 +300,13 @@ func TestProductionLeavesSettingsToTheSharedFile(t *testing.T) {
 		c := s.config() // it rejects a setting that is in both files
 		below := "file:" + s.root + "/"
 		s.key(strings.TrimPrefix(c.Seal.Key, below))
-		if got := s.key(strings.TrimPrefix(c.Backup.Key, below)); got != someKey || len(s.files()) != 7 {
-			t.Errorf("with\n%sgot the files %q, want the two keys that the settings name", shared, s.files())
+		if c.Backup.Key == "" {
+			s.opensBackupsOf(someKey)
+		} else if got := s.key(strings.TrimPrefix(c.Backup.Key, below)); got != someKey {
+			t.Errorf("with\n%sgot the key %q in the file that the settings name, want the given one", shared, got)
+		}
+		if len(s.files()) != 7 {
+			t.Errorf("with\n%sgot the files %q, want one for each of the two keys", shared, s.files())
 		}
 		if c.Backup.Dir == "" || c.Backup.Every > 6*time.Hour || (c.Backup.Keep != 3 && c.Backup.Keep != 28) {
 			t.Errorf("with\n%sbackup = %+v, want a schedule", shared, c.Backup)
@@ -321,7 +329,7 @@ func TestProductionWithKeysThatAreNoFiles(t *testing.T) {
 
 // Each file that init writes may be the last before a crash.
 func TestProductionNeverReplacesAKey(t *testing.T) {
-	for _, missing := range [][]string{nil, {"server.yaml"}, {"server.yaml", "kek"}, {"backup.key"}} {
+	for _, missing := range [][]string{nil, {"server.yaml"}, {"server.yaml", "kek"}, {"backup-key.sealed"}} {
 		s := newSite(t)
 		s.succeeds()
 		for _, name := range missing {
@@ -333,9 +341,10 @@ func TestProductionNeverReplacesAKey(t *testing.T) {
 		if changed := s.succeeds().Changed; changed != (missing != nil) {
 			t.Errorf("without %q: changed = %t", missing, changed)
 		}
-		if old, had := before["etc/kek"]; (had && s.key("etc/kek") != old) || s.key("etc/backup.key") != someKey {
-			t.Errorf("without %q: a key was replaced", missing)
+		if old, had := before["etc/kek"]; had && s.key("etc/kek") != old {
+			t.Errorf("without %q: the seal key was replaced", missing)
 		}
+		s.opensBackupsOf(someKey)
 
 		s.put("upload", asBase64(otherKey))
 		s.fails("different backup key")
@@ -351,6 +360,7 @@ func TestProductionNeverReplacesAKey(t *testing.T) {
 
 func TestProductionNeverAdvisesDeletingTheInstalledKey(t *testing.T) {
 	s := newSite(t)
+	s.Role = RoleJoin
 	if next := fmt.Sprint(s.succeeds().Next); !strings.Contains(next, "delete") {
 		t.Errorf("got the steps %s, want one that deletes the uploaded copy", next)
 	}
@@ -365,6 +375,7 @@ func TestProductionNeverAdvisesDeletingTheInstalledKey(t *testing.T) {
 
 func TestProductionAdoptsAKeyThatIsInPlace(t *testing.T) {
 	s := newSite(t)
+	s.Role = RoleJoin
 	s.put("etc/backup.key", asBase64(someKey))
 	s.BackupKeyFile = s.Dir + "/backup.key"
 	if err := os.Chmod(s.BackupKeyFile, 0o644); err != nil {
@@ -381,6 +392,7 @@ func TestProductionAdoptsAKeyThatIsInPlace(t *testing.T) {
 
 func TestProductionOnAMemberWithData(t *testing.T) {
 	s := newSite(t)
+	s.Role = RoleJoin
 	s.succeeds()
 	s.put("data/member.json", "")
 	s.put("data/keyring", "")
@@ -398,7 +410,7 @@ func TestProductionDoesNotConvertAMember(t *testing.T) {
 	const seal, key, dir = "seal: {key: 'file:ROOT/etc/kek'}\n", "key: 'file:ROOT/etc/backup.key'", "dir: /srv/backups"
 	for gap, settings := range map[string]string{
 		"seal.key is in the data directory":  "backup: {" + key + ", " + dir + "}",
-		"backup.key names no key of its own": seal + "backup: {" + dir + "}",
+		"backup.key names no key of its own": seal + "backup: {key: 'file:ROOT/etc/kek', " + dir + "}",
 		"backup.dir is not set":              seal + "backup: {" + key + "}",
 	} {
 		s := newSite(t)
@@ -421,7 +433,7 @@ func TestFirstMemberThatLostItsDataIsToldHowToJoin(t *testing.T) {
 	s.succeeds()
 	sealKey, line := s.key("etc/kek"), "join_token_file: "+s.Dir+"/server.token"
 
-	s.Role, s.Peers = RoleJoin, nil
+	s.Role, s.Peers, s.clusterKey = RoleJoin, nil, someKey
 	s.put("data/member.json", "")
 	if _, err := s.run(); err == nil || strings.Contains(err.Error(), "add the line") {
 		t.Errorf("with data: got the error %v, want one without that advice", err)

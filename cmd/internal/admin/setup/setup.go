@@ -40,7 +40,7 @@ type Answers struct {
 	Wait                        time.Duration // for Start
 
 	Production    bool
-	BackupKeyFile string // for Production
+	BackupKeyFile string
 
 	token    []byte // as it was saved or typed
 	hasToken bool   // there is one to store, although it may be empty or invalid
@@ -60,7 +60,7 @@ type Result struct {
 	Changed    bool   `json:"changed"` // init wrote a file, or enabled or started the service
 	Joined     bool   `json:"joined"`  // the machine has been in a cluster, so Ensure needs no token
 
-	Next []string `json:"next,omitempty"` // with Production, what is left for a person to do
+	Next []string `json:"next,omitempty"` // with Production or BackupKeyFile, what is left for a person to do
 }
 
 // Run sets the machine up, and tells out what it does. If stdin is a terminal, it asks on stderr for missing answers.
@@ -73,7 +73,7 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Write
 	defer a.production.clearKeys()
 	err := a.complete(ctx, q, stdin)
 	if err == nil {
-		err = a.write(out)
+		err = a.write(ctx, out)
 	}
 	if errors.Is(err, fs.ErrPermission) {
 		err = fmt.Errorf("%w. Run init as root. To try Countersign without root, run: `countersign dev`", err)
@@ -88,8 +88,8 @@ func (a *Answers) Run(ctx context.Context, stdin io.Reader, out, stderr io.Write
 	} else if !a.found.joined {
 		a.adviseStart(out)
 	}
-	if a.Production && err == nil {
-		a.adviseProduction(out)
+	if err == nil {
+		a.adviseNext(out)
 	}
 	return &a.result, err
 }
@@ -124,6 +124,11 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 			return err
 		}
 	}
+	if a.Role == RoleFirst {
+		if err := a.planBackupKey(); err != nil {
+			return err
+		}
+	}
 	if a.Start {
 		if err := a.findUnit(ctx); err != nil {
 			return err
@@ -135,7 +140,10 @@ func (a *Answers) complete(ctx context.Context, q *questions, stdin io.Reader) (
 			return err
 		}
 	}
-	return a.completeToken(ctx, q, stdin)
+	if err := a.completeToken(ctx, q, stdin); err != nil || a.Role != RoleJoin {
+		return err
+	}
+	return a.planBackupKey() // the token says whether the cluster has one
 }
 
 // checkFlags rejects flags that do not go together, and gives the others the form that the configuration has.
@@ -161,9 +169,9 @@ func (a *Answers) checkFlags() (err error) {
 	case a.ReplaceToken && a.Ensure:
 		return fmt.Errorf("%w: --ensure leaves an agent that has joined alone, but --replace-token gives it a new "+
 			"token. Use only one of them", identity.ErrInvalid)
-	case a.Production && a.Role == RoleAgent:
-		return fmt.Errorf("%w: only a member takes --production, because an agent has no seal key and no backups",
-			identity.ErrInvalid)
+	case (a.Production || a.BackupKeyFile != "") && a.Role == RoleAgent:
+		return fmt.Errorf("%w: only a member takes --production and --backup-key-file, because an agent has no seal "+
+			"key and no backups", identity.ErrInvalid)
 	case a.Start && a.Wait <= 0:
 		return fmt.Errorf("%w: --wait must be above 0, such as 1m", identity.ErrInvalid)
 	}

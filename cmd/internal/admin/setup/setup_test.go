@@ -51,7 +51,7 @@ func typing(ctx context.Context, a Answers, lines ...string) (string, error) {
 	q := &questions{in: bufio.NewScanner(strings.NewReader(strings.Join(lines, "\n") + "\n")), out: &out}
 	err := a.complete(ctx, q, nil)
 	if err == nil {
-		err = a.write(&out)
+		err = a.write(ctx, &out)
 	}
 	return out.String(), err
 }

@@ -2,6 +2,7 @@ package setup
 
 import (
 	"cmp"
+	"context"
 	_ "embed"
 	"fmt"
 	"io"
@@ -123,7 +124,7 @@ func setting(key, value string) string {
 
 // write checks everything, and then writes the token and the keys before the configuration that names them. After a
 // failure the same command can run again.
-func (a *Answers) write(out io.Writer) (err error) {
+func (a *Answers) write(ctx context.Context, out io.Writer) (err error) {
 	s := a.service()
 	a.result = Result{Role: a.Role, ConfigFile: s.file, TokenFile: a.found.tokenFile, Joined: a.found.joined}
 
@@ -137,6 +138,9 @@ func (a *Answers) write(out io.Writer) (err error) {
 		if a.token, err = a.checkedToken(a.token); err != nil {
 			return err
 		}
+	}
+	if err := a.wrapBackupKey(ctx, text); err != nil {
+		return err
 	}
 
 	if err := durable.MakeDirs(a.Dir, 0o755); err != nil {

@@ -1,0 +1,170 @@
+package setup
+
+import (
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/keyfile"
+	"countersign.io/countersign/member/sealkey"
+)
+
+const (
+	initCopy   = "etc/" + sealkey.BackupKeyFile
+	memberCopy = "data/" + sealkey.BackupKeyFile
+)
+
+// tokenOfClusterWith returns a member's token of a cluster that has the given backup key, or none.
+func tokenOfClusterWith(t *testing.T, key string) string {
+	t.Helper()
+	content, err := node.ParseToken(token(t, identity.JoinServer))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if key != "" {
+		content.BackupKey = keyfile.Fingerprint([]byte(key))
+	}
+	text, err := node.FormatToken(content)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return text
+}
+
+// opensBackupsOf checks that the machine's files decrypt what the key has encrypted, and that none shows the key.
+func (s *site) opensBackupsOf(key string) {
+	s.t.Helper()
+	ctx := s.t.Context()
+	writer, err := sealkey.BackupKEK([]byte(key))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	ciphertext, err := writer.Wrap(ctx, []byte("text"), nil)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+
+	reader, closeKey, err := sealkey.OpenBackup(ctx, s.config())
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	defer closeKey()
+	if _, err := reader.Unwrap(ctx, ciphertext, nil); err != nil {
+		s.t.Errorf("the machine's keys do not open a backup: %v", err)
+	}
+	s.showsNowhere(key)
+}
+
+func (s *site) showsNowhere(key string) {
+	s.t.Helper()
+	for name, text := range s.files() {
+		if name != "upload" && (strings.Contains(text, key) || strings.Contains(text, asBase64(key)[:40])) {
+			s.t.Errorf("%s shows the backup key", name)
+		}
+	}
+}
+
+func TestFirstMemberStoresTheKeyWrapped(t *testing.T) {
+	for _, production := range []bool{true, false} {
+		s := newSite(t)
+		s.Production = production
+		next := strings.Join(s.succeeds().Next, "\n")
+		s.opensBackupsOf(someKey)
+		if key := s.config().Backup.Key; key != "" || !strings.Contains(next, "delete "+s.BackupKeyFile) {
+			t.Errorf("backup.key is %q and the next steps are %q, want no setting, and a deletion", key, next)
+		}
+
+		s.BackupKeyFile = ""
+		if s.succeeds().Changed {
+			t.Error("repeating the command without the key changed something")
+		}
+	}
+}
+
+func TestNewClusterDoesNotTakeALeftoverKey(t *testing.T) {
+	s := newSite(t)
+	s.succeeds()
+	s.remove("etc/server.yaml")
+	s.Production, s.BackupKeyFile = false, ""
+	s.fails("the backup key of an earlier setup")
+
+	s.put(initCopy, "{")
+	s.fails("damaged", "Move that file away")
+}
+
+func TestInitFailsIfItCannotUseTheSealKey(t *testing.T) {
+	s := newSite(t)
+	s.share("seal: {key: 'transit:transit/seal', vault: {address: 'https://127.0.0.1:1', token_file: ROOT/none}}")
+	s.fails("cannot encrypt the backup key with seal.key")
+}
+
+func TestJoinGetsTheKeyFromTheCluster(t *testing.T) {
+	for _, production := range []bool{true, false} {
+		for _, givesKey := range []bool{true, false} {
+			s := newSite(t)
+			s.Role, s.Production, s.clusterKey = RoleJoin, production, someKey
+			if !givesKey {
+				s.BackupKeyFile = ""
+			}
+			s.succeeds()
+			s.showsNowhere(someKey)
+			if key := s.config().Backup.Key; key != "" || s.files()[initCopy] != "" {
+				t.Errorf("backup.key is %q and the files are %q, want no key of its own", key, s.files())
+			}
+			if _, err := piping(t, s.Answers, tokenOfClusterWith(t, someKey)); err != nil {
+				t.Errorf("repeating the command: %v", err)
+			}
+
+			s.BackupKeyFile = s.root + "/upload"
+			s.put("upload", asBase64(otherKey))
+			s.fails("different backup key than the cluster has", keyfile.Fingerprint([]byte(someKey)))
+		}
+	}
+}
+
+// Below feature level 10, no cluster has a key, and the member must be able to return to release 0.10.0.
+func TestJoinToAClusterWithoutAKey(t *testing.T) {
+	s := newSite(t)
+	s.Role, s.Production = RoleJoin, false
+	s.fails("no backup key in this member's cluster")
+
+	s.Production, s.BackupKeyFile = true, ""
+	s.fails("requires --backup-key-file", "the cluster had no backup key")
+
+	s.BackupKeyFile = s.root + "/upload"
+	s.succeeds()
+	got, want := s.config().Backup.Key, "file:"+s.Dir+"/backup.key"
+	if got != want || s.key("etc/backup.key") != someKey {
+		t.Errorf("backup.key is %q, want %q with the raw key", got, want)
+	}
+
+	// A member that is rebuilt with its settings has the key already.
+	s.BackupKeyFile, s.clusterKey = "", someKey
+	s.succeeds()
+}
+
+func TestMemberWithDataComparesWithItsOwnCopy(t *testing.T) {
+	replaced := newSite(t)
+	replaced.put("upload", otherKey)
+	replaced.succeeds()
+
+	s := newSite(t)
+	s.succeeds()
+	s.put("data/member.json", "")
+	s.put(memberCopy, replaced.files()[initCopy])
+	s.fails("different backup key than the cluster has")
+
+	s.put("upload", otherKey)
+	if s.succeeds().Changed {
+		t.Error("init changed the files of a member that has run")
+	}
+}
+
+func TestInitDoesNotGiveARunningClusterAKey(t *testing.T) {
+	s := newSite(t)
+	s.succeeds()
+	s.remove(initCopy)
+	s.put("data/member.json", "")
+	s.fails("gives one only to a new cluster", backupKeyPage)
+}

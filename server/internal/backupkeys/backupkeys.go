@@ -1,0 +1,85 @@
+// Package backupkeys serves the calls that set and describe the cluster's backup key.
+//
+// The package gets no function that decrypts, so none of its calls can return the key.
+package backupkeys
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/keyfile"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/server/rpc"
+)
+
+// State is the part of the replicated state that the service uses.
+type State interface {
+	Level() uint32
+	BackupKey() (*identity.BackupKey, bool)
+	// PutBackupKey MUST fail unless k.Revision is that of the stored key, or zero while there is none.
+	PutBackupKey(ctx context.Context, k identity.BackupKey) error
+}
+
+// Service implements adminv1.BackupKeysServer.
+type Service struct {
+	adminv1.UnsafeBackupKeysServer
+
+	TrustDomain spiffeid.TrustDomain
+	State       State
+	Seal        func(plaintext, ad []byte) ([]byte, error) // under the active data key
+}
+
+// GetBackupKey describes the cluster's backup key.
+func (s Service) GetBackupKey(context.Context, *adminv1.GetBackupKeyRequest) (*adminv1.BackupKey, error) {
+	k, ok := s.State.BackupKey()
+	if !ok {
+		return nil, fmt.Errorf("%w: the cluster has no backup key. To give it one, run: "+
+			"`countersign backup key set FILE`", identity.ErrNotFound)
+	}
+	return &adminv1.BackupKey{Fingerprint: k.Fingerprint}, nil
+}
+
+// SetBackupKey stores the cluster's backup key. It replaces a different key only on request, because a mistake would
+// otherwise show only in a restore.
+func (s Service) SetBackupKey(ctx context.Context,
+	req *adminv1.SetBackupKeyRequest) (*adminv1.SetBackupKeyResponse, error) {
+	defer clear(req.Key)
+	if len(req.Key) != keyfile.KeyBytes {
+		return nil, fmt.Errorf("%w: a backup key has %d bytes, not %d",
+			identity.ErrInvalid, keyfile.KeyBytes, len(req.Key))
+	}
+	if level := s.State.Level(); level < featurelevel.BackupKey {
+		return nil, fmt.Errorf("%w: a backup key in the cluster needs feature level %d, but the cluster is at level "+
+			"%d. Until you have finished the upgrade, use the setting backup.key. To see what the upgrade lacks, run: "+
+			"`countersign cluster status`", identity.ErrPrecondition, featurelevel.BackupKey, level)
+	}
+
+	next := identity.BackupKey{Fingerprint: keyfile.Fingerprint(req.Key)}
+	res := &adminv1.SetBackupKeyResponse{Fingerprint: next.Fingerprint}
+	rpc.About(ctx, "", audit.Detail{Key: "fingerprint", Value: next.Fingerprint})
+	if old, ok := s.State.BackupKey(); ok {
+		res.PreviousFingerprint, next.Revision = old.Fingerprint, old.Revision
+		if old.Fingerprint == next.Fingerprint {
+			return res, nil
+		}
+		if !req.Replace {
+			return nil, fmt.Errorf("%w: the cluster has a different backup key (its fingerprint is %s, and yours "+
+				"is %s). To replace it, add --replace, and keep the old key for the backups that it has encrypted",
+				identity.ErrExists, old.Fingerprint, next.Fingerprint)
+		}
+	}
+
+	var err error
+	if next.SealedKey, err = s.Seal(req.Key, identity.BackupKeyAD(s.TrustDomain)); err != nil {
+		return nil, fmt.Errorf("encrypting the backup key: %w", err)
+	}
+	if err := s.State.PutBackupKey(ctx, next); err != nil {
+		return nil, fmt.Errorf("storing the backup key: %w", err)
+	}
+	return res, nil
+}
