@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"reflect"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -18,6 +19,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/parse/duration"
 )
 
 // choices are the settings of server.yaml and agent.yaml that have few values; empty is the default.
@@ -27,12 +29,35 @@ var choices = map[string][]string{
 	"key_type": {"ec-p256", "ec-p384", "ed25519", "rsa-2048"},
 }
 
+// durationPattern matches what package duration reads: the durations of Go, and those that begin with weeks or days.
+const durationPattern = `^[-+]?(0|(([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h))+)$|` +
+	`^-?([0-9]+w([0-9]+d)?|[0-9]+d)([0-9]+h)?([0-9]+m)?([0-9]+s)?([0-9]+ms)?$`
+
+// TestDurationPattern compares the pattern with the parser. If Helm accepted more, an upgrade would replace running
+// pods with ones that cannot start.
+func TestDurationPattern(t *testing.T) {
+	pattern := regexp.MustCompile(durationPattern)
+	parts := []string{"", "0", "2", "1w", "30d", "1.5d", "12h", "1.5h", "5m", ".5s", "7s", "20ms", "3us", "1y"}
+	for _, sign := range []string{"", "-", "+"} {
+		for _, a := range parts {
+			for _, b := range parts {
+				for _, c := range parts {
+					text := sign + a + b + c
+					if _, err := duration.Parse(text); pattern.MatchString(text) != (err == nil) {
+						t.Errorf("%q: the pattern disagrees with the parser, whose error is %v", text, err)
+					}
+				}
+			}
+		}
+	}
+}
+
 // settings is the JSON schema of a configuration file's part. It refuses the settings whose name or type the pods would
 // refuse, and the looser spellings of package typed. A scalar may be written in any way that YAML turns into its type.
 func settings(t reflect.Type, path string) map[string]any {
 	switch {
 	case t == reflect.TypeFor[time.Duration]():
-		pattern := `^[-+]?(0|([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h|d|w))+$`
+		pattern := durationPattern
 		if path == "cluster.remove_dead_after" || path == "cluster.forget_agents_after" {
 			pattern += "|^never$"
 		}
@@ -199,6 +224,7 @@ func TestConfigTypos(t *testing.T) {
 		},
 		{"members: {config: {x509_ttl: 30}}", "members.config.x509_ttl"},
 		{"members: {config: {x509_ttl: 30 min}}", "members.config.x509_ttl"},
+		{"members: {config: {x509_ttl: 1.5d}}", "members.config.x509_ttl"},
 		{"members: {config: {ca: {rotation: atuo}}}", "members.config.ca.rotation"},
 		{"members: {config: {audit: {file: {max_size: big}}}}", "members.config.audit.file.max_size"},
 		{"members: {config: {admin: {ids: [{id: x, rolle: reader}]}}}", "members.config.admin.ids.0"},
