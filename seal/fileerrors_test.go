@@ -12,8 +12,8 @@ import (
 // TestKeyFileErrorHasOneCause checks that no layer repeats the cause, and that nothing follows a command to copy.
 func TestKeyFileErrorHasOneCause(t *testing.T) {
 	const wrongLength = "the key file PATH must contain exactly 32 raw bytes, or those bytes as base64 (44 " +
-		"characters) or hex (64 digits). Restore it from your copy. If the key has never been used, you can " +
-		`generate one with "head -c 32 /dev/urandom"`
+		"characters) or hex (64 digits), saved as UTF-8 or as UTF-16 with a byte-order mark. Restore it from your " +
+		`copy. If the key has never been used, you can generate one with "head -c 32 /dev/urandom"`
 	for name, c := range map[string]struct {
 		size int
 		mode fs.FileMode

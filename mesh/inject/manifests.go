@@ -42,8 +42,10 @@ type manifests struct {
 // objects. Documents without a change keep their text; the others lose their comments and the order of their fields.
 // The result is UTF-8 with Unix line ends. An error wraps identity.ErrInvalid, and names the document.
 func Manifests(data []byte, s Settings) (out []byte, warnings []string, err error) {
-	data, err = textfile.Decode(data)
-	if err != nil || !utf8.Valid(data) {
+	if data, err = textfile.Decode(data); err != nil {
+		return nil, nil, fmt.Errorf("%w: reading the manifest: %w", identity.ErrInvalid, err)
+	}
+	if !utf8.Valid(data) {
 		return nil, nil, fmt.Errorf("%w: the manifest is not valid text. Save it as UTF-8", identity.ErrInvalid)
 	}
 	text := string(data)

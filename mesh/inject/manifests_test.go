@@ -99,6 +99,7 @@ func TestBadManifests(t *testing.T) {
 	for text, want := range map[string]string{
 		" \n":                         "empty",
 		"a: \xff":                     "UTF-8",
+		"a\x00:\x00":                  "UTF-16 without a byte-order mark",
 		"- a":                         "document 1 (line 1) must be a Kubernetes object",
 		"replicas: 3":                 "apiVersion or kind is missing",
 		service + "---\na: 1\n\tb: 2": "document 2 (line 6): yaml: line 7",

@@ -15,8 +15,10 @@ const (
 	KeyBytes = 32
 	// MaxBytes limits a key's file. It leaves room for hex with spaces, saved as UTF-16.
 	MaxBytes = 1024
-	// Forms says what Decode accepts, for messages.
-	Forms = "exactly 32 raw bytes, or those bytes as base64 (44 characters) or hex (64 digits)"
+	// Forms says what Decode accepts, for messages. It names the encodings, because an editor does not show them. The
+	// error of package textfile does not suit a key, since saving a damaged raw key as text would damage it further.
+	Forms = "exactly 32 raw bytes, or those bytes as base64 (44 characters) or hex (64 digits), saved as UTF-8 or " +
+		"as UTF-16 with a byte-order mark"
 )
 
 // Decode returns a copy of the key that a file holds, and whether it holds one.
