@@ -9,8 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
 
-// Judge asks a member what each step does, given all the others, and sets the steps' Effects. They stay nil if the
-// member runs a release that cannot say.
+// Judge asks a member what each step does, given all the others, and sets the steps' Effects.
 func Judge(ctx context.Context, c adminv1.PreviewClient, steps []Step) error {
 	if len(steps) == 0 {
 		return nil

@@ -103,7 +103,7 @@ func revokedAuthorities(ctx context.Context, agent grpc.ClientConnInterface, id 
 		return nil, err
 	}
 	first, err := stream.Recv()
-	if status.Code(err) == codes.Unimplemented { // an older agent has no list
+	if status.Code(err) == codes.Unimplemented { // another vendor's Workload API has no list
 		return nil, nil
 	}
 	return first.GetRevoked().GetIds(), err
