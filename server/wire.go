@@ -114,14 +114,10 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		return err
 	}
 	s.holders = s.newHolders()
-	ordering := new(demand(m, issuance.Accounts{
-		Get: c.State.ACMEAccount, List: c.State.ACMEAccounts,
-		Check: s.access.CheckACMEAccount, RecordHeld: s.ledger.RecordHeld,
-	}))
 	s.issuance = issuance.New(demand(m, issuance.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Pods: c.Pods, Access: s.access,
-		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Authorities: c.State.Authorities,
-		Providers: s.providers, Accounts: ordering,
+		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,
+		Providers: s.providers, RecordHeld: s.ledger.RecordHeld,
 		Federated: func(who rpc.Call, results []*workloadv1.X509Result) []*workloadv1.Bundle {
 			return s.push.FederatedFor(who, results)
 		},
@@ -143,8 +139,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.admission = admission.New(demand(m, admission.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Ready: s.Ready,
-		AgentCount: c.State.AgentCount, KeepsAgents: s.keepsAgents,
-		Verifiers: s.nodeVerifiers(), X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
+		KeepsAgents: s.keepsAgents,
+		Verifiers:   s.nodeVerifiers(), X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
 		ReadBarrier: cluster.ReadBarrier,
 	}))
 	s.losses = losses.New(demand(m, losses.Config{
@@ -211,8 +207,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.secrets = secrets.New(demand(m, secrets.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
-		Envelope:   secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		ProveUntil: s.issuance.ProveUntil, Writes: writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
+		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
+		Writes:   writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
 		ProveForVault: s.issuance.ProveForVault,
 		Reserved: demand(m, secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
@@ -258,7 +254,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Sites: s.sites.Enforcement, Holders: s.holders,
 	}))
 	s.home, err = home.New(demand(m, home.Config{
-		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home, KubeClusters: c.State.KubeClusters,
+		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home,
 		Operator: kubedrift.Guard{Operator: s.operator, State: c.State}, ReadBarrier: cluster.ReadBarrier,
 	}))
 	if err != nil {

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. AgentCount, KeepsAgents, Verifiers and the x509pop settings are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State  State
@@ -26,8 +26,6 @@ type Config struct {
 	Ledger Ledger
 	// Ready must return an error while this member may not issue.
 	Ready func() error
-	// AgentCount returns how many agents the cluster has; nil: agents are not told.
-	AgentCount func() int
 	// KeepsAgents reports whether an agent that renews its SVID here may keep its connection; nil: none may.
 	KeepsAgents func() bool
 	// Verifiers turn on kinds of attestation. Join tokens and Kubernetes tokens need none.
@@ -47,6 +45,7 @@ type State interface {
 	tokenStore
 	clusterReader
 	KubeCluster(name string) (*identity.KubeCluster, bool)
+	AgentCount() int
 }
 
 type agentReader interface {

@@ -195,9 +195,7 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	if s.cfg.KeepsAgents != nil && s.cfg.KeepsAgents() {
 		svid.KeepsConnection = who.Extend(issued.Authority(), issued.NotAfter())
 	}
-	if s.cfg.AgentCount != nil { // agents space their retries by it
-		svid.Agents = uint32(s.cfg.AgentCount())
-	}
+	svid.Agents = uint32(s.cfg.State.AgentCount()) // agents space their retries by it
 	return svid, nil
 }
 

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Upstream and the fields after it are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State State

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// GatesConfig is what Gates needs. Only PublishAhead, Uploaded, SPIRELacks, ACME and Holders are optional.
+// GatesConfig is what Gates needs.
 type GatesConfig struct {
 	peers.Self
 	State  GateState

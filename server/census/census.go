@@ -32,7 +32,7 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Only ForgetAfter is optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State   State

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-// Config is what a Service needs. Only Source and HealthUntil are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State     State

@@ -31,7 +31,7 @@ import (
 	"countersign.io/countersign/server/secrets"
 )
 
-// Config is what a Service needs. Only Open and Probes are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State   State

@@ -33,7 +33,7 @@ import (
 // idleTime is how long a view outlives its last user. One look at a cluster without a mesh must not cost for ever.
 const idleTime = 10 * time.Minute
 
-// Config is what a Service needs. The fields from MeshCluster on are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State  State

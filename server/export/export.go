@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Backup is optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State   State

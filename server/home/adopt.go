@@ -50,16 +50,9 @@ func (s *Service) adopt(ctx context.Context, k *identity.KubeCluster) error {
 	return s.addKubeCluster(txn.Require(ctx, []txn.Record{asRead}), req)
 }
 
-func (s *Service) registered() []identity.KubeCluster {
-	if s.cfg.KubeClusters == nil {
-		return nil
-	}
-	return s.cfg.KubeClusters()
-}
-
 // formerCluster returns the name of another registration with the members' kubeconfig, or "".
 func (s *Service) formerCluster() string {
-	for _, k := range s.registered() {
+	for _, k := range s.cfg.State.KubeClusters() {
 		if k.Name != s.cfg.Home.Cluster && k.Kubeconfig == s.cfg.Home.Kubeconfig {
 			return k.Name
 		}
@@ -85,7 +78,7 @@ func (s *Service) runsIn(ctx context.Context, joined *identity.KubeCluster) (boo
 // checkNotJoined keeps the members from registering a joined cluster under a second name. A member with the old
 // settings would otherwise bring back the former cluster as soon as the operator has deleted it.
 func (s *Service) checkNotJoined(ctx context.Context) error {
-	for _, k := range s.registered() {
+	for _, k := range s.cfg.State.KubeClusters() {
 		same, err := s.runsIn(ctx, &k)
 		if err != nil {
 			return err

@@ -28,7 +28,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Home and KubeClusters are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State    State
@@ -37,14 +37,13 @@ type Config struct {
 	Home     Settings
 	// ReadBarrier is that of peers.Cluster.
 	ReadBarrier func(ctx context.Context) error
-	// KubeClusters lists the registrations. Without it, the members do not notice that their cluster has two names.
-	KubeClusters func() []identity.KubeCluster
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	Bundle() *identity.Bundle
+	KubeClusters() []identity.KubeCluster
 }
 
 // Operator registers kube clusters. *operator.Service implements it.

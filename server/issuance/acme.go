@@ -21,16 +21,6 @@ import (
 // An ACME order takes the steps of issue.go with other evidence. The port has verified the signature of an account's
 // client and the challenges (steps 2 to 4), and the account stands in for the entries (step 5).
 
-// Accounts connects a Service to ACME accounts. Every field is required.
-type Accounts struct {
-	Get  func(name string) (*identity.ACMEAccount, bool)
-	List func() []identity.ACMEAccount
-	// Check must refuse an account whose ID is an admin's or a downstream cluster's, or is guarded from its clients.
-	Check func(*identity.ACMEAccount) error
-	// RecordHeld is that of usage.Ledger.
-	RecordHeld func(usage.Holding) error
-}
-
 // ACMEOrder is what an ACME client asks for.
 type ACMEOrder struct {
 	Account, Client string
@@ -61,7 +51,7 @@ func (s *Service) CheckACME(o ACMEOrder) (*identity.ACMEAccount, error) {
 	if err := s.cfg.Ready(); err != nil {
 		return nil, err
 	}
-	a, ok := s.cfg.Accounts.Get(o.Account)
+	a, ok := s.cfg.State.ACMEAccount(o.Account)
 	if !ok {
 		a = &identity.ACMEAccount{Name: o.Account} // it has no clients
 	}

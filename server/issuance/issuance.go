@@ -18,9 +18,10 @@ import (
 	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Only Providers and PodSpecs are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State     State
@@ -36,10 +37,8 @@ type Config struct {
 	// Federated returns the federated bundles that the caller needs with these results.
 	Federated       func(rpc.Call, []*workloadv1.X509Result) []*workloadv1.Bundle
 	X509TTL, JWTTTL time.Duration // the CA's default lifetimes
-	// Authorities lets a minted SVID come with the keys of revoked authorities. It may be nil.
-	Authorities func() []identity.Authority
-	// Accounts turns on ACME orders, and then needs Authorities. It may be nil.
-	Accounts *Accounts
+	// RecordHeld is that of usage.Ledger.
+	RecordHeld func(usage.Holding) error
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
@@ -54,6 +53,8 @@ type State interface {
 	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
 	MatchWithoutFacts(sel []identity.Selector, only []string, limit int) (entries []*identity.Entry, complete bool)
 	Revocations() *revocation.Set
+	ACMEAccount(name string) (*identity.ACMEAccount, bool)
+	Authorities() []identity.Authority
 }
 
 type entryReader interface {

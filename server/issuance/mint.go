@@ -75,9 +75,7 @@ func (s *Service) signOne(ctx context.Context, action audit.Action, iss identity
 		return nil, err
 	}
 	wire := api.BundleToWire(bundle)
-	if s.cfg.Authorities != nil {
-		wire.CompromisedKeys = distrust.BelowUpstream(s.cfg.Authorities())
-	}
+	wire.CompromisedKeys = distrust.BelowUpstream(s.cfg.State.Authorities())
 	return &adminv1.MintX509Response{
 		Chain: svid.Chain, Bundle: wire, Serial: p.Serial(), NotAfter: timestamppb.New(svid.NotAfter),
 	}, nil
@@ -91,7 +89,7 @@ func (s *Service) recordAndSign(ctx context.Context, p *ca.PreparedX509, e audit
 		return svid, err
 	}
 	if held != nil {
-		err = s.cfg.Accounts.RecordHeld(*held)
+		err = s.cfg.RecordHeld(*held)
 	} else {
 		err = s.cfg.Ledger.RecordIssued(p.Authority(), p.NotAfter(), s.cfg.Now())
 	}

@@ -109,9 +109,6 @@ func (s *Service) planJoin(ctx context.Context, r *effects.Report, options *admi
 		return fmt.Errorf("%w: the request to join a Kubernetes cluster is malformed. It must name the token's "+
 			"service account and set the kubeconfig to %q. This is a bug in the calling program",
 			identity.ErrInvalid, identity.KubeconfigJoined)
-	case s.cfg.Joined == nil:
-		return fmt.Errorf("%w: this member does not support \"countersign kube join NAME\", which gives the members "+
-			"a token for a Kubernetes API server", identity.ErrPrecondition)
 	case !joining:
 		if old == nil || !old.SameAPIServer(k) {
 			r.Warn(warning.Unreachable, "the members have no token for the API server of Kubernetes cluster %s, so "+
@@ -380,9 +377,6 @@ func (s *Service) describePods(ctx context.Context, k *identity.KubeCluster) str
 		return ""
 	}
 	pods := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}
-	if s.cfg.Gather == nil {
-		return fmt.Sprintf(". This member currently serves %d of its workloads", s.cfg.Push.CountWorkloads(pods))
-	}
 	c := s.cfg.Gather.Count(ctx, gather.Query{Selectors: pods})
 	return fmt.Sprintf(". Agents currently serve %d of its workloads%s", c.Matches, c.Gap())
 }

@@ -15,7 +15,7 @@ import (
 // assessJoined returns what is wrong with each joined cluster. Without such clusters, it asks nobody.
 func (s *Service) assessJoined(ctx context.Context) map[string][]joined.Finding {
 	isJoined := func(k identity.KubeCluster) bool { return k.Joined() }
-	if s.cfg.Joined == nil || !slices.ContainsFunc(s.cfg.State.KubeClusters(), isJoined) {
+	if !slices.ContainsFunc(s.cfg.State.KubeClusters(), isJoined) {
 		return nil
 	}
 	return s.cfg.Joined.Assess(ctx, joined.Facts{

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/server/usage"
 )
 
-// Config is what a Service needs. Every field but Joined is required.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	Health   Health
@@ -35,7 +35,7 @@ type Config struct {
 	Planner  *effects.Planner
 	Writes   *write.Path
 	Joined   *joined.Service
-	Gather   *gather.Service // nil: checks and previews cover only this member
+	Gather   *gather.Service
 	// BackupKey returns the fingerprint of the backup key that a joining member will get, or "".
 	BackupKey func() string
 }
@@ -76,7 +76,6 @@ type Push interface {
 	Addresses() []string
 	AgentStatus(agentID string) usage.AgentStatus
 	ConnectedAgents() int
-	CountWorkloads(sel []identity.Selector) int
 }
 
 // Partners knows the federated trust domains. *partners.Service implements it.

@@ -51,7 +51,7 @@ type Audit interface {
 	Note(kind string, e audit.Event)
 }
 
-// Config is what a Server needs. Only Stored, Scoped, Limits and Operator are optional.
+// Config is what a Server needs.
 type Config struct {
 	Policy Policy
 	Audit  Audit

@@ -34,11 +34,7 @@ func (s *Service) prove(ctx context.Context, ev *workloadv1.Evidence, cost int) 
 	if err := s.cfg.RPC.PaceSecrets(ctx, who, cost); err != nil {
 		return p, err
 	}
-	if s.cfg.ProveUntil == nil {
-		p.Selectors, err = s.cfg.Issuer.Prove(ctx, who, ev)
-	} else {
-		p.Selectors, p.Until, err = s.cfg.ProveUntil(ctx, who, ev)
-	}
+	p.Selectors, p.Until, err = s.cfg.Issuer.ProveUntil(ctx, who, ev)
 	return p, err
 }
 

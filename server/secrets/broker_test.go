@@ -17,8 +17,11 @@ const jobID = "spiffe://example.org/job"
 
 // jobEntry gives jobID to every workload.
 type jobEntry struct {
-	Issuer
-	expires time.Time
+	expires, tokenEnds time.Time
+}
+
+func (e jobEntry) ProveUntil(context.Context, rpc.Call, *workloadv1.Evidence) ([]identity.Selector, time.Time, error) {
+	return nil, e.tokenEnds, nil
 }
 
 func (e jobEntry) Identities([]identity.Selector, time.Time) ([]string, time.Time, error) {
@@ -45,10 +48,7 @@ func TestProvidersTokenBoundsALogin(t *testing.T) {
 		var got []time.Time
 		s := New(Config{
 			Self: m.Self, State: state, Clock: stoppedClock{now: m.Now}, Ready: func() error { return nil },
-			RPC: new(rpc.Server), Access: nobodyBanned{}, Issuer: jobEntry{expires: c.entry},
-			ProveUntil: func(context.Context, rpc.Call, *workloadv1.Evidence) ([]identity.Selector, time.Time, error) {
-				return nil, c.token, nil
-			},
+			RPC: new(rpc.Server), Access: nobodyBanned{}, Issuer: jobEntry{expires: c.entry, tokenEnds: c.token},
 			Reserved: Reserved{Logins: func(_ context.Context, g Grant, _ string) (*secretv1.Secret, bool, error) {
 				got = append(got, g.Until)
 				return &secretv1.Secret{Name: g.Name}, false, nil

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/server/rules"
 )
 
-// Config is what a Service needs. Only Copies, Reserved and MaxTTL are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State    State
@@ -37,8 +37,6 @@ type Config struct {
 	Writes   *write.Path
 	Copies   *copies.Service
 	Envelope secret.Envelope
-	// ProveUntil is that of issuance.Service. If it is nil, Issuer.Prove is used, and evidence sets no end.
-	ProveUntil func(context.Context, rpc.Call, *workloadv1.Evidence) ([]identity.Selector, time.Time, error)
 	// ProveForVault is that of issuance.Service. Only VaultPrincipal needs it.
 	ProveForVault func(context.Context, string, vaultlogin.Settings) (vaultlogin.Proof, time.Time, error)
 	// Ready must return an error while this member may not issue.
@@ -148,7 +146,7 @@ type Access interface {
 
 // Issuer takes the first steps of the issuing walk. *issuance.Service implements it.
 type Issuer interface {
-	Prove(ctx context.Context, who rpc.Call, ev *workloadv1.Evidence) ([]identity.Selector, error)
+	ProveUntil(context.Context, rpc.Call, *workloadv1.Evidence) ([]identity.Selector, time.Time, error)
 	Identities(sel []identity.Selector, now time.Time) (ids []string, until time.Time, err error)
 }
 

@@ -36,7 +36,7 @@ type Config struct {
 	State       State
 	Gate        Gate
 	Records     Records
-	Copies      *copies.Service // optional
+	Copies      *copies.Service
 	// ReadBarrier must return only once this member has every acknowledged write.
 	ReadBarrier func(context.Context) error
 }

@@ -28,7 +28,7 @@ import (
 type Config struct {
 	peers.Self
 	State       State
-	Files       Files // nil: this member records no heads
+	Files       Files
 	ReadBarrier func(context.Context) error
 }
 

@@ -16,7 +16,7 @@ import (
 // askTime is how long a member has for its answer.
 const askTime = 2 * time.Second
 
-// Config is what a Service needs. Only Probes is optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	Cluster   peers.Asked

@@ -18,13 +18,13 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-// Config is what a Service needs. Only Scopes is optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	Store     Store
 	Providers Providers
 	Verifier  Verifier
-	Scopes    authn.Scopes // nil: no role in a scope counts
+	Scopes    authn.Scopes
 	Writes    *write.Path
 	// Revocations is that of the store.
 	Revocations func() *revocation.Set

@@ -20,7 +20,7 @@ import (
 // A Cleaner belongs to one goroutine of the leader.
 type Cleaner struct {
 	RPC       *rpc.Server
-	Providers Store // may be nil
+	Providers Store
 	State     interface {
 		State
 		PutKubeCluster(ctx context.Context, k identity.KubeCluster, replace bool) (identity.KubeCluster, error)

@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// Config is what a Tracker needs. HomeCluster and HomeAccounts are optional.
+// Config is what a Tracker needs.
 type Config struct {
 	State State
 	// HomeAccounts are the agent accounts that the member's settings name for the Kubernetes cluster HomeCluster.
