@@ -13,12 +13,15 @@ import (
 var assertedInterfaces = map[string][]string{
 	"server/mtls/mtls.go":                {"c"}, // a connection
 	"member/internal/acmeport/revoke.go": {"leaf.PublicKey"},
+	"proxy/socket.go":                    {"c"},    // a connection
 	"member/syslog.go":                   {"sink"}, // a failure panics
 	"member/sealkey/sealkey.go":          {"kek"},  // only some kinds of key hold a connection
 }
 
-func inMember(pkg string) bool {
-	return inServer(pkg) || strings.HasPrefix(pkg+"/", "member/") || strings.HasPrefix(pkg+"/", "internal/authn/")
+// enforces reports whether a package is part of the member, the agent's APIs or the proxy.
+func enforces(pkg string) bool {
+	return slices.ContainsFunc([]string{"server/", "member/", "internal/authn/", "workloadapi/", "proxy/"},
+		func(dir string) bool { return strings.HasPrefix(pkg+"/", dir) })
 }
 
 // interfaceNames returns the module's interfaces, as package.Name.
@@ -64,7 +67,7 @@ func assertions(file *ast.File, f func(value, as ast.Expr)) {
 func TestHouseNoAssertionsOnDependencies(t *testing.T) {
 	interfaces := interfaceNames(t)
 	for _, s := range sources(t) {
-		if s.test || !inMember(s.pkg) {
+		if s.test || !enforces(s.pkg) {
 			continue
 		}
 		assertions(s.file, func(value, as ast.Expr) {

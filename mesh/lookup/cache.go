@@ -87,7 +87,7 @@ func (c *Cache[T]) Len() int {
 	return len(c.entries)
 }
 
-// Problem implements Explainer.
+// Problem returns why answers are missing, or "", and a channel that is closed when that may have changed.
 func (c *Cache[T]) Problem() (string, <-chan struct{}) {
 	changed, problem := c.Cause()
 	return textOf(problem), changed

@@ -129,7 +129,7 @@ func newCache(maxKeys int) *Cache[*string] {
 
 type withoutProblem struct{ *member }
 
-func (withoutProblem) Problem() (string, <-chan struct{}) { return "", nil }
+func (withoutProblem) Cause() (<-chan struct{}, error) { return nil, nil }
 
 // connect lets the cache follow a source. The stream must last until the result is called, or the test ends.
 func connect[T any](t *testing.T, c *Cache[T], source Source) (disconnect func()) {

@@ -42,12 +42,7 @@ type Source interface {
 
 // Explainer is a Source that can say why it has no answers. Serve passes that on.
 type Explainer interface {
-	// Problem returns the reason or "", and a channel that is closed when that may have changed.
-	Problem() (string, <-chan struct{})
-}
-
-// causer is an Explainer whose problem is an error, so that Serve can send its code too. Serve prefers it.
-type causer interface {
+	// Cause returns the reason or nil, and a channel that is closed when that may have changed.
 	Cause() (changed <-chan struct{}, problem error)
 }
 
@@ -164,17 +159,11 @@ func (s *server) mark(name string) {
 
 // explain also begins a stream without a problem, because the client may have one from its last stream.
 func (s *server) explain() (changed <-chan struct{}, err error) {
-	var problem error
-	switch source := s.source.(type) {
-	case causer:
-		changed, problem = source.Cause()
-	case Explainer:
-		var text string
-		text, changed = source.Problem()
-		problem = errcode.Received("", text)
-	default:
+	source, ok := s.source.(Explainer)
+	if !ok {
 		return nil, nil
 	}
+	changed, problem := source.Cause()
 	if s.problem == nil || !sameProblem(problem, *s.problem) {
 		s.problem = &problem
 		err = s.stream.Send(&meshv1.ResolveResponse{Problem: new(textOf(problem)), ProblemReason: errcode.Of(problem)})

@@ -125,13 +125,7 @@ func (s *Service) leadSequence(ctx context.Context) {
 		Name: "raise the bundle's sequence",
 		Log:  s.cfg.Log, Message: "cannot raise the bundle's sequence number after a start or a pause; retrying",
 		Backoff: retry.Backoff{Min: sequenceInterval, Max: sequenceInterval},
-	}.Every(ctx, sequenceInterval, func(ctx context.Context) error {
-		err := s.raiseSequence(ctx)
-		if errors.Is(err, errors.ErrUnsupported) {
-			return task.ErrFinished
-		}
-		return err
-	})
+	}.Every(ctx, sequenceInterval, s.raiseSequence)
 }
 
 // raiseSequence is a step of leadSequence.

@@ -60,7 +60,6 @@ type Health struct {
 type Clock interface {
 	// EntryTime must return the majority's time for an entry that gives power, or fail.
 	EntryTime(ctx context.Context, e *identity.Entry) (time.Time, error)
-	TimeToAdd(ctx context.Context) (time.Time, error)
 	Uptime() time.Duration
 	TimeOnRecord(ctx context.Context) time.Time
 }

@@ -15,7 +15,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/capability"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
 )
@@ -51,6 +50,7 @@ type PodSockets interface {
 // Answers is the agent's cache. It MUST keep the keys that are watched.
 type Answers interface {
 	lookup.Source
+	lookup.CallNoter
 	lookup.Explainer
 	// Overfull reports whether some watched keys get no answer, because there are too many.
 	Overfull() bool
@@ -208,19 +208,6 @@ func (r *resolver) Watch(key mesh.Key, changed func()) (stop func()) {
 
 func (r *resolver) Answer(key mesh.Key) *meshv1.Answer { return r.answers.Answer(key) }
 
-func (r *resolver) NoteCall(key mesh.Key, outcome uint32) {
-	if noter, ok := r.answers.(lookup.CallNoter); ok {
-		noter.NoteCall(key, outcome)
-	}
-}
+func (r *resolver) NoteCall(key mesh.Key, outcome uint32) { r.answers.NoteCall(key, outcome) }
 
-// Cause gives lookup.Serve the problem of the answers, with its code if they keep one, as a lookup.Cache does.
-func (r *resolver) Cause() (changed <-chan struct{}, problem error) {
-	if cache, ok := r.answers.(interface {
-		Cause() (<-chan struct{}, error)
-	}); ok {
-		return cache.Cause()
-	}
-	text, changed := r.answers.Problem()
-	return changed, errcode.Received("", text)
-}
+func (r *resolver) Cause() (changed <-chan struct{}, problem error) { return r.answers.Cause() }

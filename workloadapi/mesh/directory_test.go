@@ -87,9 +87,10 @@ func (n *podNode) Watch(mesh.Key, func()) func() {
 	}
 }
 
-func (n *podNode) Overfull() bool                     { return n.room.Load() < 0 }
-func (n *podNode) Answer(mesh.Key) *meshv1.Answer     { return &meshv1.Answer{} }
-func (n *podNode) Problem() (string, <-chan struct{}) { return "", nil }
+func (n *podNode) Overfull() bool                 { return n.room.Load() < 0 }
+func (n *podNode) Answer(mesh.Key) *meshv1.Answer { return &meshv1.Answer{} }
+func (*podNode) Cause() (<-chan struct{}, error)  { return nil, nil }
+func (*podNode) NoteCall(mesh.Key, uint32)        {}
 
 // ask watches keys as a pod on a new socket, and waits for all answers.
 func (n *podNode) ask(pod string, keys int) (meshv1.Directory_ResolveClient, error) {
