@@ -36,7 +36,7 @@ func TestSharedFileEqualsItsInlinedSettings(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		want.SharedFile = got.SharedFile
+		want.SharedFile, want.dir = got.SharedFile, got.dir
 		if !reflect.DeepEqual(got, want) {
 			t.Errorf("got the settings %+v, want %+v", got, want)
 		}

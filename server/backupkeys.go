@@ -21,33 +21,33 @@ func (s *Server) backupKeys() backupkeys.Service {
 // whose key file overrides the cluster's backup key. These are only notices, because a cluster may save all its backups
 // at one member, and the operator may have a copy of the file.
 func examineBackupKeys(x *checkup.Report, clusterHasKey bool) {
-	const remedy = "give the cluster a backup key with \"countersign backup key set\", or set the same backup.key on " +
-		"every member (docs/operate/backup.md#the-backup-key)"
 	members := slices.Sorted(maps.Keys(x.Infos))
 	safe := slices.IndexFunc(members, func(id string) bool {
 		return x.Infos[id].BackupKeyInData != nil && !backupKeyDiesWith(x.Infos[id])
 	})
 
 	for _, id := range members {
-		f := finding.Finding{Severity: checkup.Notice, Subject: place.Member(id), Remedy: remedy}
+		var problem string
+		remedy := "give the cluster a backup key with \"countersign backup key set\", or set the same backup.key on " +
+			"every member (docs/operate/backup.md#the-backup-key)"
 		switch info := x.Infos[id]; {
 		case clusterHasKey && info.BackupKeyFile:
-			f.Problem = "this member encrypts its backups with the readable file in backup.key, although the cluster " +
+			problem = "this member encrypts its backups with the readable file in backup.key, although the cluster " +
 				"has a backup key"
-			f.Remedy = "remove the setting backup.key, restart the member, and delete the file once you have a copy " +
-				"elsewhere (docs/operate/backup.md#convert-a-cluster-with-key-files)"
+			remedy = "remove the setting backup.key, and restart the member " +
+				"(docs/operate/backup.md#convert-a-cluster-with-key-files)"
 		case !backupKeyDiesWith(info):
 			continue
 		case safe >= 0: // as after init join
-			f.Problem = "this member encrypts its backups with a different key than " + members[safe] +
+			problem = "this member encrypts its backups with a different key than " + members[safe] +
 				". The key is a file that would be lost together with the member"
 		case info.BackupEvery > 0:
-			f.Problem = "this member's scheduled backups can only be decrypted with a key file on its own disk. " +
+			problem = "this member's scheduled backups can only be decrypted with a key file on its own disk. " +
 				"If that file is lost, the backups are useless"
 		default:
 			continue
 		}
-		x.Put(f)
+		x.Put(finding.Finding{Severity: checkup.Notice, Subject: place.Member(id), Problem: problem, Remedy: remedy})
 	}
 }
 

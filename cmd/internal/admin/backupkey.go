@@ -61,7 +61,7 @@ If the cluster has this key already, the command changes nothing. If it has anot
 
 func readBackupKey(file string, stdin io.Reader) ([]byte, error) {
 	if file != "-" {
-		return keyfile.Read("FILE", file)
+		return keyfile.Read("the key file", file)
 	}
 	if cli.IsTerminal(stdin) {
 		return nil, fmt.Errorf("%w: a terminal would show the key. Give a file, or redirect standard input",

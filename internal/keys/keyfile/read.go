@@ -7,8 +7,7 @@ import (
 	"countersign.io/countersign/internal/parse/input"
 )
 
-// Read returns the key in a file that a user has named. what is the flag or argument, for errors, which never show a
-// key.
+// Read returns the key in a file that a user has named. what describes it in errors, which never show a key.
 func Read(what, path string) ([]byte, error) {
 	file, err := input.ReadFile(path, MaxBytes)
 	defer clear(file)
