@@ -82,7 +82,8 @@ var rules = []rule{
 			"raft":                "store member =cmd/internal/admin", // some commands work on a stopped member's files
 			"backup":              "member =cmd/internal/admin",
 			"audit":               "server member internal/text/auditwords =cmd/internal/admin",
-			"member":              "=cmd/internal/admin cmd/internal/run/dev cmd/internal/run/controller",
+			"member": "=cmd/internal/admin cmd/internal/run/dev cmd/internal/run/controller " +
+				"=cmd/internal/admin/setup", // init wraps the backup key under the seal key
 		}),
 		planted: []string{
 			"cmd/internal/admin store", "cmd/internal/run/kms server/transit", "cmd/internal/cli internal/simulated",
