@@ -126,7 +126,7 @@ func (g newCAGuard) findSign(ctx context.Context, granted bool) (string, error) 
 // them, and neither does an interrupted restore, which has an error of its own.
 func (g newCAGuard) findLeftover() string {
 	for _, name := range []string{
-		"authorities.json", "applied", "backup.json", "own-backups.json", distrust.FileName, revocation.FileName,
+		"authorities.json", "applied", "backup.json", distrust.FileName, revocation.FileName,
 	} {
 		if path := filepath.Join(g.c.DataDir, name); isPresent(path) {
 			return path
