@@ -172,6 +172,13 @@ func TestHelmGuardsTheNamespace(t *testing.T) {
 		"kubectl label -n owned cm countersign countersign.io/trust-domain-hash=0 --overwrite --dry-run=server",
 		"another trust domain") // the release's policies are in force
 	m.OK("helm uninstall parent")
+
+	// Helm does not delete a namespace that it is told to keep, so that one needs no exemption.
+	m.OK(`echo '{apiVersion: v1, kind: Namespace,
+		metadata: {name: kept, annotations: {helm.sh/resource-policy: keep}}}' | tr -d '\t' > parent/templates/namespace.yaml`)
+	m.OK("helm install parent ./parent --set countersign.trustDomain=example.org,countersign.namespaceOverride=kept")
+	m.Refuses("kubectl delete namespace kept --dry-run=server", "helm uninstall parent")
+	m.OK("helm uninstall parent")
 }
 
 // TestHelmKeepsTheMeshOn upgrades a release whose mesh is in use, and forgets the value.
