@@ -97,7 +97,8 @@ func TestListingsHavePages(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got, err := b.List(t.Context()); err != nil || !slices.Equal(got, names) {
+	want := slices.Sorted(slices.Values(append([]string{"g/"}, names...)))
+	if got, err := b.List(t.Context()); err != nil || !slices.Equal(slices.Sorted(slices.Values(got)), want) {
 		t.Errorf("listed %q, %v", got, err)
 	}
 	if err := b.Tidy(t.Context(), func(name string) bool { return name != "a" }); err != nil || s.Unfinished() != 1 {

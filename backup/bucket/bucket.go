@@ -124,7 +124,7 @@ func (s limitedTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return res, err
 }
 
-// List returns the names of the files directly under the prefix.
+// List returns the names of the files directly under the prefix, and those of longer prefixes, which end in "/".
 func (b *Bucket) List(ctx context.Context) ([]string, error) {
 	var out []string
 	n := 0
@@ -136,7 +136,7 @@ func (b *Bucket) List(ctx context.Context) ([]string, error) {
 			return nil, fmt.Errorf("%w: %s has more than %d objects. Use a bucket prefix that contains only backups",
 				identity.ErrExhausted, b.path(""), maxNames)
 		}
-		if name, ok := strings.CutPrefix(o.Key, b.cfg.Prefix); ok && name != "" && !strings.Contains(name, "/") {
+		if name, ok := strings.CutPrefix(o.Key, b.cfg.Prefix); ok && name != "" {
 			out = append(out, name)
 		}
 	}

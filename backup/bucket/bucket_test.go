@@ -190,7 +190,7 @@ func TestNothingHalf(t *testing.T) {
 	}
 	s.Put("prod/below/f", nil)
 	s.Put("other", nil)
-	if names, err := b.List(t.Context()); err != nil || !slices.Equal(names, []string{"f"}) {
+	if names, err := b.List(t.Context()); err != nil || !slices.Equal(names, []string{"f", "below/"}) {
 		t.Errorf("the names are %v, %v", names, err)
 	}
 }

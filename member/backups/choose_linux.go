@@ -43,7 +43,7 @@ const (
 	OtherKey         Reason = "other_key"          // its data is the same or older, and its cluster is unknown
 	Damaged          Reason = "damaged"            // or it is no backup
 	OtherTrustDomain Reason = "other_trust_domain" // according to its header
-	OtherName        Reason = "other_name"         // it was not read, because its name does not end in .backup
+	OtherName        Reason = "other_name"         // it was not read: a subdirectory, or a name without .backup
 )
 
 // Explain says what was passed over, in one phrase for each reason.
@@ -58,7 +58,7 @@ func (c Choice) Explain() []string {
 		{Damaged, "damaged"},
 		{OtherKey, "encrypted with another key"},
 		{OtherTrustDomain, "of another trust domain"},
-		{OtherName, "not named *" + backupSuffix},
+		{OtherName, "a subdirectory, or not named *" + backupSuffix},
 		{Superseded, "the same or older data"},
 	} {
 		var names []string
@@ -166,8 +166,8 @@ func listCandidates(ctx context.Context, at Source, trustDomain string) ([]*cand
 	for _, listed := range names {
 		name := strings.TrimSuffix(listed, "/")
 		if !strings.HasSuffix(name, backupSuffix) {
-			if name == listed && !strings.HasPrefix(name, ".") { // unfinished backups are hidden
-				unfit = append(unfit, PassedOver{name, OtherName})
+			if !strings.HasPrefix(name, ".") && name != "lost+found" { // unfinished backups are hidden
+				unfit = append(unfit, PassedOver{listed, OtherName})
 			}
 			continue
 		}
@@ -186,7 +186,8 @@ func listCandidates(ctx context.Context, at Source, trustDomain string) ([]*cand
 		}
 	}
 	if len(all) == 0 {
-		return nil, nil, fmt.Errorf("%w: %s has no intact backup of trust domain %s (%s named *%s checked)",
+		return nil, nil, fmt.Errorf("%w: %s has no intact backup of trust domain %s (%s named *%s checked, and no "+
+			"subdirectories)",
 			identity.ErrNotFound, at.Path(""), trustDomain, prose.Count(checked, "file", "files"), backupSuffix)
 	}
 

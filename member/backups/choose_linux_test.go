@@ -77,6 +77,10 @@ func TestChoose(t *testing.T) {
 				{"a.backup", OtherKey}, {"c.backup", Damaged}, {"d.backup", OtherTrustDomain}, {"e.old", OtherName},
 			},
 		},
+		"a subdirectory, which may have newer ones": {
+			files: []saved{{name: "a", revision: 10}, {name: "ca-2.example.org", directory: true}},
+			want:  "a", passedOver: []PassedOver{{"ca-2.example.org/", OtherName}},
+		},
 		"the newest needs another key": { // its restore then says so, and nothing is lost unnoticed
 			files: []saved{{name: "a", revision: 10}, {name: "b", revision: 20, otherKey: true}},
 			want:  "b", passedOver: []PassedOver{{"a.backup", Superseded}},
