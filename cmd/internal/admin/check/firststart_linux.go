@@ -5,7 +5,8 @@ import (
 	"countersign.io/countersign/internal/durable/firststart"
 )
 
-// examineFirstStart reports a member on this machine that waits instead of creating a CA, since that answers no call.
+// examineFirstStart reports a member on this machine that refuses to create a CA. It reads the member's note, because
+// the member exits while a peer answers.
 func examineFirstStart(r *Report, c *config.Server) {
 	note, err := firststart.Read(c.DataDir)
 	if err != nil || note.State != firststart.Refused || c.JoinTokenFile != "" { // only root and the member can read it

@@ -17,8 +17,10 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/keys/lostkey"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
+	"countersign.io/countersign/seal"
 )
 
 // machine is what init finds before it writes anything.
@@ -73,11 +75,22 @@ func (a *Answers) checkUnused() error {
 
 	// With data a member ignores its join token, and stays in the cluster that it was in.
 	if has, _ := hasData(a.dataDir()); has {
-		return fmt.Errorf("%w: %s already holds the data of a member. If that was only a trial, stop the member "+
-			"(\"systemctl stop %s\"), move the directory away, and run init again",
-			identity.ErrExists, a.dataDir(), s.unit)
+		return fmt.Errorf("%w: %s already holds the data of a member. To keep that member, put its server.yaml back. %s",
+			identity.ErrExists, a.dataDir(), a.adviseOnData())
 	}
 	return nil
+}
+
+// adviseOnData says what else to do about a member's data that has no settings. After a rebuild of the machine, the
+// seal key has usually gone with them.
+func (a *Answers) adviseOnData() string {
+	key := keyPath(seal.SavedUnder(filepath.Join(a.dataDir(), "keyring")))
+	if has, err := exists(key); key != "" && !has && err == nil {
+		return fmt.Sprintf("Restore its seal key %s too, without which the data cannot be decrypted. %s",
+			identity.Printable(key), lostkey.Advice)
+	}
+	return fmt.Sprintf("If it was only a trial, stop the member (\"systemctl stop %s\"), move the directory away, "+
+		"and run init again", a.service().unit)
 }
 
 func (a *Answers) refuseOverwrite(path string) error {

@@ -24,9 +24,15 @@ func (a *Answers) grantFirstStart() error {
 		return fmt.Errorf("creating the data directory (--data-dir): %w", err)
 	}
 
-	// The mark belongs to the settings that are being replaced, such as those of a trial.
-	if err := os.Remove(firststart.StartedPath(a.service().file)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
+	// The only settings that init replaces are those of the package, whose CA is a trial in another trust domain.
+	// Any other sign of an earlier CA stays, because the member's disk may only be unmounted.
+	settings := a.service().file
+	if afterTrial, _ := exists(settings); afterTrial {
+		if err := os.Remove(firststart.StartedPath(settings)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+	} else if note, _ := firststart.Read(a.dataDir()); note.State == firststart.Refused {
+		return nil
 	}
 	return firststart.Write(a.dataDir(), firststart.Note{State: firststart.Granted, At: time.Now()})
 }

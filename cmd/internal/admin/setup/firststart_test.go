@@ -4,7 +4,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
 	"countersign.io/countersign/internal/durable/firststart"
+	"countersign.io/countersign/seal"
 )
 
 const grantFile = "data/" + firststart.FileName
@@ -47,6 +50,47 @@ func TestOnlyNewSettingsGrantAFirstStart(t *testing.T) {
 	if note := s.files()[grantFile]; note != "" {
 		t.Errorf("a member that joins has the note %s", note)
 	}
+}
+
+func TestNewSettingsKeepTheSignsOfAnEarlierCA(t *testing.T) {
+	s := newPlainSite(t)
+	s.succeeds()
+	s.put("etc/server.yaml.started", "")
+	if err := firststart.Write(s.DataDir, firststart.Note{State: firststart.Refused, Sign: "a peer"}); err != nil {
+		t.Fatal(err)
+	}
+
+	s.remove("etc/server.yaml")
+	s.succeeds()
+	if _, marked := s.files()["etc/server.yaml.started"]; !marked {
+		t.Error("init has removed the mark of the earlier start")
+	}
+	if note, err := firststart.Read(s.DataDir); err != nil || note.State != firststart.Refused {
+		t.Errorf("the note is %+v, %v, want the member's refusal", note, err)
+	}
+}
+
+func TestDataThatHasOutlastedItsSettings(t *testing.T) {
+	s := newPlainSite(t)
+	s.succeeds()
+	kek, err := seal.OpenKEK(t.Context(), s.config().Seal.Key, seal.Options{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ring, err := seal.NewKeyring()
+	if err != nil {
+		t.Fatal(err)
+	}
+	td := spiffeid.RequireTrustDomainFromString("example.org")
+	if err := seal.SaveKeyring(t.Context(), s.DataDir+"/keyring", kek, td, ring); err != nil {
+		t.Fatal(err)
+	}
+	s.put("data/member.json", "{}")
+
+	s.remove("etc/server.yaml")
+	s.fails("put its server.yaml back", "only a trial")
+	s.remove("etc/kek")
+	s.fails("put its server.yaml back", "its seal key "+s.Dir+"/kek", "Never do so on all members")
 }
 
 func TestPlainInitKeepsTheSealKeyOutsideTheData(t *testing.T) {

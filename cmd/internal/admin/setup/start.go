@@ -108,7 +108,7 @@ func (a *Answers) adviseStart(out io.Writer) {
 	s := a.service()
 	if a.Production && a.Role == RoleFirst && !a.found.configured {
 		fmt.Fprintln(out, "\nThe first start creates a new CA. If you are restoring a backup, first run:"+
-			"\n\n  countersign backup restore FILE -c", shellword.Quote(s.file))
+			"\n\n  countersign backup restore DIR -c", shellword.Quote(s.file))
 	}
 	if a.Production && a.packagedUser() != nil {
 		fmt.Fprintln(out, "\nTo start the service and its timers, repeat this command with --ensure and --start.")
