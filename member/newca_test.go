@@ -162,6 +162,20 @@ func TestSignsOfAnEarlierCA(t *testing.T) {
 	}
 }
 
+// The files come from a real start, so that a file which a later change adds is covered too.
+func TestFirstStartIsRepeatedAfterACrashBeforeItsLastStep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newFirstMachine(t, firststart.InitComment)
+		s.note(firststart.Granted, 0)
+		s.expect("")
+
+		s.move("server.yaml.started", "not yet marked")
+		s.move("data/member.json", "not yet written")
+		s.note(firststart.Granted, 0)
+		s.expect("")
+	})
+}
+
 func TestLostDataMakesAMemberWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFirstMachine(t, "")
@@ -245,6 +259,9 @@ func TestRestoreSpendsTheGrant(t *testing.T) {
 	s.note(firststart.Granted, 0)
 	c, err := config.LoadServer(s.path("server.yaml"))
 	if err != nil {
+		t.Fatal(err)
+	}
+	if err := dirOf(t, c).WithdrawGrant(time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := dirOf(t, c).Restore(t.Context(), c, saved, time.Now(), nil); err == nil {

@@ -78,9 +78,6 @@ func (d *Dir) Restore(
 	if err := d.checkEmpty(); err != nil {
 		return nil, err
 	}
-	if err := d.withdrawGrant(now); err != nil {
-		return nil, err
-	}
 	if err := new(distrust.List).Load(d.File(distrust.FileName)); err != nil {
 		return nil, err
 	}
@@ -213,8 +210,9 @@ func (d *Dir) writeRestored(
 	return out, errors.Join(os.Remove(d.File(restoringFile)), firststart.Spend(d.path))
 }
 
-// withdrawGrant keeps a start from creating a CA even if the restore fails, since the backup shows that there was one.
-func (d *Dir) withdrawGrant(now time.Time) error {
+// WithdrawGrant keeps a start from creating a CA if a restore fails. Whoever tries a restore has had a CA, so this
+// comes before the search for the backup.
+func (d *Dir) WithdrawGrant(now time.Time) error {
 	note, _ := firststart.Read(d.path) // a damaged note grants nothing
 	if note.State != firststart.Granted && note.State != firststart.Forced {
 		return nil

@@ -62,6 +62,9 @@ cluster, in conflict with the restored one.`,
 			if hasUnit {
 				d.StartCommand = "systemctl enable --now countersign"
 			}
+			if err := d.WithdrawGrant(time.Now()); err != nil {
+				return err
+			}
 			choice, err := backups.Choose(cmd.Context(), d.KeysOf, args[0])
 			if err != nil {
 				return err
