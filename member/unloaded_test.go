@@ -32,6 +32,7 @@ func (m *member) notices(t *testing.T, check string) (out string) {
 
 func TestUnloadedSettingsAreNamed(t *testing.T) {
 	c := testConfig(t, "jwt_ttl: 2m")
+	c.Backup.Key = "" // as in the files below
 	dir := filepath.Dir(c.DataDir)
 	file, shared := filepath.Join(dir, "server.yaml"), filepath.Join(dir, "shared.yaml")
 	if err := os.WriteFile(shared, []byte("jwt_ttl: 3m\n"), 0o600); err != nil {
