@@ -44,7 +44,7 @@ func (d *Dir) openKEKs(ctx context.Context, c *config.Server) (seal.KEK, []seal.
 			"%w: seal.key: %w. This member cannot decrypt its data without the key %s. Restore the key file, or "+
 				"correct seal.key. %s",
 			identity.ErrPrecondition, err,
-			identity.Printable(cmp.Or(seal.SavedUnder(d.File("keyring")), current)), lostkey.Advice)
+			identity.Printable(cmp.Or(sealkey.UsedIn(d.path), current)), lostkey.Advice)
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("%w: seal.key: %w", identity.ErrPrecondition, err)

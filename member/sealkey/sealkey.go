@@ -109,6 +109,9 @@ func VaultConfig(v *config.Vault) vault.Config {
 	return out
 }
 
+// UsedIn returns the URI of the key that a data directory needs, for messages. It is empty if that is unknown.
+func UsedIn(dataDir string) string { return seal.SavedUnder(filepath.Join(dataDir, "keyring")) }
+
 // InFolder reports whether a key is a file in a folder.
 func InFolder(uri, dir string) bool {
 	u, err := url.Parse(uri)

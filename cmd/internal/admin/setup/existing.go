@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/internal/keys/lostkey"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/member/sealkey"
 )
 
 // machine is what init finds before it writes anything.
@@ -75,8 +75,8 @@ func (a *Answers) checkUnused() error {
 
 	// With data a member ignores its join token, and stays in the cluster that it was in.
 	if has, _ := hasData(a.dataDir()); has {
-		return fmt.Errorf("%w: %s already holds the data of a member. To keep that member, put its server.yaml back. %s",
-			identity.ErrExists, a.dataDir(), a.adviseOnData())
+		return fmt.Errorf("%w: %s already holds the data of a member. To keep that member, put its server.yaml "+
+			"back. %s", identity.ErrExists, a.dataDir(), a.adviseOnData())
 	}
 	return nil
 }
@@ -84,7 +84,7 @@ func (a *Answers) checkUnused() error {
 // adviseOnData says what else to do about a member's data that has no settings. After a rebuild of the machine, the
 // seal key has usually gone with them.
 func (a *Answers) adviseOnData() string {
-	key := keyPath(seal.SavedUnder(filepath.Join(a.dataDir(), "keyring")))
+	key := keyPath(sealkey.UsedIn(a.dataDir()))
 	if has, err := exists(key); key != "" && !has && err == nil {
 		return fmt.Sprintf("Restore its seal key %s too, without which the data cannot be decrypted. %s",
 			identity.Printable(key), lostkey.Advice)
