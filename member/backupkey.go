@@ -51,6 +51,11 @@ func (m *member) checkBackupKeySurvives() error {
 		identity.ErrPrecondition, m.c.Name, m.c.Seal.Key, featurelevel.BackupKey)
 }
 
+// isSealKey reports whether key is in the file that seal.key names.
+func (m *member) isSealKey(ctx context.Context, key []byte) bool {
+	return isKeyFile(m.c.Seal.Key) && m.data.SealKeyOpens(ctx, key)
+}
+
 // openBackupKey opens the key that encrypts a backup now. It does not repeat a PIN that was refused.
 func (m *member) openBackupKey(ctx context.Context) (kek seal.KEK, closeKEK func(), err error) {
 	if uri := m.backupKeyURI(); uri != "" {

@@ -245,6 +245,22 @@ func TestBackupNeedsAKeyThatOutlivesTheMember(t *testing.T) {
 	}
 }
 
+func TestSealKeyIsNoBackupKey(t *testing.T) {
+	t.Parallel()
+	dir := shortDir(t)
+	sealKey := writePrivate(t, filepath.Join(dir, "kek"), secondBackupKey)
+	m := startHere(t, dir, "a", "seal: {key: 'file:"+sealKey+"'}\n", func(*member) {})
+
+	err := m.setBackupKey(t, secondBackupKey, false)
+	if err == nil || !strings.Contains(err.Error(), "this member's seal key") {
+		t.Errorf("setting the seal key as the backup key: %v, want a refusal", err)
+	}
+	if err := m.setBackupKey(t, firstBackupKey, false); err != nil {
+		t.Errorf("setting another key: %v", err)
+	}
+	m.end(t)
+}
+
 func TestSettingWinsOverTheClustersKey(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)

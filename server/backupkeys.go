@@ -14,7 +14,9 @@ import (
 )
 
 func (s *Server) backupKeys() backupkeys.Service {
-	return backupkeys.Service{TrustDomain: s.cfg.TrustDomain, State: s.cfg.State, Seal: s.cfg.Sealing.Seal}
+	return backupkeys.Service{
+		TrustDomain: s.cfg.TrustDomain, State: s.cfg.State, Seal: s.cfg.Sealing.Seal, IsSealKey: s.cfg.IsSealKey,
+	}
 }
 
 // examineBackupKeys finds members whose backups open only with a file that is lost together with them, and members

@@ -142,7 +142,7 @@ type Issuing struct {
 	MaxSecretTTL       time.Duration // see secrets.Config
 }
 
-// Disk gives access to what this member stores outside the replicated state. Only Keep is required.
+// Disk gives access to what this member stores outside the replicated state.
 type Disk struct {
 	// Keep saves the state's authorities and members, which this member needs after a restart before it has its state
 	// again. One goroutine calls it after each change, and again after an error.
@@ -156,6 +156,8 @@ type Disk struct {
 	BackupStored func(revision uint64)
 	// BackupKey is that of operator.Config.
 	BackupKey func() string
+	// IsSealKey is that of backupkeys.Service.
+	IsSealKey func(ctx context.Context, key []byte) bool
 	// Degraded reports problems outside this package, such as failing backups.
 	Degraded func() []string
 }

@@ -230,6 +230,7 @@ func newWorldOn(t testing.TB, lc rpc.ListenConfig, edits ...func(*Config)) *worl
 		Disk: Disk{
 			Keep:      func() error { w.kept.Add(1); return nil },
 			BackupKey: func() string { return "" },
+			IsSealKey: func(context.Context, []byte) bool { return false },
 		},
 		Audit: w.audit,
 	}

@@ -26,6 +26,20 @@ func (d *Dir) UnwrapBackupKey(ctx context.Context, path string) ([]byte, error) 
 	return sealkey.UnwrapBackupKey(ctx, d.DataKeys.kek, d.TrustDomain.Name(), path)
 }
 
+// SealKeyOpens reports whether the seal key decrypts what the given backup key encrypts.
+func (d *Dir) SealKeyOpens(ctx context.Context, backupKey []byte) bool {
+	kek, err := sealkey.BackupKEK(backupKey)
+	if err != nil {
+		return false
+	}
+	probe := []byte("countersign/1|key comparison")
+	wrapped, err := kek.Wrap(ctx, probe, probe)
+	if err == nil {
+		_, err = d.DataKeys.kek.Unwrap(ctx, wrapped, probe)
+	}
+	return err == nil
+}
+
 // backupKeyStep says which key encrypts the backups of a restored member. restored is the fingerprint of the backup key
 // in the restored state, if that has one.
 func backupKeyStep(c *config.Server, restored string) string {

@@ -32,6 +32,8 @@ type Service struct {
 	TrustDomain spiffeid.TrustDomain
 	State       State
 	Seal        func(plaintext, ad []byte) ([]byte, error) // under the active data key
+	// IsSealKey reports whether key is this member's seal key.
+	IsSealKey func(ctx context.Context, key []byte) bool
 }
 
 // GetBackupKey describes the cluster's backup key.
@@ -72,6 +74,11 @@ func (s Service) SetBackupKey(ctx context.Context,
 				"is %s). To replace it, add --replace, and keep the old key for the backups that it has encrypted",
 				identity.ErrExists, old.Fingerprint, next.Fingerprint)
 		}
+	}
+
+	if s.IsSealKey(ctx, req.Key) { // it is the only key file on a member, so it is near at hand
+		return nil, fmt.Errorf("%w: that is this member's seal key, which would be lost together with the member. "+
+			"Create a backup key on your own machine (docs/operate/backup.md#create-the-key)", identity.ErrInvalid)
 	}
 
 	var err error
