@@ -120,6 +120,27 @@ func TestAudience(t *testing.T) {
 	}
 }
 
+// TestBackupKeyWithoutASchedule: a cluster that cannot take a backup key has only this way to save a backup by hand.
+func TestBackupKeyWithoutASchedule(t *testing.T) {
+	for secret, want := range map[string]string{"k": "file:/etc/countersign-backup/key", "": ""} {
+		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nbackup: {keySecret: '"+secret+"'}")})
+		settings := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
+		c, err := config.ParseServer("server.yaml", []byte(settings+"\nname: countersign-0\n"))
+		if err != nil || c.Backup.Key != want || c.Backup.Dir != "" {
+			t.Errorf("with the Secret %q, the members have %+v (%v), want only the key %q", secret, c.Backup, err, want)
+		}
+
+		pod := into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec
+		mounted := slices.ContainsFunc(pod.Containers[0].VolumeMounts,
+			func(m corev1.VolumeMount) bool { return "file:"+m.MountPath == want })
+		declared := slices.ContainsFunc(pod.Volumes,
+			func(v corev1.Volume) bool { return v.Secret != nil && v.Secret.SecretName == secret })
+		if mounted != (secret != "") || declared != mounted {
+			t.Errorf("with the Secret %q, the pods have the volumes %+v", secret, pod.Volumes)
+		}
+	}
+}
+
 // TestBackups: the members find the volume and its key where their configuration says. The chart refuses a key that
 // would be lost with the members, and a restore without a source.
 func TestBackups(t *testing.T) {

@@ -44,11 +44,18 @@ func (m *member) checkBackupKeySurvives() error {
 	if !m.backsUpWithSealFile() {
 		return nil
 	}
+
+	cure := fmt.Sprintf("Copy that key file to a safe place, set backup.key to %q on that member, and restart it",
+		m.c.Seal.Key)
+	page := "docs/operate/backup.md#the-backup-key"
+	if m.c.Kubernetes.Forms() { // the image has no program that could copy the file out of the pod
+		cure = "Put a new key into a Secret, and name that Secret in the chart value backup.keySecret"
+		page = "docs/operate/backup-kubernetes.md#without-a-schedule"
+	}
 	return fmt.Errorf("%w: the cluster has no backup key, and a backup that only the seal key of member %s decrypts "+
-		"would be useless after the loss of that member. Copy that key file to a safe place, set backup.key to %q on "+
-		"that member, and restart it. If the cluster has a quorum and feature level %d, give it a backup key instead "+
-		"(docs/operate/backup.md#the-backup-key): `countersign backup key set FILE`",
-		identity.ErrPrecondition, m.c.Name, m.c.Seal.Key, featurelevel.BackupKey)
+		"would be useless after the loss of that member. %s. If the cluster has a quorum and feature level %d, give "+
+		"it a backup key instead (%s): `countersign backup key set FILE`",
+		identity.ErrPrecondition, m.c.Name, cure, featurelevel.BackupKey, page)
 }
 
 // isSealKey reports whether key is in the file that seal.key names.

@@ -124,9 +124,16 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- $conf = set $conf "shared_addresses" . -}}
 {{- end -}}
 {{- with .Values.backup -}}
+{{- $said := ($.Values.members.config).backup | default dict -}}
+{{- if and $said.key .keySecret -}}
+{{- fail "backup.keySecret and members.config.backup.key are both set. Remove one of them" -}}
+{{- end -}}
+{{- $inSecret := "file:/etc/countersign-backup/key" -}}
+{{- if .keySecret -}}
+{{- $conf = set $conf "backup" (dict "key" $inSecret) -}}
+{{- end -}}
 {{- if or .volume .url -}}
 {{- $backup := dict "dir" (.url | default "/backup/countersign") "every" (.every | default "24h") "keep" (.keep | default 7) -}}
-{{- $said := ($.Values.members.config).backup | default dict -}}
 {{- if and .url (or .volume $said.dir) -}}
 {{- fail "backup.url cannot be combined with backup.volume or members.config.backup.dir. Choose one destination for backups" -}}
 {{- end -}}
@@ -136,15 +143,12 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- if and $said.dir (not (hasPrefix "/backup/" $said.dir)) -}}
 {{- fail "members.config.backup.dir is not on backup.volume, so backups would not be written to the volume. Remove the setting, and copy the existing backups into the directory countersign on the volume" -}}
 {{- end -}}
-{{- if and $said.key .keySecret -}}
-{{- fail "backup.keySecret and members.config.backup.key are both set. Remove one of them" -}}
-{{- end -}}
 {{- $own := $said.key | default (($.Values.members.config).seal).key | default "" -}}
-{{- if .keySecret -}}
-{{- $backup = set $backup "key" "file:/etc/countersign-backup/key" -}}
-{{- else if or (not $own) (hasPrefix "file:/var/lib/countersign/" $own) (hasPrefix "file:/backup/" $own) -}}
+{{- if and (not .keySecret) (or (not $own) (hasPrefix "file:/var/lib/countersign/" $own) (hasPrefix "file:/backup/" $own)) -}}
 {{- fail "backup.keySecret is missing. Without it, the only key that decrypts the backups would be stored next to them, or be lost with the members' volumes. Set it to a Secret that holds a backup key" -}}
 {{- end -}}
+{{- /* Even a seal key is named, so that it wins over the cluster's backup key, which a pod without a volume lacks. */ -}}
+{{- $backup = set $backup "key" (ternary $inSecret $own (not (empty .keySecret))) -}}
 {{- if .restore -}}
 {{- $backup = set $backup "restore" .restore -}}
 {{- end -}}

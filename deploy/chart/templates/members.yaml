@@ -102,17 +102,15 @@ metadata:
             - {name: run, mountPath: /run}
             - {name: join, mountPath: /var/run/secrets/countersign.io/join, readOnly: true}
             {{- with .Values.backup }}
-            {{- if or .volume .url }}
             {{- if .volume }}
             # The members make countersign/ in it, for themselves alone.
             - {name: backup, mountPath: /backup}
-            {{- else if .credentialsSecret }}
+            {{- else if and .url .credentialsSecret }}
             # The whole Secret, so that the members see when it changes.
             - {name: backup-credentials, mountPath: /etc/countersign-s3, readOnly: true}
             {{- end }}
             {{- if .keySecret }}
             - {name: backup-key, mountPath: /etc/countersign-backup/key, subPath: key, readOnly: true}
-            {{- end }}
             {{- end }}
             {{- end }}
             {{- if include "countersign.traces.sources" . }}
@@ -134,18 +132,16 @@ metadata:
             sources:
               - serviceAccountToken: {path: token, audience: countersign-member, expirationSeconds: 600}
         {{- with .Values.backup }}
-        {{- if or .volume .url }}
         {{- if .volume }}
         - name: backup
           {{- toYaml .volume | nindent 10 }}
-        {{- else if .credentialsSecret }}
+        {{- else if and .url .credentialsSecret }}
         - name: backup-credentials
           secret: {secretName: {{ .credentialsSecret }}, defaultMode: 0400}
         {{- end }}
         {{- if .keySecret }}
         - name: backup-key
           secret: {secretName: {{ .keySecret }}, defaultMode: 0400, items: [{key: key, path: key}]}
-        {{- end }}
         {{- end }}
         {{- end }}
         {{- with include "countersign.traces.sources" . }}
