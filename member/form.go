@@ -239,7 +239,8 @@ func (f *former) restoreBackup(ctx context.Context, d *datadir.Dir) error {
 	f.log.Warn("restored the cluster from a backup; repeat all later changes, especially bans, evictions and "+
 		"revocations of compromised authorities",
 		"file", path, "made", h.CreatedAt, "confirmed", h.Confirmed, "by", h.Member, "entries", s.Entries,
-		"agents", s.Agents, "banned_agents", s.Banned, "trusted_authorities", res.Trusted)
+		"agents", s.Agents, "banned_agents", s.Banned, "trusted_authorities", res.Trusted,
+		"backup_key", datadir.BackupKeyStep(f.c, s.BackupKey))
 	return nil
 }
 

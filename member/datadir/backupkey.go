@@ -40,9 +40,9 @@ func (d *Dir) SealKeyOpens(ctx context.Context, backupKey []byte) bool {
 	return err == nil
 }
 
-// backupKeyStep says which key encrypts the backups of a restored member. restored is the fingerprint of the backup key
+// BackupKeyStep says which key encrypts the backups of a restored member. restored is the fingerprint of the backup key
 // in the restored state, if that has one.
-func backupKeyStep(c *config.Server, restored string) string {
+func BackupKeyStep(c *config.Server, restored string) string {
 	const replace = "If you replaced that key after this backup, replace it again: " +
 		"`countersign backup key set --replace FILE`"
 	first, _ := sealkey.BackupKeyFingerprint(sealkey.FirstBackupKey(c)) // the member reports a damaged file

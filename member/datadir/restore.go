@@ -106,7 +106,7 @@ func (d *Dir) Restore(
 	}
 	res.State = backups.ReportState(out)
 	res.Next = append(nextSteps(sum, h, cmp.Or(d.StartCommand, "countersign server run")), keySteps...)
-	res.Next = append(res.Next, backupKeyStep(c, sum.BackupKey))
+	res.Next = append(res.Next, BackupKeyStep(c, sum.BackupKey))
 	res.Next = append(res.Next, laterKeysStep(sum.KubeClusters > 0 || len(keySteps) > 0, rescue))
 	for _, a := range authorities {
 		if a.State.Vouched() {
