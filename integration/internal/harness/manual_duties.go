@@ -81,6 +81,7 @@ func ManualDuties() []Duty {
 		of("TestStageBackup", kube, "", "kubectl delete namespace"),
 		of("TestStageBackup", "docs/operate/backup-kubernetes.md", "example.org", "#On a shared volume",
 			"#Restore on Kubernetes"),
+		of("TestHelmUpgradeAndRestore", "docs/operate/backup-kubernetes.md", "", "#Without a schedule"),
 		of("TestNodesDrainedAndLost", "docs/operate/cluster.md", "NODE", "kubectl drain", "kubectl taint"),
 		of("TestSPIREUnchanged", "docs/migrate/from-spire.md", "NODE", "kubectl "),
 		of("TestNodesDrainedAndLost", kube, "", "helm test"),

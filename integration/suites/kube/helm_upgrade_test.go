@@ -32,7 +32,7 @@ func onLastRelease(t *testing.T) (*harness.Play, *harness.Terminal) {
 	if err != nil {
 		t.Fatalf("starting the node: %v", err)
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), 25*time.Minute)
 	p := &harness.Play{Stage: &harness.Stage{N: n}, T: t, Ctx: ctx, NS: "default"}
 	t.Cleanup(func() {
 		defer cancel()

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -33,6 +32,23 @@ func backupsPage(t *testing.T, begins, ends string) (lines []string) {
 		}
 	}
 	return lines
+}
+
+// saveBackupFiles saves the page's claim.yaml and backup.yaml, and adds moreValues to the latter. It returns the page's
+// commands that create the claim and the Secret.
+func saveBackupFiles(m *harness.Terminal, moreValues string) []string {
+	m.T.Helper()
+	page := backupsPage(m.T, "## On a shared volume\n", "## In a bucket, from Kubernetes\n")
+	from := slices.Index(page, "backup:")
+	if from < 0 {
+		m.T.Fatal("the values are not there")
+	}
+
+	values := strings.Join(page[from:from+3], "\n") + "\n" + moreValues
+	claim := documentedYAML(m.T, backupGuide, "## On a shared volume")
+	harness.WriteFile(m.T, filepath.Join(m.Dir, "backup.yaml"), []byte(values))
+	harness.WriteFile(m.T, filepath.Join(m.Dir, "claim.yaml"), []byte(claim))
+	return page[:from]
 }
 
 // volumes makes volumes of the node's disk for claims without a class: one for each member, and one that has the
@@ -75,27 +91,8 @@ func TestStageBackup(t *testing.T) {
 	values := "image: {registry: node.test, tag: it}\nlogFormat: text\nmembers: {antiAffinity: preferred, config: " +
 		"{x509_ttl: 20s, max_staleness: 1m}}\nbundle: {namespaces: countersign.io/bundle=true}\n"
 	m.OK("head -c 32 /dev/urandom | base64 > backup.key") // the page links to the line that creates it
-	page := backupsPage(t, "## On a shared volume\n", "## In a bucket, from Kubernetes\n")
-	from := slices.Index(page, "backup:")
-	if from < 0 {
-		t.Fatal("the values are not there")
-	}
-	raw, err := os.ReadFile("../docs/operate/backup-kubernetes.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	claim := regexp.MustCompile("(?s)```yaml\n(apiVersion: v1\nkind: PersistentVolumeClaim\n.*?)```").FindSubmatch(raw)
-	if claim == nil {
-		t.Fatal("the claim is not there")
-	}
-	for name, text := range map[string]string{
-		"bin/image/values.yaml": values, "backup.yaml": strings.Join(page[from:from+3], "\n") + "\n  every: 1m\n",
-		"claim.yaml": string(claim[1]),
-	} {
-		if err := os.WriteFile(filepath.Join(m.Dir, name), []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
+	harness.WriteFile(t, filepath.Join(m.Dir, "bin/image/values.yaml"), []byte(values))
+	claimAndSecret := saveBackupFiles(m, "  every: 1m\n")
 	typed := func(lines []string) {
 		t.Helper()
 		for _, l := range lines {
@@ -108,7 +105,7 @@ func TestStageBackup(t *testing.T) {
 	})
 
 	volumes(p, 1)
-	typed(page[:from])
+	typed(claimAndSecret)
 	// kubectl warns about the objects that the stage installed without it.
 	if _, faults, err := m.Run("countersign install kube --trust-domain " + harness.KubeDomain +
 		" -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err !=
@@ -156,7 +153,7 @@ func TestStageBackup(t *testing.T) {
 		"--id", "spiffe://"+harness.KubeDomain+"/late"); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	m.OK(documented(t, backupGuide, "kubectl exec -n countersign countersign-0 -- /countersign backup save"))
+	m.OK(documented(t, backupGuide, "kubectl exec -n countersign countersign-0 -- /countersign backup save \""))
 	volumes(p, 2)
 	typed(backupsPage(t, "### Into the same installation", "### Into a new cluster"))
 	back("a restore into the same installation")
