@@ -123,7 +123,8 @@ func TestAudience(t *testing.T) {
 // TestBackupKeyWithoutASchedule: a cluster that cannot take a backup key has only this way to save a backup by hand.
 func TestBackupKeyWithoutASchedule(t *testing.T) {
 	for secret, want := range map[string]string{"k": "file:/etc/countersign-backup/key", "": ""} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nbackup: {keySecret: '"+secret+"'}")})
+		text := "trustDomain: example.org\nbackup: {keySecret: '" + secret + "'}"
+		got := render(t, deploy.Options{Values: values(t, text)})
 		settings := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
 		c, err := config.ParseServer("server.yaml", []byte(settings+"\nname: countersign-0\n"))
 		if err != nil || c.Backup.Key != want || c.Backup.Dir != "" {

@@ -31,7 +31,7 @@ func TestHelmUpgradeAndRestore(t *testing.T) {
 	p, m := onLastRelease(t)
 	var (
 		upgrade        = strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1)
-		setKey         = documented(t, backupGuide, "kubectl exec -i -n countersign countersign-0 -- /countersign backup key")
+		setKey         = documented(t, backupGuide, "kubectl exec -i ")
 		save           = documented(t, backupGuide, inFirstMember+"backup save - ")
 		claimAndSecret = saveBackupFiles(m, "")
 	)
