@@ -34,7 +34,7 @@ func readClusterNames(ctx context.Context, c *config.Server, at Source, all []*c
 	}
 	kek, closeKEK, err := sealkey.OpenBackup(ctx, c)
 	if err != nil {
-		return explainMissingKey(err, c.Backup.Key)
+		return explainMissingKey(err, c)
 	}
 	defer closeKEK()
 

@@ -31,7 +31,7 @@ func Read(
 ) error {
 	kek, closeKEK, err := sealkey.OpenBackup(ctx, c)
 	if err != nil {
-		return explainMissingKey(err, cmp.Or(c.Backup.Key, c.Seal.Key))
+		return explainMissingKey(err, c)
 	}
 	defer closeKEK()
 	size, err := sizeOf(f)
@@ -53,7 +53,8 @@ func Read(
 
 // explainMissingKey adds advice to the error for a key file that does not exist. That is the usual case in a restore,
 // because by default the key is in the data folder that was lost. Other errors are returned unchanged.
-func explainMissingKey(err error, uri string) error {
+func explainMissingKey(err error, c *config.Server) error {
+	uri := cmp.Or(c.Backup.Key, c.Seal.Key)
 	missing, ok := errors.AsType[*fs.PathError](err)
 	if !ok || !errors.Is(missing, fs.ErrNotExist) || !errors.Is(err, seal.ErrKEK) || !strings.HasPrefix(uri, "file:") {
 		return err
