@@ -26,6 +26,7 @@ var withoutWarnings = []string{
 	"federation delete", "federation refresh", "jwt mint", "seal rewrap", "seal rotate", "secret destroy",
 	"server log-level", "token create", "token revoke", "transit create", "transit delete", "transit rotate",
 	"transit update", "bundle delete", "migrate spire abort", "migrate spire finish", "seal drop",
+	"backup key set",
 }
 
 // warnedOfOtherThings are the changes whose warnings the change does not cause.

@@ -65,6 +65,7 @@ func ManualDuties() []Duty {
 			"#Encrypt Kubernetes' own Secrets"),
 		of("TestCloudManual", "docs/previews/cloud-logins.md", "", "countersign"),
 
+		of("TestHelmUpgradeKeepsServing", "docs/reference/upgrade-notes.md", "", "kubectl get pods"),
 		of("TestUpgradeWithoutHelm", "docs/operate/upgrade.md", "", "#Without Helm"),
 		of("TestHelmRelease", "README.md", "", "helm install"),
 		of("TestHelmRelease", kube, "", "helm install", "helm uninstall"),

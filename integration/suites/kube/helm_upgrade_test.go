@@ -114,8 +114,14 @@ func (f *fetcher) wantNoFailure(when string) {
 // rollout and a crash of the agent.
 func TestHelmUpgradeKeepsServing(t *testing.T) {
 	harness.Slow(t)
+	harness.TypesManual(t)
 	p, m := onLastRelease(t)
 	x509, jwt := startFetcher(p, "x509"), startFetcher(p, "jwt")
+
+	images := m.OK(documented(t, "reference/upgrade-notes.md", "kubectl get pods"))
+	if !strings.Contains(images, "countersign-agent:released") {
+		t.Errorf("the pods' images are %q, want the agent's image of the last release among them", images)
+	}
 
 	m.OK(strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1))
 	rolled(p, "the upgrade")
