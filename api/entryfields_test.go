@@ -37,4 +37,3 @@ func TestEveryEntryFieldIsConverted(t *testing.T) {
 		return err == nil && reflect.DeepEqual(back, after)
 	})
 }
-

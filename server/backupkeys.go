@@ -30,8 +30,8 @@ func examineBackupKeys(x *checkup.Report, clusterHasKey bool) {
 
 	for _, id := range members {
 		var problem string
-		remedy := "give the cluster a backup key with \"countersign backup key set FILE\", or set the same backup.key " +
-			"on every member (docs/operate/backup.md#the-backup-key)"
+		remedy := "give the cluster a backup key with \"countersign backup key set FILE\", or set the same " +
+			"backup.key on every member (docs/operate/backup.md#the-backup-key)"
 		switch info := x.Infos[id]; {
 		case clusterHasKey && info.BackupKeyFile:
 			problem = "this member encrypts its backups with the readable file in backup.key, although the cluster " +

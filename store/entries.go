@@ -125,7 +125,6 @@ func (s *Store) AdminEntries(id string) []*identity.Entry {
 	return s.view.admins[id]
 }
 
-
 // compareExpiry orders entries by latest expiry, and then oldest first.
 func compareExpiry(a, b *entryRecord) int {
 	switch {

@@ -48,7 +48,6 @@ func (s *Set) WithFloor(floor Mark) *Set {
 	return &next
 }
 
-
 // Floor returns the state's present mark. Every later revocation has a higher one.
 func (s *Set) Floor() Mark {
 	if s == nil {

@@ -105,7 +105,6 @@ func (s *Set) CoversDirectly(v *SVID, now time.Time) *Record {
 	return s.byHolder(v, now)
 }
 
-
 // Blocks returns the revocation that forbids new SVIDs for the ID at now, or nil.
 func (s *Set) Blocks(id spiffeid.ID, now time.Time) *Record {
 	if s == nil {

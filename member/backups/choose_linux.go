@@ -223,8 +223,8 @@ func checkOneHistory(at Source, all []*candidate) error {
 	}
 	if len(clusters) > 1 {
 		return fmt.Errorf("%w: cannot choose a backup, because %s has backups of %d clusters with different CAs, such "+
-			"as %s. Compare them with \"countersign backup inspect FILE\". Then move the other cluster's backups away, "+
-			"or specify the backup to use",
+			"as %s. Compare them with \"countersign backup inspect FILE\". Then move the other cluster's backups "+
+			"away, or specify the backup to use",
 			identity.ErrPrecondition, at.Path(""), len(clusters), strings.Join(newestOfEach, " and "))
 	}
 

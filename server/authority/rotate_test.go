@@ -233,7 +233,6 @@ func TestRotationNeedsTheLeader(t *testing.T) {
 	}
 }
 
-
 // TestScheduledRotation: prepared at half of the authority's life, active at five sixths, and without everyone before
 // the end.
 func TestScheduledRotation(t *testing.T) {

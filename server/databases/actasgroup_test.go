@@ -16,7 +16,6 @@ func (w *world) setActAsGroup(choice *bool, update ...string) error {
 	})
 }
 
-
 func TestActAsGroupChangesOnlyOnRequest(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		for _, step := range []struct {

@@ -94,7 +94,6 @@ func (w *world) lock() func() { w.mu.Lock(); return w.mu.Unlock }
 
 func (w *world) set(edit func()) { defer w.lock()(); edit() }
 
-
 func inWorld(t *testing.T, test func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{

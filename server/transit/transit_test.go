@@ -46,7 +46,6 @@ func (w *world) Record(ctx context.Context, events ...audit.Event) error {
 	return w.Audit.Record(ctx, events...)
 }
 
-
 func newWorld(t *testing.T) *world {
 	m := newest.Member(t)
 	state := storetest.New(t, m.TD, store.Level)

@@ -128,7 +128,6 @@ func (s *Service) ChangeKey(ctx context.Context, account, oldKey string, c ident
 	})
 }
 
-
 // SetContact replaces a client's contact at its own request. It decides nothing, so it has no audit record.
 func (s *Service) SetContact(ctx context.Context, account, client string, contact []string) error {
 	if !s.rollovers.Allow() {

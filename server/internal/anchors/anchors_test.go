@@ -156,7 +156,6 @@ func TestHeadsAreRare(t *testing.T) {
 	})
 }
 
-
 func TestNoFalseAlarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
