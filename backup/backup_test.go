@@ -24,7 +24,7 @@ import (
 
 func kek(t testing.TB) seal.KEK {
 	t.Helper()
-	k, err := seal.OpenFileKEK(filepath.Join(t.TempDir(), "kek"))
+	k, err := seal.OpenKEK(t.Context(), "file:"+filepath.Join(t.TempDir(), "kek"), seal.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}

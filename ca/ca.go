@@ -70,7 +70,7 @@ type Config struct {
 	CheckX509ID func(spiffeid.ID) error
 	// Mark may refuse an SVID of any kind. Otherwise it returns the revision that the SVID must carry so that no
 	// earlier revocation covers it, or zero. It must not wait. Default: always zero.
-	Mark func(spiffeid.ID, identity.Basis) (uint64, error)
+	Mark func(spiffeid.ID) (uint64, error)
 	// Stamp returns what an SVID says about its cluster. It is called before Mark, and must not wait. Default: nothing.
 	Stamp func(spiffeid.ID) revocation.Stamp
 	Log   *slog.Logger // default: none

@@ -209,9 +209,6 @@ func (p *PreparedJWT) SetBasis(basis func() identity.Basis) {
 		return
 	}
 	p.claims.Basis = o.Basis
-	if mark, err := p.ca.mark(p.id, o.Basis); err == nil { // otherwise a block has just begun, and covers the token
-		p.claims.Mark = mark
-	}
 }
 
 // SetTags adds what identity.Issuance.Tags adds to a certificate. Call it before Issue.

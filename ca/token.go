@@ -40,7 +40,7 @@ func (p *preparedToken) prepare(c *CA, kind string, id spiffeid.ID, ttl time.Dur
 	if err != nil {
 		return fail(err)
 	}
-	if p.mark, err = c.mark(id, identity.Basis{}); err != nil {
+	if p.mark, err = c.mark(id); err != nil {
 		return err
 	}
 	now := c.cfg.Now()

@@ -71,11 +71,11 @@ func (c *CA) stamp(id spiffeid.ID, tags []uint32) (s revocation.Stamp) {
 	return s
 }
 
-func (c *CA) mark(id spiffeid.ID, b identity.Basis) (uint64, error) {
+func (c *CA) mark(id spiffeid.ID) (uint64, error) {
 	if c.cfg.Mark == nil || identity.RoleOf(id) == identity.RoleMember {
 		return 0, nil
 	}
-	return c.cfg.Mark(id, b)
+	return c.cfg.Mark(id)
 }
 
 func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
@@ -122,7 +122,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
 	if iss.Basis[0] == identity.BasisACME {
 		l.issuer = is.cert.Raw
 	}
-	if l.mark, err = c.mark(iss.ID, iss.Basis); err != nil {
+	if l.mark, err = c.mark(iss.ID); err != nil {
 		return nil, err
 	}
 	if l.publicKey, l.keyID, err = encodePublicKey(iss.PublicKey); err != nil {

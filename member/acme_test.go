@@ -33,7 +33,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/member/internal/leaktest"
+	"countersign.io/countersign/secret"
 )
 
 func orderOf(name string) map[string]any {
@@ -340,12 +342,16 @@ func TestACMERefusesBadInput(t *testing.T) {
 	}
 }
 
+// checkStanding refuses a certificate whose records have ended, as the member does for the holder of a database login.
+func (m *member) checkStanding(c *x509.Certificate) error {
+	lease := &secret.Lease{Identity: c.URIs[0].String(), Basis: identity.BasisOfSerial(c.SerialNumber)}
+	return m.server.Credentials().CheckRecords(authn.FromLease(lease), authn.Lease)
+}
+
 func TestACMEAccountEnds(t *testing.T) {
 	w, ctx := newACMEWorld(t, 1), t.Context()
 	m := w.members[0]
-	standing := func(c *x509.Certificate) error {
-		return m.server.CheckSVID(c.URIs[0].String(), identity.BasisOfSerial(c.SerialNumber))
-	}
+	standing := m.checkStanding
 	for name, end := range map[string]func(name string) error{
 		"deleted": func(name string) error {
 			_, err := w.admin.DeleteACMEAccount(ctx, &adminv1.DeleteACMEAccountRequest{Name: name})

@@ -44,9 +44,7 @@ func (c acmeClient) id() string {
 func TestACMEClientsComeAndGo(t *testing.T) {
 	w, ctx := newACMEWorld(t, 1), t.Context()
 	m := w.members[0]
-	standing := func(c *x509.Certificate) error {
-		return m.server.CheckSVID(c.URIs[0].String(), identity.BasisOfSerial(c.SerialNumber))
-	}
+	standing := m.checkStanding
 	rekey := func() (*adminv1.ACMEBinding, error) {
 		return w.admin.RekeyACMEAccount(ctx, &adminv1.RekeyACMEAccountRequest{Name: "shop", KeepClients: true})
 	}

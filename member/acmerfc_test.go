@@ -298,7 +298,7 @@ func TestRFC8555(t *testing.T) {
 		}
 		_, err := rolls.finalize(open)
 		w.must(err)
-		w.must(w.members[0].server.CheckSVID(leaf.URIs[0].String(), identity.BasisOfSerial(leaf.SerialNumber)))
+		w.must(w.members[0].checkStanding(leaf))
 	})
 	section("7.4 and 11.1 orders and certificates", func(t *testing.T) {
 		c.ask(newOrder, jsonMap{"identifiers": []jsonMap{{"type": "email", "value": "a@shop.test"}}}, nil).

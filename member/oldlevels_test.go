@@ -10,7 +10,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/state/featurelevel"
@@ -86,7 +85,7 @@ func (m *member) wantWorkingRevocations(t *testing.T) {
 	t.Helper()
 	id := spiffeid.RequireFromPath(m.td, "/probe")
 	issue := func() *revocation.SVID {
-		mark, err := m.markSVID(id, identity.Basis{})
+		mark, err := m.markSVID(id)
 		if err != nil {
 			t.Fatal(err)
 		}

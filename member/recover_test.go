@@ -10,7 +10,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 )
 
@@ -78,7 +77,7 @@ func TestRevocationAfterASnapshot(t *testing.T) {
 		if covered := set.Covers(lost, time.Now()) != nil; covered != restarted {
 			t.Errorf("restarted: %t; a higher mark is covered: %t", restarted, covered)
 		}
-		if mark, err := m.markSVID(web, identity.Basis{}); err != nil ||
+		if mark, err := m.markSVID(web); err != nil ||
 			set.Covers(&revocation.SVID{ID: web, Mark: revocation.Mark(mark), Own: true}, time.Now()) != nil {
 			t.Errorf("a new SVID is revoked: mark %d, %v", mark, err)
 		}

@@ -327,7 +327,7 @@ func TestRestoreRefuses(t *testing.T) {
 	}
 	made := func(h backup.Header, state string) []byte { return backupOf(t, kek, h, state) }
 	other := filepath.Join(dir, "other")
-	if _, err := seal.OpenFileKEK(other); err != nil {
+	if _, err := seal.OpenKEK(t.Context(), "file:"+other, seal.Options{}); err != nil {
 		t.Fatal(err)
 	}
 	noPIN := "pkcs11:token=t;object=o?module-path=/absent.so&pin-source=" + dir + "/nopin"

@@ -6,7 +6,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
@@ -16,7 +15,7 @@ import (
 // those from its start, and puts back into the state what that lacks.
 
 // markSVID is ca.Config.Mark.
-func (m *member) markSVID(id spiffeid.ID, _ identity.Basis) (uint64, error) {
+func (m *member) markSVID(id spiffeid.ID) (uint64, error) {
 	mark, err := m.store.Revocations().MarkFor(id, m.hooks.now())
 	return uint64(mark), err
 }

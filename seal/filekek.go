@@ -23,12 +23,10 @@ type fileKEK struct {
 	aead cipher.AEAD
 }
 
-// OpenFileKEK reads the 32-byte key at path, which may be raw, base64 or hex. If there is no file, it creates one with
+// openFileKEK reads the 32-byte key at path, which may be raw, base64 or hex. If there is no file, it creates one with
 // a random raw key and mode 0600. A file that others may read, or that holds anything else, is rejected. Two processes
 // must not make the same key at once, so the caller holds the lock of the directory. A crash leaves either no key or a
 // whole one.
-func OpenFileKEK(path string) (KEK, error) { return openFileKEK(context.Background(), path, false) }
-
 func openFileKEK(ctx context.Context, path string, mustExist bool) (KEK, error) {
 	abs, err := filepath.Abs(path)
 	if err != nil {

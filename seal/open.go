@@ -33,7 +33,7 @@ type Options struct {
 
 // OpenKEK opens the key-encryption key that uri names:
 //
-//	file:/abs/path             32 bytes in a file, see OpenFileKEK
+//	file:/abs/path             32 bytes in a file, see openFileKEK
 //	pkcs11:...                 an AES-256 key in a PKCS#11 token (RFC 7512); see package internal/keys/hsm. Needs a build with cgo
 //	transit:MOUNT/KEY          a key of the transit engine of Vault or OpenBao
 //	awskms:KEY?region=R        a key of AWS KMS; only in builds with the tag aws

@@ -121,7 +121,7 @@ func TestKeyringIsNotPrinted(t *testing.T) {
 func TestFileKEK(t *testing.T) {
 	ctx := context.Background()
 	path := filepath.Join(t.TempDir(), "kek")
-	a, err := OpenFileKEK(path)
+	a, err := openFileKEK(t.Context(), path, false)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,14 +135,14 @@ func TestFileKEK(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	b, err := OpenFileKEK(path)
+	b, err := openFileKEK(t.Context(), path, false)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got, err := b.Unwrap(ctx, wrapped, []byte("place")); err != nil || string(got) != "keys" {
 		t.Errorf("unwrapping after a restart: %q, %v", got, err)
 	}
-	other, err := OpenFileKEK(filepath.Join(t.TempDir(), "kek"))
+	other, err := openFileKEK(t.Context(), filepath.Join(t.TempDir(), "kek"), false)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -187,13 +187,13 @@ func TestFileKEKRefuses(t *testing.T) {
 			if err := prepare(path); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := OpenFileKEK(path); err == nil || !strings.Contains(err.Error(), path) {
+			if _, err := openFileKEK(t.Context(), path, false); err == nil || !strings.Contains(err.Error(), path) {
 				t.Errorf("got %v; want an error that names the file", err)
 			}
 		})
 	}
 	t.Run("no folder", func(t *testing.T) {
-		if _, err := OpenFileKEK(filepath.Join(t.TempDir(), "none", "kek")); err == nil {
+		if _, err := openFileKEK(t.Context(), filepath.Join(t.TempDir(), "none", "kek"), false); err == nil {
 			t.Error("made a key where there is no folder")
 		}
 	})
@@ -203,7 +203,7 @@ func TestKeyringFile(t *testing.T) {
 	ctx := context.Background()
 	dir := t.TempDir()
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	kek, err := OpenFileKEK(filepath.Join(dir, "kek"))
+	kek, err := openFileKEK(t.Context(), filepath.Join(dir, "kek"), false)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -234,7 +234,7 @@ func TestKeyringFile(t *testing.T) {
 	}
 
 	t.Run("refuses", func(t *testing.T) {
-		other, err := OpenFileKEK(filepath.Join(dir, "other"))
+		other, err := openFileKEK(t.Context(), filepath.Join(dir, "other"), false)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -297,7 +297,7 @@ func TestSaveKeyringLeavesTheOldFile(t *testing.T) {
 	ctx := context.Background()
 	dir := t.TempDir()
 	td := spiffeid.RequireTrustDomainFromString("example.org")
-	kek, err := OpenFileKEK(filepath.Join(dir, "kek"))
+	kek, err := openFileKEK(t.Context(), filepath.Join(dir, "kek"), false)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -33,7 +33,7 @@ func TestSaveKeyringOpensFirst(t *testing.T) {
 	ctx := context.Background()
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	dir := t.TempDir()
-	file, err := OpenFileKEK(filepath.Join(dir, "kek"))
+	file, err := openFileKEK(t.Context(), filepath.Join(dir, "kek"), false)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -94,7 +94,7 @@ func TestBanIsOfTheMachine(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := w.srv.admission.RecordAgent(servertest.Context(t), a); err == nil {
+		if _, err := w.srv.admission.RecordAgent(servertest.Context(t), a); err == nil {
 			t.Errorf("the next certificate of %s is let in", next.cn)
 		}
 	}
@@ -151,7 +151,7 @@ func TestBanFromBefore(t *testing.T) {
 	if err := renew(); err != nil {
 		t.Errorf("the other agent of the node is shut out: %v", err)
 	}
-	if err := w.srv.admission.RecordAgent(servertest.Context(t), pop("cc")); !errors.Is(err, identity.ErrDenied) {
+	if _, err := w.srv.admission.RecordAgent(servertest.Context(t), pop("cc")); !errors.Is(err, identity.ErrDenied) {
 		t.Errorf("the next certificate of the node: %v", err)
 	}
 	ban()

@@ -9,7 +9,7 @@ import (
 
 // causeOfRefusal returns the cause of the finding about an error of Ready.
 func (s *Server) causeOfRefusal(err error) cause.Link {
-	diverged := s.cfg.Cluster.Diverged != nil && s.cfg.Cluster.Diverged() != nil
+	diverged := s.cfg.Cluster.Diverged() != nil
 	refused := s.cfg.Cluster.Refused != nil && s.cfg.Cluster.Refused() != "" // the error then says why
 	if errors.Is(err, identity.RefusedStale) && !diverged && !refused {
 		return cause.EffectOf(cause.NoLeader)

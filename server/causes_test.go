@@ -10,6 +10,7 @@ import (
 
 func TestCausesOfRefusals(t *testing.T) {
 	var s Server
+	s.cfg.Cluster.Diverged = func() error { return nil }
 	if key := s.causeOfRefusal(identity.RefusedStale).Key; key != cause.NoLeader {
 		t.Errorf("got the cause %q for a stale member, want %q", key, cause.NoLeader)
 	}

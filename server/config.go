@@ -255,6 +255,8 @@ func (c *Config) checkRequired() error {
 	cl := c.Cluster
 	need(cl.Staleness != nil && cl.Members != nil && cl.Health != nil && cl.AddMember != nil &&
 		cl.RemoveMember != nil && cl.TransferLeader != nil && cl.ReadBarrier != nil, "Cluster")
+	need(cl.Diverged != nil, "Cluster.Diverged")
+	need(c.Compromised != nil, "Compromised")
 	need(c.Sealing.Seal != nil && c.Authority.Open != nil && c.Sealing.Keyring != nil && c.Keep != nil,
 		"Seal, Open, Keyring or Keep")
 	need(c.Audit != nil, "Audit")

@@ -53,9 +53,6 @@ func (s *Server) dependencies() (all []probe.Dependency) {
 
 func (s *Server) kubeDependencies() (all []probe.Dependency) {
 	verifier := s.cfg.Verifier
-	if verifier == nil {
-		return nil
-	}
 	for _, k := range s.cfg.State.KubeClusters() {
 		all = append(all, probe.Dependency{
 			ID: probe.ID{Kind: probe.KubeCluster, Name: k.Name}, Version: fmt.Sprint(k.Revision),

@@ -1,9 +1,7 @@
 package server
 
 import (
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/internal/accounts"
 	"countersign.io/countersign/server/secrets"
@@ -15,13 +13,8 @@ func (s *Server) Secrets() *secrets.Service { return s.secrets }
 // Databases returns the service of database logins, for such a port.
 func (s *Server) Databases() *databases.Service { return s.databases }
 
-// ACME returns the service behind the ACME port; nil without Config.ACME.
+// ACME returns the service behind the ACME port.
 func (s *Server) ACME() *accounts.Service { return s.accounts }
 
 // Credentials returns the one check of credentials, for such a port.
 func (s *Server) Credentials() *authn.Checker { return s.access.Credentials() }
-
-// CheckSVID refuses an SVID that such a port has verified, if its entry, its node or its pod has ended.
-func (s *Server) CheckSVID(id string, b identity.Basis) error {
-	return s.Credentials().CheckRecords(authn.FromLease(&secret.Lease{Identity: id, Basis: b}), authn.Lease)
-}

@@ -74,8 +74,8 @@ func (s *Server) IssuePodCertificate(ctx context.Context,
 func (s *Server) ReadForSync(ctx context.Context, resource string, sel []identity.Selector,
 	name, have string) (*secretv1.Secret, time.Time, error) {
 	_, registered := s.cfg.State.KubeCluster(s.cfg.Home.Cluster) // otherwise the read is denied
-	if verifier := s.cfg.Verifier; registered && verifier != nil {
-		if err := verifier.CheckNotMoved(ctx, s.cfg.Home.Cluster); err != nil {
+	if registered {
+		if err := s.cfg.Verifier.CheckNotMoved(ctx, s.cfg.Home.Cluster); err != nil {
 			return nil, time.Time{}, err
 		}
 	}

@@ -34,9 +34,11 @@ func TestMemberDemandsEveryPart(t *testing.T) {
 		t.Fatalf("New with every part = %v, want nil", err)
 	}
 	for want, remove := range map[string]func(*Config){
-		"State is not set":    func(c *Config) { c.State = nil },
-		"Verifier is not set": func(c *Config) { c.Verifier = nil },
-		"Audit is not set":    func(c *Config) { c.Audit = nil },
+		"State is not set":            func(c *Config) { c.State = nil },
+		"Verifier is not set":         func(c *Config) { c.Verifier = nil },
+		"Audit is not set":            func(c *Config) { c.Audit = nil },
+		"Compromised is not set":      func(c *Config) { c.Compromised = nil },
+		"Cluster.Diverged is not set": func(c *Config) { c.Cluster.Diverged = nil },
 		// Only the services notice this one.
 		"accounts.Config.Open is not set": func(c *Config) { c.Sealing.Open = nil },
 	} {

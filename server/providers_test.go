@@ -21,7 +21,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/testing/idptest"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )
@@ -225,7 +227,9 @@ func TestProviderEnds(t *testing.T) {
 
 			// Another source of the same keys ends nothing.
 			w.state.Must(servertest.ErrOf(w.add(func(p *adminv1.Provider) { p.Jwks, p.CaPem = w.ci.JWKS(), nil })))
-			w.state.Must(w.srv.CheckSVID(w.shop.SpiffeId, basis))
+			holder := authn.FromLease(&secret.Lease{Identity: w.shop.SpiffeId, Basis: basis})
+			standing := func() error { return w.srv.Credentials().CheckRecords(holder, authn.Lease) }
+			w.state.Must(standing())
 			w.state.Must(list())
 			if resp, err := w.readBy(token); string(resp.GetSecret().GetValue()) != secretValue {
 				t.Fatalf("the job gets %v, %v", resp, err)
@@ -242,7 +246,7 @@ func TestProviderEnds(t *testing.T) {
 			// The same registration again revives no SVID.
 			w.state.Must(servertest.ErrOf(w.add(nil)))
 			servertest.WantCode(t, list(), codes.PermissionDenied, "identity provider")
-			if err := w.srv.CheckSVID(w.shop.SpiffeId, basis); !strings.Contains(fmt.Sprint(err), "provider") {
+			if err := standing(); !strings.Contains(fmt.Sprint(err), "provider") {
 				t.Errorf("the old SVID: %v", err)
 			}
 			w.mustSVID(token, "/ci/shop")

@@ -35,10 +35,8 @@ func (s *Server) Ready() error {
 			"and use a new join token", identity.ErrUnavailable)
 	default:
 	}
-	if s.cfg.Cluster.Diverged != nil {
-		if err := s.cfg.Cluster.Diverged(); err != nil {
-			return fmt.Errorf("%w: %v", identity.RefusedStale, err)
-		}
+	if err := s.cfg.Cluster.Diverged(); err != nil {
+		return fmt.Errorf("%w: %v", identity.RefusedStale, err)
 	}
 	if why := s.revived.Load(); why != nil {
 		return *why

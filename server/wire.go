@@ -99,7 +99,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		return err
 	}
 	s.clock = clock.New(demand(m, clock.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, HealthUntil: cluster.HealthUntil, Source: c.Clock,
+		Self: c.Self, State: c.State, Cluster: cluster, Source: c.Clock,
 		Jumped:    func() { s.authority.WakeRotations(); s.databases.Reconsider() },
 		Confirmed: func() { s.authority.WakeRotations(); s.authority.WakeUpstream(); s.databases.Reconsider() },
 	}))
@@ -150,8 +150,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners,
 		Ready:  s.readyAfterStart,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
-		CheckProvided: s.providers.CheckWorkload, KubeClusters: c.State.KubeClusters,
-		AgentHello: s.losses.Hear, InQuorum: s.hearsLeader,
+		CheckProvided: s.providers.CheckWorkload,
+		AgentHello:    s.losses.Hear, InQuorum: s.hearsLeader,
 	}))
 	s.nodeCerts = &nodecerts.Checker{
 		MemberID: c.MemberID, Roots: s.machineRoots(), Ask: s.push.NodeCertificates, Agent: c.State.Agent,
@@ -279,8 +279,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.insight = insight.New(demand(m, insight.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: admitted, Census: s.census.Take,
 		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance,
-		Withheld: s.issuance.Withheld, ServedIDs: s.issuance.ServedIDs, CheckSecret: s.secrets.CheckSecretAccess,
-		Logs: logs, Credentials: s.access.Credentials(),
+		CheckSecret: s.secrets.CheckSecretAccess,
+		Logs:        logs, Credentials: s.access.Credentials(),
 	}))
 	s.migration = migration.New(demand(m, migration.Config{
 		Self: c.Self, Store: c.State, CA: c.CA, Record: s.rpc.Record, KnownTime: s.clock.KnownTime,
@@ -294,7 +294,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 			Seal: c.Sealing.Seal, SealTerm: c.Sealing.TermOf, SealedBefore: s.membership.SealedBefore,
 		},
 		Gates: authority.NewGates(demand(m, authority.GatesConfig{
-			Self: c.Self, State: c.State, Clock: s.clock, Access: s.access, Census: s.census, Ledger: s.ledger,
+			Self: c.Self, State: c.State, Clock: s.clock, Census: s.census, Ledger: s.ledger,
 			PublishAhead: c.Authority.PublishAhead, Uploaded: c.Authority.Uploaded, Settle: c.Authority.Settle,
 			ACME: s.accounts.Uses, SPIRELacks: s.migration.Lacks, Holders: s.holders,
 		})),

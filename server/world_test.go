@@ -164,7 +164,7 @@ func newWorldOn(t testing.TB, lc rpc.ListenConfig, edits ...func(*Config)) *worl
 	w.ca, err = ca.New(ca.Config{
 		TrustDomain: w.td, MemberName: "m1", Log: log,
 		Stamp: func(id spiffeid.ID) revocation.Stamp { return w.state.Stamp(id) },
-		Mark: func(id spiffeid.ID, _ identity.Basis) (uint64, error) {
+		Mark: func(id spiffeid.ID) (uint64, error) {
 			mark, err := w.state.Revocations().MarkFor(id, time.Now())
 			return uint64(mark), err
 		},
@@ -221,6 +221,7 @@ func newWorldOn(t testing.TB, lc rpc.ListenConfig, edits ...func(*Config)) *worl
 			TransferLeader: func(context.Context, string) error { return nil },
 			ReadBarrier:    func(context.Context) error { return nil },
 			Health:         w.allInContact,
+			Diverged:       func() error { return nil },
 		},
 		Sealing: membership.Sealing{
 			Seal: servertest.FakeSeal, Open: servertest.FakeUnseal,

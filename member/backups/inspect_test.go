@@ -20,7 +20,7 @@ import (
 
 // TestMayReplace checks which files --force may replace with an unconfirmed backup.
 func TestMayReplace(t *testing.T) {
-	kek, err := seal.OpenFileKEK(filepath.Join(t.TempDir(), "kek"))
+	kek, err := seal.OpenKEK(t.Context(), "file:"+filepath.Join(t.TempDir(), "kek"), seal.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}

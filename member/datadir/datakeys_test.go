@@ -22,7 +22,7 @@ import (
 func testKeys(t *testing.T) *DataKeys {
 	t.Helper()
 	dir := t.TempDir()
-	kek, err := seal.OpenFileKEK(filepath.Join(dir, "kek"))
+	kek, err := seal.OpenKEK(t.Context(), "file:"+filepath.Join(dir, "kek"), seal.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -228,7 +228,7 @@ func TestOpenKEKs(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(dir, "k2")); err == nil {
 		t.Error("a key was made that opens nothing")
 	}
-	if _, err := seal.OpenFileKEK(filepath.Join(dir, "k3")); err != nil {
+	if _, err := seal.OpenKEK(t.Context(), "file:"+filepath.Join(dir, "k3"), seal.Options{}); err != nil {
 		t.Fatal(err)
 	}
 	if err := open(conf(file("k3"))); !errors.Is(err, seal.ErrOpen) || !strings.Contains(err.Error(), "old_keys") {

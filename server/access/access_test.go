@@ -27,6 +27,8 @@ func TestEvictedAgentIsToldWhatToDo(t *testing.T) {
 	}
 }
 
+func noneIsLoose(*identity.Entry) string { return "" }
+
 func TestConfiguredAdminsAreChecked(t *testing.T) {
 	for id, role := range map[string]identity.AdminRole{
 		"spiffe://example.org/countersign/member/m1": identity.AdminReader,

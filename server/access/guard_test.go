@@ -78,7 +78,7 @@ func withGuard(t *testing.T) (*guardedState, *Service) {
 	g := &guardedState{State: m.State, defaultID: "/ns/{k8s:ns}"}
 	g.guard(t, guardedID, false)
 	g.guard(t, deniedID, true)
-	s, err := New(Config{Self: m.Self, State: g, Cluster: m.Cluster.View()})
+	s, err := New(Config{Self: m.Self, State: g, Cluster: m.Cluster.View(), LooseForProvider: noneIsLoose})
 	g.Must(err)
 	return g, s
 }

@@ -19,7 +19,7 @@ func ProvidedID(provider, token string) string {
 
 // loose is identity.Entry.Loose, with what only the entry's identity provider can tell.
 func (s *Service) loose(e *identity.Entry) string {
-	if why := e.Loose(); why != "" || s.cfg.LooseForProvider == nil {
+	if why := e.Loose(); why != "" {
 		return why
 	}
 	return s.cfg.LooseForProvider(e)

@@ -33,7 +33,7 @@ func withAdmins(t *testing.T) (*servertest.Member, *Service) {
 		Selectors: []identity.Selector{"agent:kind:x509pop", "unix:uid:0"},
 	})))
 	s, err := New(Config{
-		Self: m.Self, State: m.State, Cluster: m.Cluster.View(),
+		Self: m.Self, State: m.State, Cluster: m.Cluster.View(), LooseForProvider: noneIsLoose,
 		AdminRoles: map[spiffeid.ID]identity.AdminRole{spiffeid.RequireFromString(listedAdmin): identity.AdminOperator},
 	})
 	m.State.Must(err)
@@ -76,7 +76,9 @@ func TestWhichEntryMayGiveAnAdminID(t *testing.T) {
 		}
 	}
 
-	s, err := New(Config{Self: m.Self, State: withOldCluster{m.State}, Cluster: m.Cluster.View()})
+	s, err := New(Config{
+		Self: m.Self, State: withOldCluster{m.State}, Cluster: m.Cluster.View(), LooseForProvider: noneIsLoose,
+	})
 	m.State.Must(err)
 	for selector, want := range map[identity.Selector]error{"k8s:ns:ops": nil, "idp:name:ci": identity.ErrDenied} {
 		e := &identity.Entry{SPIFFEID: entryAdmin, AdminRole: operator, Selectors: []identity.Selector{selector}}

@@ -26,7 +26,7 @@ type Config struct {
 	Ledger Ledger
 	// Ready must return an error while this member may not issue.
 	Ready func() error
-	// KeepsAgents reports whether an agent that renews its SVID here may keep its connection; nil: none may.
+	// KeepsAgents reports whether an agent that renews its SVID here may keep its connection.
 	KeepsAgents func() bool
 	// Verifiers turn on kinds of attestation. Join tokens and Kubernetes tokens need none.
 	Verifiers []node.Verifier

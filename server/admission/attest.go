@@ -96,7 +96,7 @@ func (s *Service) admit(ctx context.Context, a identity.Agent) (identity.Agent, 
 		return a, err
 	}
 	var err error
-	if a.Revision, err = s.recordAgent(ctx, a); err != nil {
+	if a.Revision, err = s.RecordAgent(ctx, a); err != nil {
 		return a, fmt.Errorf("recording agent %s: %w", a.ID, err)
 	}
 	return a, nil
@@ -111,14 +111,9 @@ func (s *Service) auditAdmission(ctx context.Context, a *identity.Agent, details
 	})
 }
 
-// RecordAgent stores the agent. If the same record exists, an agent that restarts is admitted even without a leader.
-func (s *Service) RecordAgent(ctx context.Context, a identity.Agent) error {
-	_, err := s.recordAgent(ctx, a)
-	return err
-}
-
-// recordAgent is RecordAgent. It also returns the revision of the new record, or 0 if none was written.
-func (s *Service) recordAgent(ctx context.Context, a identity.Agent) (revision uint64, _ error) {
+// RecordAgent stores the agent, and returns the revision of the new record, or 0 if none was written. If the same
+// record exists, an agent that restarts is admitted even without a leader.
+func (s *Service) RecordAgent(ctx context.Context, a identity.Agent) (revision uint64, _ error) {
 	old, ok := s.cfg.State.Agent(a.ID)
 	if ok && old.Banned {
 		return 0, fmt.Errorf("%w: agent %s is banned", identity.RefusedBanned, a.ID)
@@ -192,7 +187,7 @@ func (s *Service) Renew(ctx context.Context, req *nodev1.RenewRequest) (*nodev1.
 	}
 	svid.Reattestable, svid.KeyOnRecord, svid.KeyRefused = !node.KeepsKey(who.Agent.Kind), onRecord, keyRefusal
 	svid.RecordRevision = who.Agent.Revision
-	if s.cfg.KeepsAgents != nil && s.cfg.KeepsAgents() {
+	if s.cfg.KeepsAgents() {
 		svid.KeepsConnection = who.Extend(issued.Authority(), issued.NotAfter())
 	}
 	svid.Agents = uint32(s.cfg.State.AgentCount()) // agents space their retries by it

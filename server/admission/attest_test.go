@@ -82,7 +82,7 @@ func withApplicant(t *testing.T, name string, test func(*testing.T, *applicant))
 			m.State.Must(err)
 			a.service = New(Config{
 				Self: m.Self, State: a.faults, CA: m.CA, RPC: server, Audit: m.Audit, Access: a, Ledger: a,
-				Issuer: namedTokens{}, Ready: func() error { return a.unready },
+				Issuer: namedTokens{}, Ready: func() error { return a.unready }, KeepsAgents: func() bool { return false },
 				ReadBarrier: func(context.Context) error { return a.barrierErr },
 			})
 			a.key, a.begin.LastingKey = servertest.NewKey(t)
@@ -224,7 +224,7 @@ func TestWhoMayReturnWithAPersistentKey(t *testing.T) {
 		"a cloud instance without its token": {func(a *applicant, e *evidence) {
 			instance := a.Instance("i")
 			instance.ID, instance.Key = instance.ID+"2", e.Key
-			a.State.Must(a.service.RecordAgent(a.Context(), instance))
+			a.State.Must(servertest.ErrOf(a.service.RecordAgent(a.Context(), instance)))
 			e.Name = byID(instance.ID)
 		}, errNotKnown},
 	} {

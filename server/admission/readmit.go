@@ -26,7 +26,7 @@ func (s *Service) readmit(ctx context.Context, a identity.Agent, revision uint64
 		return s.admit(ctx, a)
 	}
 	rpc.About(ctx, a.ID)
-	// Without a leader this member decides by its own state, as recordAgent does.
+	// Without a leader this member decides by its own state, as RecordAgent does.
 	if err := s.catchUp(ctx); err != nil && !rpc.NoLeader(err) {
 		return a, err
 	}

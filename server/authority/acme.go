@@ -19,7 +19,7 @@ import (
 // acmeUses waits for the ACME accounts that have valid certificates under an authority. A download of the next one does
 // not end the wait: a dry run discards it, and some servers load it hours later.
 func (s *Gates) acmeUses(ctx context.Context, g *gate, c census.Result, authority string, end time.Time) {
-	if s.cfg.ACME == nil || !g.at.Before(end) {
+	if !g.at.Before(end) {
 		return
 	}
 	uses, silent := s.cfg.ACME(ctx, authority, g.at)

@@ -37,7 +37,7 @@ type Config struct {
 	Rotating Rotating
 	// RootSettle is how long a new root must be in the bundle before it is used; 0: twice the bundle's refresh hint.
 	RootSettle time.Duration
-	// Probes has the state of this member's outside dependencies. It may be nil.
+	// Probes has the state of this member's outside dependencies.
 	Probes *probe.Monitor
 	Names  Names
 	// Health is that of peers.Cluster. It tells which members a new chain must allow for; nil: all run this release.

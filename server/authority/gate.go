@@ -222,10 +222,8 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 		g.after(clock.Sooner(fetched, prepared.Add(defaultAckDeadline)), now, holders.UpstreamParty,
 			"the upstream cluster's federated trust domains and OIDC consumers need time to fetch the new key")
 	}
-	if s.cfg.SPIRELacks != nil {
-		if why := s.cfg.SPIRELacks(a); why != "" { // no ordinary deadline ends this wait: every call would fail
-			g.waitMember("spire", "%s", why)
-		}
+	if why := s.cfg.SPIRELacks(a); why != "" { // no ordinary deadline ends this wait: every call would fail
+		g.waitMember("spire", "%s", why)
 	}
 	published := prepared
 	if a.Kind == identity.AuthorityJWT && s.cfg.Uploaded != nil {

@@ -17,7 +17,6 @@ type GatesConfig struct {
 	peers.Self
 	State  GateState
 	Clock  stopwatch
-	Access Access
 	Census Census
 	Ledger Ledger
 	// PublishAhead returns how long a new key must be published before it signs, for readers that poll; nil or 0: none
@@ -33,7 +32,7 @@ type GatesConfig struct {
 	// ACME returns the accounts whose clients have valid certificates under an authority, and the members that could
 	// not be asked.
 	ACME func(ctx context.Context, authority string, census time.Time) (uses []usage.AccountUse, silent []string)
-	// Holders lists those who must get a new key; nil: the agents of Access and the downstream clusters of State.
+	// Holders lists those who must get a new key.
 	Holders *holders.List
 }
 
@@ -41,11 +40,6 @@ type GatesConfig struct {
 type GateState interface {
 	powerReader
 	Agent(id string) (*identity.Agent, bool)
-}
-
-// Access decides which callers are served. *access.Service implements it.
-type Access interface {
-	ActiveAgents() []identity.Agent
 }
 
 // Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
@@ -72,10 +66,6 @@ type Gates struct {
 // NewGates starts nothing.
 func NewGates(cfg GatesConfig) *Gates {
 	cfg.Settle = max(cfg.Settle, ackSettle)
-	if cfg.Holders == nil {
-		agents := func() []identity.Agent { return cfg.Access.ActiveAgents() }
-		cfg.Holders = &holders.List{Agents: agents, Entries: cfg.State}
-	}
 	return &Gates{cfg: cfg, acked: map[identity.AuthorityKind]fullAck{}}
 }
 

@@ -1,14 +1,12 @@
 package authority
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/task/probe"
 )
 
 // longWait plus the longest SVID lifetime is how long a phase may take before it needs attention.
@@ -129,14 +127,6 @@ func (h *upstreamHealth) failure() error {
 // troubles describes the errors for operators.
 func (h *upstreamHealth) troubles() []string { return h.describe(true) }
 
-// lastingTroubles is troubles without an outage of the upstream that may be a restart.
-func (h *upstreamHealth) lastingTroubles(now time.Time) []string {
-	h.mu.Lock()
-	mayBeRestart := errors.Is(h.follow, identity.ErrUnavailable) && now.Sub(h.followFailedAt).Abs() < probe.Grace
-	h.mu.Unlock()
-	return h.describe(!mayBeRestart)
-}
-
 func (h *upstreamHealth) describe(withFollow bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -225,14 +215,9 @@ func (s *Service) noAuthority() error {
 		identity.ErrUnavailable, s.cfg.Upstream)
 }
 
-// UpstreamTroubles returns the part of Degraded that concerns the connection to the upstream, except for the first 30
-// seconds of an outage. With Config.Probes, it leaves a failure to fetch the roots to the Dependency.
-func (s *Service) UpstreamTroubles() []string {
-	if s.cfg.Probes != nil {
-		return s.upstream.describe(false)
-	}
-	return s.upstream.lastingTroubles(s.cfg.Now())
-}
+// UpstreamTroubles returns the part of Degraded that concerns the connection to the upstream. It leaves a failure to
+// fetch the roots to the Dependency.
+func (s *Service) UpstreamTroubles() []string { return s.upstream.describe(false) }
 
 // CheckSigning returns why this member cannot sign, or nil.
 func (s *Service) CheckSigning() error {

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -47,11 +48,18 @@ func (r *rotor) build(edits ...func(*Config)) {
 		State: r.State, Until: map[string]time.Time{}, X509TTL: time.Hour, JWTTTL: 5 * time.Minute, Now: r.Self.Now,
 	})
 	r.clock = r.newClock()
-	r.push = push.New(push.Config{Self: r.Self, State: r.State, Issuer: noEntries{}, Steady: r.clock.Steady})
+	r.push = push.New(push.Config{
+		Self: r.Self, State: r.State, Issuer: noEntries{}, Steady: r.clock.Steady, AgentChanged: func() {},
+	})
 	cfg := Config{
 		Self: r.Self, State: r.State, CA: r.CA, RPC: r.RPC, Ready: r.Ready, Clock: r.clock,
 		ReadBarrier: r.Cluster.ReadBarrier,
-		Gates:       NewGates(GatesConfig{Self: r.Self, State: r.State, Access: policy, Ledger: r.ledger}),
+		Gates: NewGates(GatesConfig{
+			Self: r.Self, State: r.State, Ledger: r.ledger,
+			Holders:    &holders.List{Agents: policy.ActiveAgents, Entries: r.State},
+			ACME:       func(context.Context, string, time.Time) ([]usage.AccountUse, []string) { return nil, nil },
+			SPIRELacks: func(*identity.Authority) string { return "" },
+		}),
 		Keys: &Keys{
 			Self: r.Self, KeySettings: KeySettings{Open: servertest.FakeOpen}, Seal: servertest.FakeSeal,
 			SealedBefore: func(*identity.Authority) bool { return false },

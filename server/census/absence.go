@@ -158,10 +158,8 @@ func (s *Service) prepareForgetting(ctx context.Context, ids []string) error {
 			agents = append(agents, a)
 		}
 	}
-	if s.cfg.BeforeForget != nil {
-		if err := s.cfg.BeforeForget(ctx, agents); err != nil {
-			return fmt.Errorf("preparing to remove absent agents: %w", err)
-		}
+	if err := s.cfg.BeforeForget(ctx, agents); err != nil {
+		return fmt.Errorf("preparing to remove absent agents: %w", err)
 	}
 	return s.auditForgetting(ctx, ids)
 }

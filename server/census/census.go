@@ -50,7 +50,7 @@ type Config struct {
 	// ForgetAfter is how long an agent may be absent; 0: for ever. It must be the same on every member, and at least
 	// MinAbsence, because it may include up to a week in which the cluster itself was down.
 	ForgetAfter time.Duration
-	// BeforeForget may be nil. Absent agents are forgotten only after it has succeeded for them.
+	// BeforeForget must succeed for absent agents before they are forgotten.
 	BeforeForget func(context.Context, []*identity.Agent) error
 }
 

@@ -1,9 +1,11 @@
 package census
 
 import (
+	"context"
 	"testing"
 	"time"
 
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/clock"
@@ -26,8 +28,9 @@ func newRotor(t *testing.T, edit func(*Config)) *rotor {
 		Clock: clock.New(clock.Config{
 			Self: r.Self, Cluster: r.Cluster.View(), Source: clock.Source{Uptime: r.Uptime},
 		}),
-		Ledger:      usage.NewLedger(usage.Config{State: r.State, Now: r.Self.Now}),
-		Downstreams: func(string) []usage.Party { return nil },
+		Ledger:       usage.NewLedger(usage.Config{State: r.State, Now: r.Self.Now}),
+		BeforeForget: func(context.Context, []*identity.Agent) error { return nil },
+		Downstreams:  func(string) []usage.Party { return nil },
 	}
 	edit(&cfg)
 	r.srv, err = New(cfg)

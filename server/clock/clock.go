@@ -19,12 +19,11 @@ type Config struct {
 	Source    Source
 	Jumped    func() // called after the clock was set; must not block
 	Confirmed func() // called after an operator confirmed the time; must not block
-	// HealthUntil is that of peers.View. Without it, a comparison of the clocks waits for every member.
-	HealthUntil func(context.Context, func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error)
 }
 
 // Cluster is the part of the consensus layer that this package uses. peers.View implements it.
 type Cluster interface {
+	HealthUntil(ctx context.Context, enough func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error)
 	Health(ctx context.Context) ([]peers.MemberHealth, error)
 	Members() []peers.MemberStatus
 	TransferLeader(ctx context.Context, id string) error

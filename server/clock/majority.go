@@ -213,15 +213,10 @@ func (s *Service) KnownTime(ctx context.Context) (time.Time, error) {
 // so a member that hangs delays no revocation.
 func (s *Service) compareClocks(ctx context.Context) (_ Comparison, now time.Time, err error) {
 	began := s.uptime()
-	var all []peers.MemberHealth
-	if s.cfg.HealthUntil == nil {
-		all, err = s.cfg.Cluster.Health(ctx)
-	} else {
-		all, err = s.cfg.HealthUntil(ctx, func(got []peers.MemberHealth) bool {
-			c := s.Compare(got, s.now(), s.uptime()-began)
-			return len(c.agreeingWith(c.self)) >= peers.Quorum(len(c.voters))
-		})
-	}
+	all, err := s.cfg.Cluster.HealthUntil(ctx, func(got []peers.MemberHealth) bool {
+		c := s.Compare(got, s.now(), s.uptime()-began)
+		return len(c.agreeingWith(c.self)) >= peers.Quorum(len(c.voters))
+	})
 	now = s.now()
 	if err != nil {
 		return Comparison{}, now, fmt.Errorf("asking the members for the time: %w", err)

@@ -14,9 +14,22 @@ import (
 // silentCluster has members whose answers never come.
 type silentCluster struct{ Cluster }
 
+type healthPoll func(ctx context.Context, enough func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error)
+
+// polledCluster has members whose answers come from a function.
+type polledCluster struct {
+	silentCluster
+	poll healthPoll
+}
+
+func (c polledCluster) HealthUntil(ctx context.Context,
+	enough func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error) {
+	return c.poll(ctx, enough)
+}
+
 func (silentCluster) Members() []peers.MemberStatus { return nil }
 
-func (silentCluster) Health(ctx context.Context) ([]peers.MemberHealth, error) {
+func (silentCluster) HealthUntil(ctx context.Context, _ func([]peers.MemberHealth) bool) ([]peers.MemberHealth, error) {
 	<-ctx.Done()
 	return nil, ctx.Err()
 }
@@ -51,7 +64,7 @@ func TestKnownTimeNeedsOnlyAMajority(t *testing.T) {
 				return all, err
 			}
 			self := peers.Self{MemberID: "m1", Now: time.Now}
-			s := New(Config{Self: self, Cluster: silentCluster{}, HealthUntil: ask})
+			s := New(Config{Self: self, Cluster: polledCluster{poll: ask}})
 			began := time.Now()
 			_, err := s.KnownTime(t.Context())
 			if took := time.Since(began); took != want || (err == nil) != (offset == 0) {

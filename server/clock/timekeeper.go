@@ -29,7 +29,7 @@ const (
 type Source struct {
 	// Seen is the last time that an earlier process passed to Keep; zero: unknown.
 	Seen time.Time
-	// Keep must make the time durable before it returns; nil: it is not saved.
+	// Keep must make the time durable before it returns; nil: it is not saved, and no epoch begins.
 	Keep func(time.Time) error
 	// Uptime must count elapsed time, including suspend, and must not be settable; nil: the kernel's counter.
 	Uptime func() time.Duration

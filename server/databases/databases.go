@@ -45,7 +45,7 @@ type Config struct {
 	Note        func(kind string, e audit.Event)                  // see audit.Log.Note
 	// Open connects to a database; nil: the built-in drivers.
 	Open func(ctx context.Context, t dblogin.Target, password string) (Session, error) `part:"optional"`
-	// Probes has the state of this member's outside dependencies. It may be nil.
+	// Probes has the state of this member's outside dependencies.
 	Probes *probe.Monitor
 }
 

@@ -244,20 +244,16 @@ func (s *Service) importHealths(ctx context.Context) map[importName]*importHealt
 		}
 		all[name].add(member, state)
 	}
-	if s.cfg.Members == nil {
-		_ = s.sendImportStates(func(state *memberv1.ImportState) error { take(s.cfg.MemberID, state); return nil })
-	} else {
-		ctx, cancel := peers.WithinDeadline(ctx, statesTime)
-		defer cancel()
-		peers.Question[memberv1.ImportState]{
-			Own: func(_ *memberv1.ImportState, send func(*memberv1.ImportState) error) error {
-				return s.sendImportStates(send)
-			},
-			Other: func(c *grpc.ClientConn, _ *memberv1.ImportState) (memberv1.Imports_ImportStatesClient, error) {
-				return memberv1.NewImportsClient(c).ImportStates(ctx, &memberv1.ImportStatesRequest{})
-			},
-		}.AskAll(ctx, s.cfg.Self, s.cfg.Members, take)
-	}
+	ctx, cancel := peers.WithinDeadline(ctx, statesTime)
+	defer cancel()
+	peers.Question[memberv1.ImportState]{
+		Own: func(_ *memberv1.ImportState, send func(*memberv1.ImportState) error) error {
+			return s.sendImportStates(send)
+		},
+		Other: func(c *grpc.ClientConn, _ *memberv1.ImportState) (memberv1.Imports_ImportStatesClient, error) {
+			return memberv1.NewImportsClient(c).ImportStates(ctx, &memberv1.ImportStatesRequest{})
+		},
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Members, take)
 	return all
 }
 

@@ -20,9 +20,6 @@ import (
 
 // examineKernels reports the agents that are connected to this member, grouped by what their kernels lack.
 func (s *Service) examineKernels(x *checkup.Report, views map[string]*lease) {
-	if s.cfg.KernelLacks == nil {
-		return
-	}
 	nodes := map[string]map[kernel.Features][]string{} // by kube cluster
 	for id, lacks := range s.cfg.KernelLacks() {
 		a, ok := s.cfg.State.Agent(id)
@@ -84,9 +81,6 @@ type enforcements map[string][]usage.Enforcement
 
 // askEnforcements returns them by kube cluster, and says what is missing.
 func (s *Service) askEnforcements(ctx context.Context) (byCluster map[string]enforcements, gaps []string) {
-	if s.cfg.Enforcements == nil {
-		return nil, nil
-	}
 	all, silent := s.cfg.Enforcements(ctx)
 	for _, member := range silent {
 		gaps = append(gaps, "member "+member+" did not report which proxies cannot enforce revocations")

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/usage"
 )
 
 // world is a view of kube cluster main, and all that it asks. A pod's ID is the name of its service account.
@@ -39,10 +40,17 @@ func emptyWorld(t testing.TB) *world {
 	td := spiffeid.RequireTrustDomainFromString("example.org")
 	w.view = newView(&Config{
 		Self:  peers.Self{TrustDomain: td, MemberID: "m1", Now: func() time.Time { return w.now }},
-		State: w, Issuer: w, Kube: w, JoinedMeshes: func() []string { return nil },
+		State: w, Issuer: w, Kube: w, JoinedMeshes: func() []string { return nil }, Members: alone{},
+		KernelLacks:  func() map[string]uint32 { return nil },
+		Enforcements: func(context.Context) ([]usage.Enforcement, []string) { return nil, nil },
 	}, "main", "in-cluster")
 	return w
 }
+
+// alone is a cluster without other members.
+type alone struct{ peers.Asked }
+
+func (alone) Members() []peers.MemberStatus { return []peers.MemberStatus{{ID: "m1"}} }
 
 // newWorld has the permissive namespace shop, and these objects.
 func newWorld(t testing.TB, objects ...metav1.Object) *world {

@@ -26,7 +26,7 @@ type Config struct {
 	CurrentMember func(context.Context, rpc.Caller) (string, error)
 	// Backup writes a backup of the current state, and must return when ctx ends; nil: this member makes none.
 	Backup func(ctx context.Context, w io.Writer) error `part:"optional"`
-	// Logs gives the other names of people. It may be nil.
+	// Logs gives the other names of people.
 	Logs *logsearch.Logs
 }
 

@@ -19,14 +19,11 @@ import (
 
 // withheld says why an entry does not give an ID now, or returns nil. Without an entry, it says why nothing does.
 func (s *Service) withheld(e *identity.Entry, text string) error {
-	if s.cfg.Withheld == nil {
-		return nil
-	}
 	id, err := spiffeid.FromString(text)
 	if err != nil {
 		return err
 	}
-	return s.cfg.Withheld(e, id)
+	return s.cfg.Issuer.Withheld(e, id)
 }
 
 // machineRefused says why members serve no machine that the selectors allow, or returns nil. That takes a banned node,
@@ -65,17 +62,15 @@ func (s *Service) agentRefused(a *identity.Agent) error {
 	if a.Banned { // the real refusal speaks to the agent
 		return fmt.Errorf("agent %s is banned", cmp.Or(a.Name, a.ID))
 	}
-	if s.cfg.Credentials != nil {
-		if err := s.cfg.Credentials.CheckAgent(a); err != nil {
-			return err
-		}
+	if err := s.cfg.Credentials.CheckAgent(a); err != nil {
+		return err
 	}
 	return s.withheld(nil, a.ID)
 }
 
 // nodeRefused says why the pods of a node get nothing, or returns nil. Without a cluster, the node may be in any.
 func (s *Service) nodeRefused(cluster, node string) (refusal error) {
-	if node == "" || s.cfg.Credentials == nil {
+	if node == "" {
 		return nil
 	}
 	if cluster != "" {
@@ -114,7 +109,7 @@ func (s *Service) decideSource(x *source, e *identity.Entry, id string) {
 // decideSecrets finds the allowances that have no effect for the ID.
 func (s *Service) decideSecrets(ctx context.Context, d *description) error {
 	for _, p := range d.SecretPolicies {
-		if p.Deny || s.cfg.CheckSecret == nil {
+		if p.Deny {
 			continue
 		}
 		for _, can := range p.Can {

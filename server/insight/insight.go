@@ -13,8 +13,6 @@ import (
 	"iter"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
-
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
@@ -48,14 +46,11 @@ type Config struct {
 	Inventories func(context.Context) (all []*directory.Inventory, gaps []string)
 	Agents      Agents
 	Issuer      Issuer
-	// Logs gives the other names of people. It may be nil.
+	// Logs gives the other names of people.
 	Logs *logsearch.Logs
-	// These are methods of issuance.Service, and secrets.Service.CheckSecretAccess. If they are nil, the answers go by
-	// the records alone.
-	Withheld    func(*identity.Entry, spiffeid.ID) error
-	ServedIDs   func([]identity.Selector) []string
+	// CheckSecret is secrets.Service.CheckSecretAccess.
 	CheckSecret func(context.Context, *adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error)
-	// Credentials decides which machines are served. If it is nil, only an agent's own ban counts.
+	// Credentials decides which machines are served.
 	Credentials *authn.Checker
 }
 

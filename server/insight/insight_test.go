@@ -16,6 +16,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
@@ -44,7 +45,12 @@ func newWorld(t *testing.T) *world {
 		t.Fatal(err)
 	}
 	w.Service = New(Config{
-		Self: w.m.Self, State: w.m.State, Cluster: w, Audit: w.log, Access: w,
+		Self: w.m.Self, State: w.m.State, Cluster: w, Audit: w.log, Access: w, Issuer: served{},
+		Credentials: authn.New(authn.Config{TrustDomain: w.m.TD, Now: w.m.Self.Now, State: w.m.State}),
+		CheckSecret: func(context.Context,
+			*adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error) {
+			return &adminv1.CheckSecretAccessResponse{Allowed: true}, nil
+		},
 		Census: func(context.Context, identity.AuthorityKind, string) census.Result { return w.census },
 		Inventories: func(context.Context) ([]*directory.Inventory, []string) {
 			return []*directory.Inventory{{Cluster: "main", Services: []string{"main/shop/web"}, Pods: []directory.Pod{

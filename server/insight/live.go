@@ -7,8 +7,8 @@ import (
 	"iter"
 	"slices"
 	"strings"
-	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -269,15 +269,11 @@ func (s *Service) ownIdentities(ctx context.Context,
 	return page.response()
 }
 
-func (s *Service) idsOf(w usage.Workload) (ids []string) {
-	switch {
-	case len(w.Entries) == 0:
-	case s.cfg.ServedIDs != nil:
-		ids = s.cfg.ServedIDs(w.Selectors)
-	default:
-		ids, _, _ = s.cfg.Issuer.ExpectedIDs(w.Selectors)
+func (s *Service) idsOf(w usage.Workload) []string {
+	if len(w.Entries) == 0 {
+		return nil
 	}
-	return ids
+	return s.cfg.Issuer.ServedIDs(w.Selectors)
 }
 
 func (s *Service) ownWorkloads(ctx context.Context, req *adminv1.ListWorkloadsRequest) *adminv1.ListWorkloadsResponse {
@@ -306,8 +302,10 @@ func (s *Service) ownWorkloads(ctx context.Context, req *adminv1.ListWorkloadsRe
 
 // Issuer decides what a workload is entitled to. *issuance.Service implements it.
 type Issuer interface {
-	// ExpectedIDs must return the IDs that issuance would give, sorted. It must not block.
-	ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool)
+	// ServedIDs must return the IDs that issuance would give, sorted. It must not block.
+	ServedIDs(sel []identity.Selector) []string
+	// Withheld must say why an entry does not give an ID now. Without an entry, it must say why nothing does.
+	Withheld(*identity.Entry, spiffeid.ID) error
 	// KnownFacts must add a pod's cached labels and owner, or return false. It must not block.
 	KnownFacts(sel []identity.Selector) (all []identity.Selector, known bool)
 	// Rehearse must decide as issuance does, and record nothing. It may return IDs together with an error.

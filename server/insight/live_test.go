@@ -7,7 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/words"
@@ -23,9 +24,11 @@ func (s served) Workloads(string) iter.Seq[usage.Workload] { return slices.Value
 func (s served) LiveWorkloads() int                        { return len(s) }
 func (s served) CountHolders(entry string) int             { return len(entry) }
 
-func (served) ExpectedIDs(sel []identity.Selector) ([]string, time.Time, bool) {
-	return []string{td + "/" + sel[len(sel)-1].Value()}, time.Time{}, true
+func (served) ServedIDs(sel []identity.Selector) []string {
+	return []string{td + "/" + sel[len(sel)-1].Value()}
 }
+
+func (served) Withheld(*identity.Entry, spiffeid.ID) error { return nil }
 
 func (served) KnownFacts(sel []identity.Selector) ([]identity.Selector, bool) { return sel, false }
 

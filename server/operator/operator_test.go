@@ -28,7 +28,10 @@ func (noObjections) EntryWarnings(*identity.Entry) []string         { return nil
 
 func newRotor(t *testing.T) *rotor {
 	m := newest.Member(t).WithAuthorities()
-	planner := effects.New(effects.Config{Self: m.Self, State: m.State, Federation: noObjections{}.EntryWarnings})
+	planner := effects.New(effects.Config{
+		Self: m.Self, State: m.State, Leases: m.State.Leases,
+		Federation: noObjections{}.EntryWarnings, Providers: noObjections{}.EntryWarnings,
+	})
 	writes := write.New(m.State, write.Config{
 		Planner: func() *effects.Planner { return planner }, ReadBarrier: m.Cluster.ReadBarrier,
 	})

@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. Only Federation and Probes are optional.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
 	State      State
@@ -27,7 +27,7 @@ type Config struct {
 	Access     Access
 	Federation Settings
 	Writes     *write.Path
-	// Probes has the state of this member's outside dependencies. It may be nil.
+	// Probes has the state of this member's outside dependencies.
 	Probes *probe.Monitor
 }
 

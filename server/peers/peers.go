@@ -32,7 +32,7 @@ type Self struct {
 	Log          *slog.Logger
 	LogLevel     *loglevel.Switch // of Log; nil: its level is fixed
 	Tracer       *trace.Tracer    // nil: no traces
-	Compromised  *distrust.List   // the keys that this member has seen revoked as compromised; nil: it keeps no list
+	Compromised  *distrust.List   // the keys that this member has seen revoked as compromised
 }
 
 const (
@@ -67,7 +67,7 @@ type Cluster struct {
 	ReadBarrier func(ctx context.Context) error
 	// Removed is closed when this member has learnt that it is a member no longer; nil: never.
 	Removed <-chan struct{}
-	// Diverged returns an error while this member's state differs from the cluster's, or is being rebuilt; nil: never.
+	// Diverged returns an error while this member's state differs from the cluster's, or is being rebuilt.
 	Diverged func() error
 	// Refused says which members refuse this one's certificate, and what to do; empty: none. nil: that is not known.
 	Refused func() string

@@ -42,7 +42,7 @@ type redirects struct {
 // redirectIfCrowded refuses an agent's new stream if another member has more room. It does so only once, because the
 // agent may be unable to use the others.
 func (s *Service) redirectIfCrowded(agentID string) error {
-	if s.cfg.InQuorum == nil || !s.cfg.InQuorum() {
+	if !s.cfg.InQuorum() {
 		return nil
 	}
 	fleet := s.cfg.State.AgentCount()

@@ -21,7 +21,7 @@ func (f fleetState) Members() []identity.Member { return make([]identity.Member,
 
 // emptyMember has only what decides where agents go.
 func emptyMember(agents, members int) *Service {
-	s := &Service{hub: newHub(nil, time.Now)}
+	s := &Service{hub: hubWithoutState(nil, time.Now)}
 	s.cfg.State, s.cfg.InQuorum = fleetState{agents: agents, members: members}, func() bool { return true }
 	return s
 }

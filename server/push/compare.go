@@ -22,7 +22,7 @@ const maxPolicies = 1000
 // schedules another check for when an entry expires.
 func (h *hub) compare(w *watch) urgency {
 	sel := w.selectors()
-	h.blocked.set(w, h.hasBlockedID != nil && h.hasBlockedID(sel))
+	h.blocked.set(w, h.hasBlockedID(sel))
 
 	entries, decided := h.matching(sel)
 	if !decided {
@@ -84,7 +84,7 @@ func (h *hub) compareHeld(w *watch, sel []identity.Selector) urgency {
 func (h *hub) compareStored(w *watch, sel []identity.Selector) comparison {
 	c := comparison{sel: sel}
 	for _, x := range w.held {
-		if h.entry == nil || x.isDefault() {
+		if x.isDefault() {
 			continue
 		}
 

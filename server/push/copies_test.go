@@ -19,7 +19,7 @@ func TestEachProcessOfAnAgentIsAParty(t *testing.T) {
 		"an older agent": {func(int) string { return "" }, 1, 1},
 	} {
 		now := time.Now()
-		h := newHub(nil, func() time.Time { return now })
+		h := hubWithoutState(nil, func() time.Time { return now })
 		for i := range MaxSessions + 2 {
 			hello := &nodev1.Hello{Version: "v", Hostname: "host", Instance: c.instance(i)}
 			if _, err := h.openSession(rpc.Caller{}, "agent", hello); err != nil {

@@ -44,7 +44,8 @@ type hubModel struct {
 
 func newHubModel(t *testing.T) *hubModel {
 	m := &hubModel{t: t, entries: map[string]*identity.Entry{}}
-	m.h = newHub(func(sel []identity.Selector) ([]*identity.Entry, bool) { return m.matching(sel), true }, time.Now)
+	matching := func(sel []identity.Selector) ([]*identity.Entry, bool) { return m.matching(sel), true }
+	m.h = hubWithoutState(matching, time.Now)
 	for i := range 3 {
 		s, err := m.h.OpenSession(rpc.Caller{}, fmt.Sprint("agent-", i), "")
 		if err != nil {

@@ -27,9 +27,6 @@ func (h *hub) predatesCluster(w *watch, sel []identity.Selector) bool {
 // outdatePods outdates the pods of the kube clusters whose generation has changed since the last call. The caller holds
 // mu, and compares those pods afterwards.
 func (h *hub) outdatePods() {
-	if h.kubeClusters == nil {
-		return
-	}
 	before := h.generations
 	h.generations = map[string]uint64{}
 	for _, k := range h.kubeClusters() {

@@ -10,7 +10,8 @@ import (
 
 func TestPodsAskAgainInANewGenerationOfTheirCluster(t *testing.T) {
 	entry, cluster := &identity.Entry{ID: "e", Revision: 3}, identity.KubeCluster{Name: "prod", Generation: 1}
-	h := newHub(func([]identity.Selector) ([]*identity.Entry, bool) { return []*identity.Entry{entry}, true }, time.Now)
+	matching := func([]identity.Selector) ([]*identity.Entry, bool) { return []*identity.Entry{entry}, true }
+	h := hubWithoutState(matching, time.Now)
 	h.kubeClusters = func() []identity.KubeCluster { return []identity.KubeCluster{cluster} }
 	h.outdatePods()
 	s, err := h.OpenSession(rpc.Caller{}, "agent", "")

@@ -27,12 +27,12 @@ type hub struct {
 	grantable func(sel []identity.Selector, only []string) ([]*identity.Entry, bool)
 	// policiesOf returns the secret policies that name an ID; false: there may be more.
 	policiesOf func(id string) ([]*secret.Policy, bool)
-	// entry looks up an entry by its ID, and may be nil.
+	// entry looks up an entry by its ID.
 	entry func(id string) (*identity.Entry, bool)
-	// kubeClusters may be nil. generations holds what it returned last, and is guarded by mu.
+	// generations holds what kubeClusters returned last, and is guarded by mu.
 	kubeClusters func() []identity.KubeCluster
 	generations  map[string]uint64
-	// hasBlockedID may be nil. blocked holds the workloads for which it was last true, and is guarded by mu.
+	// blocked holds the workloads for which hasBlockedID was last true, and is guarded by mu.
 	hasBlockedID func(sel []identity.Selector) bool
 	blocked      watchSet
 
@@ -115,9 +115,6 @@ const (
 func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now func() time.Time) *hub {
 	return &hub{
 		matching: matching, now: now, steady: now,
-		grantable:  func([]identity.Selector, []string) ([]*identity.Entry, bool) { return nil, false },
-		policiesOf: func(string) ([]*secret.Policy, bool) { return nil, false },
-
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
 		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]departure{},

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -18,7 +19,7 @@ func BenchmarkEntryChange(b *testing.B) {
 		b.Run(fmt.Sprintf("workloads=%d", n), func(b *testing.B) {
 			var mu sync.Mutex
 			e := &identity.Entry{ID: "e", Selectors: []identity.Selector{"k8s:ns:ns-7", "k8s:sa:sa-7"}, Revision: 1}
-			h := newHub(func(sel []identity.Selector) ([]*identity.Entry, bool) {
+			h := hubWithoutState(func(sel []identity.Selector) ([]*identity.Entry, bool) {
 				mu.Lock()
 				defer mu.Unlock()
 				if identity.Subset(e.Selectors, sel) {
@@ -56,7 +57,7 @@ func BenchmarkEntryChange(b *testing.B) {
 
 // The memory of one agent's workloads is bounded, and releasing a workload frees its share.
 func TestHubBoundsAnAgent(t *testing.T) {
-	h := newHub(func([]identity.Selector) ([]*identity.Entry, bool) { return nil, true }, time.Now)
+	h := hubWithoutState(func([]identity.Selector) ([]*identity.Entry, bool) { return nil, true }, time.Now)
 	s, err := h.OpenSession(rpc.Caller{}, "a", "")
 	if err != nil {
 		t.Fatal(err)
@@ -102,4 +103,15 @@ func TestHubBoundsAnAgent(t *testing.T) {
 			t.Fatalf("workload %d: %v", i, err)
 		}
 	}
+}
+
+// hubWithoutState returns a hub whose member has no stored entries, Kubernetes clusters, policies or blocks.
+func hubWithoutState(matching func([]identity.Selector) ([]*identity.Entry, bool), now func() time.Time) *hub {
+	h := newHub(matching, now)
+	h.grantable = func([]identity.Selector, []string) ([]*identity.Entry, bool) { return nil, false }
+	h.policiesOf = func(string) ([]*secret.Policy, bool) { return nil, false }
+	h.entry = func(string) (*identity.Entry, bool) { return nil, false }
+	h.kubeClusters = func() []identity.KubeCluster { return nil }
+	h.hasBlockedID = func([]identity.Selector) bool { return false }
+	return h
 }

@@ -10,7 +10,7 @@ import (
 )
 
 func TestNodeFaultsBecomeWarnings(t *testing.T) {
-	h := newHub(nil, time.Now)
+	h := hubWithoutState(nil, time.Now)
 	report := func(agent string, faults ...string) (x checkup.Report) {
 		s, err := h.OpenSession(rpc.Caller{}, agent, "test")
 		if err != nil {

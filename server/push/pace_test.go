@@ -21,7 +21,7 @@ type crowd struct {
 
 func newCrowd(t *testing.T, agents, each int) *crowd {
 	c := &crowd{t: t, entries: map[string]*identity.Entry{}}
-	c.h = newHub(func(sel []identity.Selector) ([]*identity.Entry, bool) {
+	c.h = hubWithoutState(func(sel []identity.Selector) ([]*identity.Entry, bool) {
 		if e := c.entries[sel[0].Value()]; e != nil {
 			return []*identity.Entry{e}, true
 		}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestProvidersLeaveRoomForPods(t *testing.T) {
-	h, n := newHub(nil, time.Now), 0
+	h, n := hubWithoutState(nil, time.Now), 0
 	open := func(provider string) (*Session, error) {
 		n++
 		s := newSession(fmt.Sprint("pod:", n), "test")

@@ -23,28 +23,26 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Config is what a Service needs. A field is optional only if its comment says so.
+// Config is what a Service needs.
 type Config struct {
 	peers.Self
-	State  State
-	Access Access
-	Issuer Issuer
-	// KubeClusters returns the registered ones. Without it, pods keep their SVIDs when theirs is registered anew.
-	KubeClusters func() []identity.KubeCluster
-	Partners     Partners
-	Audit        Audit
+	State    State
+	Access   Access
+	Issuer   Issuer
+	Partners Partners
+	Audit    Audit
 	// Ready must return an error while this member may not issue.
 	Ready func() error
-	// InQuorum reports whether a majority of the members is up. It must not block. Nil: no agent is redirected.
+	// InQuorum reports whether a majority of the members is up. It must not block.
 	InQuorum func() bool
 	// Steady returns a time that setting the clock does not affect.
 	Steady func() time.Time
-	// AgentChanged is called when an agent comes, goes or acknowledges a new bundle. It may be nil, and must not block.
+	// AgentChanged is called when an agent comes, goes or acknowledges a new bundle. It must not block.
 	AgentChanged func()
-	// AgentHello is told an agent's Hello before the first push. It must not block, and may be nil.
+	// AgentHello is told an agent's Hello before the first push. It must not block.
 	AgentHello func(agent string, hello *nodev1.Hello)
 	// CheckProvided must refuse the selectors of an identity provider's workload that is no longer served, with
-	// identity.ErrDenied. It must not block. It is needed if Issuer proves such workloads.
+	// identity.ErrDenied. It must not block.
 	CheckProvided func([]identity.Selector) error
 }
 
@@ -112,7 +110,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{cfg: cfg, hub: newHub(cfg.Issuer.Matching, cfg.Now)}
 	s.proofs = authn.New(authn.Config{TrustDomain: cfg.TrustDomain, Now: cfg.Now, State: cfg.State})
-	s.hub.steady, s.hub.kubeClusters, s.hub.hasBlockedID = cfg.Steady, cfg.KubeClusters, s.hasBlockedID
+	s.hub.steady, s.hub.kubeClusters, s.hub.hasBlockedID = cfg.Steady, cfg.State.KubeClusters, s.hasBlockedID
 	s.hub.grantable = s.cfg.Issuer.Grantable
 	s.hub.policiesOf = func(id string) ([]*secret.Policy, bool) {
 		return s.cfg.State.SecretPoliciesOverlapping(secret.Root, identity.Pattern(id), maxPolicies)

@@ -36,7 +36,9 @@ func (i storeIssuer) Matching(sel []identity.Selector) ([]*identity.Entry, bool)
 
 func newService(t *testing.T) (*servertest.Member, *Service) {
 	m := newest.Member(t)
-	return m, New(Config{Self: m.Self, State: m.State, Issuer: storeIssuer{state: m.State}, Steady: m.Self.Now})
+	return m, New(Config{
+		Self: m.Self, State: m.State, Issuer: storeIssuer{state: m.State}, Steady: m.Self.Now, AgentChanged: func() {},
+	})
 }
 
 // An agent that does not read costs one handle for each affected workload, and leaves nothing behind.

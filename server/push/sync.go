@@ -57,8 +57,8 @@ func (s *Service) Sync(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nodev
 	if err != nil {
 		return err
 	}
-	s.agentChanged()
-	defer s.agentChanged()
+	s.cfg.AgentChanged()
+	defer s.cfg.AgentChanged()
 	defer s.hub.RemoveSession(sess)
 
 	if err := s.admitAgent(stream.Context(), sess, hello); err != nil {
@@ -96,9 +96,7 @@ func (s *Service) admitAgent(ctx context.Context, sess *Session, hello *nodev1.H
 
 	sess.agentTag = origin.AgentTag(who.Agent)
 	s.catchUp(ctx, hello)
-	if s.cfg.AgentHello != nil {
-		s.cfg.AgentHello(who.Agent.ID, hello)
-	}
+	s.cfg.AgentHello(who.Agent.ID, hello)
 	s.noteRefusedKeys(who.Caller, hello.CompromisedKeys)
 	s.cfg.Log.Info("agent connected", "agent", who.Agent.ID, "version", hello.Version, "address", who.Addr)
 	return nil
@@ -222,15 +220,9 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 	}
 	_, before := sess.acked()
 	if sess.ack(a.GetRevision(), seq); seq != before {
-		s.agentChanged()
-	}
-	return nil
-}
-
-func (s *Service) agentChanged() {
-	if s.cfg.AgentChanged != nil {
 		s.cfg.AgentChanged()
 	}
+	return nil
 }
 
 // HandleWatch validates and applies an agent's changes to its workloads.

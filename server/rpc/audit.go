@@ -157,7 +157,7 @@ func (s *Server) nameObjects(a *callRecord, req any) (found bool) {
 		return true
 	}
 	a.name(a.row.On(req)...)
-	if s.cfg.Stored == nil || a.row.Role == "" {
+	if a.row.Role == "" {
 		return true
 	}
 	names, found := s.cfg.Stored(a.method, req)

@@ -58,7 +58,7 @@ func (w *world) member(id string) *Service {
 		CurrentMember: func(context.Context, rpc.Caller) (string, error) { return "m1", nil },
 		Delivery:      func(identity.Pattern, uint64) []usage.Delivery { return nil },
 	})
-	s.cfg.Planner = effects.New(effects.Config{Self: s.cfg.Self, State: w.state})
+	s.cfg.Planner = effects.New(effects.Config{Self: s.cfg.Self, State: w.state, Leases: w.state.Leases})
 	s.cfg.Writes = write.New(w.state, write.Config{
 		Planner:     func() *effects.Planner { return s.cfg.Planner },
 		ReadBarrier: func(context.Context) error { return nil },

@@ -140,7 +140,7 @@ func (s *Service) ListSecretNames(ctx context.Context,
 
 // UseTransit passes a workload's operation on to Reserved.Transit.
 func (s *Service) UseTransit(ctx context.Context, req *secretv1.UseTransitRequest) (*secretv1.TransitResponse, error) {
-	if s.cfg.Reserved.Transit == nil || req.Transit == nil {
+	if req.Transit == nil {
 		return nil, fmt.Errorf("%w: the request has no transit operation that this member supports",
 			identity.ErrInvalid)
 	}

@@ -58,7 +58,7 @@ func (s *Service) Read(ctx context.Context, p Principal, name string, version ui
 	if err != nil {
 		return nil, false, err
 	}
-	if strings.HasPrefix(name, secret.DatabasePrefix) && s.cfg.Reserved.Logins != nil {
+	if strings.HasPrefix(name, secret.DatabasePrefix) {
 		if version != 0 {
 			return nil, false, fmt.Errorf("%w: cannot read a specific version of %s, because database logins have no "+
 				"versions", identity.ErrInvalid, name)

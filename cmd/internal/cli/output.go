@@ -44,7 +44,7 @@ func LogSwitch(w io.Writer, c config.Log) *loglevel.Switch {
 	return s
 }
 
-// Exit codes, stable for scripts.
+// Exit codes, stable for scripts. Package clidoc describes them for the manual.
 const (
 	ExitOK          = 0
 	ExitFailure     = 1
@@ -58,33 +58,6 @@ const (
 
 // ErrCallDenied is the answer "no" to whether one service may call another. The command itself was permitted.
 var ErrCallDenied = errors.New("the call is denied")
-
-// Code is an exit code and what it means.
-type Code struct {
-	Code    int
-	Meaning string
-}
-
-// ExitCodes lists all exit codes, for docs/reference/commands.md.
-func ExitCodes() []Code {
-	return []Code{
-		{ExitOK, "The command succeeded."},
-		{
-			ExitFailure,
-			"The command failed, and its message says why. `cluster status` and `check` also exit with 1 " +
-				"if they find a problem, and `audit verify` if a record was altered.",
-		},
-		{ExitUsage, "The command line, a file or a value is invalid. Nothing was changed."},
-		{ExitNotFound, "Something that you named, such as an entry or a secret, does not exist."},
-		{ExitDenied, "The caller is not authenticated, or lacks the permission."},
-		{
-			ExitUnavailable,
-			"The member or agent is unreachable, or cannot serve the request now. Try again, or try another member.",
-		},
-		{ExitCallDenied, "`intention check` or `secret policy check` found that the request is denied."},
-		{ExitDiffers, "`diff` found that `apply` would change something."},
-	}
-}
 
 // ExitCode maps an error to a stable exit code.
 func ExitCode(err error) int {

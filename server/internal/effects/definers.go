@@ -34,9 +34,6 @@ type definers struct {
 // newDefiners knows the locked logins from their leases. For a login that is still in use it must connect to the
 // database, which an ordinary withdrawal must not wait for.
 func (p *Planner) newDefiners(ctx context.Context, connect bool) *definers {
-	if p.cfg.Leases == nil {
-		return nil
-	}
 	deadline := sync.OnceValue(func() time.Time { return time.Now().Add(askDatabasesFor) })
 	found, failures := map[string][]*adminv1.Lease{}, map[string]error{}
 	return &definers{

@@ -40,7 +40,7 @@ type Config struct {
 	Federation func(*identity.Entry) []string
 	// Providers returns what is wrong with an entry for an identity provider's tokens.
 	Providers func(*identity.Entry) []string
-	// KubernetesKeys returns the transit keys of KMS providers that a policy's prefix covers. It may be nil.
+	// KubernetesKeys returns the transit keys of KMS providers that a policy's prefix covers.
 	KubernetesKeys func(prefix string) []string
 	// Leases is that of the store, and the other two are those of databases.Service. They may all be nil.
 	Leases        func(database string) []*secret.Lease

@@ -54,7 +54,7 @@ func (p *plan) warnOfProviders(prefix string, id identity.Pattern) {
 }
 
 func (p *plan) warnOfKubernetesKeys(prefix, id string) {
-	if p.cfg.KubernetesKeys == nil || !strings.HasPrefix(prefix, secret.TransitPrefix) {
+	if !strings.HasPrefix(prefix, secret.TransitPrefix) {
 		return
 	}
 	for _, key := range p.cfg.KubernetesKeys(prefix) {

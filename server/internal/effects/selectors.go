@@ -145,10 +145,8 @@ func (p *plan) examineSelectors(e *identity.Entry) {
 				pair[0], prose.Escape(a), pair[1], prose.Escape(b))
 		}
 	}
-	if p.cfg.Providers != nil {
-		for _, text := range p.cfg.Providers(e) {
-			p.warn(Caution, warning.MatchesNobody, "%s", text) // the provider may still be added or changed
-		}
+	for _, text := range p.cfg.Providers(e) {
+		p.warn(Caution, warning.MatchesNobody, "%s", text) // the provider may still be added or changed
 	}
 	p.examinePlaceholders(e, pods)
 	if len(p.Warnings) == before { // otherwise the same slip would be named twice

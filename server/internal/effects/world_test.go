@@ -104,6 +104,7 @@ func newWorld(t *testing.T, level uint32, stored ...string) *world {
 		Self:  peers.Self{TrustDomain: td, Now: func() time.Time { return w.now }},
 		State: withSecrets{w.state, w}, Count: noWorkloads,
 		Federation:  func(*identity.Entry) []string { return nil },
+		Providers:   func(*identity.Entry) []string { return nil },
 		ReadBarrier: func(context.Context) error { return nil },
 		Leases:      w.state.Leases, ListLeases: w.listLeases, ListDatabases: listDatabases,
 		KubernetesKeys: func(prefix string) []string {

@@ -9,10 +9,6 @@ import (
 // renewDependencies renews this member's results in the background, so that the wait overlaps with other work.
 func (s *Service) renewDependencies(ctx context.Context) <-chan dependencies.List {
 	renewed := make(chan dependencies.List, 1)
-	if s.cfg.Probes == nil {
-		close(renewed)
-		return renewed
-	}
 	go func() { renewed <- dependencies.Of(ctx, s.cfg.MemberID, s.cfg.Probes.Renew(ctx)) }()
 	return renewed
 }

@@ -23,7 +23,7 @@ type Config struct {
 	Workloads Workloads
 	// Checks returns the checks for another member. Those with AtEveryMember run in a context of rollcall.Alone.
 	Checks func() []checkup.Check
-	// Probes has the state of this member's outside dependencies. It may be nil.
+	// Probes has the state of this member's outside dependencies.
 	Probes *probe.Monitor
 }
 

@@ -16,6 +16,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
@@ -52,7 +53,7 @@ func newCluster(t *testing.T) (answering []*Service) {
 		if m.ID != "old" {
 			s := New(Config{
 				Self:    peers.Self{MemberID: m.ID, Level: 6, Now: time.Now, Log: slog.New(slog.DiscardHandler)},
-				Cluster: cluster.View(), Workloads: running(7 * i),
+				Cluster: cluster.View(), Workloads: running(7 * i), Probes: new(probe.Monitor),
 				Checks: func() []checkup.Check {
 					return []checkup.Check{
 						{Name: "members", AtEveryMember: true, Run: examine},
@@ -107,7 +108,10 @@ func TestSilentMemberHasItsError(t *testing.T) {
 				grpc.WithTransportCredentials(insecure.NewCredentials()))
 		},
 	}
-	s := New(Config{Self: peers.Self{MemberID: "a", Log: slog.New(slog.DiscardHandler)}, Cluster: cluster.View()})
+	s := New(Config{
+		Self: peers.Self{MemberID: "a", Log: slog.New(slog.DiscardHandler)}, Cluster: cluster.View(),
+		Probes: new(probe.Monitor),
+	})
 
 	x := &checkup.Report{Check: "members", Healths: []peers.MemberHealth{{MemberStatus: gone, Reachable: true}}}
 	s.AskOthers(t.Context()).AddTo(x)

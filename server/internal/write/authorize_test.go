@@ -15,7 +15,7 @@ import (
 
 func TestNoCallerMeansNo(t *testing.T) {
 	m := servertest.NewMember(t)
-	planner := effects.New(effects.Config{Self: m.Self, State: m.State})
+	planner := effects.New(effects.Config{Self: m.Self, State: m.State, Leases: m.State.Leases})
 	path := New(m.State, Config{
 		RPC: func() *rpc.Server { return m.RPC }, Planner: func() *effects.Planner { return planner },
 	})

@@ -90,7 +90,9 @@ func asOperatorOf(t *testing.T, scopes ...string) (context.Context, *teams) {
 	})
 	w.Must(err)
 	noWarnings := func(*identity.Entry) []string { return nil }
-	planner := effects.New(effects.Config{Self: m.Self, State: m.State, Federation: noWarnings})
+	planner := effects.New(effects.Config{
+		Self: m.Self, State: m.State, Federation: noWarnings, Providers: noWarnings, Leases: m.State.Leases,
+	})
 	w.path = New(w, Config{
 		TrustDomain: m.TD, Now: m.Self.Now,
 		RPC: func() *rpc.Server { return server }, Planner: func() *effects.Planner { return planner },
@@ -241,7 +243,7 @@ func TestJudgingNeedsTheRightToMakeTheChange(t *testing.T) {
 	ctx, w := asOperatorOf(t, "shop")
 	noWarnings := func(*identity.Entry) []string { return nil }
 	cfg := effects.Config{
-		State: w, Federation: noWarnings, Providers: noWarnings,
+		State: w, Federation: noWarnings, Providers: noWarnings, Leases: w.Leases,
 		Count: func(context.Context, gather.Query) gather.Counts { return gather.Counts{} },
 	}
 	cfg.Now, cfg.TrustDomain = w.path.cfg.Now, w.path.cfg.TrustDomain

@@ -10,8 +10,6 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
-
-	"countersign.io/countersign/cmd/internal/cli"
 )
 
 // Flags holds the test flags that make the checks write their files.
@@ -43,8 +41,8 @@ func CheckPage(t *testing.T, root *cobra.Command, f Flags) {
 		t.Fatal(err)
 	}
 	codes := "| code | meaning |\n| --- | --- |\n"
-	for _, c := range cli.ExitCodes() {
-		codes += fmt.Sprintf("| %d | %s |\n", c.Code, c.Meaning)
+	for _, c := range exitCodes() {
+		codes += fmt.Sprintf("| %d | %s |\n", c.code, c.meaning)
 	}
 	if page, err = Replace(page, "exit codes", codes); err != nil {
 		t.Fatal(err)
