@@ -134,14 +134,11 @@ func (s *Service) CreateToken(ctx context.Context,
 	}, nil
 }
 
-// tokenAddresses returns the members' addresses for a join token. A new cluster can be ready a moment before it has
-// stored its member list, so the consensus group stands in for an empty one.
-func (s *Service) tokenAddresses() []string {
-	addresses := s.cfg.Push.Addresses()
-	if len(addresses) == 0 {
-		for _, m := range s.cfg.Cluster.Members() {
-			addresses = append(addresses, m.Address)
-		}
+// tokenAddresses returns the members' addresses for a join token. They come from the consensus group, because the
+// stored member list follows it only after a moment. Just after a restore, that list still names the lost members.
+func (s *Service) tokenAddresses() (addresses []string) {
+	for _, m := range s.cfg.Cluster.Members() {
+		addresses = append(addresses, m.Address)
 	}
 	return addresses[:min(len(addresses), node.MaxAddresses)]
 }

@@ -72,7 +72,6 @@ type Access interface {
 
 // Push knows the agents that are connected to this member. *push.Service implements it.
 type Push interface {
-	Addresses() []string
 	AgentStatus(agentID string) usage.AgentStatus
 	ConnectedAgents() int
 }

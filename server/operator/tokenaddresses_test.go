@@ -4,15 +4,10 @@ import (
 	"slices"
 	"testing"
 
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/peers"
 )
-
-type storedAddresses struct {
-	Push
-	addresses []string
-}
-
-func (s storedAddresses) Addresses() []string { return s.addresses }
 
 type groupOfOne struct{ Cluster }
 
@@ -20,14 +15,16 @@ func (groupOfOne) Members() []peers.MemberStatus {
 	return []peers.MemberStatus{{ID: "ca-1", Address: "ca-1:8443"}}
 }
 
-func TestTokenHasAnAddressBeforeTheMemberListIsStored(t *testing.T) {
-	for _, c := range []struct{ stored, want []string }{
-		{nil, []string{"ca-1:8443"}},
-		{[]string{"ca-2:8443"}, []string{"ca-2:8443"}},
-	} {
-		s := Service{cfg: Config{Push: storedAddresses{addresses: c.stored}, Cluster: groupOfOne{}}}
-		if got := s.tokenAddresses(); !slices.Equal(got, c.want) {
-			t.Errorf("with the stored addresses %v, a token has %v, want %v", c.stored, got, c.want)
-		}
+func TestTokenHasTheAddressesOfTheConsensusGroup(t *testing.T) {
+	m := newest.Member(t)
+	s := Service{cfg: Config{State: m.State, Cluster: groupOfOne{}}}
+	want := []string{"ca-1:8443"}
+	if got := s.tokenAddresses(); !slices.Equal(got, want) {
+		t.Errorf("before the member list is stored, a token has %v, want %v", got, want)
+	}
+
+	m.State.Must(m.State.PutMember(t.Context(), identity.Member{ID: "ca-1", Address: "lost:8443"}))
+	if got := s.tokenAddresses(); !slices.Equal(got, want) {
+		t.Errorf("with the member list of a backup, a token has %v, want %v", got, want)
 	}
 }

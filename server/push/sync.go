@@ -287,7 +287,7 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 		}
 		if m.members {
 			state.Members = &nodev1.State_Members{
-				Addresses: s.Addresses(), Agents: uint32(s.cfg.State.AgentCount()),
+				Addresses: s.addresses(), Agents: uint32(s.cfg.State.AgentCount()),
 			}
 		}
 		if err := stream.Send(&nodev1.SyncResponse{
@@ -327,8 +327,8 @@ func changedMessage(revision uint64, c *nodev1.Changed) *nodev1.SyncResponse {
 	return &nodev1.SyncResponse{Revision: revision, Message: &nodev1.SyncResponse_Changed{Changed: c}}
 }
 
-// Addresses are where agents reach the members.
-func (s *Service) Addresses() []string {
+// addresses are where agents reach the members.
+func (s *Service) addresses() []string {
 	members := s.cfg.State.Members()
 	out := make([]string, len(members))
 	for i, m := range members {
