@@ -151,7 +151,7 @@ lint: ## Formatting, golangci-lint (with vet and staticcheck), actionlint, tidy 
 	@GO=$(GO) .ci/lint
 
 RELEASED ?= a71df525
-compat: ## Compare the promised Go packages, protobuf, flags, settings, chart values and metrics with the last release
+compat: ## Compare the promised Go packages, protobuf, flags, settings, resources, chart values and metrics with the last release
 	@git cat-file -e '$(RELEASED)^{commit}' || { echo "make compat needs the history: git fetch --unshallow" >&2; exit 1; }
 	@set -eo pipefail; buf=$$(.ci/tool buf); PATH=$${buf%/*}:$$PATH; d=$$(mktemp -d); trap 'rm -rf "$$d"' EXIT; \
 	git archive $(RELEASED) | tar -xC "$$d"; cd internal/compat; $(GO) test ./...; $(GO) run . "$$d" ../..

@@ -13,16 +13,16 @@ import (
 type object = map[string]any
 
 // readChartFile reads a YAML or JSON file of the chart.
-func readChartFile(tree, name string) (doc object, err error) {
+func readChartFile(tree, name string, into any) error {
 	file := filepath.Join(tree, "deploy/chart", name)
 	data, err := os.ReadFile(file)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if err := yaml.Unmarshal(data, &doc); err != nil {
-		return nil, fmt.Errorf("parsing %s: %w", file, err)
+	if err := yaml.Unmarshal(data, into); err != nil {
+		return fmt.Errorf("parsing %s: %w", file, err)
 	}
-	return doc, nil
+	return nil
 }
 
 // chartDefaults lists the chart's values with their defaults.
@@ -37,19 +37,19 @@ func chartDefaults(tree string) (items []string, err error) {
 			}
 		}
 	}
-	values, err := readChartFile(tree, "values.yaml")
+	var values object
+	err = readChartFile(tree, "values.yaml", &values)
 	walk("", values)
 	return items, err
 }
 
 // chartSchema checks that the chart still accepts all values that the released chart accepted.
 func chartSchema(released, current string) ([]string, error) {
-	before, err := readChartFile(released, "values.schema.json")
-	if err != nil {
+	var before, after object
+	if err := readChartFile(released, "values.schema.json", &before); err != nil {
 		return nil, err
 	}
-	after, err := readChartFile(current, "values.schema.json")
-	if err != nil {
+	if err := readChartFile(current, "values.schema.json", &after); err != nil {
 		return nil, err
 	}
 	return narrowed("values", before, after), nil

@@ -27,6 +27,7 @@ var checks = []check{
 	{"flags", missing(flags)},
 	{"settings", missing(settings)},
 	{"metrics", missing(metrics)},
+	{"resources", resources},
 	{"chart", chartSchema},
 	{"chart-defaults", missing(chartDefaults)},
 }

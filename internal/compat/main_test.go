@@ -77,6 +77,11 @@ func TestChanges(t *testing.T) {
 		{"metrics", "; `peer`", "", "{peer}"},
 		{"metrics", "x509, jwt", "x509", "{kind=jwt}"},
 
+		{"resources", "shadow: {type: boolean}", "shadow: {type: boolean}, note: {type: string}", compatible},
+		{"resources", "shadow: {", "dryRun: {", "intentions.countersign.io/v1alpha1.spec.shadow: removed"},
+		{"resources", "served: true", "served: false", "intentions.countersign.io/v1alpha1: removed"},
+		{"resources", "required: [action]", "required: [action, shadow]", "spec: required changed"},
+
 		{"chart", `"type": "string"}`, `"type": ["string", "null"]}, "new": {"required": ["a"]}`, compatible},
 		{"chart", `"pullPolicy"`, `"pull"`, "values.image.pullPolicy: removed"},
 		{"chart", `, "Never"`, ``, "pullPolicy: enum"},
