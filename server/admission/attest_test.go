@@ -82,7 +82,8 @@ func withApplicant(t *testing.T, name string, test func(*testing.T, *applicant))
 			m.State.Must(err)
 			a.service = New(Config{
 				Self: m.Self, State: a.faults, CA: m.CA, RPC: server, Audit: m.Audit, Access: a, Ledger: a,
-				Issuer: namedTokens{}, Ready: func() error { return a.unready }, KeepsAgents: func() bool { return false },
+				Issuer: namedTokens{}, Ready: func() error { return a.unready },
+				KeepsAgents: func() bool { return false },
 				ReadBarrier: func(context.Context) error { return a.barrierErr },
 			})
 			a.key, a.begin.LastingKey = servertest.NewKey(t)
