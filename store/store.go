@@ -62,7 +62,7 @@ type Store struct {
 	lock io.Closer
 
 	// applying serializes batches, restores and Close.
-	applying sync.Mutex
+	applying applyLock
 	applied  uint64 // index of the last applied command; guarded by applying
 	discard  bool   // the next start must rebuild the file; guarded by applying
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"time"
 
@@ -78,21 +79,49 @@ func (w *Writer) CommitTxn(ctx context.Context, t *txn.Txn) (txn.Result, error) 
 		transactionData[json.RawMessage]{ID: id, Staged: staged, Steps: parts[staged], Since: t.Since})
 }
 
+// maxTrials is how often a large trial begins before it gives up.
+const maxTrials = 5
+
 // TryTxn returns what CommitTxn would, by running the steps on this member's state and rolling them back.
-func (w *Writer) TryTxn(t *txn.Txn) (res txn.Result, err error) {
-	if _, err := w.split(t); err != nil {
+//
+// The member applies no command meanwhile, and any reader can ask for a trial. So a trial of more than one part gives
+// way to whoever waits for the state, and begins again. If that keeps happening, it returns txn.ErrInterrupted.
+func (w *Writer) TryTxn(ctx context.Context, t *txn.Txn) (res txn.Result, err error) {
+	parts, err := w.split(t)
+	if err != nil {
 		return res, err
 	}
 	steps := make([]step, len(t.Steps))
 	for i, raw := range t.Steps {
+		if err := ctx.Err(); err != nil {
+			return res, err
+		}
 		if err := decodeStrict(raw, &steps[i]); err != nil {
 			return res, fmt.Errorf("reading step %d: %w", i, err)
 		}
 	}
-	err = w.store.rolledBack(func(a *applier) (err error) {
-		res, err = a.runSteps(t.Since, steps)
-		return err
-	})
+
+	interrupt := func() error {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if len(parts) > 1 && w.store.applying.wanted() {
+			return txn.ErrInterrupted
+		}
+		return nil
+	}
+	for range maxTrials {
+		err = w.store.rolledBack(func(a *applier) (err error) {
+			res, err = a.runSteps(t.Since, steps, func() error {
+				a.changes = a.changes[:0] // a trial publishes none of them, so they need not fill the memory
+				return interrupt()
+			})
+			return err
+		})
+		if !errors.Is(err, txn.ErrInterrupted) {
+			break
+		}
+	}
 	return res, err
 }
 

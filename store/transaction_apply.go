@@ -128,7 +128,7 @@ func (a *applier) applyTransaction(d *transactionPart) (any, error) {
 		return nil, err
 	}
 	before := *a
-	res, err := a.runSteps(d.Since, append(steps, d.Steps...))
+	res, err := a.runSteps(d.Since, append(steps, d.Steps...), func() error { return nil })
 	if err != nil {
 		return nil, err
 	}
@@ -157,12 +157,16 @@ func (a *applier) beginAnew(end func() error) error {
 }
 
 // runSteps goes on after a refused step, so that the caller learns of all. The caller then rolls back.
-func (a *applier) runSteps(since uint64, steps []step) (res txn.Result, _ error) {
+// An error from interrupt ends the run between two steps.
+func (a *applier) runSteps(since uint64, steps []step, interrupt func() error) (res txn.Result, _ error) {
 	last, err := transactionTable.get(a.state, lastTransaction)
 	if err != nil || last != nil && last.Revision > since {
 		return txn.Result{Conflict: "another apply ran at the same time"}, err
 	}
 	for i := range steps {
+		if err := interrupt(); err != nil {
+			return res, err
+		}
 		if r, err := a.firstChanged(steps[i].If); err != nil {
 			return res, err
 		} else if r != nil {
@@ -171,6 +175,9 @@ func (a *applier) runSteps(since uint64, steps []step) (res txn.Result, _ error)
 	}
 	a.undo = []func(){}
 	for i, s := range steps {
+		if err := interrupt(); err != nil {
+			return res, err
+		}
 		h, ok := handlerOf(s.Type)
 		if !ok || nests(s.Type) {
 			return res, fmt.Errorf("the command %q is not allowed in a transaction", s.Type)

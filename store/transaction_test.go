@@ -81,7 +81,7 @@ func TestTransaction(t *testing.T) {
 	ctx := fill()
 	r.entry(ctx, "twin", "/new", "")
 	noErr(t, r.DeleteEntry(ctx, "none"))
-	for _, res := range []txn.Result{must[txn.Result](t)(r.TryTxn(r.txn)), r.commit()} {
+	for _, res := range []txn.Result{must[txn.Result](t)(r.TryTxn(t.Context(), r.txn)), r.commit()} {
 		if len(res.Refusals) != 2 || res.Refusals[0].Step != 6 || res.Revision != 0 {
 			t.Fatalf("%+v", res)
 		}
@@ -93,7 +93,7 @@ func TestTransaction(t *testing.T) {
 		t.Fatalf("%+v", res)
 	}
 	fill()
-	must[txn.Result](t)(r.TryTxn(r.txn))
+	must[txn.Result](t)(r.TryTxn(t.Context(), r.txn))
 	unchanged()
 
 	revision := r.commit().Revision

@@ -102,6 +102,7 @@ const (
 	BundleKept        Name = "bundle-kept"
 
 	PruneCrossesScopes Name = "prune-crosses-scopes"
+	NotTried           Name = "not-tried"
 )
 
 // Names returns all names.
@@ -118,5 +119,6 @@ func Names() []Name {
 		Unreachable, SameIssuer, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries,
 		NoLogin, NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults,
 		ScopeRolesEnd, ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,
+		NotTried,
 	}
 }

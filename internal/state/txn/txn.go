@@ -54,6 +54,9 @@ func From(ctx context.Context) *Txn {
 // stops there, and neither logs the change nor builds on it.
 var ErrTried = errors.New("the change was only tried")
 
+// ErrInterrupted is the result of a large trial that had to give way to writes too often.
+var ErrInterrupted = errors.New("other changes kept interrupting the trial")
+
 type trialKey struct{}
 
 // Trial returns a context whose writes run on this member's state and are rolled back. Each returns the error that it

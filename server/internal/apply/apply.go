@@ -3,16 +3,17 @@
 //
 // It has no rules of its own about who may store what. Each change takes the path of package write, and is recorded as
 // the single call that would make it. kinds.go says how the records of each kind are identified, match.go finds the
-// changes, and run.go takes them through the steps.
+// changes, and run.go takes them through the steps. memory.go bounds the memory of all calls together.
 package apply
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"runtime/debug"
 	"strings"
-	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -41,7 +42,7 @@ const (
 	maxAttempts = 5
 	// answerBytes is the size at which a message of an answer is full, well below gRPC's limit of 4 MiB.
 	answerBytes = 1 << 20
-	// maxRequestBytes bounds the records of one Apply, and those of all Diffs together, since any reader may send them.
+	// maxRequestBytes bounds the records of one call.
 	maxRequestBytes = 2 * manifest.MaxBytes
 )
 
@@ -92,16 +93,35 @@ type transactions interface {
 // Service serves the Manifests API.
 type Service struct {
 	adminv1.UnsafeManifestsServer
-	cfg       Config
-	state     State
-	turn      chan struct{} // held during a Diff or Apply, which needs memory for all records
-	diffBytes atomic.Int64  // received for the Diffs that are under way
+	cfg    Config
+	state  State
+	memory *budget
+	// Each method works on a copy of all stored records, and so serves one call at a time. The turns are separate so
+	// that no Apply waits for a read.
+	exporting, diffing, applying turn
 }
 
-// New starts nothing.
+// New starts nothing. The runtime's memory limit must be set already.
 func New(state State, cfg Config) *Service {
-	return &Service{cfg: cfg, state: state, turn: make(chan struct{}, 1)}
+	return &Service{
+		cfg: cfg, state: state, memory: newBudget(debug.SetMemoryLimit(-1)),
+		exporting: make(turn, 1), diffing: make(turn, 1), applying: make(turn, 1),
+	}
 }
+
+// turn is a mutex for which a call waits only as long as its caller does.
+type turn chan struct{}
+
+func (t turn) take(ctx context.Context) error {
+	select {
+	case t <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (t turn) release() { <-t }
 
 // readAll returns the values of all records at one revision, by kind.
 func (s *Service) readAll() (all map[*manifest.Kind][]any, revision uint64) {
@@ -124,54 +144,68 @@ func (s *Service) visible(ctx context.Context) func(any) bool {
 
 // Export sends the records that the caller may see and that have not expired.
 func (s *Service) Export(req *adminv1.ExportRequest, stream grpc.ServerStreamingServer[adminv1.ExportResponse]) error {
+	return s.memory.read(stream.Context(), func(ctx context.Context, memory *lease) error {
+		records, err := s.exported(ctx, memory, req.Owner)
+		if err != nil {
+			return err
+		}
+		return manifest.Send(records, func(part []*adminv1.ManifestRecord) error {
+			return stream.Send(&adminv1.ExportResponse{Records: part})
+		})
+	})
+}
+
+func (s *Service) exported(ctx context.Context, memory *lease, owner string) ([]manifest.Record, error) {
+	if err := s.exporting.take(ctx); err != nil {
+		return nil, err
+	}
+	defer s.exporting.release()
+
 	all, _ := s.readAll()
 	var records []manifest.Record
-	now, visible, byFile := s.cfg.Now(), s.visible(stream.Context()), map[*manifest.Kind]anyKind{}
+	now, visible, byFile := s.cfg.Now(), s.visible(ctx), map[*manifest.Kind]anyKind{}
 	for _, k := range kinds() {
 		byFile[k.file()] = k
 	}
 	for _, k := range manifest.Kinds() {
 		for _, v := range all[k] {
-			if !manifest.Expired(v, now) && (req.Owner == "" || *manifest.Owner(v) == req.Owner) && visible(v) {
-				records = append(records, manifest.Record{Value: k.ForExport(byFile[k].inFile(v))})
+			if manifest.Expired(v, now) || owner != "" && *manifest.Owner(v) != owner || !visible(v) {
+				continue
 			}
+			if err := cmp.Or(ctx.Err(), memory.grow(exportCost)); err != nil {
+				return nil, err
+			}
+			records = append(records, manifest.Record{Value: k.ForExport(byFile[k].inFile(v))})
 		}
 	}
-	return manifest.Send(records, func(part []*adminv1.ManifestRecord) error {
-		return stream.Send(&adminv1.ExportResponse{Records: part})
-	})
+	return records, nil
 }
 
 type applyStream = grpc.BidiStreamingServer[adminv1.ApplyRequest, adminv1.ApplyResponse]
 
 // Diff says what Apply would do.
-func (s *Service) Diff(stream applyStream) error { return s.serve(stream, true) }
+func (s *Service) Diff(stream applyStream) error {
+	return s.memory.read(stream.Context(), func(ctx context.Context, memory *lease) error {
+		return s.serve(ctx, stream, memory, true)
+	})
+}
 
 // Apply makes all changes, or none.
-func (s *Service) Apply(stream applyStream) error { return s.serve(stream, false) }
+func (s *Service) Apply(stream applyStream) error {
+	return s.memory.write(func(memory *lease) error { return s.serve(stream.Context(), stream, memory, false) })
+}
 
-func (s *Service) serve(stream applyStream, dry bool) error {
-	var held int64
-	defer func() { s.diffBytes.Add(-held) }()
-	options, records, err := receive(stream, func(n int64) error {
-		if !dry {
-			return nil
-		}
-		if held += n; s.diffBytes.Add(n) > maxRequestBytes {
-			return fmt.Errorf("%w: this member is busy with other large diffs. Try again", identity.ErrUnavailable)
-		}
-		return nil
-	})
+func (s *Service) serve(ctx context.Context, stream applyStream, memory *lease, dry bool) error {
+	options, records, err := receive(stream, memory)
 	if err != nil {
 		return err
 	}
-	ctx := stream.Context()
 	if dry {
 		if ctx, err = s.withScopesOfApply(ctx, options, records); err != nil {
 			return err
 		}
 	}
-	answer, err := s.runInTurn(ctx, options, records, dry)
+	answer, err := s.runInTurn(ctx, memory, options, records, dry)
 	if answer == nil {
 		return err
 	}
@@ -183,19 +217,29 @@ func (s *Service) serve(stream applyStream, dry bool) error {
 }
 
 // runInTurn plans again while concurrent changes get in the way.
-func (s *Service) runInTurn(ctx context.Context, options *adminv1.ApplyOptions, records []manifest.Record,
-	dry bool) (*adminv1.ApplyResponse, error) {
-	select {
-	case s.turn <- struct{}{}:
-		defer func() { <-s.turn }()
-	case <-ctx.Done():
-		return nil, ctx.Err()
+func (s *Service) runInTurn(ctx context.Context, memory *lease, options *adminv1.ApplyOptions,
+	records []manifest.Record, dry bool) (*adminv1.ApplyResponse, error) {
+	queue := s.applying
+	if dry {
+		queue = s.diffing
 	}
+	if err := queue.take(ctx); err != nil {
+		return nil, err
+	}
+	defer queue.release()
+
+	received := memory.size()
 	for attempt := 1; ; attempt++ {
+		// Matching makes a normalized copy of each record, and indexes it.
+		memory.shrinkTo(received)
+		if err := memory.grow(received - callCost); err != nil {
+			return nil, err
+		}
 		if err := s.cfg.ReadBarrier(ctx); err != nil { // receiving and waiting may have taken long
 			return nil, fmt.Errorf("confirming with the leader that this member is up to date: %w", err)
 		}
-		x := s.newRun(ctx, options, dry)
+		x := s.newRun(ctx, memory, options, dry)
+		x.repeated = attempt > 1
 		err := x.run(ctx, records)
 		if errors.Is(err, errConflict) && attempt < maxAttempts {
 			continue
@@ -203,13 +247,21 @@ func (s *Service) runInTurn(ctx context.Context, options *adminv1.ApplyOptions, 
 		if !dry {
 			rpc.About(ctx, "", x.details()...)
 		}
-		return x.answer(err), err
+		answer := x.answer(err)
+		// The next call begins while this one sends, for as long as its client takes.
+		sending := received + answerCost(answer)
+		memory.shrinkTo(sending)
+		if more := sending - memory.size(); more > 0 && x.revision == 0 { // a change that was made gets its answer
+			if err := memory.grow(more); err != nil {
+				return nil, err
+			}
+		}
+		return answer, err
 	}
 }
 
-// receive asks hold whether it may keep the bytes of each message.
-func receive(stream applyStream,
-	hold func(int64) error) (options *adminv1.ApplyOptions, records []manifest.Record, _ error) {
+// receive reserves the memory for each message before it decodes the records.
+func receive(stream applyStream, memory *lease) (options *adminv1.ApplyOptions, records []manifest.Record, _ error) {
 	for size := 0; ; {
 		m, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -222,13 +274,12 @@ func receive(stream applyStream,
 				break
 			}
 		}
-		n := proto.Size(m)
-		if size += n; size > maxRequestBytes || len(records)+len(m.Records) > manifest.MaxRecords {
+		if size += proto.Size(m); size > maxRequestBytes || len(records)+len(m.Records) > manifest.MaxRecords {
 			return nil, nil, fmt.Errorf("%w: the files to apply have more than %d records or %d MiB. Split them, and "+
 				"apply each part with its own --owner",
 				identity.ErrInvalid, manifest.MaxRecords, maxRequestBytes>>20)
 		}
-		if err := hold(int64(n)); err != nil {
+		if err := memory.grow(decodedCost(m)); err != nil {
 			return nil, nil, err
 		}
 		for _, w := range m.Records {

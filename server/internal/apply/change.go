@@ -2,6 +2,7 @@ package apply
 
 import (
 	"cmp"
+	"context"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
@@ -43,7 +44,7 @@ type anyKind interface {
 	file() *manifest.Kind
 	readAll(State) []any
 	inFile(stored any) any
-	match(*run, []manifest.Record)
+	match(context.Context, *run, []manifest.Record) error
 	bind(*run)
 }
 

@@ -2,6 +2,7 @@ package apply
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"slices"
 
@@ -9,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 )
@@ -32,8 +34,11 @@ type matcher[T any] struct {
 	pairs   []*pairing[T]
 }
 
-// match adds the changes of one kind to the run.
-func (k *kind[T]) match(x *run, records []manifest.Record) {
+var errTooManyChanges = fmt.Errorf("%w: too much to apply at once (the limit is %d changes). Apply the changes in "+
+	"smaller parts", identity.ErrInvalid, txn.MaxSteps)
+
+// match adds the changes of one kind to the run. It counts them first, because a change costs much more than a pair.
+func (k *kind[T]) match(ctx context.Context, x *run, records []manifest.Record) error {
 	m := &matcher[T]{kind: k, x: x, byKey: map[string]*T{}, claimed: map[*T]string{}}
 	for _, v := range x.present[k.file()] {
 		r := v.(*T)
@@ -41,27 +46,39 @@ func (k *kind[T]) match(x *run, records []manifest.Record) {
 			m.stored = append(m.stored, r)
 		}
 	}
-	m.byKeys(records)
+	if err := m.byKeys(ctx, records); err != nil {
+		return err
+	}
 	m.byContent()
 	m.leftOver()
-	var changes, keyless []*change
+	var changed []*pairing[T]
 	for _, p := range m.pairs {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
 		x.listed = append(x.listed, cmp.Or(p.next, p.old))
 		if p.next != nil {
 			x.wanted = append(x.wanted, p.next)
 		}
 		if m.settle(p) {
-			c := k.newChange(p)
-			if changes = append(changes, c); c.key == "" {
-				keyless = append(keyless, c)
-			}
+			changed = append(changed, p)
 		}
 	}
-	if k.most > 0 && len(changes) > k.most {
-		x.faultf("", "%d %s would change, but the limit is %d at once. Apply the files in parts, without --prune",
-			len(changes), k.file().Name, k.most)
+	if err := m.admit(len(changed)); err != nil {
+		return err
 	}
-	if x.changes = append(x.changes, changes...); len(keyless) > 0 {
+
+	var keyless []*change
+	for _, p := range changed {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		c := k.newChange(p)
+		if x.changes = append(x.changes, c); c.key == "" {
+			keyless = append(keyless, c)
+		}
+	}
+	if len(keyless) > 0 {
 		for i, key := range k.newKeys(x, len(keyless)) {
 			c := keyless[i]
 			c.key, c.keyIsNew, x.keyed = key, true, append(x.keyed, c)
@@ -74,6 +91,21 @@ func (k *kind[T]) match(x *run, records []manifest.Record) {
 		}
 	}
 	m.listUnlisted()
+	return nil
+}
+
+// admit refuses n more changes if they would not fit into the transaction or the member's memory.
+func (m *matcher[T]) admit(n int) error {
+	x := m.x
+	if m.most > 0 && n > m.most {
+		x.faultf("", "%d %s would change, but the limit is %d at once. Apply the files in parts, without --prune",
+			n, m.file().Name, m.most)
+		return x.refusal()
+	}
+	if len(x.changes)+n > txn.MaxSteps {
+		return errTooManyChanges
+	}
+	return x.memory.grow(int64(n) * changeCost)
 }
 
 // listUnlisted reports the stored records that stay although the files do not have them.
@@ -88,9 +120,13 @@ func (m *matcher[T]) listUnlisted() {
 }
 
 // byKeys normalizes the records, and pairs those that name a stored one.
-func (m *matcher[T]) byKeys(records []manifest.Record) {
+func (m *matcher[T]) byKeys(ctx context.Context, records []manifest.Record) error {
 	x, said := m.x, map[string]string{}
+	live := 0 // each of these records is a creation, unless it takes a stored one for itself
 	for _, r := range records {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
 		value, ok := r.Value.(*T)
 		if !ok {
 			continue
@@ -135,7 +171,14 @@ func (m *matcher[T]) byKeys(records []manifest.Record) {
 			continue
 		}
 		m.pairs = append(m.pairs, p)
+		if !r.Delete && !manifest.Expired(value, x.now) {
+			live++
+		}
+		if len(x.changes)+live-len(m.stored) > txn.MaxSteps {
+			return errTooManyChanges
+		}
 	}
+	return nil
 }
 
 // desired returns a normalized copy of a record, with the owner that is asked for; nil if it is left out.

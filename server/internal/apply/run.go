@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -32,6 +33,8 @@ const (
 	auditChunk = 250
 	// maxFaultBytes bounds a fault, which may quote its record.
 	maxFaultBytes = 2000
+	// commitGrace is how long a commit may go on after its caller has gone. Without a quorum it would never end.
+	commitGrace = time.Minute
 )
 
 var errConflict = fmt.Errorf("%w: nothing was changed, because of a concurrent change. Try again",
@@ -40,11 +43,13 @@ var errConflict = fmt.Errorf("%w: nothing was changed, because of a concurrent c
 // run is one attempt of a Diff or Apply.
 type run struct {
 	*Service
-	options *adminv1.ApplyOptions
-	scope   string // that the caller has named
-	dry     bool   // nothing is written
-	lenient bool   // it is a diff, which shows what an apply would refuse
-	now     time.Time
+	options  *adminv1.ApplyOptions
+	scope    string // that the caller has named
+	dry      bool   // nothing is written
+	lenient  bool   // it is a diff, which shows what an apply would refuse
+	repeated bool   // an earlier attempt met a concurrent change
+	now      time.Time
+	memory   *lease
 
 	sees     func(record any) bool
 	present  map[*manifest.Kind][]any
@@ -68,13 +73,13 @@ type run struct {
 	unlisted     []*adminv1.UnlistedRecord
 }
 
-func (s *Service) newRun(ctx context.Context, options *adminv1.ApplyOptions, dry bool) *run {
+func (s *Service) newRun(ctx context.Context, memory *lease, options *adminv1.ApplyOptions, dry bool) *run {
 	owner, scope, _ := strings.Cut(options.Owner, "@")
 	options = proto.CloneOf(options)
 	options.Owner = owner
 	return &run{
 		Service: s, options: options, scope: scope, dry: dry, now: s.cfg.Now(), sees: s.visible(ctx),
-		lenient: dry && !options.AsApply, entryAccepts: map[string][]string{},
+		lenient: dry && !options.AsApply, entryAccepts: map[string][]string{}, memory: memory,
 	}
 }
 
@@ -86,7 +91,9 @@ func (x *run) run(ctx context.Context, records []manifest.Record) error {
 		return err
 	}
 	for _, k := range kinds() {
-		k.match(x, records)
+		if err := k.match(ctx, x, records); err != nil {
+			return err
+		}
 	}
 	x.checkOneScope(ctx)
 	x.warnOfPruningOtherScopes(ctx, records)
@@ -107,15 +114,56 @@ func (x *run) run(ctx context.Context, records []manifest.Record) error {
 	}
 	// 4. Have the store say what only it knows, such as a limit. A commit does that anyway.
 	if len(x.steps) > 0 && (x.dry || len(x.faults) > 0) {
-		if err := x.take(x.state.TryTxn(&x.txn)); err != nil {
+		if err := x.try(ctx); err != nil {
 			return err
 		}
 	}
 	if err := x.refusal(); err != nil || x.dry || len(x.changes) == 0 {
 		return err
 	}
-	// 5. Record and commit them.
+	// 5. Record and commit them. From here on the caller's leaving stops nothing, because a proposal that is abandoned
+	// may still take effect, and the audit log would then call it a failure.
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	ctx, cancel := outlive(ctx, commitGrace)
+	defer cancel()
 	return x.commit(ctx)
+}
+
+// outlive returns a context that ends some time after its parent.
+func outlive(parent context.Context, grace time.Duration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(parent))
+	stop := context.AfterFunc(parent, func() {
+		select {
+		case <-time.After(grace):
+			cancel()
+		case <-ctx.Done():
+		}
+	})
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
+
+// try runs the transaction in the store, and rolls it back.
+func (x *run) try(ctx context.Context) error {
+	trial := x.txn
+	if x.dry && x.repeated {
+		// Applies do not wait for a diff, so a series of them could fail every attempt. A diff writes nothing, so it
+		// is enough that the records on which its steps depend are unchanged.
+		trial.Since = math.MaxUint64
+	}
+	res, err := x.state.TryTxn(ctx, &trial)
+	if errors.Is(err, txn.ErrInterrupted) {
+		// This warning is exempt from the limit of warnf, because the answer must say what it lacks.
+		x.warnings = append(x.warnings, &adminv1.Warning{Name: string(warning.NotTried), Text: "other changes kept " +
+			"interrupting the check against the cluster's limits and unique names, so apply may still reject these " +
+			"changes. To repeat the check, run the command again"})
+		return nil
+	}
+	return x.take(res, err)
 }
 
 func located(place, text string) string {
@@ -196,6 +244,8 @@ func (x *run) authorize(ctx context.Context) error {
 	var allowed []*change
 	for _, c := range x.changes {
 		switch err := x.batch.Authorize(ctx, c.write); {
+		case ctx.Err() != nil:
+			return ctx.Err()
 		case err == nil:
 			allowed = append(allowed, c)
 		case !errors.Is(err, identity.ErrDenied):
@@ -226,11 +276,13 @@ func (x *run) event(ctx context.Context, c *change) audit.Event {
 
 // prepare checks and judges the changes, and adds them to the transaction.
 func (x *run) prepare(ctx context.Context) error {
+	stepBytes := 0
 	for _, c := range x.changes {
 		refused := c.Refusal != ""
 		if refused && c.records.New != nil && !x.sees(c.records.New) {
 			continue // its checks and warnings would tell of other scopes
 		}
+		before := len(x.txn.Steps)
 		switch err := x.batch.Add(ctx, &x.txn, c.write, x.options.Strict, refused); {
 		case ctx.Err() != nil:
 			return ctx.Err()
@@ -241,6 +293,19 @@ func (x *run) prepare(ctx context.Context) error {
 		default:
 			x.steps = append(x.steps, c)
 			x.describe(c)
+		}
+
+		size := proto.Size(c.RecordChange)
+		for _, step := range x.txn.Steps[before:] {
+			size += len(step)
+			stepBytes += len(step)
+		}
+		if stepBytes > txn.MaxBytes {
+			return fmt.Errorf("%w: too much to apply at once (the limit is %d MiB of changes). Apply the changes in "+
+				"smaller parts", identity.ErrInvalid, txn.MaxBytes>>20)
+		}
+		if err := x.memory.grow(int64(textCopies * size)); err != nil {
+			return err
 		}
 	}
 	return nil
@@ -303,6 +368,7 @@ func (x *run) commit(ctx context.Context) (err error) {
 		err = cmp.Or(err, x.refusal())
 	}
 	if err == nil {
+		x.dropPlan()
 		err = x.take(x.state.CommitTxn(ctx, &x.txn))
 		err = cmp.Or(err, x.refusal())
 	}
@@ -311,6 +377,16 @@ func (x *run) commit(ctx context.Context) (err error) {
 	}
 	x.recordOutcome(context.WithoutCancel(ctx), events[:attempted], err)
 	return err
+}
+
+// dropPlan lets go of the copies of the records, because the store is about to make its own. Afterwards the run can
+// only commit its transaction and answer.
+func (x *run) dropPlan() {
+	x.present, x.future, x.batch = nil, nil, nil
+	x.listed, x.owned, x.wanted, x.pruned = nil, nil, nil, nil
+	for _, c := range x.changes {
+		c.records, c.write = view.Change{}, nil
+	}
 }
 
 func (x *run) recordOutcome(ctx context.Context, events []audit.Event, err error) {

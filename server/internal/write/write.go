@@ -97,7 +97,7 @@ type State interface {
 	view.State
 	Revocations() *revocation.Set
 	Stranded() (map[string]stranded.Note, error)
-	TryTxn(t *txn.Txn) (txn.Result, error)
+	TryTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)
 }
 
 // Path takes changes through their steps.

@@ -1,0 +1,120 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/state/txn"
+)
+
+// hookedTxns calls a function before each trial or commit. Its error replaces the result.
+type hookedTxns struct {
+	watchedState
+	beforeTry, beforeCommit func(context.Context) error
+}
+
+func (s *hookedTxns) TryTxn(ctx context.Context, t *txn.Txn) (txn.Result, error) {
+	if err := s.beforeTry(ctx); err != nil {
+		return txn.Result{}, err
+	}
+	return s.watchedState.TryTxn(ctx, t)
+}
+
+func (s *hookedTxns) CommitTxn(ctx context.Context, t *txn.Txn) (txn.Result, error) {
+	if err := s.beforeCommit(ctx); err != nil {
+		return txn.Result{}, err
+	}
+	return s.watchedState.CommitTxn(ctx, t)
+}
+
+func newHookedApplyWorld(t *testing.T, edits ...func(*Config)) (applyWorld, *hookedTxns) {
+	state := &hookedTxns{beforeTry: context.Context.Err, beforeCommit: context.Context.Err}
+	w := newWorld(t, append(edits, func(c *Config) {
+		state.watchedState, c.State = c.State.(watchedState), state
+	})...).start(t)
+	return applyWorld{&secretsWorld{t: t, world: w}, dialWith(t, w.socket, insecure.NewCredentials())}, state
+}
+
+const oneAllow = "intentions: [{from: '@/a', to: '@/b', action: allow}]"
+
+// Each attempt of the diff waits for an apply, so the test would hang if they had one turn.
+func TestApplyDoesNotWaitForADiff(t *testing.T) {
+	w, state := newHookedApplyWorld(t)
+	denies := 0
+	state.beforeTry = func(context.Context) error {
+		denies++
+		deny := fmt.Sprintf("intentions: [{from: '@/x%d', to: '@/*', action: deny}]", denies)
+		_, err := w.send(deny, &applyOptions{}, false)
+		return err
+	}
+
+	res, err := w.send(oneAllow, &applyOptions{}, true)
+	if err != nil || len(res.Changes) != 1 {
+		t.Fatalf("got %v and %v, want a diff with one change", res, err)
+	}
+	if stored, _ := w.state.Intentions("", 10); len(stored) != 2 {
+		t.Errorf("got %d intentions, want one deny for each of the diff's two attempts", len(stored))
+	}
+}
+
+func TestDiffSaysThatItsTrialWasInterrupted(t *testing.T) {
+	for result, want := range map[error]bool{nil: false, txn.ErrInterrupted: true} {
+		w, state := newHookedApplyWorld(t)
+		state.beforeTry = func(context.Context) error { return result }
+		res, err := w.send(oneAllow, &applyOptions{}, true)
+		if err != nil || len(res.Changes) != 1 {
+			t.Fatalf("got %v and %v, want a diff with one change", res, err)
+		}
+		if got := len(res.NamedWarnings) == 1 && res.NamedWarnings[0].Name == string(warning.NotTried); got != want {
+			t.Errorf("after a trial with the result %v, the warnings are %v", result, res.NamedWarnings)
+		}
+	}
+}
+
+func TestCommitFinishesAfterItsCallerHasGone(t *testing.T) {
+	calls := make(chan context.Context, 100)
+	w, state := newHookedApplyWorld(t, func(c *Config) {
+		barrier := c.Cluster.ReadBarrier
+		c.Cluster.ReadBarrier = func(ctx context.Context) error {
+			if method, _ := grpc.Method(ctx); method == adminv1.Manifests_Apply_FullMethodName {
+				calls <- ctx
+			}
+			return barrier(ctx)
+		}
+	})
+	ctx, leave := context.WithCancel(t.Context())
+	defer leave()
+	state.beforeCommit = func(commit context.Context) error {
+		leave()
+		<-(<-calls).Done()
+		return commit.Err()
+	}
+	recorded := make(chan audit.Event, 1)
+	w.audit.Set(func() {
+		w.audit.Before = func(e audit.Event) {
+			if e.Action == "admin.create_intention" && e.Outcome != audit.Attempted {
+				recorded <- e
+			}
+		}
+	})
+
+	deny := &identity.Intention{From: secretsTD + "/a", To: secretsTD + "/b", Action: identity.Deny}
+	if _, err := manifest.Apply(ctx, w.conn, []manifest.Record{{Value: deny}}, &applyOptions{}, false); err == nil {
+		t.Fatal("the caller got an answer after it had gone")
+	}
+	if e := <-recorded; e.Outcome != audit.OK || e.Revision == 0 {
+		t.Errorf("the audit log has %+v, want a success with its revision", e)
+	}
+	if stored, _ := w.state.Intentions("", 10); len(stored) != 1 {
+		t.Errorf("got %d intentions, want the deny", len(stored))
+	}
+}
