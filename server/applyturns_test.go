@@ -3,10 +3,13 @@ package server
 import (
 	"context"
 	"fmt"
+	"runtime/debug"
 	"testing"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
@@ -116,5 +119,35 @@ func TestCommitFinishesAfterItsCallerHasGone(t *testing.T) {
 	}
 	if stored, _ := w.state.Intentions("", 10); len(stored) != 1 {
 		t.Errorf("got %d intentions, want the deny", len(stored))
+	}
+}
+
+// The member must end the stream of a stalled client to get its memory back.
+func TestStalledAppliesGiveWayToADeny(t *testing.T) {
+	limit := debug.SetMemoryLimit(16 << 20) // the member reads it once, and then has room for five calls
+	w, _ := newHookedApplyWorld(t)
+	debug.SetMemoryLimit(limit)
+
+	const stalled, room = 8, 5
+	ended := make(chan error, stalled)
+	for range stalled {
+		stream, err := adminv1.NewManifestsClient(w.conn).Apply(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		go func() {
+			_, err := stream.Recv()
+			ended <- err
+		}()
+	}
+	for range stalled - room {
+		if err := <-ended; status.Code(err) != codes.Unavailable {
+			t.Fatalf("a stalled call ended with %v, want it to be unavailable", err)
+		}
+	}
+
+	res, err := w.send("intentions: [{from: '@/a', to: '@/b', action: deny}]", &applyOptions{}, false)
+	if err != nil || res.Revision == 0 {
+		t.Errorf("got %v and %v, want the deny to be applied", res, err)
 	}
 }

@@ -144,7 +144,7 @@ func (s *Service) visible(ctx context.Context) func(any) bool {
 
 // Export sends the records that the caller may see and that have not expired.
 func (s *Service) Export(req *adminv1.ExportRequest, stream grpc.ServerStreamingServer[adminv1.ExportResponse]) error {
-	return s.memory.read(stream.Context(), func(ctx context.Context, memory *lease) error {
+	return s.memory.run(stream.Context(), true, func(ctx context.Context, memory *lease) error {
 		records, err := s.exported(ctx, memory, req.Owner)
 		if err != nil {
 			return err
@@ -185,14 +185,16 @@ type applyStream = grpc.BidiStreamingServer[adminv1.ApplyRequest, adminv1.ApplyR
 
 // Diff says what Apply would do.
 func (s *Service) Diff(stream applyStream) error {
-	return s.memory.read(stream.Context(), func(ctx context.Context, memory *lease) error {
+	return s.memory.run(stream.Context(), true, func(ctx context.Context, memory *lease) error {
 		return s.serve(ctx, stream, memory, true)
 	})
 }
 
 // Apply makes all changes, or none.
 func (s *Service) Apply(stream applyStream) error {
-	return s.memory.write(func(memory *lease) error { return s.serve(stream.Context(), stream, memory, false) })
+	return s.memory.run(stream.Context(), false, func(ctx context.Context, memory *lease) error {
+		return s.serve(ctx, stream, memory, false)
+	})
 }
 
 func (s *Service) serve(ctx context.Context, stream applyStream, memory *lease, dry bool) error {
@@ -227,6 +229,9 @@ func (s *Service) runInTurn(ctx context.Context, memory *lease, options *adminv1
 		return nil, err
 	}
 	defer queue.release()
+	if err := memory.pin(true); err != nil {
+		return nil, err
+	}
 
 	received := memory.size()
 	for attempt := 1; ; attempt++ {
@@ -251,8 +256,9 @@ func (s *Service) runInTurn(ctx context.Context, memory *lease, options *adminv1
 		// The next call begins while this one sends, for as long as its client takes.
 		sending := received + answerCost(answer)
 		memory.shrinkTo(sending)
-		if more := sending - memory.size(); more > 0 && x.revision == 0 { // a change that was made gets its answer
-			if err := memory.grow(more); err != nil {
+		// A change that was made gets its answer. Other answers must fit, and a client that stalls may lose its own.
+		if answer != nil && x.revision == 0 {
+			if err := cmp.Or(memory.grow(sending-memory.size()), memory.pin(false)); err != nil {
 				return nil, err
 			}
 		}

@@ -50,7 +50,7 @@ func TestChangesAreCountedBeforeTheyAreMade(t *testing.T) {
 			present: map[*manifest.Kind][]any{k.file(): stored}, changes: make([]*change, txn.MaxSteps-room),
 		}
 
-		err := newBudget(math.MaxInt64).write(func(l *lease) error {
+		err := newBudget(math.MaxInt64).run(t.Context(), false, func(_ context.Context, l *lease) error {
 			x.memory = l
 			return k.match(row.ctx, x, records)
 		})

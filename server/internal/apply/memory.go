@@ -2,9 +2,10 @@ package apply
 
 import (
 	"bytes"
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
+	"slices"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -25,17 +26,17 @@ const (
 )
 
 const (
-	// maxBacklog bounds what the reads hold beside the largest of them, and likewise the large applies. Only one of
-	// each is planned at a time, so a longer queue would gain nothing on a member with more memory.
+	// maxBacklog bounds what the reads hold beside the largest of them. Only one diff and one export are planned at a
+	// time, so a longer queue would gain nothing on a member with more memory.
 	maxBacklog = 256 << 20
-	// The reserve is a sixteenth of the budget. An apply is small while it needs at most a quarter of the reserve.
-	reserveDivisor, smallDivisor = 16, 64
+	// No single call may take the last sixteenth of the budget, so that a small apply fits beside the largest one.
+	reserveDivisor = 16
 )
 
 var (
 	errBusy = fmt.Errorf("%w: this member is busy with other large calls of export, diff or apply. Try again",
 		identity.ErrUnavailable)
-	errEvicted = fmt.Errorf("%w: this member stopped the call, because a large apply needed its memory. Try again",
+	errEvicted = fmt.Errorf("%w: this member stopped the call, because an apply needed its memory. Try again",
 		identity.ErrUnavailable)
 )
 
@@ -44,7 +45,8 @@ var (
 func decodedCost(m *adminv1.ApplyRequest) int64 {
 	cost := proto.Size(m)
 	for _, r := range m.Records {
-		cost += objectCost * max(1, bytes.Count(r.Json, []byte("{")))
+		objects := bytes.Count(r.Json, []byte("{")) + bytes.Count(r.Json, []byte("null")) // a null item is a whole one
+		cost += objectCost * max(1, objects)
 		cost += itemCost * (bytes.Count(r.Json, []byte(",")) + len(r.AcceptWarnings))
 	}
 	return int64(cost)
@@ -57,130 +59,136 @@ func answerCost(a *adminv1.ApplyResponse) int64 {
 
 // budget bounds the memory of all calls of the Service together.
 //
-// Any reader may send large files, and may then stall. That must neither exhaust the member's memory nor keep a deny
-// from being applied. So a reserve is kept for small applies, and an apply that lacks memory evicts reads. No call ever
-// waits for memory, so calls that each hold a part of what they need cannot deadlock.
+// Any reader or operator may send large files or open many streams, and may then stall. That must neither exhaust the
+// member's memory nor keep a deny from being applied. So an apply that lacks memory evicts other calls, unless they are
+// pinned. No call ever waits for memory, so calls that each hold a part of what they need cannot deadlock.
 type budget struct {
 	total int64
 
 	mu     sync.Mutex
-	leases map[*lease]struct{}
+	leases []*lease // the oldest first
 }
 
 // newBudget takes five eighths of the runtime's memory limit. The rest is for the state and the member's other work.
-func newBudget(memoryLimit int64) *budget {
-	return &budget{total: memoryLimit / 8 * 5, leases: map[*lease]struct{}{}}
-}
+func newBudget(memoryLimit int64) *budget { return &budget{total: memoryLimit / 8 * 5} }
 
 // lease is the part of a budget that one call holds.
 type lease struct {
-	budget *budget
-	evict  func() // stops a read; nil for an apply
-	held   int64  // guarded by budget.mu
+	budget  *budget
+	read    bool
+	evicted chan struct{} // is closed when the lease is taken away
+
+	// These are guarded by budget.mu.
+	held   int64
+	pinned bool
 }
 
-// with runs a call with a lease, which ends when the call returns.
-func (b *budget) with(evict func(), call func(*lease) error) error {
-	l := &lease{budget: b, evict: evict}
+// run runs a call with a lease. If the call is evicted, run returns without waiting for it, because it may be blocked
+// on a stalled client. Only the return of the handler ends the stream, and thereby that call.
+func (b *budget) run(ctx context.Context, read bool, call func(context.Context, *lease) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	l := &lease{budget: b, read: read, evicted: make(chan struct{})}
 	b.mu.Lock()
-	b.leases[l] = struct{}{}
+	b.leases = append(b.leases, l)
 	b.mu.Unlock()
 	defer func() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		delete(b.leases, l)
+		b.remove(l)
 	}()
 
 	if err := l.grow(callCost); err != nil {
 		return err
 	}
-	return call(l)
-}
-
-// write runs a call that is never evicted.
-func (b *budget) write(call func(*lease) error) error { return b.with(nil, call) }
-
-// read runs a call that an apply may evict. It then returns without waiting for the call, which may be blocked on a
-// stalled client. Only the return of the handler ends the stream, and thereby that call.
-func (b *budget) read(ctx context.Context, call func(context.Context, *lease) error) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	evicted, done := make(chan struct{}), make(chan error, 1)
-	evict := func() {
-		cancel(errEvicted)
-		close(evicted)
-	}
-	go func() { done <- b.with(evict, func(l *lease) error { return call(ctx, l) }) }()
-
+	done := make(chan error, 1)
+	go func() { done <- call(ctx, l) }()
 	select {
-	case <-evicted:
+	case <-l.evicted:
 		return errEvicted
 	case err := <-done:
-		if err != nil && errors.Is(context.Cause(ctx), errEvicted) {
-			return errEvicted
-		}
 		return err
 	}
 }
 
-func (l *lease) isRead() bool { return l.evict != nil }
+// remove ends a lease. The caller holds mu.
+func (b *budget) remove(l *lease) {
+	b.leases = slices.DeleteFunc(b.leases, func(other *lease) bool { return other == l })
+}
+
+// pin protects an apply from eviction, or ends that protection. It fails if the call has been evicted already.
+func (l *lease) pin(pinned bool) error {
+	l.budget.mu.Lock()
+	defer l.budget.mu.Unlock()
+	if !slices.Contains(l.budget.leases, l) {
+		return errEvicted
+	}
+	l.pinned = pinned && !l.read
+	return nil
+}
 
 // grow reserves n more bytes, or fails at once.
 func (l *lease) grow(n int64) error {
 	b := l.budget
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if _, ok := b.leases[l]; !ok {
+	if !slices.Contains(b.leases, l) {
 		return errEvicted
 	}
-
 	want, limit := l.held+n, b.total-b.total/reserveDivisor
-	small := !l.isRead() && want <= max(2*callCost, min(b.total, 2*maxBacklog)/smallDivisor)
-	if small {
-		limit = b.total
-	}
 	if want > limit {
 		return fmt.Errorf("%w: this call needs more than the %d MiB that the member has for export, diff and apply. "+
 			"Split the records into parts, each with its own --owner, or raise the member's memory limit",
 			identity.ErrInvalid, limit>>20)
 	}
 
-	reads, writes := b.usage(l, true), b.usage(l, false)
-	alike, fixed := writes, writes.sum
-	if l.isRead() {
-		alike, fixed = reads, writes.sum+reads.sum
+	var all, reads, largestRead int64
+	for _, other := range b.leases {
+		if other == l {
+			continue
+		}
+		if all += other.held; other.read {
+			reads, largestRead = reads+other.held, max(largestRead, other.held)
+		}
 	}
-	backlog := alike.sum + want - max(alike.most, want)
-	if fixed+want > limit || !small && backlog > maxBacklog && alike.most > want {
+	if l.read && largestRead > want && reads+want-largestRead > maxBacklog {
 		return errBusy
 	}
-	for writes.sum+reads.sum+want > limit {
-		delete(b.leases, reads.largest)
-		reads.largest.evict()
-		reads = b.usage(l, true)
+	if lacking := all + want - b.total; lacking > 0 && (l.read || !l.evictOthers(want, lacking)) {
+		return errBusy
 	}
 	l.held = want
 	return nil
 }
 
-// usage is what some leases hold.
-type usage struct {
-	sum, most int64
-	largest   *lease
-}
-
-// usage adds up the reads or the applies, except for one lease. The caller holds mu.
-func (b *budget) usage(except *lease, reads bool) (u usage) {
-	for l := range b.leases {
-		if l == except || l.isRead() != reads {
+// evictOthers frees the memory that an apply lacks, or does nothing and returns false. The caller holds budget.mu.
+//
+// Reads go first, and then applies. Within each group the largest goes first, and the oldest among those of about one
+// size. An apply that is still waiting for its turn evicts no smaller apply, because that may be an urgent deny.
+func (l *lease) evictOthers(want, lacking int64) bool {
+	candidates := slices.DeleteFunc(slices.Clone(l.budget.leases), func(other *lease) bool {
+		return other == l || other.pinned || !other.read && !l.pinned && other.held/callCost < want/callCost
+	})
+	slices.SortStableFunc(candidates, func(a, b *lease) int {
+		switch {
+		case a.read == b.read:
+			return cmp.Compare(b.held/callCost, a.held/callCost)
+		case a.read:
+			return -1
+		}
+		return 1
+	})
+	for i, last := range candidates {
+		if lacking -= last.held; lacking > 0 {
 			continue
 		}
-		u.sum += l.held
-		if l.held > u.most {
-			u.most, u.largest = l.held, l
+		for _, victim := range candidates[:i+1] {
+			l.budget.remove(victim)
+			close(victim.evicted)
 		}
+		return true
 	}
-	return u
+	return false
 }
 
 func (l *lease) size() int64 {
