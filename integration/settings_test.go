@@ -54,7 +54,8 @@ const requiredSettings = "version: 1\ntrust_domain: example.org\nname: ca-1\n"
 // settingsOf returns the top-level keys of a settings file.
 func settingsOf[T any]() (keys []string) {
 	for field := range reflect.TypeFor[T]().Fields() {
-		if key, _, _ := strings.Cut(field.Tag.Get("yaml"), ","); field.IsExported() {
+		key, _, _ := strings.Cut(field.Tag.Get("yaml"), ",")
+		if field.IsExported() {
 			keys = append(keys, key)
 		}
 	}

@@ -154,7 +154,8 @@ func (w *world) checkAudit() {
 		rules := audit.VerifyConfig{Roots: pool, TrustDomain: w.home.td, Whole: true}
 		if anchors != nil && !log.forked && !w.ledger.copied[log.member] && (i >= predecessors || hasHead) {
 			w.seen["logs compared with their heads"]++
-			if rules.Anchors = (&anchor.Rules{Set: anchors}); w.rewound.IsZero() {
+			rules.Anchors = &anchor.Rules{Set: anchors}
+			if w.rewound.IsZero() {
 				rules.Roots = w.pool(anchors.Roots) // the cluster has kept them all
 			}
 		}

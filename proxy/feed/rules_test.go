@@ -187,7 +187,8 @@ func TestRevocationsOutliveTheAgentsStateButNotTheCluster(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if k.addRevocations(d); plane.set.Len() != step.want {
+		k.addRevocations(d)
+		if plane.set.Len() != step.want {
 			t.Errorf("%s: %d revocations, want %d", step.what, plane.set.Len(), step.want)
 		}
 	}

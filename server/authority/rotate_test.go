@@ -807,7 +807,7 @@ func TestRotationPassesMembersByName(t *testing.T) {
 func TestExamineRotations(t *testing.T) {
 	var rotation identity.Rotation
 	w := newWorld(t, func(c *Config) {
-		c.Rotating.Enabled, c.State = true, fixedRotation{c.State.(State), &rotation}
+		c.Rotating.Enabled, c.State = true, fixedRotation{c.State, &rotation}
 	}) // not started: its leader would see to the rotation
 	if err := w.State.PutMember(servertest.Context(t), identity.Member{ID: "m1", Address: "127.0.0.1:1"}); err != nil {
 		t.Fatal(err)

@@ -1,7 +1,6 @@
 package census
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"testing"
@@ -45,10 +44,3 @@ func TestClonesCountSeparately(t *testing.T) {
 		}
 	}
 }
-
-type withBarrier struct {
-	Cluster
-	barrier func() error
-}
-
-func (c withBarrier) ReadBarrier(context.Context) error { return c.barrier() }

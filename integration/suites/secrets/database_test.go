@@ -51,7 +51,8 @@ func testDatabase(w *harness.DBWorld) {
 		db.Add("shop", "--password-file", db.File("wrong"))...)
 	w.Refuses("certificate", db.AddWithoutCA("shop")...)
 	w.Refuses("nobody", db.Add("shop", "--group", "nobody")...)
-	if db.Root("CREATE ROLE app"); db.Engine == dblogin.PostgreSQL {
+	db.Root("CREATE ROLE app")
+	if db.Engine == dblogin.PostgreSQL {
 		db.Root("ALTER ROLE app LOGIN") // whoever can switch to the group may set its password
 	} else {
 		db.Root("GRANT ALL ON *.* TO app")
@@ -117,7 +118,8 @@ func testDatabase(w *harness.DBWorld) {
 	db.Root("DROP USER " + third.Username)
 	w.MustAdmin("agent", "evict", w.Node.ID)
 	w.Ended(second, other)
-	if w.Shows(false, third.Username, "database", "leases"); db.Engine != dblogin.PostgreSQL {
+	w.Shows(false, third.Username, "database", "leases")
+	if db.Engine != dblogin.PostgreSQL {
 		w.Ended(third, gone)
 	}
 	w.MustAdmin("database", "delete", "shop", "--confirm", "shop")

@@ -62,7 +62,8 @@ func (d *directory) follow(ctx context.Context, member meshv1.DirectoryClient) {
 	var watching sync.WaitGroup
 	watching.Go(func() { d.awaitLastingProblem(stream); leave() })
 	began := time.Now()
-	if err := d.Follow(stream, member); stream.Err() == nil {
+	err := d.Follow(stream, member)
+	if stream.Err() == nil {
 		d.noteAway(fmt.Errorf("the member does not answer: %w", api.FromStatus(err)))
 	}
 	leave()
