@@ -160,6 +160,8 @@ type Disk struct {
 	IsSealKey func(ctx context.Context, key []byte) bool
 	// Degraded reports problems outside this package, such as failing backups.
 	Degraded func() []string
+
+	withoutEpochs bool // lets tests leave out Clock.Keep, so that only they write to the state
 }
 
 // State is this member's copy of the replicated state, with the commands that change it. Each service declares the
@@ -259,6 +261,9 @@ func (c *Config) checkRequired() error {
 	need(c.Compromised != nil, "Compromised")
 	need(c.Sealing.Seal != nil && c.Authority.Open != nil && c.Sealing.Keyring != nil && c.Keep != nil,
 		"Seal, Open, Keyring or Keep")
+	need(c.Clock.Keep != nil || c.withoutEpochs, "Clock.Keep")
+	need(c.KeepIssued != nil, "KeepIssued")
+	need(c.IsSealKey != nil, "IsSealKey")
 	need(c.Audit != nil, "Audit")
 	need(c.Log != nil, "Log")
 	return errors.Join(errs...)

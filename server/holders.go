@@ -3,17 +3,16 @@ package server
 import "countersign.io/countersign/server/internal/holders"
 
 // newHolders needs the services access, clock and partners.
-func (s *Server) newHolders() *holders.List {
+func (s *Server) newHolders(m *missingParts) *holders.List {
 	c := &s.cfg
-	l := &holders.List{
+	l := demand(m, holders.List{
 		Settings: c.Authority.Holders, TrustDomain: c.TrustDomain.Name(), Agents: s.access.ActiveAgents,
 		Entries: c.State, Records: c.State, Endpoints: map[string]string{}, PartnerFetchTime: s.partners.PublishAhead,
-		Foreign: c.State.Foreign, StartedAt: s.clock.StartedAt,
+		Accounts: c.State.ACMEAccounts, Foreign: c.State.Foreign, StartedAt: s.clock.StartedAt,
 		CompleteJoins: func(message string) string { return s.joined.CompleteJoins(message) },
-	}
+	})
 	for _, e := range c.Federation.Endpoints {
 		l.Endpoints[e.Profile] = e.URL
 	}
-	l.Accounts = c.State.ACMEAccounts
-	return l
+	return &l
 }

@@ -39,6 +39,9 @@ func TestMemberDemandsEveryPart(t *testing.T) {
 		"Audit is not set":            func(c *Config) { c.Audit = nil },
 		"Compromised is not set":      func(c *Config) { c.Compromised = nil },
 		"Cluster.Diverged is not set": func(c *Config) { c.Cluster.Diverged = nil },
+		"Clock.Keep is not set":       func(c *Config) { c.withoutEpochs = false },
+		"KeepIssued is not set":       func(c *Config) { c.KeepIssued = nil },
+		"IsSealKey is not set":        func(c *Config) { c.IsSealKey = nil },
 		// Only the services notice this one.
 		"accounts.Config.Open is not set": func(c *Config) { c.Sealing.Open = nil },
 	} {

@@ -85,6 +85,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	if err != nil {
 		return err
 	}
+	demand(m, s.access.CredentialsConfig())
 	admitted := admittedMembers{s.access}
 	s.scopes = scopes.New(demand(m, scopes.Config{
 		TrustDomain: c.TrustDomain, State: c.State, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
@@ -113,7 +114,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	if err != nil {
 		return err
 	}
-	s.holders = s.newHolders()
+	s.holders = s.newHolders(m)
 	s.issuance = issuance.New(demand(m, issuance.Config{
 		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Pods: c.Pods, Access: s.access,
 		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,

@@ -229,9 +229,12 @@ func newWorldOn(t testing.TB, lc rpc.ListenConfig, edits ...func(*Config)) *worl
 		},
 		Authority: Authorities{KeySettings: authority.KeySettings{Open: servertest.FakeOpen}},
 		Disk: Disk{
-			Keep:      func() error { w.kept.Add(1); return nil },
-			BackupKey: func() string { return "" },
-			IsSealKey: func(context.Context, []byte) bool { return false },
+			Keep:       func() error { w.kept.Add(1); return nil },
+			BackupKey:  func() string { return "" },
+			IsSealKey:  func(context.Context, []byte) bool { return false },
+			KeepIssued: func(map[string]time.Time) error { return nil },
+
+			withoutEpochs: true,
 		},
 		Audit: w.audit,
 	}

@@ -58,12 +58,19 @@ func New(cfg Config) (*Service, error) {
 		return nil, err
 	}
 	s := &Service{cfg: cfg}
-	s.credentials = authn.New(authn.Config{
+	s.credentials = authn.New(s.CredentialsConfig())
+	return s, nil
+}
+
+// CredentialsConfig returns the parts of the check of credentials. Package authn accepts missing ones, so a member
+// demands them all before it starts.
+func (s *Service) CredentialsConfig() authn.Config {
+	cfg := &s.cfg
+	return authn.Config{
 		TrustDomain: cfg.TrustDomain, Now: cfg.Now, MaxStaleness: cfg.MaxStaleness, AdminRoles: cfg.AdminRoles,
 		State: cfg.State, Cluster: cfg.Cluster, Pods: cfg.Pods,
 		Providers: cfg.State, Accounts: cfg.State, CheckAccount: s.CheckACMEAccount,
-	})
-	return s, nil
+	}
 }
 
 // With returns a Service that judges by another state, such as the one after a planned change. looseForProvider
