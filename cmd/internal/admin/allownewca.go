@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/firststart"
+	"countersign.io/countersign/member/sealkey"
 )
 
 func allowNewCACommand(a *admin) *cobra.Command {
@@ -39,6 +40,9 @@ while another member answers. The command asks you to confirm by typing the trus
 				return err
 			}
 			if err := checkWouldCreateCA(c); err != nil {
+				return err
+			}
+			if err := checkNoEarlierBackupKey(c, file); err != nil {
 				return err
 			}
 
@@ -86,4 +90,16 @@ func checkWouldCreateCA(c *config.Server) error {
 			identity.ErrPrecondition, c.Kubernetes.StatefulSet)
 	}
 	return nil
+}
+
+// checkNoEarlierBackupKey keeps a new CA from taking the key that init has stored for an earlier one. That cluster may
+// have replaced the key, and the member cannot update the file.
+func checkNoEarlierBackupKey(c *config.Server, configPath string) error {
+	path := sealkey.FirstBackupKey(c)
+	if _, err := os.Lstat(firststart.StartedPath(configPath)); path == "" || errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return fmt.Errorf("%w: the new CA would encrypt its backups with the key in %s, which the earlier cluster "+
+		"may have replaced. Move that file away, and repeat the command. Once the member runs, give it a key that "+
+		"you have: `countersign backup key set FILE`", identity.ErrPrecondition, path)
 }
