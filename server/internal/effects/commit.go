@@ -57,6 +57,7 @@ func (p *Planner) planFor(ctx context.Context, v *view.View, detailed bool) *pla
 	return &plan{
 		Planner: p, view: v, now: p.cfg.Now(), caller: callerOf(ctx), scopes: scopes, detailed: detailed,
 		count: func(q gather.Query) gather.Counts { return p.cfg.Count(ctx, q) },
+		call:  func() context.Context { return ctx },
 	}
 }
 

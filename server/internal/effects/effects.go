@@ -125,6 +125,9 @@ type plan struct {
 	count  func(gather.Query) gather.Counts
 	dryRun bool // of a single change
 
+	call         func() context.Context // returns that of the call; nil in a check, which deletes nothing
+	searchedLeft time.Duration          // how much of leftSearchTime is used up
+
 	definers *definers // nil: they are not judged
 
 	surplusNamed map[string]bool // the entries that a check has named for one too many; nil: it is not a check

@@ -1,31 +1,46 @@
 package effects
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/internal/state/pages"
 )
 
 // maxLeftSentences is how many sentences name the intentions of one kind that a deleted cluster leaves behind.
 const maxLeftSentences = 5
 
+// leftSearchTime is how long one call searches for those intentions. Their warnings cannot refuse the deletion, so they
+// must not hold it up either, however many records there are.
+const leftSearchTime = time.Second
+
 const clusterPlaceholder = "{k8s:cluster}"
 
 // deleteKubeCluster names the intentions that refer to a Kubernetes cluster that is deleted. The warnings never stop a
 // strict change, because nothing may delay the end of a cluster's trust.
 func (p *plan) deleteKubeCluster(old *identity.KubeCluster) {
-	own, others := p.idTemplates(old)
-	refers := func(pattern identity.Pattern) bool {
-		fits := func(template string) bool { return fitsTemplate(pattern, template) }
-		return slices.ContainsFunc(own, fits) && !others.fit(pattern)
+	ctx, done := p.limitLeftSearch()
+	defer done()
+
+	own, others, complete := p.idTemplates(ctx, old)
+	if !complete { // an entry that was not read may still need any intention
+		p.warnOfIncompleteSearch(old)
+		return
 	}
+	refers := func(pattern identity.Pattern) bool { return own.fit(pattern) && !others.fit(pattern) }
 
 	var ofOtherClusters, unclear, rest []string
 	for r := range pages.All(p.cfg.State.Intentions) {
+		if ctx.Err() != nil {
+			p.warnOfIncompleteSearch(old)
+			break
+		}
 		if r.Expired(p.now) || p.view.RuleChanged(r) {
 			continue
 		}
@@ -56,6 +71,31 @@ func (p *plan) deleteKubeCluster(old *identity.KubeCluster) {
 		"the same IDs later, so delete those that you no longer need", old.Name, rest)
 }
 
+// limitLeftSearch returns the context of one search. All clusters that a call deletes share leftSearchTime, and the
+// write keeps at least half of the time that the caller still waits. A dry run delays no write, and has no limit.
+func (p *plan) limitLeftSearch() (_ context.Context, done func()) {
+	if p.dryRun {
+		return p.call(), func() {}
+	}
+
+	began, limit := time.Now(), leftSearchTime-p.searchedLeft
+	if deadline, ok := p.call().Deadline(); ok {
+		limit = min(limit, time.Until(deadline)/2)
+	}
+	ctx, cancel := context.WithTimeout(p.call(), limit)
+	return ctx, func() {
+		cancel()
+		p.searchedLeft += time.Since(began)
+	}
+}
+
+func (p *plan) warnOfIncompleteSearch(k *identity.KubeCluster) {
+	p.add(Warning{Kind: Caution, Name: warning.NameInUse, Inherited: true, Text: sentence(
+		"the list of the intentions that refer to Kubernetes cluster %s is incomplete, because the search was stopped "+
+			"so as not to delay the deletion. Such intentions stay, and apply to any cluster that gets the same IDs "+
+			"later. To review them, run: `countersign intention list`", k.Name)})
+}
+
 func (p *plan) warnOfLeft(format, cluster string, names []string) {
 	slices.Sort(names)
 	for n := 1; len(names) > 0; n++ {
@@ -72,12 +112,12 @@ func (p *plan) warnOfLeft(format, cluster string, names []string) {
 
 // idTemplates returns the templates of the IDs that the pods of k get, by its default ID or by entries that select it.
 // It also returns the IDs that other workloads can still get, whose intentions are still needed.
-func (p *plan) idTemplates(k *identity.KubeCluster) (own []string, others remainingIDs) {
+func (p *plan) idTemplates(ctx context.Context, k *identity.KubeCluster) (own, others *idSet, complete bool) {
+	own, others = newIDSet(), newIDSet()
 	if k.DefaultID != "" {
-		own = append(own, p.defaultTemplate(k))
+		own.add(p.defaultTemplate(k))
 	}
 
-	others = remainingIDs{patterns: map[identity.Pattern]bool{}, templates: map[string]bool{}}
 	var otherClusters []string
 	for _, other := range p.view.KubeClusters() {
 		if other.Name == k.Name {
@@ -89,11 +129,13 @@ func (p *plan) idTemplates(k *identity.KubeCluster) (own []string, others remain
 		}
 	}
 
-	entries, _ := p.view.Entries("", 0)
-	for _, e := range entries {
+	for e := range p.view.EntriesFor(func(string) bool { return true }) {
+		if ctx.Err() != nil {
+			return nil, nil, false
+		}
 		switch cluster := identity.KubeClusterOf(e.Selectors); {
 		case cluster == k.Name:
-			own = append(own, inCluster(e.SPIFFEID, cluster))
+			own.add(inCluster(e.SPIFFEID, cluster))
 		case cluster == "" && strings.Contains(e.SPIFFEID, clusterPlaceholder):
 			for _, name := range otherClusters {
 				others.add(inCluster(e.SPIFFEID, name))
@@ -102,41 +144,49 @@ func (p *plan) idTemplates(k *identity.KubeCluster) (own []string, others remain
 			others.add(inCluster(e.SPIFFEID, cluster))
 		}
 	}
-	return own, others
+	return own, others, true
 }
 
-// remainingIDs is a set of IDs and templates. Most entries have a plain ID, so those are indexed by the patterns that
-// match them, and an intention is not compared with each of them.
-type remainingIDs struct {
-	patterns  map[identity.Pattern]bool
-	templates map[string]bool
+// idSet is a set of IDs and templates. Most entries have a plain ID, for which a map is the cheaper index.
+type idSet struct {
+	patterns  map[identity.Pattern]bool // those that match a plain ID
+	templates idindex.Index[string]
+	added     map[string]bool // the templates
 }
 
-func (r remainingIDs) add(id string) {
-	if strings.Contains(id, "{") {
-		r.templates[id] = true
+func newIDSet() *idSet {
+	return &idSet{patterns: map[identity.Pattern]bool{}, added: map[string]bool{}}
+}
+
+func (s *idSet) add(id string) {
+	if !strings.Contains(id, "{") {
+		for _, pattern := range identity.PatternsOf(id) {
+			s.patterns[pattern] = true
+		}
+		return
+	}
+	if s.added[id] {
 		return
 	}
 
-	r.patterns[identity.Pattern(id)] = true
-	for i := range len(id) {
-		if id[i] == '/' {
-			r.patterns[identity.Pattern(id[:i]+"/*")] = true
+	s.added[id] = true
+	segments := strings.Split(id, "/")
+	for i, segment := range segments {
+		if strings.Contains(segment, "{") {
+			segments[i] = "*" // as in fitsTemplate
 		}
 	}
+	s.templates.Add(idindex.OfTemplate(strings.Join(segments, "/"), nil), id, id)
 }
 
-// fit reports whether the pattern matches some of the IDs.
-func (r remainingIDs) fit(pattern identity.Pattern) bool {
-	if r.patterns[pattern] {
-		return true
+// fit reports whether fitsTemplate holds for one of the IDs and templates.
+func (s *idSet) fit(pattern identity.Pattern) bool {
+	if string(pattern) == "spiffe://"+domainOf(string(pattern))+"/*" {
+		return false
 	}
-	for template := range r.templates {
-		if fitsTemplate(pattern, template) {
-			return true
-		}
-	}
-	return false
+	return s.patterns[pattern] || s.templates.Any(idindex.OfPattern(pattern), func(template string) bool {
+		return fitsTemplate(pattern, template)
+	})
 }
 
 func (p *plan) defaultTemplate(k *identity.KubeCluster) string {

@@ -1,11 +1,20 @@
 package effects
 
 import (
+	"context"
 	"fmt"
+	"iter"
+	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
+	"google.golang.org/grpc/metadata"
+
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
 )
@@ -127,5 +136,81 @@ func TestDeletedClusterSparesIntentionsOfOtherEntries(t *testing.T) {
 		if got := w.deleteNorth(); (got != "") != c.isNamed {
 			t.Errorf("%s beside the entry %s: got the warnings %q, want some: %t", c.rule, c.entry, got, c.isNamed)
 		}
+	}
+}
+
+// slowState takes a millisecond for each entry or for each intention that it reads.
+type slowState struct {
+	State
+	slowEntries bool
+}
+
+const slowRecords = 5000
+
+func (s slowState) EntriesFor(wanted func(string) bool) iter.Seq[*identity.Entry] {
+	if !s.slowEntries {
+		return s.State.EntriesFor(wanted)
+	}
+	return func(yield func(*identity.Entry) bool) {
+		for range slowRecords {
+			time.Sleep(time.Millisecond)
+			if !yield(&identity.Entry{SPIFFEID: home + "web"}) {
+				return
+			}
+		}
+	}
+}
+
+func (s slowState) Intentions(after string, _ int) ([]*identity.Intention, string) {
+	n, _ := strconv.Atoi(after) // the first page has no number
+	page := []*identity.Intention{
+		{ID: fmt.Sprint("r", n), Action: identity.Allow, From: home + "north/*", To: home + "db"},
+	}
+	if s.slowEntries || n == slowRecords {
+		return page, ""
+	}
+	time.Sleep(time.Millisecond)
+	return page, strconv.Itoa(n + 1)
+}
+
+// The clock of synctest advances only by the sleeps of slowState.
+func TestDeletionWaitsOneSecondForItsWarnings(t *testing.T) {
+	w := newWorldWithNorth(t)
+	north, _ := w.state.KubeCluster("north")
+	for name, c := range map[string]struct {
+		slowEntries, dryRun bool
+		timeout, wantWait   time.Duration
+		wantNames           bool
+	}{
+		"many intentions": {timeout: time.Minute, wantWait: time.Second, wantNames: true},
+		"many entries":    {slowEntries: true, timeout: time.Minute, wantWait: time.Second},
+		"a short timeout": {timeout: time.Second, wantWait: time.Second / 2, wantNames: true},
+		"a dry run":       {dryRun: true, timeout: time.Minute, wantWait: 5 * time.Second, wantNames: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			cfg := w.cfg
+			cfg.State = slowState{cfg.State, c.slowEntries}
+			ctx, cancel := context.WithTimeout(t.Context(), c.timeout)
+			defer cancel()
+			ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(api.EffectsKey, api.EffectsStrict))
+			if c.dryRun {
+				ctx = txn.Trial(ctx)
+			}
+
+			var report Report
+			began, waited := time.Now(), time.Duration(0)
+			err := New(cfg).Commit(ctx, view.New(cfg.State, view.ChangeOf(north, nil)), &report,
+				func(ctx context.Context) error {
+					waited = time.Since(began)
+					return ctx.Err()
+				})
+			if err != nil || waited < c.wantWait || waited > c.wantWait+time.Millisecond {
+				t.Errorf("%s: the write began after %s (%v), want after %s", name, waited, err, c.wantWait)
+			}
+			got := strings.Join(report.Texts(), "\n")
+			if strings.Contains(got, "is incomplete") == c.dryRun || strings.Contains(got, "r0 (") != c.wantNames {
+				t.Errorf("%s: got the warnings %q, want incomplete: %t, names: %t", name, got, !c.dryRun, c.wantNames)
+			}
+		})
 	}
 }
