@@ -50,6 +50,22 @@ func (s *Store) GivenIDs(prefix string, limit int) []string {
 	return s.view.entries.IDs(prefix, limit)
 }
 
+// EntriesGiving returns all entries that may give an ID of the pattern (identity.MayGive), ordered by their IDs. Some
+// may have expired.
+func (s *Store) EntriesGiving(pattern identity.Pattern) (entries []*identity.Entry) {
+	s.mu.RLock()
+	found := s.view.entries.Overlapping(pattern)
+	s.mu.RUnlock()
+
+	for _, p := range found {
+		if e := p.Entry(); identity.MayGive(e.SPIFFEID, e.Selectors, pattern) {
+			entries = append(entries, e)
+		}
+	}
+	slices.SortFunc(entries, func(a, b *identity.Entry) int { return strings.Compare(a.ID, b.ID) })
+	return entries
+}
+
 // MatchUpTo is Match for sorted selectors. Of more than limit entries it returns any limit.
 func (s *Store) MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry {
 	s.mu.RLock()

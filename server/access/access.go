@@ -49,7 +49,7 @@ type State interface {
 type Service struct {
 	cfg         Config
 	credentials *authn.Checker
-	guarded     atomic.Pointer[guardedIDs]
+	guarded     atomic.Pointer[guards]
 }
 
 // New checks the configured admins.

@@ -2,7 +2,6 @@ package access
 
 import (
 	"fmt"
-	"slices"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
@@ -36,11 +35,9 @@ func rekeyAdvice(a *identity.ACMEAccount) string {
 
 // checkGuardOfAccounts refuses a guard that would take the ID from the clients of an account.
 func (s *Service) checkGuardOfAccounts(p identity.Pattern) error {
-	for _, a := range s.cfg.State.ACMEAccounts() {
-		if keyedByOthers(&a) && slices.Contains(identity.PatternsOf(a.SPIFFEID), p) {
-			return fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because %s",
-				identity.ErrPrecondition, p, rekeyAdvice(&a))
-		}
+	if a := s.currentGuards().looseAccounts()[p]; a != nil {
+		return fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because %s",
+			identity.ErrPrecondition, p, rekeyAdvice(a))
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/secret"
 )
 
@@ -26,46 +27,22 @@ import (
 
 type guardReader interface {
 	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
+	EntriesGiving(pattern identity.Pattern) []*identity.Entry
 	GuardedSecretPolicies() []secret.Policy
 	Revision() uint64
 }
 
-// guardedIDs holds the patterns of the guarded allowances at one revision.
-type guardedIDs struct {
-	revision uint64
-	patterns map[identity.Pattern]bool
-}
-
-// guardedPatterns may run at every issuance, so it reads the policies once for each revision.
-func (s *Service) guardedPatterns() map[identity.Pattern]bool {
-	revision := s.cfg.State.Revision()
-	if known := s.guarded.Load(); known != nil && known.revision == revision {
-		return known.patterns
-	}
-	next := &guardedIDs{revision, map[identity.Pattern]bool{}}
-	for _, p := range s.cfg.State.GuardedSecretPolicies() {
-		if !p.Deny {
-			next.patterns[p.ID] = true
-		}
-	}
-	s.guarded.Store(next)
-	return next.patterns
-}
-
 func (s *Service) isGuarded(id string) bool {
-	patterns := s.guardedPatterns()
+	patterns := s.currentGuards().patterns
 	return len(patterns) > 0 &&
 		slices.ContainsFunc(identity.PatternsOf(id), func(p identity.Pattern) bool { return patterns[p] })
 }
 
 // mayGiveGuarded reports whether a template could expand to a guarded ID for a workload with these selectors.
 func (s *Service) mayGiveGuarded(template string, sel []identity.Selector) bool {
-	for p := range s.guardedPatterns() {
-		if MayGive(template, sel, p) {
-			return true
-		}
-	}
-	return false
+	return s.currentGuards().byID().Any(idindex.OfTemplate(template, sel), func(p identity.Pattern) bool {
+		return MayGive(template, sel, p)
+	})
 }
 
 // MayGive is identity.MayGive.
@@ -109,10 +86,8 @@ func (s *Service) policyRole(r *adminv1.SecretPolicy) verdict {
 	if r.GetGuarded() {
 		return verdict{reason: policyGuarded}
 	}
-	for _, p := range s.cfg.State.GuardedSecretPolicies() {
-		if secret.Covers(p.Prefix, r.GetPrefix()) || secret.Covers(r.GetPrefix(), p.Prefix) {
-			return verdict{reason: overlapsGuard, subject: p.Key()}
-		}
+	if p := s.currentGuards().firstOverlapping(r.GetPrefix()); p != nil {
+		return verdict{reason: overlapsGuard, subject: p.Key()}
 	}
 	return unreserved()
 }
@@ -122,7 +97,7 @@ const maxIDBytes = 2048
 
 // entryRole is guardRole for a change of an entry. old is nil for a new entry, and e for a deleted one.
 func (s *Service) entryRole(old, e *identity.Entry) verdict {
-	if len(s.guardedPatterns()) == 0 {
+	if len(s.currentGuards().patterns) == 0 {
 		return unreserved()
 	}
 	for _, x := range []*identity.Entry{old, e} {
@@ -202,20 +177,16 @@ func (s *Service) CheckGuard(p identity.Pattern) (entries []string, err error) {
 		return nil, err
 	}
 	now := s.cfg.Now()
-	for after, more := "", true; more; more = after != "" {
-		var page []*identity.Entry
-		page, after = s.cfg.State.Entries(after, 1000)
-		for _, e := range page {
-			if e.Expired(now) || !MayGive(e.SPIFFEID, e.Selectors, p) {
-				continue
-			}
-			if why := s.openToOthers(e); why != "" {
-				return nil, fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because entry %s "+
-					"is not restricted enough. Currently, %s",
-					identity.ErrPrecondition, p, e.ID, why)
-			}
-			entries = append(entries, e.ID)
+	for _, e := range s.cfg.State.EntriesGiving(p) {
+		if e.Expired(now) {
+			continue
 		}
+		if why := s.openToOthers(e); why != "" {
+			return nil, fmt.Errorf("%w: cannot add a guarded secret policy (--guarded) for %s, because entry %s "+
+				"is not restricted enough. Currently, %s",
+				identity.ErrPrecondition, p, e.ID, why)
+		}
+		entries = append(entries, e.ID)
 	}
 	return entries, nil
 }

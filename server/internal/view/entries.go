@@ -5,9 +5,11 @@ import (
 	"iter"
 	"math"
 	"slices"
+	"strconv"
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/idindex"
 )
 
 // entries holds the changes of entries.
@@ -16,8 +18,9 @@ type entries struct {
 	put      []put                       // in the order of the changes
 	byRarest map[identity.Selector][]int // indexes of put, each under the selector that the fewest of them have
 	powerful []*identity.Entry
-	ids      []string          // the sorted SPIFFE IDs of put
-	all      []*identity.Entry // of Entries
+	ids      []string            // the sorted SPIFFE IDs of put
+	all      []*identity.Entry   // of Entries
+	byID     *idindex.Index[int] // indexes of put, for EntriesGiving
 }
 
 type put struct{ old, next *identity.Entry }
@@ -88,6 +91,25 @@ func (v *View) EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.
 			}
 		}
 	}
+}
+
+// EntriesGiving returns all entries that may give an ID of the pattern, in the order of Entries.
+func (v *View) EntriesGiving(pattern identity.Pattern) []*identity.Entry {
+	x := v.entryChanges()
+	if x.byID == nil {
+		x.byID = new(idindex.Index[int])
+		for i, p := range x.put {
+			x.byID.Add(idindex.OfTemplate(p.next.SPIFFEID, p.next.Selectors), strconv.Itoa(i), i)
+		}
+	}
+
+	after := slices.DeleteFunc(v.Before.EntriesGiving(pattern), v.EntryChanged)
+	for _, i := range slices.Sorted(x.byID.Overlapping(idindex.OfPattern(pattern))) {
+		if e := x.put[i].next; identity.MayGive(e.SPIFFEID, e.Selectors, pattern) {
+			after = append(after, e)
+		}
+	}
+	return after
 }
 
 // powersAfter applies the changes to the stored admin or downstream entries that meet a condition.

@@ -21,6 +21,7 @@ import (
 type State interface {
 	entryReader
 	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
+	EntriesGiving(pattern identity.Pattern) []*identity.Entry
 	powerReader
 	ruleReader
 	trustReader

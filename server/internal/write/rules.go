@@ -78,9 +78,10 @@ func PolicyToWire(p *secret.Policy) *adminv1.SecretPolicy {
 	return out
 }
 
-// Policies returns the kind of secret policies.
+// Policies returns the kind of secret policies, for the changes of one call.
 func Policies(st PolicyStore, guard Guard) *Kind[secret.Policy] {
 	type policy = secret.Policy
+	checks := &guardChecks{guard: guard, known: map[identity.Pattern]guardCheck{}}
 	return &Kind[policy]{
 		Table: txn.SecretPolicy, Key: (*policy).Key,
 		Revision: func(r *policy) uint64 { return r.Revision },
@@ -107,21 +108,36 @@ func Policies(st PolicyStore, guard Guard) *Kind[secret.Policy] {
 				r.Summarize("policy %s would be replaced", next.Key())
 			}
 			return func(ctx context.Context) (policy, error) { return st.SetSecretPolicy(ctx, *next, mayGuard) },
-				checkGuard(r, guard, old, next)
+				checks.check(r, old, next)
 		},
 	}
 }
 
-// checkGuard refuses a guard that would take an ID from its holders, and warns of the entries that give its IDs.
-func checkGuard(r *effects.Report, guard Guard, old, next *secret.Policy) error {
+// guardChecks asks once about each pattern, because many policies of one call may name the same wide one.
+type guardChecks struct {
+	guard Guard
+	known map[identity.Pattern]guardCheck
+}
+
+type guardCheck struct {
+	entries []string
+	err     error
+}
+
+// check refuses a guard that would take an ID from its holders, and warns of the entries that give its IDs.
+func (g *guardChecks) check(r *effects.Report, old, next *secret.Policy) error {
 	if !next.Guarded || next.Deny {
 		return nil
 	}
-	entries, err := guard.CheckGuard(next.ID)
-	if len(entries) > 0 && (old == nil || !old.Guarded || old.Deny) {
+	found, known := g.known[next.ID]
+	if !known {
+		found.entries, found.err = g.guard.CheckGuard(next.ID)
+		g.known[next.ID] = found
+	}
+	if len(found.entries) > 0 && (old == nil || !old.Guarded || old.Deny) {
 		r.Warn(warning.GuardAdded, "these entries already issue IDs that the policy covers, so check which workloads "+
 			"can match them: %s",
-			effects.Some(entries))
+			effects.Some(found.entries))
 	}
-	return err
+	return found.err
 }
