@@ -30,6 +30,7 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 	type record = identity.Scope
 	records := sync.OnceValue(func() *inventory { return s.takeInventory(after, s.cfg.Now()) })
 	index := sync.OnceValue(func() *overlapIndex { return indexOverlaps(after.Scopes()) })
+	roles := sync.OnceValue(func() grants { return grantsIn(after) })
 	return &write.Kind[record]{
 		Table: "scopes", Key: func(r *record) string { return r.Name },
 		Revision: func(r *record) uint64 { return r.Revision },
@@ -44,7 +45,7 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 		},
 		Plan: func(_ context.Context, r *effects.Report, old, next *record) (write.Write[record], error) {
 			if next == nil {
-				describeDeletion(r, after, old)
+				describeDeletion(r, roles(), old)
 				records().strand(r, old, &record{})
 				return write.ByKey[record](s.cfg.State.DeleteScope, old.Name), nil
 			}
@@ -52,7 +53,7 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 			stored.Since = was.Since
 			describeChange(r, was, next)
 			effects.Examine(r, old, &stored, func(x *record) {
-				examine(r, s.cfg.TrustDomain, after, x, index().overlapping(x))
+				examine(r, s.cfg.TrustDomain, after, roles(), x, index().overlapping(x))
 			})
 			if old != nil && mayStrand(old, next) {
 				records().strand(r, old, next)
@@ -67,8 +68,8 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 	}
 }
 
-func describeDeletion(r *effects.Report, state Reader, old *identity.Scope) {
-	if admins, _ := adminsOf(state, old); len(admins) > 0 {
+func describeDeletion(r *effects.Report, roles grants, old *identity.Scope) {
+	if admins, _ := roles.adminsOf(old); len(admins) > 0 {
 		r.Lose("these no longer grant a role: %s", effects.Some(admins))
 		r.Warn(warning.ScopeRolesEnd, "the roles in scope %s are removed permanently, even if you recreate the "+
 			"scope. Delete the records that granted them: %s", old.Name, effects.Some(admins))
@@ -104,7 +105,8 @@ func compare[T ~string](r *effects.Report, name, what string, old, next []T) {
 }
 
 // examine says what is probably wrong with a scope as it stands. all has the scopes that may overlap it.
-func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identity.Scope, all []identity.Scope) {
+func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, roles grants, s *identity.Scope,
+	all []identity.Scope) {
 	overlaps := 0
 	for i := range all {
 		if other := &all[i]; other.Name != s.Name && overlaps < maxOverlaps {
@@ -134,7 +136,7 @@ func examine(r *effects.Report, td spiffeid.TrustDomain, state Reader, s *identi
 			"scope, so its operators cannot manage their entries. %s",
 			effects.Some(names), scope.DefaultsRemedy(s, s.Selectors, defaults))
 	}
-	if _, ended := adminsOf(state, s); len(ended) > 0 {
+	if _, ended := roles.adminsOf(s); len(ended) > 0 {
 		r.Warn(warning.ScopeRolesEnd, "these records belong to an earlier scope with this name, and grant no role "+
 			"until they are deleted and created again: %s", effects.Some(ended))
 	}
@@ -172,8 +174,28 @@ func (s *Service) ExamineRoles(_ context.Context, x *checkup.Report) {
 	}
 }
 
+// grants has the records that give a role, by the name of its scope.
+type grants map[string][]grant
+
+// grant is a role binding or an entry.
+type grant struct {
+	binding *identity.RoleBinding
+	entry   *identity.Entry
+}
+
+func grantsIn(state Reader) grants {
+	all := grants{}
+	for _, b := range state.RoleBindings() {
+		all[b.Scope] = append(all[b.Scope], grant{binding: &b})
+	}
+	for _, e := range state.AllAdminEntries() {
+		all[e.AdminScope] = append(all[e.AdminScope], grant{entry: e})
+	}
+	return all
+}
+
 // adminsOf names the records that give a role in the scope, and those that gave one in an earlier scope of its name.
-func adminsOf(state Reader, s *identity.Scope) (admins, ended []string) {
+func (all grants) adminsOf(s *identity.Scope) (admins, ended []string) {
 	add := func(since uint64, text string) {
 		if since == 0 || s.Since != 0 && scope.Stands(s, since) { // zero: it is not stored yet
 			admins = append(admins, text)
@@ -181,13 +203,10 @@ func adminsOf(state Reader, s *identity.Scope) (admins, ended []string) {
 			ended = append(ended, text)
 		}
 	}
-	for _, b := range state.RoleBindings() {
-		if b.Scope == s.Name {
+	for _, g := range all[s.Name] {
+		if b, e := g.binding, g.entry; b != nil {
 			add(b.Since, fmt.Sprintf("role binding %s (%s)", b.Name, b.Role))
-		}
-	}
-	for _, e := range state.AllAdminEntries() {
-		if e.AdminScope == s.Name {
+		} else {
 			add(e.PowerGeneration, fmt.Sprintf("entry %s for %s (%s)", e.ID, e.SPIFFEID, e.AdminRole))
 		}
 	}

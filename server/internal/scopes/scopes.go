@@ -154,9 +154,10 @@ func (s *Service) ListScopes(_ context.Context, req *adminv1.ListScopesRequest) 
 
 func (s *Service) describe(found *identity.Scope) *adminv1.Scope {
 	out := ToWire(found)
-	out.Admins, _ = adminsOf(s.cfg.State, found)
+	roles := grantsIn(s.cfg.State)
+	out.Admins, _ = roles.adminsOf(found)
 	var r effects.Report
-	examine(&r, s.cfg.TrustDomain, s.cfg.State, found, s.cfg.State.Scopes())
+	examine(&r, s.cfg.TrustDomain, s.cfg.State, roles, found, s.cfg.State.Scopes())
 	out.Warnings = r.Texts()
 	return out
 }

@@ -1,11 +1,13 @@
 package scopes
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -42,14 +44,15 @@ type recordReader interface {
 
 // inventory has the scopes, and all records in force that one could hold.
 type inventory struct {
-	scopes   scope.Set
+	scopes   *scope.Index
 	defaults scope.Defaults
 	records  []any
+	indexed  func() *scope.Records
 }
 
 func (s *Service) takeInventory(state Reader, now time.Time) *inventory {
 	in := &inventory{
-		scopes:   scope.SetOf(state.Scopes()),
+		scopes:   scope.NewIndex(scope.SetOf(state.Scopes())),
 		defaults: scope.Defaults{TrustDomain: s.cfg.TrustDomain, Clusters: state.KubeClusters()},
 	}
 	for after, more := "", true; more; more = after != "" {
@@ -64,6 +67,7 @@ func (s *Service) takeInventory(state Reader, now time.Time) *inventory {
 	for _, a := range state.ACMEAccounts() {
 		in.records = append(in.records, &a)
 	}
+	in.indexed = sync.OnceValue(func() *scope.Records { return scope.NewRecords(in.records) })
 	return in
 }
 
@@ -86,11 +90,11 @@ func mayStrand(old, next *identity.Scope) bool {
 func (in *inventory) strand(r *effects.Report, old, next *identity.Scope) {
 	var lost, handedOver []string
 	was, is, size := scope.Set{old}, scope.Set{next}, 0
-	others := slices.DeleteFunc(slices.Clone(in.scopes), func(s *identity.Scope) bool { return s.Name == old.Name })
-	for _, record := range in.records {
-		if !was.Holds(record) || is.Manages(record, in.defaults) {
+	for _, record := range in.indexed().Within(old) {
+		if is.Manages(record, in.defaults) {
 			continue
 		}
+		others := slices.DeleteFunc(in.scopes.For(record), func(s *identity.Scope) bool { return s.Name == old.Name })
 		managed := was.Manages(record, in.defaults) // otherwise a default ID has stranded it earlier
 		if others.Manages(record, in.defaults) {
 			if managed && is.HasID(granteeOf(record)) {
@@ -140,12 +144,6 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 		return
 	}
 	in := s.takeInventory(s.cfg.State, x.Now)
-	bySelector := map[identity.Selector]scope.Set{}
-	for _, team := range in.scopes {
-		if n := len(team.Selectors); n > 0 {
-			bySelector[team.Selectors[n-1]] = append(bySelector[team.Selectors[n-1]], team)
-		}
-	}
 	caller, limited := scope.From(ctx)
 	counts := map[string]int{}
 	for _, record := range in.records {
@@ -154,9 +152,9 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 		visible := !limited || caller.Lost(note)
 		if e, ok := record.(*identity.Entry); ok {
 			visible = visible || caller.SeesEntry(e.SPIFFEID, e.Selectors)
-			severity, why = in.judgeEntry(e, bySelector)
+			severity, why = in.judgeEntry(e)
 		}
-		if why == "" && noted && !in.scopes.Manages(record, in.defaults) {
+		if why == "" && noted && !in.scopes.For(record).Manages(record, in.defaults) {
 			why = "it was in scope " + strings.Join(note.Scopes, " and ")
 		}
 		if why == "" || !visible {
@@ -184,14 +182,12 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 	}
 }
 
-// judgeEntry says why an entry is stranded whatever its history, or returns no reason. bySelector has each scope under
-// one of its selectors.
-func (in *inventory) judgeEntry(e *identity.Entry, bySelector map[identity.Selector]scope.Set) (severity, why string) {
-	var teams scope.Set
-	for _, x := range e.Selectors {
-		teams = append(teams, bySelector[x]...)
-	}
-	teams = slices.DeleteFunc(teams, func(s *identity.Scope) bool { return !scope.Set{s}.HasWorkload(e.Selectors) })
+// judgeEntry says why an entry is stranded whatever its history, or returns no reason.
+func (in *inventory) judgeEntry(e *identity.Entry) (severity, why string) {
+	teams := in.scopes.WithWorkload(e.Selectors)
+	slices.SortStableFunc(teams, func(a, b *identity.Scope) int { // they are named in the order of the selectors
+		return cmp.Compare(slices.Max(a.Selectors), slices.Max(b.Selectors))
+	})
 	switch {
 	case len(teams) == 0, teams.Manages(e, in.defaults):
 	case teams.Holds(e):
