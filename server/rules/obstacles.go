@@ -1,10 +1,13 @@
 package rules
 
 import (
+	"iter"
+	"slices"
 	"strings"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/server/internal/effects"
 )
@@ -13,8 +16,11 @@ import (
 // with it, and a workload may have a partner's bundle from an entry for another of its IDs.
 func (s *Service) addObstacles(resp *adminv1.ExplainIntentionResponse, q intention.Query, now time.Time) {
 	known := effects.Obstacles{
-		TrustDomain: s.cfg.TrustDomain, Now: now, Federated: s.cfg.State.Federated, Entries: s.cfg.State,
+		TrustDomain: s.cfg.TrustDomain, Now: now, Federated: s.cfg.State.Federated,
 		Revocations: s.cfg.State.Revocations(),
+		Entries: func(ids identity.Pattern, _ string) iter.Seq[*identity.Entry] {
+			return slices.Values(s.cfg.State.EntriesGiving(ids))
+		},
 	}
 	var obstacles []string
 	for _, o := range known.Between(q.From, q.To) {

@@ -23,7 +23,6 @@ import (
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
@@ -66,7 +65,7 @@ type State interface {
 	Writes
 	Federated(trustDomain string) *identity.Bundle
 	Revocations() *revocation.Set
-	imports.Entries
+	EntriesGiving(pattern identity.Pattern) []*identity.Entry
 }
 
 // Reads include the expired rules that are not swept yet.

@@ -122,11 +122,11 @@ func (p *plan) compareScopeDefaults(old, k *identity.KubeCluster) {
 		return
 	}
 	before := scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.Before.KubeClusters()}
-	all := scope.SetOf(p.view.Scopes())
+	losing, all := scope.NewIndex(affected), scope.NewIndex(scope.SetOf(p.view.Scopes()))
 	entries, _ := p.view.Entries("", 0)
 	var stranded []string
 	for _, e := range entries {
-		if !e.Expired(p.now) && affected.Manages(e, before) && !all.Manages(e, after) {
+		if !e.Expired(p.now) && losing.For(e).Manages(e, before) && !all.For(e).Manages(e, after) {
 			stranded = append(stranded, Describe(e))
 		}
 	}

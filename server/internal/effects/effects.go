@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/gather"
@@ -139,8 +140,9 @@ type plan struct {
 	matched   []*identity.Entry                       // and its result
 	teams     *teams                                  // of judgeStranding
 	kubeNames []string                                // of kubeClusterNames
+	sources   *idindex.Index[string]                  // of otherSources
 
-	federating federatingEntries // the cache of examineObstacles
+	federating map[string]*idindex.Index[*identity.Entry] // of federatingWith, by trust domain
 }
 
 // newPlan returns a plan without changes, which examines the stored records.

@@ -3,10 +3,12 @@ package effects
 import (
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/server/access"
 )
 
@@ -114,14 +116,31 @@ func (p *plan) given(name identity.Pattern) bool {
 			return true
 		}
 	}
-	if slices.ContainsFunc(p.view.ACMEAccounts(), func(a identity.ACMEAccount) bool {
-		return a.SPIFFEID == prefix || below && strings.HasPrefix(a.SPIFFEID, prefix)
-	}) {
-		return true
-	}
-	return slices.ContainsFunc(p.view.KubeClusters(), func(k identity.KubeCluster) bool {
-		return k.DefaultID != "" && access.MayGive(p.cfg.TrustDomain.IDString()+k.DefaultID, nil, name)
+	return p.otherSources().Any(idindex.OfPattern(name), func(template string) bool {
+		return access.MayGive(template, nil, name)
 	})
+}
+
+// otherSources indexes the IDs and templates that ACME accounts and the defaults of kube clusters give.
+func (p *plan) otherSources() *idindex.Index[string] {
+	if p.sources != nil {
+		return p.sources
+	}
+
+	var all []string
+	for _, a := range p.view.ACMEAccounts() {
+		all = append(all, a.SPIFFEID)
+	}
+	for _, k := range p.view.KubeClusters() {
+		if k.DefaultID != "" {
+			all = append(all, p.cfg.TrustDomain.IDString()+k.DefaultID)
+		}
+	}
+	p.sources = new(idindex.Index[string])
+	for i, template := range all {
+		p.sources.Add(idindex.OfTemplate(template, nil), strconv.Itoa(i), template)
+	}
+	return p.sources
 }
 
 // examineSpelling judges the name in a deny that meets no allow, by the names that nearby allows have.

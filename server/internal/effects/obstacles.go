@@ -1,11 +1,12 @@
 package effects
 
 import (
+	"cmp"
 	"fmt"
 	"iter"
 	"slices"
+	"strconv"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -14,6 +15,7 @@ import (
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/mesh"
 )
 
@@ -30,7 +32,8 @@ type Obstacles struct {
 	TrustDomain spiffeid.TrustDomain
 	Now         time.Time
 	Federated   func(trustDomain string) *identity.Bundle
-	Entries     imports.Entries // nil: they are unknown
+	// Entries must yield at least the entries that may give an ID of the pattern and federate with the trust domain.
+	Entries     func(ids identity.Pattern, trustDomain string) iter.Seq[*identity.Entry]
 	Revocations *revocation.Set
 }
 
@@ -44,7 +47,7 @@ func (o Obstacles) Between(from, to string) (all []Obstacle) {
 	case o.Federated(td) == nil:
 		add(warning.NoFederation, "", "there is no federation with "+td,
 			"there is no federation with %s, so proxies reject its certificates regardless of intentions", td)
-	case o.Entries == nil, mesh.IsOutside(to):
+	case mesh.IsOutside(to):
 	case !o.federates(identity.Pattern(to), td):
 		add(warning.NoFederation, to, "the destination does not federate with "+td,
 			"no entry for %s federates with %s, so its proxy rejects the caller's certificate regardless of "+
@@ -66,7 +69,7 @@ func (o Obstacles) Between(from, to string) (all []Obstacle) {
 
 // federates reports whether an entry that may give an ID of the pattern federates with the trust domain.
 func (o Obstacles) federates(ids identity.Pattern, trustDomain string) bool {
-	for e := range o.Entries.EntriesFor(func(id string) bool { return ids.Matches(id) || strings.Contains(id, "{") }) {
+	for e := range o.Entries(ids, trustDomain) {
 		if slices.Contains(e.FederatesWith, trustDomain) && !e.Expired(o.Now) &&
 			identity.MayGive(e.SPIFFEID, e.Selectors, ids) {
 			return true
@@ -75,30 +78,23 @@ func (o Obstacles) federates(ids identity.Pattern, trustDomain string) bool {
 	return false
 }
 
-// federatingEntries returns the entries that federate with any trust domain.
-type federatingEntries func() []*identity.Entry
-
-// federatingAmong reads the entries at most once, however many intentions are examined.
-func federatingAmong(all imports.Entries) federatingEntries {
-	return sync.OnceValue(func() (found []*identity.Entry) {
-		for e := range all.EntriesFor(func(string) bool { return true }) {
-			if len(e.FederatesWith) > 0 {
-				found = append(found, e)
-			}
-		}
-		return found
-	})
-}
-
-// EntriesFor implements imports.Entries.
-func (f federatingEntries) EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry] {
-	return func(yield func(*identity.Entry) bool) {
-		for _, e := range f() {
-			if wanted(e.SPIFFEID) && !yield(e) {
-				return
+// federatingWith is Obstacles.Entries. It reads the entries once, however many intentions are examined. The view's own
+// index would return all entries of a wide pattern for each intention, although few of them federate.
+func (p *plan) federatingWith(ids identity.Pattern, trustDomain string) iter.Seq[*identity.Entry] {
+	if p.federating == nil {
+		p.federating = map[string]*idindex.Index[*identity.Entry]{}
+		added := 0 // a new entry may have no ID yet
+		for e := range p.view.EntriesFor(func(string) bool { return true }) {
+			for _, partner := range e.FederatesWith {
+				if p.federating[partner] == nil {
+					p.federating[partner] = new(idindex.Index[*identity.Entry])
+				}
+				added++
+				p.federating[partner].Add(idindex.OfTemplate(e.SPIFFEID, e.Selectors), strconv.Itoa(added), e)
 			}
 		}
 	}
+	return cmp.Or(p.federating[trustDomain], new(idindex.Index[*identity.Entry])).Overlapping(idindex.OfPattern(ids))
 }
 
 func domainOf(name string) string {
@@ -109,11 +105,8 @@ func domainOf(name string) string {
 // examineObstacles warns of what keeps an allow from having an effect. It says nothing about a workload that has no
 // identity yet, because an intention may be written before its entries.
 func (p *plan) examineObstacles(r *identity.Intention) {
-	if p.federating == nil {
-		p.federating = federatingAmong(p.view)
-	}
 	obstacles := Obstacles{
-		TrustDomain: p.cfg.TrustDomain, Now: p.now, Federated: p.view.Federated, Entries: p.federating,
+		TrustDomain: p.cfg.TrustDomain, Now: p.now, Federated: p.view.Federated, Entries: p.federatingWith,
 		Revocations: p.cfg.State.Revocations(),
 	}
 	for _, o := range obstacles.Between(string(r.From), string(r.To)) {

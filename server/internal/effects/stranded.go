@@ -12,7 +12,7 @@ import (
 
 // teams has the scopes before and after a view's changes, which may change a scope together with its records.
 type teams struct {
-	before, after                 scope.Set
+	before, after                 *scope.Index
 	defaultsBefore, defaultsAfter scope.Defaults
 }
 
@@ -24,18 +24,19 @@ func (p *plan) judgeStranding(c view.Change) {
 	}
 	if p.teams == nil {
 		p.teams = &teams{
-			before: scope.SetOf(p.view.Before.Scopes()), after: scope.SetOf(p.view.Scopes()),
+			before:         scope.NewIndex(scope.SetOf(p.view.Before.Scopes())),
+			after:          scope.NewIndex(scope.SetOf(p.view.Scopes())),
 			defaultsBefore: scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.Before.KubeClusters()},
 			defaultsAfter:  scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: p.view.KubeClusters()},
 		}
 	}
 	t := p.teams
-	had := t.before.Holding(old)
-	if len(had) == 0 || t.after.Manages(next, t.defaultsAfter) {
+	had := t.before.For(old).Holding(old)
+	if len(had) == 0 || t.after.For(next).Manages(next, t.defaultsAfter) {
 		return
 	}
 	p.Stranded = append(p.Stranded, stranded.Note{Record: scope.NameOf(next), Scopes: had})
-	if t.before.Manages(old, t.defaultsBefore) { // otherwise a default ID has stranded it earlier
+	if t.before.For(old).Manages(old, t.defaultsBefore) { // otherwise a default ID has stranded it earlier
 		p.WarnStranded([]string{Describe(next)})
 	}
 }
