@@ -3,13 +3,14 @@ package vaultimport
 import (
 	"fmt"
 	"iter"
-	"maps"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/state/idindex"
 )
 
 // anyName stands for all values of an account's field.
@@ -73,14 +74,14 @@ type source struct {
 type identities struct {
 	domain   spiffeid.TrustDomain
 	clusters map[string]*identity.KubeCluster
-	sources  byAccount[source]
+	sources  []source
 
-	byStart map[string][]int // the positions of the sources, by the text with which all their IDs begin
-	starts  []string         // the keys of byStart, sorted
+	ofPods byAccount[source]  // the other sources have no account, and would overlap with every one
+	byID   idindex.Index[int] // positions in sources
 }
 
 func newIdentities(domain spiffeid.TrustDomain, records []any) *identities {
-	x := &identities{domain: domain, clusters: map[string]*identity.KubeCluster{}, byStart: map[string][]int{}}
+	x := &identities{domain: domain, clusters: map[string]*identity.KubeCluster{}}
 	for _, record := range records {
 		switch r := record.(type) {
 		case *identity.KubeCluster:
@@ -101,8 +102,6 @@ func newIdentities(domain spiffeid.TrustDomain, records []any) *identities {
 			x.add(source{description: "the ACME account " + r.Name, template: r.SPIFFEID})
 		}
 	}
-
-	x.starts = slices.Sorted(maps.Keys(x.byStart))
 	return x
 }
 
@@ -116,30 +115,19 @@ func (x *identities) add(s source) {
 		}
 	}
 
-	start := s.fixedStart()
-	x.byStart[start] = append(x.byStart[start], len(x.sources.values))
-	x.sources.add(s.accounts, s)
-}
-
-// fixedStart returns the text with which all the source's IDs begin. Like identity.MayGive, it fills in the
-// placeholders that a selector fixes, because many entries can share a template, each for its own namespace.
-func (s *source) fixedStart() string {
-	id := s.template
-	for _, selector := range s.selectors {
-		id = strings.ReplaceAll(id, "{"+selector.Name()+"}", selector.Value())
+	x.byID.Add(idindex.OfTemplate(s.template, s.selectors), strconv.Itoa(len(x.sources)), len(x.sources))
+	x.sources = append(x.sources, s)
+	if s.pods {
+		x.ofPods.add(s.accounts, s)
 	}
-	if end := strings.IndexAny(id, `{*?[\`); end >= 0 {
-		return id[:end]
-	}
-	return id
 }
 
 // serving yields the sources from which pods of these accounts get an ID, each with the accounts that it serves.
 func (x *identities) serving(a account) iter.Seq2[source, account] {
 	return func(yield func(source, account) bool) {
-		for _, s := range x.sources.overlapping(a) {
-			common, overlap := a.intersect(s.accounts)
-			if !s.pods || !overlap || (s.additional && x.clusters[a.cluster].DefaultID != "") {
+		for _, s := range x.ofPods.overlapping(a) {
+			common, _ := a.intersect(s.accounts)
+			if s.additional && x.clusters[a.cluster].DefaultID != "" {
 				continue
 			}
 			if !yield(s, common) {
@@ -204,7 +192,7 @@ func (x *identities) otherHolder(id identity.Pattern, a account) *source {
 	}
 
 	for _, i := range x.related(id) {
-		s := &x.sources.values[i]
+		s := &x.sources[i]
 		if identity.MayGive(s.template, s.selectors, id) && !(s.pods && a.contains(s.holders(id))) {
 			return s
 		}
@@ -212,18 +200,9 @@ func (x *identities) otherHolder(id identity.Pattern, a account) *source {
 	return nil
 }
 
-// related returns the positions of the sources whose IDs begin like the pattern, as far as both are fixed.
-func (x *identities) related(id identity.Pattern) (positions []int) {
-	fixed := strings.TrimSuffix(string(id), "*")
-	for end := range len(fixed) {
-		positions = append(positions, x.byStart[fixed[:end]]...)
-	}
-	for _, start := range withPrefix(x.starts, fixed) {
-		positions = append(positions, x.byStart[start]...)
-	}
-
-	slices.Sort(positions)
-	return positions
+// related returns the positions of the sources whose IDs may overlap the pattern.
+func (x *identities) related(id identity.Pattern) []int {
+	return slices.Sorted(x.byID.Overlapping(idindex.OfPattern(id)))
 }
 
 // holders returns the accounts to which the source can give the ID. A segment with two placeholders proves nothing,

@@ -2,7 +2,10 @@ package vaultimport
 
 import (
 	"slices"
+	"strconv"
 	"strings"
+
+	"countersign.io/countersign/internal/state/idindex"
 )
 
 // A Vault with many roles has about as many directories, entities and entries. These lookups let each role visit only
@@ -21,39 +24,32 @@ func withPrefix(names []string, prefix string) []string {
 // byAccount holds values that each concern a service account, or a set of them. The zero value is empty.
 type byAccount[T any] struct {
 	values    []T
-	positions map[[2]string][]int // by namespace and name, where an empty text stands for every value
+	accounts  []account
+	positions idindex.Index[int]
 }
+
+func (a account) indexName() idindex.Name { return idindex.OfGlobs(a.cluster, a.namespace, a.name) }
 
 func (x *byAccount[T]) add(a account, value T) {
-	if x.positions == nil {
-		x.positions = map[[2]string][]int{}
-	}
-	for _, key := range [][2]string{{a.namespace, a.name}, {a.namespace, ""}, {"", a.name}, {"", ""}} {
-		x.positions[key] = append(x.positions[key], len(x.values))
-	}
-	x.values = append(x.values, value)
+	x.positions.Add(a.indexName(), strconv.Itoa(len(x.values)), len(x.values))
+	x.values, x.accounts = append(x.values, value), append(x.accounts, a)
 }
 
-// overlapping returns the values whose accounts overlap with these, in the order in which they were added. It does not
-// compare the Kubernetes clusters.
-func (x *byAccount[T]) overlapping(a account) (values []T) {
-	keys := func(field string) []string {
-		if field == anyName {
-			return []string{""}
-		}
-		return []string{field, anyName}
-	}
+// overlapping returns the values whose accounts overlap with these, in the order in which they were added.
+func (x *byAccount[T]) overlapping(a account) []T {
+	return x.search(a, func(other account) bool {
+		_, overlap := a.intersect(other)
+		return overlap
+	})
+}
 
-	var positions []int
-	for _, namespace := range keys(a.namespace) {
-		for _, name := range keys(a.name) {
-			positions = append(positions, x.positions[[2]string{namespace, name}]...)
+// search returns the values whose accounts pass the test, in the order in which they were added. It tests only those
+// that may match a, whose fields can have wildcards, such as team-*.
+func (x *byAccount[T]) search(a account, test func(account) bool) (values []T) {
+	for _, i := range slices.Sorted(x.positions.Overlapping(a.indexName())) {
+		if test(x.accounts[i]) {
+			values = append(values, x.values[i])
 		}
-	}
-
-	slices.Sort(positions)
-	for _, i := range slices.Compact(positions) {
-		values = append(values, x.values[i])
 	}
 	return values
 }

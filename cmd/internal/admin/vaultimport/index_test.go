@@ -3,10 +3,12 @@ package vaultimport
 import (
 	"encoding/json"
 	"fmt"
+	"reflect"
 	"slices"
 	"testing"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/randomrecords"
 )
 
 // manyRoles returns a Vault in which each application has its own role, policy, directory and entity, and gives each
@@ -116,6 +118,64 @@ func TestAnIDVisitsOnlyTheSourcesThatBeginLikeIt(t *testing.T) {
 	} {
 		if got := x.related(id); len(got) != want {
 			t.Errorf("%s visits %d sources, want %d", id, len(got), want)
+		}
+	}
+}
+
+func TestAnAccountVisitsNoSourceOfOtherWorkloads(t *testing.T) {
+	_, o := manyRoles(10)
+	for _, selector := range []identity.Selector{"unix:uid:1000", "idp:name:ci", "k8s:cluster:other"} {
+		o.Existing = append(o.Existing,
+			&identity.Entry{SPIFFEID: domain + "/other", Selectors: []identity.Selector{selector}})
+	}
+
+	x := newIdentities(o.TrustDomain, o.Existing)
+	a := account{"main", "app00007", anyName}
+	if got := slices.Collect(x.ofPods.positions.Overlapping(a.indexName())); len(got) != 2 {
+		t.Errorf("%s visits %d sources, want only its entry and the default ID", a, len(got))
+	}
+}
+
+func TestIndexesAgreeWithASearchThroughAllSources(t *testing.T) {
+	for seed := range uint64(50) {
+		random := randomrecords.New(seed)
+		var records []any
+		var m method
+		for range 20 {
+			records = append(records, random.Entry(""))
+			known := account{"main", random.Pick("a", "b", "a-b"), random.Pick("a", "b", "a-b")}
+			m.known.add(known, known)
+		}
+		x := newIdentities(setup{}.options().TrustDomain, records)
+
+		for range 20 {
+			a := account{random.Pick("main", "north"), random.Pick("a", "b", anyName), random.Pick("a", "b", anyName)}
+			id := random.Pattern()
+			var serving []source
+			var holder *source
+			for i, s := range x.sources {
+				if _, overlap := a.intersect(s.accounts); overlap && s.pods {
+					serving = append(serving, s)
+				}
+				isOwn := s.pods && a.contains(s.holders(id))
+				if holder == nil && identity.MayGive(s.template, s.selectors, id) && !isOwn {
+					holder = &x.sources[i]
+				}
+			}
+			if got := x.ofPods.overlapping(a); !reflect.DeepEqual(got, serving) {
+				t.Fatalf("seed %d: the sources for %s = %v, want %v", seed, a, got, serving)
+			}
+			if got := x.otherHolder(id, a); got != holder {
+				t.Fatalf("seed %d: the other holder of %s for %s = %v, want %v", seed, id, a, got, holder)
+			}
+
+			bound := account{"main", random.Pick("a", "a*", "*b", anyName), random.Pick("b", "a*b", "?", anyName)}
+			want := slices.DeleteFunc(slices.Clone(m.known.values), func(a account) bool {
+				return !matchesGlob(bound.namespace, a.namespace) || !matchesGlob(bound.name, a.name)
+			})
+			if got := m.knownIn(bound); !slices.Equal(got, want) {
+				t.Fatalf("seed %d: the known accounts in %s = %v, want %v", seed, bound, got, want)
+			}
 		}
 	}
 }

@@ -218,8 +218,8 @@ func (t *translation) addBinding(m *method, subject string, bound account, rules
 
 // knownIn returns the accounts that have logged in, and that a role's namespace and name match.
 func (m *method) knownIn(bound account) []account {
-	return slices.DeleteFunc(m.known.overlapping(bound.enclosing()), func(a account) bool {
-		return !matchesGlob(bound.namespace, a.namespace) || !matchesGlob(bound.name, a.name)
+	return m.known.search(bound, func(a account) bool {
+		return matchesGlob(bound.namespace, a.namespace) && matchesGlob(bound.name, a.name)
 	})
 }
 

@@ -90,7 +90,7 @@ func Policies(file string, data []byte, o Options) ([]*secret.Policy, *importer.
 		return nil, nil, badExport(x.err)
 	}
 
-	for _, s := range t.identities.sources.values {
+	for _, s := range t.identities.sources {
 		if !strings.HasPrefix(s.template, o.TrustDomain.IDString()+"/") {
 			return nil, nil, importer.Invalid("--existing has the ID %.200q, which is not in --trust-domain %s",
 				s.template, o.TrustDomain)
