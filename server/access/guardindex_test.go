@@ -103,7 +103,7 @@ func TestGuardsAgreeWithASearchThroughAllRecords(t *testing.T) {
 			if deletes {
 				changes = append(changes, view.ChangeOf(gone, nil))
 			}
-			compareWithScans(t, s.With(future{view.New(st, changes...), present{st}}, nil), random)
+			compareWithScans(t, s.With(future{view.New(st, changes...), present{st}}, noneIsLoose), random)
 
 			if deletes {
 				st.Must(st.DeleteEntry(t.Context(), gone.ID))
