@@ -5,8 +5,8 @@
 // placeholder, as in /ns/{k8s:ns}/sa/web.
 //
 // A search has no limit and never misses a record, so authorization can rest on it. It may return too much, because it
-// ignores the text between two placeholders of one segment. The caller therefore still applies its own test, such as
-// identity.MayGive, to what it gets.
+// ignores the text between two placeholders of one segment, and the end of a very long template. The caller therefore
+// still applies its own test, such as identity.MayGive, to what it gets.
 package idindex
 
 import (

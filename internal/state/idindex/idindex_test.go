@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"countersign.io/countersign/identity"
@@ -90,6 +91,38 @@ func TestIndexAgreesWithMayGive(t *testing.T) {
 	}
 	if n := len(byEntry.groups) + len(byPattern.groups); n != 0 {
 		t.Errorf("the empty indexes have %d groups, want none", n)
+	}
+}
+
+func TestLongTemplatesAreFoundByTheirStart(t *testing.T) {
+	for _, value := range []string{"a", strings.Repeat("a", 500), strings.Repeat("a/", 250) + "a"} {
+		for _, repeats := range []int{1, 3, maxSegments - 5, maxSegments - 4, maxSegments - 3, 200} {
+			template := home + "/shop" + strings.Repeat("/{k8s:ns}", repeats)
+			n := OfTemplate(template, []identity.Selector{identity.Selector("k8s:ns:" + value)})
+			size := 0
+			for _, s := range n.segments {
+				size += len(s.head) + len(s.tail)
+			}
+			if len(n.segments) > maxSegments || size > maxGlobBytes {
+				t.Errorf("%d times %.10q gives %d segments with %d bytes, want at most %d with %d",
+					repeats, value, len(n.segments), size, maxSegments, maxGlobBytes)
+			}
+
+			var byEntry Index[int]
+			byEntry.Add(n, "entry", 0)
+			id := home + "/shop" + strings.Repeat("/"+value, repeats)
+			for p, want := range map[string]bool{
+				id: true, id[:strings.LastIndexByte(id, '/')] + "/*": true, home + "/*": true,
+				home + "/shop": false, home + "/other/*": false,
+			} {
+				var byPattern Index[int]
+				asked, all := OfPattern(identity.Pattern(p)), func(int) bool { return true }
+				byPattern.Add(asked, "pattern", 0)
+				if byEntry.Any(asked, all) != want || byPattern.Any(n, all) != want {
+					t.Errorf("%d times %.10q overlaps %.60s = %t, want %t", repeats, value, p, !want, want)
+				}
+			}
+		}
 	}
 }
 

@@ -31,6 +31,13 @@ func OfPattern(p identity.Pattern) Name {
 	return n.withoutScheme()
 }
 
+// These limits bound the memory of a stored template. Repeated placeholders can make its glob fifty times as long as
+// the entry, and each segment costs a column.
+const (
+	maxSegments  = 16
+	maxGlobBytes = 1024
+)
+
 // OfTemplate returns the IDs that an entry with this SPIFFE ID or template and these selectors may give. It overlaps
 // every pattern for which identity.MayGive is true.
 func OfTemplate(template string, sel []identity.Selector) Name {
@@ -38,7 +45,21 @@ func OfTemplate(template string, sel []identity.Selector) Name {
 	if !ok {
 		return Name{}
 	}
-	return OfGlobs(strings.Split(glob, "/")...).withoutScheme()
+
+	var globs []string
+	size, cut := 0, false
+	for text := range strings.SplitSeq(glob, "/") {
+		size += len(text)
+		if cut = len(globs) == maxSegments || size > maxGlobBytes; cut {
+			globs = append(globs, "*") // the rest may be anything
+			break
+		}
+		globs = append(globs, strings.Clone(text)) // a substring would keep the whole glob in memory
+	}
+
+	n := OfGlobs(globs...)
+	n.deeper = cut
+	return n.withoutScheme()
 }
 
 // OfGlobs returns the names whose segments match the globs, in the syntax of path.Match. Such a Name cannot share an
