@@ -204,6 +204,7 @@ func checkConsistent(t testing.TB, s *Store) {
 		if err != nil {
 			return err
 		}
+		checkEntriesByID(t, have.entries)
 		for _, r := range stored {
 			if !slices.ContainsFunc(have.entries.Match(nil, r.Selectors), func(p entryset.Packed) bool {
 				return same(p.Entry(), &r.Entry)
@@ -229,6 +230,23 @@ func checkConsistent(t testing.TB, s *Store) {
 	})
 	if err != nil {
 		t.Fatal(err)
+	}
+}
+
+// checkEntriesByID compares the index of EntriesGiving with the entries. Guards rest on it.
+func checkEntriesByID(t testing.TB, entries *entryset.Set) {
+	t.Helper()
+	all := slices.Sorted(entries.All())
+	for _, path := range []string{"/*", "/w-1", "/w-1/*", "/w-2-main", "/w-3/n-3"} {
+		pattern := identity.Pattern(td.IDString() + path)
+		givesNone := func(p entryset.Packed) bool {
+			return !identity.MayGive(p.SPIFFEID(), p.Entry().Selectors, pattern)
+		}
+		got, want := slices.DeleteFunc(entries.Overlapping(pattern), givesNone), slices.Clone(all)
+		slices.Sort(got)
+		if want = slices.DeleteFunc(want, givesNone); !slices.Equal(got, want) {
+			t.Errorf("the index has these entries for %s: %q\nwant: %q", pattern, got, want)
+		}
 	}
 }
 

@@ -33,6 +33,9 @@ func (l *randomLog) entry() identity.Entry {
 	if e.AdminRole != "" && l.uses(level5) {
 		e.AdminScope = stored(l, &scopeTable).Name
 	}
+	if !e.Powerful() { // only other entries can have templates
+		e.SPIFFEID += []string{"", "", "/{k8s:ns}", "-{k8s:cluster}"}[l.index%4]
+	}
 	return e
 }
 
