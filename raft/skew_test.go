@@ -33,8 +33,8 @@ func TestFramesOfProtocol1(t *testing.T) {
 	}
 }
 
-// TestSkew checks what a member of the first release needs from leaders and followers: a pong that announces protocol
-// 2, writes, read barriers and statuses. The integration test of the same name runs that release itself.
+// TestSkew checks what a member of the last release needs from leaders and followers: a pong that announces protocol
+// 2, writes, read barriers and statuses. TestSkewWithLastRelease in the suite upgrade runs that release itself.
 func TestSkew(t *testing.T) {
 	t.Parallel()
 	logged := &syncBuffer{}

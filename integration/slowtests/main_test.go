@@ -62,7 +62,7 @@ func TestReadsEverySuite(t *testing.T) {
 		all = append(all, lines...)
 	}
 
-	for _, want := range []string{"faults/TestFaultDamage", "upgrade/TestSkew", "simulation/TestAged"} {
+	for _, want := range []string{"faults/TestFaultDamage", "upgrade/TestSkewWithNextRelease", "simulation/TestAged"} {
 		if !slices.Contains(all, want) {
 			t.Errorf("the slow tests lack %s", want)
 		}

@@ -221,18 +221,20 @@ func TestAdoptionWaitsForTheStorage(t *testing.T) {
 
 // A crash just before or after a backup gets its name leaves no file that stays for ever.
 func TestInterruptedBackupIsOwned(t *testing.T) {
-	for _, stores := range []bool{false, true} {
-		eachStorage(t, func(t *testing.T, s *storage) {
-			d := newDataDir()
-			schedule := s.start(d)
-			schedule.create = func(ctx context.Context, name string, replace bool) (File, error) {
-				f, err := s.at.Create(ctx, name, replace)
-				return failingCommit{f, stores}, err
-			}
-			if err := schedule.attemptAt(t.Context(), s.clock); err == nil {
-				t.Fatal("the backup did not fail")
-			}
-			s.want(s.run(d, 2))
+	for name, stores := range map[string]bool{"lost": false, "stored": true} {
+		t.Run(name, func(t *testing.T) {
+			eachStorage(t, func(t *testing.T, s *storage) {
+				d := newDataDir()
+				schedule := s.start(d)
+				schedule.create = func(ctx context.Context, name string, replace bool) (File, error) {
+					f, err := s.at.Create(ctx, name, replace)
+					return failingCommit{f, stores}, err
+				}
+				if err := schedule.attemptAt(t.Context(), s.clock); err == nil {
+					t.Fatal("the backup did not fail")
+				}
+				s.want(s.run(d, 2))
+			})
 		})
 	}
 }
