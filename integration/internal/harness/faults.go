@@ -24,6 +24,8 @@ type Faults struct {
 	*Load
 	Agent  *cluster.Agent
 	Client *EventLog
+
+	lastStop time.Time // of a member, by Swap
 }
 
 // Verify runs after each fault. It checks that no write is lost, no call failed unexpectedly, and the workloads noticed
@@ -120,8 +122,13 @@ func (l *Load) Until(t *testing.T, m *cluster.Member, killed time.Time, stale ti
 // Swap restarts a member with the binaries in a folder.
 func (f *Faults) Swap(t *testing.T, m *cluster.Member, bin string) {
 	t.Helper()
+	// An agent backs off after more sessions in a row than there are members, if each has lasted less than a second.
+	// That keeps it from looping, and no admin restarts the members so fast.
+	time.Sleep(time.Until(f.lastStop.Add(1200 * time.Millisecond)))
+
 	f.Stand(m).Down()
 	m.Stop()
+	f.lastStop = time.Now()
 	if m.Code() != 0 {
 		t.Errorf("%s: exit code %d", m.Name, m.Code())
 	}
