@@ -108,8 +108,8 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 	m.Refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set trustDomain=other.example", "another trust domain")
 
 	// A restore scales the members to zero behind Helm's back, and the documented upgrade brings them back.
-	m.OK(strings.Replace(upgrade, "VERSION", "v2", 1) +
-		" --set backup.volume.persistentVolumeClaim.claimName=b,backup.keySecret=k")
+	m.OK("echo 'backup: {volume: {persistentVolumeClaim: {claimName: b}}, keySecret: k}' >backup.yaml")
+	m.OK(strings.Replace(upgrade, "VERSION", "v2", 1) + " -f backup.yaml")
 	m.OK(documented(t, backupGuide, "kubectl scale statefulset"))
 	m.OK(inline(t, backupGuide, "helm upgrade") + restoreFlags)
 	m.OK("kubectl get -n countersign cm countersign -o yaml | grep 'restore: newest'")

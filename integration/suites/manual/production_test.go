@@ -138,8 +138,10 @@ func (f *fleet) checkRestoring() {
 	f.blockFails(restore[0], "decrypt")
 	f.blockFails(restore[1], "")
 	f.run("ca-1", "test ! -e /var/lib/countersign/member.json; test ! -e /etc/countersign/backup-key.sealed")
+	f.run("ca-1", "test ! -e /run/backup.key")
 
 	f.t.Log("Nobody joins a CA that was created by mistake.")
+	f.run("ca-1", "head -c 32 /dev/zero >/run/backup.key")
 	f.run("ca-1", "countersign init first --trust-domain example.org --name ca-1 --advertise ca-1 "+
 		"--production --backup-key-file /run/backup.key --start")
 	f.blockFails(restore[1], "")
