@@ -69,7 +69,7 @@ func TestLargeTrialGivesWayToWrites(t *testing.T) {
 
 			res, err := r.TryTxn(ctx, r.txn)
 			writers.Wait()
-			if !errors.Is(err, row.want) || err == nil && len(res.Refusals) != 1 {
+			if !errors.Is(err, row.want) || (err == nil && len(res.Refusals) != 1) {
 				t.Errorf("got %+v and %v, want the error %v, or else one refusal", res, err, row.want)
 			}
 			if first != row.wantFirst {

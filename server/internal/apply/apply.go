@@ -169,7 +169,8 @@ func (s *Service) exported(ctx context.Context, memory *lease, owner string) ([]
 	}
 	for _, k := range manifest.Kinds() {
 		for _, v := range all[k] {
-			if manifest.Expired(v, now) || owner != "" && *manifest.Owner(v) != owner || !visible(v) {
+			ofOtherOwner := owner != "" && *manifest.Owner(v) != owner
+			if manifest.Expired(v, now) || ofOtherOwner || !visible(v) {
 				continue
 			}
 			if err := cmp.Or(ctx.Err(), memory.grow(exportCost)); err != nil {

@@ -74,7 +74,8 @@ func (k *kind[T]) match(ctx context.Context, x *run, records []manifest.Record) 
 			return err
 		}
 		c := k.newChange(p)
-		if x.changes = append(x.changes, c); c.key == "" {
+		x.changes = append(x.changes, c)
+		if c.key == "" {
 			keyless = append(keyless, c)
 		}
 	}

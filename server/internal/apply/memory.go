@@ -147,7 +147,8 @@ func (l *lease) grow(n int64) error {
 		if other == l {
 			continue
 		}
-		if all += other.held; other.read {
+		all += other.held
+		if other.read {
 			reads, largestRead = reads+other.held, max(largestRead, other.held)
 		}
 	}
@@ -167,7 +168,8 @@ func (l *lease) grow(n int64) error {
 // size. An apply that is still waiting for its turn evicts no smaller apply, because that may be an urgent deny.
 func (l *lease) evictOthers(want, lacking int64) bool {
 	candidates := slices.DeleteFunc(slices.Clone(l.budget.leases), func(other *lease) bool {
-		return other == l || other.pinned || !other.read && !l.pinned && other.held/callCost < want/callCost
+		isSmallerApply := !other.read && other.held/callCost < want/callCost
+		return other == l || other.pinned || (isSmallerApply && !l.pinned)
 	})
 	slices.SortStableFunc(candidates, func(a, b *lease) int {
 		switch {
