@@ -82,6 +82,7 @@ func TestDropDataKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	rotate("a")
+	have(1, 2) // or b may still see this rotation as running, and follow it instead of beginning another
 	rotate("b")
 	have(1, 2, 3)
 	keys, err := seal.ParseKeyring(members["b"].data.Keyring.Plain())

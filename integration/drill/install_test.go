@@ -84,7 +84,9 @@ backup: {dir: /srv/backups, every: 1m, keep: 3, key: "file:/etc/countersign/back
 			settings += p.settings
 		}
 	}
-	m.write(serverYAML, m.read(serverYAML)+settings)
+	// The drill's own seal key replaces the one from init.
+	fromInit := regexp.MustCompile(`(?m)^seal:\n.*\n`).ReplaceAllString(m.read(serverYAML), "")
+	m.write(serverYAML, fromInit+settings)
 	m.follow("install/linux: config check")
 }
 
