@@ -60,7 +60,7 @@ type agentWriter interface {
 	PutAgent(ctx context.Context, a identity.Agent) (identity.Agent, error)
 	// AdmitAgent must atomically spend the join token and store the agent.
 	AdmitAgent(ctx context.Context, now time.Time, hash []byte, a identity.Agent) (identity.Agent, error)
-	// PutAgentKey must fail with identity.ErrExists if the agent has a different lasting key.
+	// PutAgentKey must fail with identity.ErrExists if the agent has a different persistent key.
 	PutAgentKey(ctx context.Context, id string, key []byte) error
 }
 

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// attestJoin spends the token. The same write stores the agent and its lasting key, so that a crash cannot waste the
+// attestJoin spends the token. The same write stores the agent and its persistent key, so a crash cannot waste the
 // token.
 func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agent, error) {
 	secret, lasting := r.Begin.GetJoinToken(), r.Begin.LastingKey

@@ -56,7 +56,7 @@ type clusterReader interface {
 }
 
 type memberWriter interface {
-	// PutMember must store a lasting key only if the member has none.
+	// PutMember must store a persistent key only if the member has none.
 	PutMember(ctx context.Context, m identity.Member) error
 	// AdmitMember replaces the record, including the key.
 	AdmitMember(ctx context.Context, m identity.Member) error

@@ -121,7 +121,7 @@ func (p *plan) given(name identity.Pattern) bool {
 	})
 }
 
-// otherSources indexes the IDs and templates that ACME accounts and the defaults of kube clusters give.
+// otherSources indexes the IDs and templates that ACME accounts and Kubernetes clusters' defaults give.
 func (p *plan) otherSources() *idindex.Index[string] {
 	if p.sources != nil {
 		return p.sources

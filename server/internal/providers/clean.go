@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Cleaner rewrites the providers and kube clusters whose files an earlier release stored with more than public keys.
+// Cleaner rewrites providers and Kubernetes clusters whose files an earlier release stored with more than public keys.
 // A Cleaner belongs to one goroutine of the leader.
 type Cleaner struct {
 	RPC       *rpc.Server
