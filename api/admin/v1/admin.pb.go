@@ -489,10 +489,12 @@ func (x *AuditQuery) GetTail() uint32 {
 }
 
 type AuditRecords struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Lines         []string               `protobuf:"bytes,1,rep,name=lines,proto3" json:"lines,omitempty"`                                                                                                    // as in the file
-	TrustDomain   string                 `protobuf:"bytes,2,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`                                                                     // in the first message
-	NodeNames     map[string]string      `protobuf:"bytes,3,rep,name=node_names,json=nodeNames,proto3" json:"node_names,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of the agents in these lines, by ID, where a name is known and unique
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Lines       []string               `protobuf:"bytes,1,rep,name=lines,proto3" json:"lines,omitempty"`                                                                                                    // as in the file
+	TrustDomain string                 `protobuf:"bytes,2,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`                                                                     // in the first message
+	NodeNames   map[string]string      `protobuf:"bytes,3,rep,name=node_names,json=nodeNames,proto3" json:"node_names,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // of the agents in these lines, by ID, where a name is known and unique
+	// The time of the record that a long search has come to. It is set about once a second, also in messages without lines.
+	Reached       *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=reached,proto3" json:"reached,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -544,6 +546,13 @@ func (x *AuditRecords) GetTrustDomain() string {
 func (x *AuditRecords) GetNodeNames() map[string]string {
 	if x != nil {
 		return x.NodeNames
+	}
+	return nil
+}
+
+func (x *AuditRecords) GetReached() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Reached
 	}
 	return nil
 }
@@ -2483,12 +2492,13 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\x03who\x18\x05 \x01(\tR\x03who\x12\x18\n" +
 	"\asubject\x18\x06 \x01(\tR\asubject\x12\x16\n" +
 	"\x06follow\x18\a \x01(\bR\x06follow\x12\x12\n" +
-	"\x04tail\x18\b \x01(\rR\x04tail\"\xd7\x01\n" +
+	"\x04tail\x18\b \x01(\rR\x04tail\"\x8d\x02\n" +
 	"\fAuditRecords\x12\x14\n" +
 	"\x05lines\x18\x01 \x03(\tR\x05lines\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12P\n" +
 	"\n" +
-	"node_names\x18\x03 \x03(\v21.countersign.admin.v1.AuditRecords.NodeNamesEntryR\tnodeNames\x1a<\n" +
+	"node_names\x18\x03 \x03(\v21.countersign.admin.v1.AuditRecords.NodeNamesEntryR\tnodeNames\x124\n" +
+	"\areached\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\areached\x1a<\n" +
 	"\x0eNodeNamesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\a\n" +
@@ -2732,84 +2742,85 @@ var file_api_admin_v1_admin_proto_depIdxs = []int32{
 	29, // 4: countersign.admin.v1.AuditQuery.since:type_name -> google.protobuf.Timestamp
 	29, // 5: countersign.admin.v1.AuditQuery.until:type_name -> google.protobuf.Timestamp
 	26, // 6: countersign.admin.v1.AuditRecords.node_names:type_name -> countersign.admin.v1.AuditRecords.NodeNamesEntry
-	30, // 7: countersign.admin.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
-	27, // 8: countersign.admin.v1.CreateTokenRequest.labels:type_name -> countersign.admin.v1.CreateTokenRequest.LabelsEntry
-	29, // 9: countersign.admin.v1.CreateTokenResponse.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 10: countersign.admin.v1.KubeCluster.token_expires_at:type_name -> google.protobuf.Timestamp
-	13, // 11: countersign.admin.v1.ListKubeClustersResponse.kube_clusters:type_name -> countersign.admin.v1.KubeCluster
-	15, // 12: countersign.admin.v1.ListKubeClustersResponse.statuses:type_name -> countersign.admin.v1.KubeClusterStatus
-	30, // 13: countersign.admin.v1.Entry.x509_ttl:type_name -> google.protobuf.Duration
-	30, // 14: countersign.admin.v1.Entry.jwt_ttl:type_name -> google.protobuf.Duration
-	29, // 15: countersign.admin.v1.Entry.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 16: countersign.admin.v1.Entry.created_at:type_name -> google.protobuf.Timestamp
-	16, // 17: countersign.admin.v1.ListEntriesResponse.entries:type_name -> countersign.admin.v1.Entry
-	29, // 18: countersign.admin.v1.Agent.attested_at:type_name -> google.protobuf.Timestamp
-	29, // 19: countersign.admin.v1.Agent.seen_at:type_name -> google.protobuf.Timestamp
-	29, // 20: countersign.admin.v1.Agent.disconnected_at:type_name -> google.protobuf.Timestamp
-	18, // 21: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
-	31, // 22: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	28, // 23: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
-	30, // 24: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
-	30, // 25: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
-	29, // 26: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
-	29, // 27: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
-	29, // 28: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
-	29, // 29: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
-	11, // 30: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
-	13, // 31: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
-	10, // 32: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
-	9,  // 33: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
-	16, // 34: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
-	16, // 35: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
-	9,  // 36: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
-	9,  // 37: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
-	10, // 38: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
-	10, // 39: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
-	9,  // 40: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 41: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
-	9,  // 42: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
-	8,  // 43: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
-	8,  // 44: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
-	8,  // 45: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
-	9,  // 46: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
-	9,  // 47: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
-	8,  // 48: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
-	8,  // 49: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
-	8,  // 50: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 51: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 52: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
-	8,  // 53: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
-	6,  // 54: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
-	12, // 55: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
-	13, // 56: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
-	14, // 57: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
-	8,  // 58: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
-	16, // 59: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
-	16, // 60: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
-	8,  // 61: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
-	16, // 62: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
-	17, // 63: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
-	19, // 64: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
-	18, // 65: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
-	8,  // 66: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
-	8,  // 67: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
-	20, // 68: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
-	21, // 69: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
-	0,  // 70: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
-	8,  // 71: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
-	8,  // 72: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
-	1,  // 73: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
-	2,  // 74: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
-	4,  // 75: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
-	4,  // 76: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
-	3,  // 77: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
-	5,  // 78: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
-	7,  // 79: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
-	55, // [55:80] is the sub-list for method output_type
-	30, // [30:55] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	29, // 7: countersign.admin.v1.AuditRecords.reached:type_name -> google.protobuf.Timestamp
+	30, // 8: countersign.admin.v1.CreateTokenRequest.ttl:type_name -> google.protobuf.Duration
+	27, // 9: countersign.admin.v1.CreateTokenRequest.labels:type_name -> countersign.admin.v1.CreateTokenRequest.LabelsEntry
+	29, // 10: countersign.admin.v1.CreateTokenResponse.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 11: countersign.admin.v1.KubeCluster.token_expires_at:type_name -> google.protobuf.Timestamp
+	13, // 12: countersign.admin.v1.ListKubeClustersResponse.kube_clusters:type_name -> countersign.admin.v1.KubeCluster
+	15, // 13: countersign.admin.v1.ListKubeClustersResponse.statuses:type_name -> countersign.admin.v1.KubeClusterStatus
+	30, // 14: countersign.admin.v1.Entry.x509_ttl:type_name -> google.protobuf.Duration
+	30, // 15: countersign.admin.v1.Entry.jwt_ttl:type_name -> google.protobuf.Duration
+	29, // 16: countersign.admin.v1.Entry.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 17: countersign.admin.v1.Entry.created_at:type_name -> google.protobuf.Timestamp
+	16, // 18: countersign.admin.v1.ListEntriesResponse.entries:type_name -> countersign.admin.v1.Entry
+	29, // 19: countersign.admin.v1.Agent.attested_at:type_name -> google.protobuf.Timestamp
+	29, // 20: countersign.admin.v1.Agent.seen_at:type_name -> google.protobuf.Timestamp
+	29, // 21: countersign.admin.v1.Agent.disconnected_at:type_name -> google.protobuf.Timestamp
+	18, // 22: countersign.admin.v1.ListAgentsResponse.agents:type_name -> countersign.admin.v1.Agent
+	31, // 23: countersign.admin.v1.BundleResponse.bundle:type_name -> countersign.workload.v1.Bundle
+	28, // 24: countersign.admin.v1.StatusResponse.members:type_name -> countersign.admin.v1.StatusResponse.MemberStatus
+	30, // 25: countersign.admin.v1.StatusResponse.staleness:type_name -> google.protobuf.Duration
+	30, // 26: countersign.admin.v1.ClusterStatusResponse.Member.last_contact:type_name -> google.protobuf.Duration
+	29, // 27: countersign.admin.v1.ClusterStatusResponse.Member.started_at:type_name -> google.protobuf.Timestamp
+	29, // 28: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_before:type_name -> google.protobuf.Timestamp
+	29, // 29: countersign.admin.v1.ListAuthoritiesResponse.Authority.not_after:type_name -> google.protobuf.Timestamp
+	29, // 30: countersign.admin.v1.SealStatusResponse.Term.created_at:type_name -> google.protobuf.Timestamp
+	11, // 31: countersign.admin.v1.Admin.CreateToken:input_type -> countersign.admin.v1.CreateTokenRequest
+	13, // 32: countersign.admin.v1.Admin.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
+	10, // 33: countersign.admin.v1.Admin.ListKubeClusters:input_type -> countersign.admin.v1.ListRequest
+	9,  // 34: countersign.admin.v1.Admin.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
+	16, // 35: countersign.admin.v1.Admin.CreateEntry:input_type -> countersign.admin.v1.Entry
+	16, // 36: countersign.admin.v1.Admin.UpdateEntry:input_type -> countersign.admin.v1.Entry
+	9,  // 37: countersign.admin.v1.Admin.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
+	9,  // 38: countersign.admin.v1.Admin.GetEntry:input_type -> countersign.admin.v1.NameRequest
+	10, // 39: countersign.admin.v1.Admin.ListEntries:input_type -> countersign.admin.v1.ListRequest
+	10, // 40: countersign.admin.v1.Admin.ListAgents:input_type -> countersign.admin.v1.ListRequest
+	9,  // 41: countersign.admin.v1.Admin.GetAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 42: countersign.admin.v1.Admin.BanAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 43: countersign.admin.v1.Admin.EvictAgent:input_type -> countersign.admin.v1.NameRequest
+	8,  // 44: countersign.admin.v1.Admin.GetBundle:input_type -> countersign.admin.v1.Empty
+	8,  // 45: countersign.admin.v1.Admin.Status:input_type -> countersign.admin.v1.Empty
+	8,  // 46: countersign.admin.v1.Admin.ClusterStatus:input_type -> countersign.admin.v1.Empty
+	9,  // 47: countersign.admin.v1.Admin.RemoveMember:input_type -> countersign.admin.v1.NameRequest
+	9,  // 48: countersign.admin.v1.Admin.TransferLeader:input_type -> countersign.admin.v1.NameRequest
+	8,  // 49: countersign.admin.v1.Admin.ListAuthorities:input_type -> countersign.admin.v1.Empty
+	8,  // 50: countersign.admin.v1.Admin.SealStatus:input_type -> countersign.admin.v1.Empty
+	8,  // 51: countersign.admin.v1.Admin.RotateSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 52: countersign.admin.v1.Admin.RewrapSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 53: countersign.admin.v1.Admin.DropSeal:input_type -> countersign.admin.v1.Empty
+	8,  // 54: countersign.admin.v1.Admin.SaveBackup:input_type -> countersign.admin.v1.Empty
+	6,  // 55: countersign.admin.v1.Admin.QueryAudit:input_type -> countersign.admin.v1.AuditQuery
+	12, // 56: countersign.admin.v1.Admin.CreateToken:output_type -> countersign.admin.v1.CreateTokenResponse
+	13, // 57: countersign.admin.v1.Admin.AddKubeCluster:output_type -> countersign.admin.v1.KubeCluster
+	14, // 58: countersign.admin.v1.Admin.ListKubeClusters:output_type -> countersign.admin.v1.ListKubeClustersResponse
+	8,  // 59: countersign.admin.v1.Admin.DeleteKubeCluster:output_type -> countersign.admin.v1.Empty
+	16, // 60: countersign.admin.v1.Admin.CreateEntry:output_type -> countersign.admin.v1.Entry
+	16, // 61: countersign.admin.v1.Admin.UpdateEntry:output_type -> countersign.admin.v1.Entry
+	8,  // 62: countersign.admin.v1.Admin.DeleteEntry:output_type -> countersign.admin.v1.Empty
+	16, // 63: countersign.admin.v1.Admin.GetEntry:output_type -> countersign.admin.v1.Entry
+	17, // 64: countersign.admin.v1.Admin.ListEntries:output_type -> countersign.admin.v1.ListEntriesResponse
+	19, // 65: countersign.admin.v1.Admin.ListAgents:output_type -> countersign.admin.v1.ListAgentsResponse
+	18, // 66: countersign.admin.v1.Admin.GetAgent:output_type -> countersign.admin.v1.Agent
+	8,  // 67: countersign.admin.v1.Admin.BanAgent:output_type -> countersign.admin.v1.Empty
+	8,  // 68: countersign.admin.v1.Admin.EvictAgent:output_type -> countersign.admin.v1.Empty
+	20, // 69: countersign.admin.v1.Admin.GetBundle:output_type -> countersign.admin.v1.BundleResponse
+	21, // 70: countersign.admin.v1.Admin.Status:output_type -> countersign.admin.v1.StatusResponse
+	0,  // 71: countersign.admin.v1.Admin.ClusterStatus:output_type -> countersign.admin.v1.ClusterStatusResponse
+	8,  // 72: countersign.admin.v1.Admin.RemoveMember:output_type -> countersign.admin.v1.Empty
+	8,  // 73: countersign.admin.v1.Admin.TransferLeader:output_type -> countersign.admin.v1.Empty
+	1,  // 74: countersign.admin.v1.Admin.ListAuthorities:output_type -> countersign.admin.v1.ListAuthoritiesResponse
+	2,  // 75: countersign.admin.v1.Admin.SealStatus:output_type -> countersign.admin.v1.SealStatusResponse
+	4,  // 76: countersign.admin.v1.Admin.RotateSeal:output_type -> countersign.admin.v1.SealProgress
+	4,  // 77: countersign.admin.v1.Admin.RewrapSeal:output_type -> countersign.admin.v1.SealProgress
+	3,  // 78: countersign.admin.v1.Admin.DropSeal:output_type -> countersign.admin.v1.DropSealResponse
+	5,  // 79: countersign.admin.v1.Admin.SaveBackup:output_type -> countersign.admin.v1.BackupChunk
+	7,  // 80: countersign.admin.v1.Admin.QueryAudit:output_type -> countersign.admin.v1.AuditRecords
+	56, // [56:81] is the sub-list for method output_type
+	31, // [31:56] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_admin_proto_init() }

@@ -9,6 +9,7 @@ package adminv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -27,6 +28,7 @@ type ClusterRecords struct {
 	Warnings      []string               `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"`                          // sentences about members whose records are missing or late
 	TrustDomain   string                 `protobuf:"bytes,3,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"` // this and the names are as in AuditRecords
 	NodeNames     map[string]string      `protobuf:"bytes,4,rep,name=node_names,json=nodeNames,proto3" json:"node_names,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Reached       *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=reached,proto3" json:"reached,omitempty"` // as in AuditRecords, for the member whose search is furthest behind
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -85,6 +87,13 @@ func (x *ClusterRecords) GetTrustDomain() string {
 func (x *ClusterRecords) GetNodeNames() map[string]string {
 	if x != nil {
 		return x.NodeNames
+	}
+	return nil
+}
+
+func (x *ClusterRecords) GetReached() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Reached
 	}
 	return nil
 }
@@ -265,13 +274,14 @@ var File_api_admin_v1_audit_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_audit_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/admin/v1/audit.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\"\xf7\x01\n" +
+	"\x18api/admin/v1/audit.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xad\x02\n" +
 	"\x0eClusterRecords\x12\x14\n" +
 	"\x05lines\x18\x01 \x03(\tR\x05lines\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x12!\n" +
 	"\ftrust_domain\x18\x03 \x01(\tR\vtrustDomain\x12R\n" +
 	"\n" +
-	"node_names\x18\x04 \x03(\v23.countersign.admin.v1.ClusterRecords.NodeNamesEntryR\tnodeNames\x1a<\n" +
+	"node_names\x18\x04 \x03(\v23.countersign.admin.v1.ClusterRecords.NodeNamesEntryR\tnodeNames\x124\n" +
+	"\areached\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\areached\x1a<\n" +
 	"\x0eNodeNamesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x1f\n" +
@@ -312,22 +322,24 @@ var file_api_admin_v1_audit_proto_goTypes = []any{
 	(*AcknowledgeLossRequest)(nil), // 2: countersign.admin.v1.AcknowledgeLossRequest
 	(*Loss)(nil),                   // 3: countersign.admin.v1.Loss
 	nil,                            // 4: countersign.admin.v1.ClusterRecords.NodeNamesEntry
-	(*AuditQuery)(nil),             // 5: countersign.admin.v1.AuditQuery
-	(*Empty)(nil),                  // 6: countersign.admin.v1.Empty
+	(*timestamppb.Timestamp)(nil),  // 5: google.protobuf.Timestamp
+	(*AuditQuery)(nil),             // 6: countersign.admin.v1.AuditQuery
+	(*Empty)(nil),                  // 7: countersign.admin.v1.Empty
 }
 var file_api_admin_v1_audit_proto_depIdxs = []int32{
 	4, // 0: countersign.admin.v1.ClusterRecords.node_names:type_name -> countersign.admin.v1.ClusterRecords.NodeNamesEntry
-	5, // 1: countersign.admin.v1.Audit.QueryCluster:input_type -> countersign.admin.v1.AuditQuery
-	6, // 2: countersign.admin.v1.Anchors.GetAnchors:input_type -> countersign.admin.v1.Empty
-	2, // 3: countersign.admin.v1.Anchors.AcknowledgeLoss:input_type -> countersign.admin.v1.AcknowledgeLossRequest
-	0, // 4: countersign.admin.v1.Audit.QueryCluster:output_type -> countersign.admin.v1.ClusterRecords
-	1, // 5: countersign.admin.v1.Anchors.GetAnchors:output_type -> countersign.admin.v1.AnchorSet
-	3, // 6: countersign.admin.v1.Anchors.AcknowledgeLoss:output_type -> countersign.admin.v1.Loss
-	4, // [4:7] is the sub-list for method output_type
-	1, // [1:4] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	5, // 1: countersign.admin.v1.ClusterRecords.reached:type_name -> google.protobuf.Timestamp
+	6, // 2: countersign.admin.v1.Audit.QueryCluster:input_type -> countersign.admin.v1.AuditQuery
+	7, // 3: countersign.admin.v1.Anchors.GetAnchors:input_type -> countersign.admin.v1.Empty
+	2, // 4: countersign.admin.v1.Anchors.AcknowledgeLoss:input_type -> countersign.admin.v1.AcknowledgeLossRequest
+	0, // 5: countersign.admin.v1.Audit.QueryCluster:output_type -> countersign.admin.v1.ClusterRecords
+	1, // 6: countersign.admin.v1.Anchors.GetAnchors:output_type -> countersign.admin.v1.AnchorSet
+	3, // 7: countersign.admin.v1.Anchors.AcknowledgeLoss:output_type -> countersign.admin.v1.Loss
+	5, // [5:8] is the sub-list for method output_type
+	2, // [2:5] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_audit_proto_init() }

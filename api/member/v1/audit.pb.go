@@ -10,6 +10,7 @@ import (
 	v1 "countersign.io/countersign/api/admin/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -96,9 +97,10 @@ type ReadLogResponse struct {
 	Lines []string               `protobuf:"bytes,1,rep,name=lines,proto3" json:"lines,omitempty"`
 	// The sequence number of the last record that was read, whether it matched or not. It falls back to 0 if the log has
 	// begun anew.
-	ReadTo        uint64 `protobuf:"varint,2,opt,name=read_to,json=readTo,proto3" json:"read_to,omitempty"`
-	Live          bool   `protobuf:"varint,3,opt,name=live,proto3" json:"live,omitempty"`       // of a query that follows: all records from before the call came in earlier messages
-	Damaged       bool   `protobuf:"varint,4,opt,name=damaged,proto3" json:"damaged,omitempty"` // a line that was read so far is changed, unreadable or missing
+	ReadTo        uint64                 `protobuf:"varint,2,opt,name=read_to,json=readTo,proto3" json:"read_to,omitempty"`
+	Live          bool                   `protobuf:"varint,3,opt,name=live,proto3" json:"live,omitempty"`       // of a query that follows: all records from before the call came in earlier messages
+	Damaged       bool                   `protobuf:"varint,4,opt,name=damaged,proto3" json:"damaged,omitempty"` // a line that was read so far is changed, unreadable or missing
+	Reached       *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=reached,proto3" json:"reached,omitempty"`  // as in AuditRecords
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -161,21 +163,29 @@ func (x *ReadLogResponse) GetDamaged() bool {
 	return false
 }
 
+func (x *ReadLogResponse) GetReached() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Reached
+	}
+	return nil
+}
+
 var File_api_member_v1_audit_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_audit_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/member/v1/audit.proto\x12\x15countersign.member.v1\x1a\x18api/admin/v1/admin.proto\"\x9c\x01\n" +
+	"\x19api/member/v1/audit.proto\x12\x15countersign.member.v1\x1a\x18api/admin/v1/admin.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x9c\x01\n" +
 	"\x0eReadLogRequest\x126\n" +
 	"\x05query\x18\x01 \x01(\v2 .countersign.admin.v1.AuditQueryR\x05query\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\x04R\x05after\x12\x19\n" +
 	"\bwho_also\x18\x03 \x03(\tR\awhoAlso\x12!\n" +
-	"\fsubject_also\x18\x04 \x03(\tR\vsubjectAlso\"n\n" +
+	"\fsubject_also\x18\x04 \x03(\tR\vsubjectAlso\"\xa4\x01\n" +
 	"\x0fReadLogResponse\x12\x14\n" +
 	"\x05lines\x18\x01 \x03(\tR\x05lines\x12\x17\n" +
 	"\aread_to\x18\x02 \x01(\x04R\x06readTo\x12\x12\n" +
 	"\x04live\x18\x03 \x01(\bR\x04live\x12\x18\n" +
-	"\adamaged\x18\x04 \x01(\bR\adamaged2f\n" +
+	"\adamaged\x18\x04 \x01(\bR\adamaged\x124\n" +
+	"\areached\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\areached2f\n" +
 	"\bAuditLog\x12Z\n" +
 	"\aReadLog\x12%.countersign.member.v1.ReadLogRequest\x1a&.countersign.member.v1.ReadLogResponse0\x01B3Z1countersign.io/countersign/api/member/v1;memberv1b\x06proto3"
 
@@ -193,19 +203,21 @@ func file_api_member_v1_audit_proto_rawDescGZIP() []byte {
 
 var file_api_member_v1_audit_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
 var file_api_member_v1_audit_proto_goTypes = []any{
-	(*ReadLogRequest)(nil),  // 0: countersign.member.v1.ReadLogRequest
-	(*ReadLogResponse)(nil), // 1: countersign.member.v1.ReadLogResponse
-	(*v1.AuditQuery)(nil),   // 2: countersign.admin.v1.AuditQuery
+	(*ReadLogRequest)(nil),        // 0: countersign.member.v1.ReadLogRequest
+	(*ReadLogResponse)(nil),       // 1: countersign.member.v1.ReadLogResponse
+	(*v1.AuditQuery)(nil),         // 2: countersign.admin.v1.AuditQuery
+	(*timestamppb.Timestamp)(nil), // 3: google.protobuf.Timestamp
 }
 var file_api_member_v1_audit_proto_depIdxs = []int32{
 	2, // 0: countersign.member.v1.ReadLogRequest.query:type_name -> countersign.admin.v1.AuditQuery
-	0, // 1: countersign.member.v1.AuditLog.ReadLog:input_type -> countersign.member.v1.ReadLogRequest
-	1, // 2: countersign.member.v1.AuditLog.ReadLog:output_type -> countersign.member.v1.ReadLogResponse
-	2, // [2:3] is the sub-list for method output_type
-	1, // [1:2] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	3, // 1: countersign.member.v1.ReadLogResponse.reached:type_name -> google.protobuf.Timestamp
+	0, // 2: countersign.member.v1.AuditLog.ReadLog:input_type -> countersign.member.v1.ReadLogRequest
+	1, // 3: countersign.member.v1.AuditLog.ReadLog:output_type -> countersign.member.v1.ReadLogResponse
+	3, // [3:4] is the sub-list for method output_type
+	2, // [2:3] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_audit_proto_init() }
