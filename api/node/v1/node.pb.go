@@ -1258,7 +1258,10 @@ type Changed struct {
 	Handles []uint64               `protobuf:"varint,1,rep,packed,name=handles,proto3" json:"handles,omitempty"` // ask again, with fresh evidence
 	Ended   []uint64               `protobuf:"varint,2,rep,packed,name=ended,proto3" json:"ended,omitempty"`     // their pod is gone: serve nothing more
 	// Those of handles that would still get the IDs, names and rights they hold. They keep their SVIDs until new ones come.
-	Harmless      []uint64 `protobuf:"varint,3,rep,packed,name=harmless,proto3" json:"harmless,omitempty"`
+	Harmless []uint64 `protobuf:"varint,3,rep,packed,name=harmless,proto3" json:"harmless,omitempty"`
+	// Those of handles that have lost some of their SVIDs, and would still get the others. They are not among harmless, so an
+	// agent that ignores this field withholds all their SVIDs until a member has confirmed them.
+	Losses        []*Changed_Loss `protobuf:"bytes,10,rep,name=losses,proto3" json:"losses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1310,6 +1313,13 @@ func (x *Changed) GetEnded() []uint64 {
 func (x *Changed) GetHarmless() []uint64 {
 	if x != nil {
 		return x.Harmless
+	}
+	return nil
+}
+
+func (x *Changed) GetLosses() []*Changed_Loss {
+	if x != nil {
+		return x.Losses
 	}
 	return nil
 }
@@ -2486,6 +2496,59 @@ func (x *State_Members) GetAgents() uint32 {
 	return 0
 }
 
+// Loss names the SVIDs of one workload that have ended. The agent drops them, and reports what it holds then.
+type Changed_Loss struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Handle        uint64                 `protobuf:"varint,1,opt,name=handle,proto3" json:"handle,omitempty"`
+	Entries       []string               `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"` // the IDs of the entries that they were issued by
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Changed_Loss) Reset() {
+	*x = Changed_Loss{}
+	mi := &file_api_node_v1_node_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Changed_Loss) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Changed_Loss) ProtoMessage() {}
+
+func (x *Changed_Loss) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Changed_Loss.ProtoReflect.Descriptor instead.
+func (*Changed_Loss) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{12, 0}
+}
+
+func (x *Changed_Loss) GetHandle() uint64 {
+	if x != nil {
+		return x.Handle
+	}
+	return 0
+}
+
+func (x *Changed_Loss) GetEntries() []string {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
 var File_api_node_v1_node_proto protoreflect.FileDescriptor
 
 const file_api_node_v1_node_proto_rawDesc = "" +
@@ -2639,11 +2702,16 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\arevoked\x18\x04 \x03(\tR\arevoked\x1a?\n" +
 	"\aMembers\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x16\n" +
-	"\x06agents\x18\x02 \x01(\rR\x06agents\"U\n" +
+	"\x06agents\x18\x02 \x01(\rR\x06agents\"\xca\x01\n" +
 	"\aChanged\x12\x18\n" +
 	"\ahandles\x18\x01 \x03(\x04R\ahandles\x12\x14\n" +
 	"\x05ended\x18\x02 \x03(\x04R\x05ended\x12\x1a\n" +
-	"\bharmless\x18\x03 \x03(\x04R\bharmless\"Q\n" +
+	"\bharmless\x18\x03 \x03(\x04R\bharmless\x129\n" +
+	"\x06losses\x18\n" +
+	" \x03(\v2!.countersign.node.v1.Changed.LossR\x06losses\x1a8\n" +
+	"\x04Loss\x12\x16\n" +
+	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x18\n" +
+	"\aentries\x18\x02 \x03(\tR\aentries\"Q\n" +
 	"\x05Proof\x12\x12\n" +
 	"\x04leaf\x18\x01 \x01(\fR\x04leaf\x12\x16\n" +
 	"\x06issuer\x18\x02 \x01(\fR\x06issuer\x12\x1c\n" +
@@ -2702,7 +2770,7 @@ func file_api_node_v1_node_proto_rawDescGZIP() []byte {
 	return file_api_node_v1_node_proto_rawDescData
 }
 
-var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_api_node_v1_node_proto_goTypes = []any{
 	(*AttestRequest)(nil),          // 0: countersign.node.v1.AttestRequest
 	(*AttestResponse)(nil),         // 1: countersign.node.v1.AttestResponse
@@ -2733,16 +2801,17 @@ var file_api_node_v1_node_proto_goTypes = []any{
 	(*Ack_Use)(nil),                // 26: countersign.node.v1.Ack.Use
 	(*State_Bundles)(nil),          // 27: countersign.node.v1.State.Bundles
 	(*State_Members)(nil),          // 28: countersign.node.v1.State.Members
-	(*v1.Bundle)(nil),              // 29: countersign.workload.v1.Bundle
-	(*timestamppb.Timestamp)(nil),  // 30: google.protobuf.Timestamp
-	(*v11.Revocations)(nil),        // 31: countersign.mesh.v1.Revocations
-	(*v11.EgressSupport)(nil),      // 32: countersign.mesh.v1.EgressSupport
-	(*v11.Traffic)(nil),            // 33: countersign.mesh.v1.Traffic
+	(*Changed_Loss)(nil),           // 29: countersign.node.v1.Changed.Loss
+	(*v1.Bundle)(nil),              // 30: countersign.workload.v1.Bundle
+	(*timestamppb.Timestamp)(nil),  // 31: google.protobuf.Timestamp
+	(*v11.Revocations)(nil),        // 32: countersign.mesh.v1.Revocations
+	(*v11.EgressSupport)(nil),      // 33: countersign.mesh.v1.EgressSupport
+	(*v11.Traffic)(nil),            // 34: countersign.mesh.v1.Traffic
 }
 var file_api_node_v1_node_proto_depIdxs = []int32{
 	20, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
 	3,  // 1: countersign.node.v1.AttestResponse.svid:type_name -> countersign.node.v1.AgentSVID
-	29, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
+	30, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
 	5,  // 3: countersign.node.v1.SyncRequest.hello:type_name -> countersign.node.v1.Hello
 	8,  // 4: countersign.node.v1.SyncRequest.watch:type_name -> countersign.node.v1.Watch
 	9,  // 5: countersign.node.v1.SyncRequest.ack:type_name -> countersign.node.v1.Ack
@@ -2753,40 +2822,41 @@ var file_api_node_v1_node_proto_depIdxs = []int32{
 	7,  // 10: countersign.node.v1.SyncRequest.certificate:type_name -> countersign.node.v1.NodeCertificate
 	24, // 11: countersign.node.v1.Watch.set:type_name -> countersign.node.v1.Watch.Workload
 	26, // 12: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
-	30, // 13: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
+	31, // 13: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
 	11, // 14: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
 	12, // 15: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
 	15, // 16: countersign.node.v1.SyncResponse.rules:type_name -> countersign.node.v1.Rules
 	19, // 17: countersign.node.v1.SyncResponse.recorded:type_name -> countersign.node.v1.Recorded
-	31, // 18: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
+	32, // 18: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
 	6,  // 19: countersign.node.v1.SyncResponse.show_certificate:type_name -> countersign.node.v1.ShowCertificate
 	27, // 20: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
 	28, // 21: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
-	13, // 22: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
-	30, // 23: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
-	32, // 24: countersign.node.v1.RevocationsAck.egress:type_name -> countersign.mesh.v1.EgressSupport
-	13, // 25: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
-	33, // 26: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
-	22, // 27: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
-	23, // 28: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
-	21, // 29: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
-	25, // 30: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
-	30, // 31: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
-	29, // 32: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
-	29, // 33: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
-	0,  // 34: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
-	2,  // 35: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
-	4,  // 36: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
-	4,  // 37: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
-	1,  // 38: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
-	3,  // 39: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
-	10, // 40: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
-	10, // 41: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
-	38, // [38:42] is the sub-list for method output_type
-	34, // [34:38] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	29, // 22: countersign.node.v1.Changed.losses:type_name -> countersign.node.v1.Changed.Loss
+	13, // 23: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
+	31, // 24: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
+	33, // 25: countersign.node.v1.RevocationsAck.egress:type_name -> countersign.mesh.v1.EgressSupport
+	13, // 26: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
+	34, // 27: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
+	22, // 28: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
+	23, // 29: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
+	21, // 30: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
+	25, // 31: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
+	31, // 32: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
+	30, // 33: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
+	30, // 34: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
+	0,  // 35: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
+	2,  // 36: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
+	4,  // 37: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
+	4,  // 38: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
+	1,  // 39: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
+	3,  // 40: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
+	10, // 41: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
+	10, // 42: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
+	39, // [39:43] is the sub-list for method output_type
+	35, // [35:39] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_api_node_v1_node_proto_init() }
@@ -2839,7 +2909,7 @@ func file_api_node_v1_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_node_v1_node_proto_rawDesc), len(file_api_node_v1_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1147,10 +1147,12 @@ type ReadSecretResponse struct {
 	Revision       uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the state that was decided on
 	BundleSequence uint64                 `protobuf:"varint,2,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"`
 	// The decision against the read. Faults that may pass, and evidence that cannot be verified, are the call's status.
-	Refused       *v1.Error   `protobuf:"bytes,3,opt,name=refused,proto3" json:"refused,omitempty"`
-	Unchanged     bool        `protobuf:"varint,4,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // "have" still counts; the secret has no value
-	Secret        *Secret     `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
-	Reader        string      `protobuf:"bytes,6,opt,name=reader,proto3" json:"reader,omitempty"`                                               // which of the workload's several SPIFFE IDs the policy names; empty: its first
+	Refused   *v1.Error `protobuf:"bytes,3,opt,name=refused,proto3" json:"refused,omitempty"`
+	Unchanged bool      `protobuf:"varint,4,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // "have" still counts; the secret has no value
+	Secret    *Secret   `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
+	Reader    string    `protobuf:"bytes,6,opt,name=reader,proto3" json:"reader,omitempty"` // which of the workload's several SPIFFE IDs the policy names; empty: its first
+	// Those of the workload's several SPIFFE IDs that may read the secret. Empty: only reader is known to.
+	Readers       []string    `protobuf:"bytes,10,rep,name=readers,proto3" json:"readers,omitempty"`
 	Copies        []CopyState `protobuf:"varint,20,rep,packed,name=copies,proto3,enum=countersign.secret.v1.CopyState" json:"copies,omitempty"` // for each of the request; none if the policies refuse
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1226,6 +1228,13 @@ func (x *ReadSecretResponse) GetReader() string {
 		return x.Reader
 	}
 	return ""
+}
+
+func (x *ReadSecretResponse) GetReaders() []string {
+	if x != nil {
+		return x.Readers
+	}
+	return nil
 }
 
 func (x *ReadSecretResponse) GetCopies() []CopyState {
@@ -1589,14 +1598,16 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x04have\x18\x03 \x01(\tR\x04have\x12\x14\n" +
 	"\x05spent\x18\x04 \x03(\tR\x05spent\x12\x16\n" +
 	"\x06extend\x18\x05 \x01(\bR\x06extend\x12\x17\n" +
-	"\aone_off\x18\x06 \x01(\bR\x06oneOff\"\xba\x02\n" +
+	"\aone_off\x18\x06 \x01(\bR\x06oneOff\"\xd4\x02\n" +
 	"\x12ReadSecretResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x128\n" +
 	"\arefused\x18\x03 \x01(\v2\x1e.countersign.workload.v1.ErrorR\arefused\x12\x1c\n" +
 	"\tunchanged\x18\x04 \x01(\bR\tunchanged\x125\n" +
 	"\x06secret\x18\x05 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12\x16\n" +
-	"\x06reader\x18\x06 \x01(\tR\x06reader\x128\n" +
+	"\x06reader\x18\x06 \x01(\tR\x06reader\x12\x18\n" +
+	"\areaders\x18\n" +
+	" \x03(\tR\areaders\x128\n" +
 	"\x06copies\x18\x14 \x03(\x0e2 .countersign.secret.v1.CopyStateR\x06copies\"\x88\x01\n" +
 	"\x12WriteSecretRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x123\n" +
