@@ -10,11 +10,12 @@ import (
 
 // The libraries whose verdicts are predicted.
 const (
-	OpenSSL = "OpenSSL"
-	GnuTLS  = "GnuTLS"
-	NSS     = "NSS"
-	Java    = "Java"
-	Rustls  = "rustls"
+	OpenSSL   = "OpenSSL"
+	BoringSSL = "BoringSSL" // as Envoy and gRPC's C core use it
+	GnuTLS    = "GnuTLS"
+	NSS       = "NSS"
+	Java      = "Java"
+	Rustls    = "rustls"
 )
 
 // verifier describes how one library applies name constraints.
@@ -30,6 +31,7 @@ type verifier struct {
 
 var verifiers = []verifier{
 	{name: OpenSSL, add: addAny, names: namesInOpenSSL},
+	{name: BoringSSL, add: addAny, names: namesInBoringSSL, failsOn: failsInBoringSSL},
 	{name: GnuTLS, add: addInGnuTLS, names: namesInGnuTLS},
 	{name: NSS, add: addAny, names: namesInNSS},
 	{name: Java, add: addInJava, names: namesInJava, failsOn: failsInJava},
@@ -92,6 +94,19 @@ func namesInOpenSSL(c *x509.Certificate) []name {
 		names = append(names, commonNameOfLeaf(c)...)
 	}
 	return names
+}
+
+// namesInBoringSSL leaves out the common name, which BoringSSL reads only in a leaf without any alternative name.
+func namesInBoringSSL(c *x509.Certificate) []name {
+	return slices.Concat(alternativeNames(c), subjectOf(c), emailsInSubject(c))
+}
+
+// failsInBoringSSL is true for every address under any IP subtree, permitted or excluded. BoringSSL does not implement
+// that type of constraint, but only notices it when a certificate has a name of the same type. It also gives up on a
+// URI whose host has an underscore, which the name of a trust domain may have.
+func failsInBoringSSL(subtree, n name) bool {
+	noHost := n.kind == kindURI && strings.Contains(n.text, "_")
+	return subtree.kind == n.kind && (n.kind == kindIP || noHost)
 }
 
 func namesInNSS(c *x509.Certificate) []name {

@@ -2,6 +2,7 @@ package chaintrial
 
 import (
 	"context"
+	"crypto"
 	"crypto/tls"
 	"crypto/x509"
 	"os"
@@ -75,6 +76,7 @@ var sampleNames = []string{
 type sample struct {
 	name      string
 	chain     [][]byte
+	key       crypto.PrivateKey
 	root      []byte
 	predicted []Breakage
 }
@@ -125,7 +127,7 @@ func samplesUnder(t *testing.T, chain string, config ca.Config) (samples []sampl
 		return nil
 	}
 
-	add := func(name string, c *cluster, trial *Trial, certs [][]byte, signing error) {
+	add := func(name string, c *cluster, trial *Trial, cert *tls.Certificate, signing error) {
 		name = strings.Join([]string{c.config.TrustDomain.Name(), chain, name}, ": ")
 		predicted, err := trial.tryAll(t.Context(), &c.authority, &c.authority)
 		refused := slices.ContainsFunc(predicted, func(b Breakage) bool { return len(b.Verifiers) == 0 })
@@ -133,24 +135,21 @@ func samplesUnder(t *testing.T, chain string, config ca.Config) (samples []sampl
 			t.Errorf("%s: signing gives %v, but the trial predicts %v with the error %v", name, signing, predicted, err)
 		}
 		if signing == nil {
-			hasSubject := len(must(x509.ParseCertificate(certs[0])).Subject.Names) > 0
+			hasSubject := len(must(x509.ParseCertificate(cert.Certificate[0])).Subject.Names) > 0
 			predicted = slices.DeleteFunc(predicted, func(b Breakage) bool {
 				return b.who == withoutSubject && hasSubject
 			})
-			samples = append(samples, sample{name, certs, up.certs[0].Raw, predicted})
+			samples = append(samples, sample{name, cert.Certificate, cert.PrivateKey, up.certs[0].Raw, predicted})
 		}
 	}
 	addSVID := func(name string, c *cluster, names string) {
-		certs, err := c.issue(names)
-		add(name, c, c.trial(names), certs, err)
+		cert, err := c.issue(names)
+		add(name, c, c.trial(names), cert, err)
 	}
 	addPort := func(name, host string, cert *tls.Certificate, err error) {
 		trial := c.trial("")
 		trial.ACMEHost = host
-		if err != nil {
-			cert = new(tls.Certificate)
-		}
-		add(name, c, trial, cert.Certificate, err)
+		add(name, c, trial, cert, err)
 	}
 
 	for _, names := range sampleNames {
@@ -170,15 +169,15 @@ func samplesUnder(t *testing.T, chain string, config ca.Config) (samples []sampl
 	return samples
 }
 
-func (c *cluster) issue(names string) ([][]byte, error) {
-	request := parseNames(names)
-	request.ID, request.PublicKey = c.id(), newKey().Public()
+func (c *cluster) issue(names string) (*tls.Certificate, error) {
+	request, key := parseNames(names), newKey()
+	request.ID, request.PublicKey = c.id(), key.Public()
 	prepared, err := c.PrepareX509(request)
 	if err != nil {
 		return nil, err
 	}
 	svid, err := prepared.Issue()
-	return svid.Chain, err
+	return &tls.Certificate{Certificate: svid.Chain, PrivateKey: key}, err
 }
 
 // bareSVID returns the chain of a certificate with only a SPIFFE ID, which the company signs without package ca.

@@ -41,7 +41,13 @@ func TestPredictions(t *testing.T) {
 		chain, names string
 		want, words  string // the verifiers that reject, and a part of the report
 	}{
-		{chain: "| +DNS:example.org +IP:10.0.0.0/8 +email:example.org", names: "CN=web web.example.org 10.1.2.3"},
+		{chain: "| +DNS:example.org +IP:10.0.0.0/8 +email:example.org", names: "CN=web web.example.org"},
+		{
+			"| +IP:10.0.0.0/8", "10.1.2.3", "BoringSSL",
+			`cannot compare the name constraint "permitted;IP:10.0.0.0/8" of "Corp CA" with the IP address 10.1.2.3`,
+		},
+		{"-IP:fd00::/8 |", "10.1.2.3", "BoringSSL", `"excluded;IP:fd00::/8"`},
+		{chain: "| +DNS:example.org", names: "10.1.2.3"},
 		{chain: "| +DNS:.prod.example.org", names: "*.prod.example.org"},
 		{chain: "| +DNS:example.com"},
 		{chain: "| -DNS:example.org", names: "CN=shop_web"},
@@ -61,18 +67,27 @@ func TestPredictions(t *testing.T) {
 		{chain: "| +DNS:example.org +DNS:*.example.org"},
 
 		{"| +URI:prod.example.org", "", "rustls", "unsupported type"},
-		{"| +URI:example.org", "", "Java NSS OpenSSL rustls", `does not allow the URIs of "prod.example.org"`},
-		{"+URI:example.org |", "", "NSS OpenSSL rustls", `"permitted;URI:example.org"`},
+		{
+			"| +URI:example.org", "", "BoringSSL Java NSS OpenSSL rustls",
+			`does not allow the URIs of "prod.example.org"`,
+		},
+		{"+URI:example.org |", "", "BoringSSL NSS OpenSSL rustls", `"permitted;URI:example.org"`},
 		{"| -URI:example.com", "", "GnuTLS rustls", `"excluded;URI:example.com"`},
 		{"| +URI:prod.example.org +URI:spiffe://prod.example.org", "", "Java rustls", "cannot read"},
-		{"| +email:example.org | email=pki@example.com", "", "Java NSS OpenSSL", `"pki@example.com" of "Corp CA"`},
+		{
+			"| +email:example.org | email=pki@example.com", "", "BoringSSL Java NSS OpenSSL",
+			`"pki@example.com" of "Corp CA"`,
+		},
 		{"| +RID: lax", "", "GnuTLS", "unsupported type"},
 		{chain: "| +UPN:example.org lax"},
 
-		{"| +dir:Corp lax", "", "Java NSS OpenSSL rustls", "CN=prod.example.org,O=Countersign"},
+		{"| +dir:Corp lax", "", "BoringSSL Java NSS OpenSSL rustls", "CN=prod.example.org,O=Countersign"},
 		{"| +dir:Corp +dir:COUNTERSIGN lax", "", "rustls", "unsupported type"},
-		{"| +dir:Countersign lax", "CN=web", "Java NSS OpenSSL rustls", `the subject "CN=web"`},
-		{"| +dir:Countersign/prod.example.org lax", "", "Java NSS OpenSSL rustls", `"CN=ca-1 issuer,O=Countersign"`},
+		{"| +dir:Countersign lax", "CN=web", "BoringSSL Java NSS OpenSSL rustls", `the subject "CN=web"`},
+		{
+			"| +dir:Countersign/prod.example.org lax", "", "BoringSSL Java NSS OpenSSL rustls",
+			`"CN=ca-1 issuer,O=Countersign"`,
+		},
 		{"| -dir:Other lax", "", "GnuTLS NSS rustls", "without a subject is rejected by NSS"},
 
 		{chain: "| +DNS:example.com +DNS:example.org | +DNS:prod.example.org", names: "web.prod.example.org"},
@@ -107,6 +122,10 @@ func TestOnlyALossHoldsAChain(t *testing.T) {
 		{old: "| +DNS:example.com", next: "| +DNS:", names: "web.example.org", reported: true},
 		{old: "| +DNS:example.org", next: "| +DNS:", names: "web.example.org", holds: "Java"},
 
+		{old: "|", next: "| +IP:10.0.0.0/8", names: "web.example.org"},
+		{old: "|", next: "| +IP:10.0.0.0/8", names: "10.1.2.3", holds: "BoringSSL"},
+		{old: "| +IP:10.0.0.0/8", next: "| +IP:10.0.0.0/8", names: "10.1.2.3", reported: true},
+
 		{old: "|", next: "| +dir:Corp lax", holds: "every X.509-SVID is"},
 		{old: "|", next: "| -dir:Countersign lax", holds: "every X.509-SVID is"},
 		{old: "|", next: "| +dir:Countersign/prod.example.org lax", holds: "member ca-1"},
@@ -132,7 +151,7 @@ func TestOnlyALossHoldsAChain(t *testing.T) {
 }
 
 func TestIssuerHasThePredictedSubject(t *testing.T) {
-	got := must(x509.ParseCertificate(must(clusterUnder(t, newCompany("|")).issue(""))[1])).Subject
+	got := must(x509.ParseCertificate(must(clusterUnder(t, newCompany("|")).issue("")).Certificate[1])).Subject
 	got.SerialNumber, got.Names = "", nil
 	if want := issuer("ca-1 issuer").Subject; got.String() != want.String() {
 		t.Errorf("got the issuer %q, want %q", got, want)

@@ -54,7 +54,7 @@ type realVerifier struct {
 	verify func(*testing.T, []folder) []error // one verdict for each folder
 }
 
-// realVerifiers needs the tools verifiers and rustls of integration/tools/install.
+// realVerifiers needs the tools verifiers, rustls and envoy of integration/tools/install.
 func realVerifiers(t *testing.T) []realVerifier {
 	rustls := filepath.Join(must(os.UserCacheDir()), "countersign/tools/rustls/debug/verify")
 	return []realVerifier{
@@ -62,6 +62,7 @@ func realVerifiers(t *testing.T) []realVerifier {
 		{nameconstraint.NSS, verifyByNSS},
 		{nameconstraint.GnuTLS, eachAlone(verifyByGnuTLS)},
 		{nameconstraint.OpenSSL, verifyByOpenSSL},
+		{nameconstraint.BoringSSL, verifyByEnvoy},
 		{nameconstraint.Java, inOneProcess("java", "../../../../integration/testdata/verifiers/Verify.java")},
 		{nameconstraint.Rustls, inOneProcess(rustls)},
 	}
