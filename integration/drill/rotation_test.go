@@ -5,6 +5,7 @@ package drill
 import (
 	"regexp"
 	"slices"
+	"strings"
 )
 
 func (d *drill) pin() string {
@@ -71,14 +72,21 @@ func (d *drill) taintJWTKey() {
 	d.saveBackup(d.member())
 }
 
+var endEarlier = regexp.MustCompile(`countersign authority taint --now --kind x509 -- \w+`)
+
 // dropRoot runs a command that ends all trust in the root, and helps those whom it says to help.
 func (d *drill) dropRoot(command string) {
 	keys := []*loot{d.forgeKey()}
 	if d.plan.has("company") && d.round.away.name != "member" {
-		d.renewMain() // the first key is now of an earlier authority, which the command must end too
+		d.renewMain() // the first key is now of an earlier authority
 		keys = append(keys, d.forgeKey())
 	}
-	d.member().run(command)
+	output := d.member().run(command)
+	// An emergency rotation ends the earlier authorities too. Any other must print the command that does.
+	if cure := endEarlier.FindString(output); cure != "" {
+		flags := d.manual.command("operate/rotation: --use-deadline 5m", "5m", "30s")
+		d.member().run(strings.Replace(cure, "--now", "--now --watch "+flags, 1))
+	}
 	d.pins = []string{d.pin()}
 	if d.plan.has("partner") && !d.plan.has("company") {
 		d.checkReports("partner.org")

@@ -103,11 +103,32 @@ func (s *Service) holdersOfRotation(ctx context.Context, r *identity.Rotation, d
 		change.Wait = cmp.Or(r.AckDeadline, math.MaxInt64)
 	}
 	all := countAgents(s.cfg.Gates.judgeHolders(ctx, change), maxNamed)
-	all = slices.Concat(all, s.pinChanges(old, fresh), s.stillTrusted(fresh))
+	all = slices.Concat(all, s.pinChanges(old, fresh), s.stillTrusted(fresh), s.spared(r, old))
 	for _, a := range s.alsoRevoked(r) {
 		all = append(all, revokedToo(a))
 	}
 	return s.holdersToWire(all, dry)
+}
+
+// spared reports the earlier authorities that a tainted rotation leaves trusted, such as those from renewals below an
+// upstream. Only an emergency rotation ends them, because a taint would also end a root that clients are still leaving.
+func (s *Service) spared(r *identity.Rotation, old *identity.Authority) (all []holders.Status) {
+	if !r.Taint || r.Compromised {
+		return nil
+	}
+	for _, a := range s.cfg.State.Authorities() {
+		earlier := a.Kind == r.Kind && a.ID != r.Old && a.ID != r.New && !a.NotBefore.After(old.NotBefore)
+		if !earlier || a.State != identity.AuthorityRetiring {
+			continue
+		}
+		all = append(all, holders.Status{
+			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet, FollowUp: true,
+			Why: "this rotation does not revoke that authority, so its SVIDs stay valid until they expire",
+			Todo: "if one of those SVIDs was stolen, revoke all earlier authorities in an emergency rotation: " +
+				"`countersign authority taint --now --kind " + string(a.Kind) + " -- " + a.ID + "`",
+		})
+	}
+	return all
 }
 
 // revokedToo reports an authority that an emergency revokes although the operator has not named it.

@@ -233,3 +233,41 @@ func TestDownstreamClusterFollowsAHurriedTaintWithoutADeadline(t *testing.T) {
 		})
 	}
 }
+
+func TestTaintedRotationNamesTheAuthorityThatItSpares(t *testing.T) {
+	s, _ := newCompany(t)
+	ctx, trust := s.operator()
+	advice := func(req *adminv1.RotateRequest) (texts string) {
+		r, err := trust.Rotate(ctx, req)
+		s.State.Must(err)
+		for _, h := range r.Holders {
+			texts += h.Why + " " + h.Todo
+		}
+		return texts
+	}
+	earlier := s.Active(x509Kind)
+	cure := "countersign authority taint --now --kind x509 -- " + earlier.ID
+	if got := advice(&adminv1.RotateRequest{Kind: "x509", Taint: true, DryRun: true}); strings.Contains(got, cure) {
+		t.Errorf("got the report %q before any renewal, want no earlier authority in it", got)
+	}
+
+	s.State.Must(s.loop.renew(t.Context(), &earlier, false))
+	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
+	for _, dry := range []bool{true, false} {
+		if got := advice(&adminv1.RotateRequest{Kind: "x509", Taint: true, DryRun: dry}); !strings.Contains(got, cure) {
+			t.Errorf("dry run = %t: got the report %q, want it to advise %q", dry, got, cure)
+		}
+	}
+	s.run(time.Minute)
+	s.at(x509Kind, identity.RotationDone)
+	if got := s.authorityNow(x509Kind, earlier.ID).State; got != identity.AuthorityRetiring {
+		t.Errorf("the earlier authority is %s, want it to be retiring as the report says", got)
+	}
+
+	req := &adminv1.AuthorityRequest{Kind: "x509", Id: earlier.ID, Compromised: earlier.ID}
+	s.State.Must(servertest.ErrOf(trust.TaintAuthority(ctx, req)))
+	s.run(time.Minute)
+	if got := s.authorityNow(x509Kind, earlier.ID).State; got != identity.AuthorityRevoked {
+		t.Errorf("after the advised command, the earlier authority is %s, want it revoked", got)
+	}
+}
