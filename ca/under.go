@@ -2,6 +2,7 @@ package ca
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/ecdsa"
@@ -47,29 +48,55 @@ type Upstream interface {
 // authority. The record is active and has no SealedKey: seal pkcs8 (PKCS #8 DER) into it, and clear pkcs8. Its Roots
 // begin with the one that its chain ends at, and its NotAfter is the earliest of the chain.
 //
-// The authority's common name is the name of the trust domain. If the chain's DNS constraints exclude that, the
-// upstream is asked a second time, for a name that cannot be a host's.
+// The authority's common name is the name of the trust domain, or a longer name that cannot be a host's. The first
+// request is for the name of the active authority, which may be nil, so that a renewal usually costs one signature. If
+// that name is denied, or the chain's DNS constraints exclude it, the upstream is asked for the other one.
+//
+// If the upstream signs only a name that its chain excludes, that authority is returned together with the error of the
+// other request. It works for all verifiers but Java, so it may be better than none. pkcs8 is nil only without an
+// authority.
 //
 // Errors name the upstream. They wrap identity.ErrInvalid where its answer is at fault, ErrUnavailable where the dates
 // are.
-func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, ttl time.Duration,
-	now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
+func NewX509AuthorityUnder(ctx context.Context, td spiffeid.TrustDomain, up Upstream, active *identity.Authority,
+	ttl time.Duration, now func() time.Time) (a identity.Authority, pkcs8 []byte, err error) {
 	if err := checkAuthorityTTL(td, ttl); err != nil {
 		return a, nil, fmt.Errorf("creating an X.509 authority under the upstream CA %s: %w", up, err)
 	}
-	a, pkcs8, err = newAuthorityNamed(ctx, td, td.Name(), up, ttl, now)
-	if err != nil || !nameconstraint.HasExcludedName(&a) {
-		return a, pkcs8, err
+	name, otherName := td.Name(), nameconstraint.AuthorityName(td.Name())
+	renamed := active != nil && commonNameOf(active) == otherName
+	if renamed {
+		name, otherName = otherName, name
 	}
 
-	// The upstream's policy may allow only the usual name. The first authority works for all verifiers but Java, so
-	// it is better than none, and the trial of its chain reports the name.
-	renamed, renamedKey, err := newAuthorityNamed(ctx, td, nameconstraint.AuthorityName(td.Name()), up, ttl, now)
-	if err != nil {
+	a, pkcs8, err = newAuthorityNamed(ctx, td, name, up, ttl, now)
+	if err == nil && !nameconstraint.HasExcludedName(&a) {
 		return a, pkcs8, nil
 	}
+	// Not every upstream tells a denial from an outage. The usual name is therefore tried after any failure of the
+	// longer one, because a cluster must not be left without an authority for the sake of Java.
+	if err != nil && !renamed && !errors.Is(err, identity.ErrDenied) {
+		return a, nil, err
+	}
+
+	other, otherKey, otherErr := newAuthorityNamed(ctx, td, otherName, up, ttl, now)
+	if otherErr != nil {
+		return a, pkcs8, cmp.Or(err, otherErr)
+	}
 	clear(pkcs8)
-	return renamed, renamedKey, nil
+	if nameconstraint.HasExcludedName(&other) {
+		return other, otherKey, err
+	}
+	return other, otherKey, nil
+}
+
+// commonNameOf returns the common name of an X.509 authority, or "" if its certificate is damaged.
+func commonNameOf(a *identity.Authority) string {
+	cert, err := x509.ParseCertificate(a.Cert)
+	if err != nil {
+		return ""
+	}
+	return cert.Subject.CommonName
 }
 
 func newAuthorityNamed(ctx context.Context, td spiffeid.TrustDomain, name string, up Upstream, ttl time.Duration,

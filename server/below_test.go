@@ -156,7 +156,7 @@ func TestMembersByAnotherAuthorityGetNoKeys(t *testing.T) {
 		&memberv1.KeyringRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}

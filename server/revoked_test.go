@@ -26,7 +26,7 @@ import (
 // authorityUnder is an authority below the upstream, and a member that signs under it.
 func (w *world) authorityUnder(t *testing.T, u ca.Upstream, member string) (identity.Authority, *ca.CA) {
 	t.Helper()
-	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}

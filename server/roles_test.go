@@ -636,7 +636,7 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 		&adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
-	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, time.Hour, time.Now)
+	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}

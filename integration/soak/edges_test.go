@@ -71,7 +71,7 @@ func TestEdges(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, _, err := ca.NewX509AuthorityUnder(t.Context(), spiffeid.RequireTrustDomainFromString(trustDomain), disk,
-		30*day, e.w.now); err != nil {
+		nil, 30*day, e.w.now); err != nil {
 		t.Error(err)
 	}
 }

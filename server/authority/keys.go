@@ -58,10 +58,18 @@ func (k *Keys) makeAuthority(ctx context.Context, kind identity.AuthorityKind) (
 	return ca.NewX509AuthorityAt(k.TrustDomain, signer, uri, k.ttl(), k.Now())
 }
 
-// makeUnder returns an x509 authority that the upstream has signed, with its key sealed.
-func (k *Keys) makeUnder(ctx context.Context, up Upstream) (identity.Authority, error) {
-	a, key, err := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, up, k.ttl(), k.Now)
-	return k.sealKey(a, key, outsideError(err))
+// makeUnder returns an x509 authority that the upstream has signed, with its key sealed, or nil. Like
+// ca.NewX509AuthorityUnder, it may return an authority together with an error.
+func (k *Keys) makeUnder(ctx context.Context, up Upstream, active *identity.Authority) (*identity.Authority, error) {
+	a, key, requestErr := ca.NewX509AuthorityUnder(ctx, k.TrustDomain, up, active, k.ttl(), k.Now)
+	if key == nil {
+		return nil, outsideError(requestErr)
+	}
+	a, err := k.sealKey(a, key, nil)
+	if err != nil {
+		return nil, err
+	}
+	return &a, outsideError(requestErr)
 }
 
 // outsideError keeps the refusal of an upstream or a KMS from reading as a fault of the admin's request or rights, or

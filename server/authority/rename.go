@@ -2,10 +2,8 @@ package authority
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
-	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/nameconstraint"
@@ -14,32 +12,18 @@ import (
 
 // This file keeps a short outage of the upstream from leaving the cluster with a common name that Java rejects.
 
-// watchedUpstream remembers the error of the last request. Package ca does not return it if only its second request,
-// for the longer common name, has failed.
-type watchedUpstream struct {
-	Upstream
-	err error
-}
-
-func (w *watchedUpstream) Sign(ctx context.Context, req *x509.CertificateRequest,
-	ttl time.Duration) (cert []byte, chain, roots [][]byte, err error) {
-	cert, chain, roots, w.err = w.Upstream.Sign(ctx, req, ttl)
-	return cert, chain, roots, w.err
-}
-
 // askUpstream has an authority signed, and puts it into made. If the upstream has signed only a name that the chain
 // excludes and is then unavailable, that authority stays there as a fallback, and the error causes a retry.
 func (u *upstreamLoop) askUpstream(ctx context.Context, active *identity.Authority) error {
 	ctx, cancel := context.WithTimeout(ctx, rpc.AttestTime)
 	defer cancel()
-	up := &watchedUpstream{Upstream: u.up}
-	a, err := u.cfg.Keys.makeUnder(ctx, up)
-	retry := err != nil
-	if err == nil {
-		if err := u.compareWithRequest(&a, active == nil); err != nil {
+	a, err := u.cfg.Keys.makeUnder(ctx, u.up, active)
+	retry := true
+	if a != nil {
+		if err := u.compareWithRequest(a, active == nil); err != nil {
 			return err
 		}
-		u.made, u.misnamed, err = &a, nameconstraint.HasExcludedName(&a), up.err
+		u.made, u.misnamed = a, nameconstraint.HasExcludedName(a)
 		retry = errors.Is(err, identity.ErrUnavailable) || (err != nil && ctx.Err() != nil)
 	}
 	if u.made == nil || !u.misnamed {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/x509"
 	"log/slog"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -76,6 +77,66 @@ func TestFailedRequestForTheLongerName(t *testing.T) {
 			}
 			if got := strings.Contains(log.String(), "Java will reject"); got != (row.want == usual) {
 				t.Errorf("got the log %q, want a warning only about the usual name", &log)
+			}
+		})
+	}
+}
+
+// recordingUpstream notes the common name of each request.
+type recordingUpstream struct {
+	Upstream
+	asked *[]string
+}
+
+func (u recordingUpstream) Sign(ctx context.Context, req *x509.CertificateRequest,
+	ttl time.Duration) ([]byte, [][]byte, [][]byte, error) {
+	*u.asked = append(*u.asked, req.Subject.CommonName)
+	return u.Upstream.Sign(ctx, req, ttl)
+}
+
+func TestRenewalAsksForTheActiveNameFirst(t *testing.T) {
+	const usual, longer = "example.org", "example-org authority"
+	denied, down := identity.ErrDenied, identity.ErrUnavailable
+	for _, row := range []struct {
+		name, active string
+		excluded     bool             // whether the next chain excludes the usual name
+		faults       map[string]error // by the common name
+		asked        []string
+		want         string // empty: the renewal is retried
+	}{
+		{"usual", usual, false, nil, []string{usual}, usual},
+		{"usual in an outage", usual, false, map[string]error{usual: down}, []string{usual}, ""},
+		{"usual denied", usual, false, map[string]error{usual: denied}, []string{usual, longer}, longer},
+		{"usual excluded", usual, true, nil, []string{usual, longer}, longer},
+		{"longer", longer, true, nil, []string{longer}, longer},
+		{"longer denied", longer, true, map[string]error{longer: denied}, []string{longer, usual}, usual},
+		{"longer in an outage", longer, true, map[string]error{longer: down}, []string{longer, usual}, ""},
+		{"longer no longer needed", longer, false, map[string]error{longer: down}, []string{longer, usual}, usual},
+		{"both denied", longer, true, map[string]error{longer: denied, usual: denied}, []string{longer, usual}, ""},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			s, _ := newCompany(t)
+			chains := map[bool]Upstream{
+				false: s.newIntermediate(x509.Certificate{}),
+				true:  s.newIntermediate(x509.Certificate{PermittedDNSDomains: []string{".example.org"}}),
+			}
+			s.loop.up = chains[row.active == longer]
+			s.State.Must(s.loop.renew(t.Context(), s.x509By(identity.AuthorityActive), false))
+			s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
+
+			var asked []string
+			s.loop.up = recordingUpstream{faultyUpstream{chains[row.excluded], row.faults}, &asked}
+			err := s.loop.renew(t.Context(), s.x509By(identity.AuthorityActive), false)
+
+			got := ""
+			if a := s.x509By(identity.AuthorityPrepared); a != nil {
+				cert, err := x509.ParseCertificate(a.Cert)
+				s.State.Must(err)
+				got = cert.Subject.CommonName
+			}
+			if got != row.want || (err != nil) != (row.want == "") || !slices.Equal(asked, row.asked) {
+				t.Errorf("got the name %q and the error %v after requests for %q, want %q after %q",
+					got, err, asked, row.want, row.asked)
 			}
 		})
 	}

@@ -409,7 +409,7 @@ func (w *world) below() identity.Authority {
 	w.t.Helper()
 	up := servertest.NewUpstream(w.t)
 	up.Now = time.Now
-	a, key, err := ca.NewX509AuthorityUnder(w.t.Context(), w.TD, up, 48*time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(w.t.Context(), w.TD, up, nil, 48*time.Hour, time.Now)
 	w.State.Must(err)
 	a.State = identity.AuthorityPrepared
 	a.SealedKey, _ = servertest.FakeSeal(key, identity.AuthorityAD(w.TD, a.Kind, a.ID))

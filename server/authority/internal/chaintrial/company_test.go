@@ -150,8 +150,8 @@ func newCluster(t *testing.T, config ca.Config, up ca.Upstream) (*cluster, error
 	if config.TrustDomain.IsZero() {
 		config.TrustDomain = spiffeid.RequireTrustDomainFromString(trustDomain)
 	}
-	a, key, err := ca.NewX509AuthorityUnder(t.Context(), config.TrustDomain, up, 48*time.Hour, time.Now)
-	if err != nil {
+	a, key, err := ca.NewX509AuthorityUnder(t.Context(), config.TrustDomain, up, nil, 48*time.Hour, time.Now)
+	if key == nil {
 		return nil, err
 	}
 
