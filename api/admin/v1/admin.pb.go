@@ -884,8 +884,11 @@ type KubeCluster struct {
 	JoinAccount    string                 `protobuf:"bytes,21,opt,name=join_account,json=joinAccount,proto3" json:"join_account,omitempty"`
 	JoinToken      []byte                 `protobuf:"bytes,22,opt,name=join_token,json=joinToken,proto3" json:"join_token,omitempty"`
 	TokenExpiresAt *timestamppb.Timestamp `protobuf:"bytes,23,opt,name=token_expires_at,json=tokenExpiresAt,proto3" json:"token_expires_at,omitempty"` // in answers alone: of the members' token
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// In a request alone: a registered cluster. The same change limits to it the entries without a manager that would
+	// otherwise give their IDs to the pods of this cluster too.
+	PinEntriesTo  string `protobuf:"bytes,24,opt,name=pin_entries_to,json=pinEntriesTo,proto3" json:"pin_entries_to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KubeCluster) Reset() {
@@ -1077,6 +1080,13 @@ func (x *KubeCluster) GetTokenExpiresAt() *timestamppb.Timestamp {
 		return x.TokenExpiresAt
 	}
 	return nil
+}
+
+func (x *KubeCluster) GetPinEntriesTo() string {
+	if x != nil {
+		return x.PinEntriesTo
+	}
+	return ""
 }
 
 type ListKubeClustersResponse struct {
@@ -2526,7 +2536,7 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\tR\x02id\x12\x14\n" +
-	"\x05notes\x18\x04 \x03(\tR\x05notes\"\xe2\x05\n" +
+	"\x05notes\x18\x04 \x03(\tR\x05notes\"\x88\x06\n" +
 	"\vKubeCluster\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06issuer\x18\x02 \x01(\tR\x06issuer\x12\x1a\n" +
@@ -2557,7 +2567,8 @@ const file_api_admin_v1_admin_proto_rawDesc = "" +
 	"\fjoin_account\x18\x15 \x01(\tR\vjoinAccount\x12\x1d\n" +
 	"\n" +
 	"join_token\x18\x16 \x01(\fR\tjoinToken\x12D\n" +
-	"\x10token_expires_at\x18\x17 \x01(\v2\x1a.google.protobuf.TimestampR\x0etokenExpiresAt\"\xcf\x01\n" +
+	"\x10token_expires_at\x18\x17 \x01(\v2\x1a.google.protobuf.TimestampR\x0etokenExpiresAt\x12$\n" +
+	"\x0epin_entries_to\x18\x18 \x01(\tR\fpinEntriesTo\"\xcf\x01\n" +
 	"\x18ListKubeClustersResponse\x12F\n" +
 	"\rkube_clusters\x18\x01 \x03(\v2!.countersign.admin.v1.KubeClusterR\fkubeClusters\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12C\n" +

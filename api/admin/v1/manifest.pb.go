@@ -28,7 +28,7 @@ type ManifestRecord struct {
 	Json           []byte   `protobuf:"bytes,2,opt,name=json,proto3" json:"json,omitempty"`
 	Place          string   `protobuf:"bytes,3,opt,name=place,proto3" json:"place,omitempty"`                                         // FILE:LINE:COLUMN, for messages
 	Delete         bool     `protobuf:"varint,4,opt,name=delete,proto3" json:"delete,omitempty"`                                      // the record has only its key, and is to be deleted
-	AcceptWarnings []string `protobuf:"bytes,5,rep,name=accept_warnings,json=acceptWarnings,proto3" json:"accept_warnings,omitempty"` // the names of this record's warnings that do not stop a strict change
+	AcceptWarnings []string `protobuf:"bytes,5,rep,name=accept_warnings,json=acceptWarnings,proto3" json:"accept_warnings,omitempty"` // the names of this record's warnings that do not stop the change
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }

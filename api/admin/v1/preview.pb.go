@@ -213,6 +213,7 @@ type Warning struct {
 	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	Accepted      bool                   `protobuf:"varint,3,opt,name=accepted,proto3" json:"accepted,omitempty"` // the file accepts it for this record
 	Blocks        bool                   `protobuf:"varint,4,opt,name=blocks,proto3" json:"blocks,omitempty"`     // it stops a strict change: the change causes it, and it is not accepted
+	Refuses       bool                   `protobuf:"varint,5,opt,name=refuses,proto3" json:"refuses,omitempty"`   // it is about access that the change gives as a side effect, so if it blocks, it stops any change
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -275,6 +276,13 @@ func (x *Warning) GetBlocks() bool {
 	return false
 }
 
+func (x *Warning) GetRefuses() bool {
+	if x != nil {
+		return x.Refuses
+	}
+	return false
+}
+
 var File_api_admin_v1_preview_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_preview_proto_rawDesc = "" +
@@ -292,12 +300,13 @@ const file_api_admin_v1_preview_proto_rawDesc = "" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x12\x14\n" +
 	"\x05gains\x18\x03 \x03(\tR\x05gains\x12\x16\n" +
 	"\x06losses\x18\x04 \x03(\tR\x06losses\x12D\n" +
-	"\x0enamed_warnings\x18\x05 \x03(\v2\x1d.countersign.admin.v1.WarningR\rnamedWarnings\"e\n" +
+	"\x0enamed_warnings\x18\x05 \x03(\v2\x1d.countersign.admin.v1.WarningR\rnamedWarnings\"\x7f\n" +
 	"\aWarning\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1a\n" +
 	"\baccepted\x18\x03 \x01(\bR\baccepted\x12\x16\n" +
-	"\x06blocks\x18\x04 \x01(\bR\x06blocks2\xe2\t\n" +
+	"\x06blocks\x18\x04 \x01(\bR\x06blocks\x12\x18\n" +
+	"\arefuses\x18\x05 \x01(\bR\arefuses2\xe2\t\n" +
 	"\aPreview\x12Q\n" +
 	"\vCreateEntry\x12\x1b.countersign.admin.v1.Entry\x1a%.countersign.admin.v1.PreviewResponse\x12Q\n" +
 	"\vUpdateEntry\x12\x1b.countersign.admin.v1.Entry\x1a%.countersign.admin.v1.PreviewResponse\x12W\n" +

@@ -477,8 +477,9 @@ type PutRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Value         []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	TtlSeconds    int64                  `protobuf:"varint,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`    // 0: it does not expire
+	TtlSeconds    int64                  `protobuf:"varint,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`    // 0: the lifetime of the previous version, which is unlimited if there is none
 	IfVersion     *uint64                `protobuf:"varint,4,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"` // the newest version must be this one; 0: there must be none
+	NoExpiry      bool                   `protobuf:"varint,5,opt,name=no_expiry,json=noExpiry,proto3" json:"no_expiry,omitempty"`          // it does not expire, even if the previous version does; not with ttl_seconds
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -541,11 +542,19 @@ func (x *PutRequest) GetIfVersion() uint64 {
 	return 0
 }
 
+func (x *PutRequest) GetNoExpiry() bool {
+	if x != nil {
+		return x.NoExpiry
+	}
+	return false
+}
+
 type PutResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Version        uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	ExpiresAt      *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	DroppedVersion uint64                 `protobuf:"varint,3,opt,name=dropped_version,json=droppedVersion,proto3" json:"dropped_version,omitempty"` // the oldest version, if it was dropped to make room
+	DroppedVersion uint64                 `protobuf:"varint,3,opt,name=dropped_version,json=droppedVersion,proto3" json:"dropped_version,omitempty"`   // the oldest version, if it was dropped to make room
+	KeptTtlSeconds int64                  `protobuf:"varint,4,opt,name=kept_ttl_seconds,json=keptTtlSeconds,proto3" json:"kept_ttl_seconds,omitempty"` // the lifetime that it took from the previous version; 0: it took none
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -597,6 +606,13 @@ func (x *PutResponse) GetExpiresAt() *timestamppb.Timestamp {
 func (x *PutResponse) GetDroppedVersion() uint64 {
 	if x != nil {
 		return x.DroppedVersion
+	}
+	return 0
+}
+
+func (x *PutResponse) GetKeptTtlSeconds() int64 {
+	if x != nil {
+		return x.KeptTtlSeconds
 	}
 	return 0
 }
@@ -1542,7 +1558,7 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x06secret\x18\x02 \x01(\v2\x1d.countersign.secret.v1.SecretR\x06secret\x12<\n" +
 	"\twithdrawn\x18\x03 \x01(\v2\x1e.countersign.workload.v1.ErrorR\twithdrawn\x12D\n" +
 	"\x10identity_ends_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x0eidentityEndsAt\x12\x1c\n" +
-	"\tunchanged\x18\x05 \x01(\bR\tunchanged\"\x8a\x01\n" +
+	"\tunchanged\x18\x05 \x01(\bR\tunchanged\"\xa7\x01\n" +
 	"\n" +
 	"PutRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
@@ -1550,13 +1566,15 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\vttl_seconds\x18\x03 \x01(\x03R\n" +
 	"ttlSeconds\x12\"\n" +
 	"\n" +
-	"if_version\x18\x04 \x01(\x04H\x00R\tifVersion\x88\x01\x01B\r\n" +
-	"\v_if_version\"\x8b\x01\n" +
+	"if_version\x18\x04 \x01(\x04H\x00R\tifVersion\x88\x01\x01\x12\x1b\n" +
+	"\tno_expiry\x18\x05 \x01(\bR\bnoExpiryB\r\n" +
+	"\v_if_version\"\xb5\x01\n" +
 	"\vPutResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12'\n" +
-	"\x0fdropped_version\x18\x03 \x01(\x04R\x0edroppedVersion\";\n" +
+	"\x0fdropped_version\x18\x03 \x01(\x04R\x0edroppedVersion\x12(\n" +
+	"\x10kept_ttl_seconds\x18\x04 \x01(\x03R\x0ekeptTtlSeconds\";\n" +
 	"\vListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\tR\x05after\"8\n" +

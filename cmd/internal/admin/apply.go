@@ -117,6 +117,7 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 	f.BoolVar(&o.AllowMassDelete, "allow-mass-delete", false,
 		"let --prune delete more than 100 records, or more than 3 and more than half of the owner's")
 	f.BoolVar(&o.Strict, "strict", false, strictUsage)
+	addAcceptFlag(cmd)
 	f.BoolVar(&o.Unlisted, "unlisted", false, "also report the stored records that are not in the files")
 	f.BoolVar(&o.Untried, "untried", false,
 		"register Kubernetes clusters even if their API servers cannot be reached yet")

@@ -48,10 +48,14 @@ func compareFaults(a, b string) int {
 	return cmp.Or(cmp.Compare(len(x[1]), len(y[1])), cmp.Compare(x[1], y[1]))
 }
 
-// reportChanges prints the answer of a diff or an apply. If --strict has refused the changes, it has them too.
+// reportChanges prints the answer of a diff or an apply. If the changes were refused for their warnings, it has
+// them too.
 func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse, dry bool, err error) error {
 	r := newReport(answer, dry)
-	warn(cmd, slices.Concat(r.blocking, r.others)...)
+	warn(cmd, slices.Concat(r.refusing, r.blocking, r.others)...)
+	if len(r.refusing) > 0 && err == nil {
+		warn(cmd, "apply will reject these changes, because they open access as a side effect")
+	}
 	refused := errors.Is(err, identity.ErrPrecondition) && len(answer.GetChanges()) > 0
 	var printErr error
 	switch {
@@ -77,9 +81,9 @@ func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse,
 // report is an answer as lines for people.
 type report struct {
 	*adminv1.ApplyResponse
-	dry                        bool
-	nouns                      map[string]string
-	blocking, others, accepted []string // warnings
+	dry                                  bool
+	nouns                                map[string]string
+	refusing, blocking, others, accepted []string // warnings
 }
 
 func newReport(answer *adminv1.ApplyResponse, dry bool) *report {
@@ -97,9 +101,12 @@ func newReport(answer *adminv1.ApplyResponse, dry bool) *report {
 func (r *report) addWarnings(place string, of warned) {
 	for _, w := range warningsOf(of) {
 		list := &r.others
-		if w.Blocks {
+		switch {
+		case w.Blocks && w.Refuses:
+			list = &r.refusing
+		case w.Blocks:
 			list = &r.blocking
-		} else if w.Accepted {
+		case w.Accepted:
 			list = &r.accepted
 		}
 		*list = append(*list, warningLine(place, w))
@@ -218,10 +225,14 @@ func (r *report) markdown(w io.Writer, refused bool) error {
 		}
 	}
 	title := r.summary(r.dry || refused)
-	if refused {
+	switch {
+	case len(r.refusing) > 0:
+		title = "Rejected for side effects: " + title
+	case refused:
 		title = "Rejected by `--strict`: " + title
 	}
 	return cli.Markdown(w, title,
+		cli.Section{Title: "Side effects that stop `apply`", Syntax: "text", Lines: messageLines(r.refusing)},
 		cli.Section{Title: "Warnings that stop `--strict`", Syntax: "text", Lines: messageLines(r.blocking)},
 		cli.Section{Title: "Changes", Syntax: "diff", Lines: changes},
 		cli.Section{Title: "Warnings that the files accept", Syntax: "text", Lines: messageLines(r.accepted)},

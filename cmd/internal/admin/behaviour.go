@@ -32,6 +32,8 @@ type behaviour struct {
 
 	// strict adds --strict.
 	strict judge
+	// accept adds --accept, for a change that the members may refuse for a side effect.
+	accept bool
 
 	// filters adds the flags that narrow a list.
 	filters *filters
@@ -68,6 +70,9 @@ func (a *admin) declare(cmd *cobra.Command, b behaviour) *cobra.Command {
 	if b.strict != 0 {
 		cmd.Flags().Bool("strict", false, strictUsage)
 	}
+	if b.accept {
+		addAcceptFlag(cmd)
+	}
 	if b.filters != nil {
 		b.filters.addFlags(cmd)
 	}
@@ -94,6 +99,9 @@ func (a *admin) wrap(c *cobra.Command) {
 
 // carryOut runs a command whose argument is a whole name.
 func (a *admin) carryOut(cmd *cobra.Command, args []string, b behaviour, own runFunc) (err error) {
+	if err := checkAccepted(cmd); err != nil {
+		return err
+	}
 	if b.agentName {
 		for i, name := range args {
 			if args[i], err = a.resolveAgent(cmd, name); err != nil {

@@ -70,7 +70,7 @@ func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration,
 	if a.judge == byMember {
 		ctx = client.Strictly(ctx)
 	}
-	return l.Explain(f(a.allowStale(ctx), l.Conn))
+	return l.Explain(f(accepting(a.allowStale(ctx), cmd), l.Conn))
 }
 
 // allowStale passes --stale on to the member.

@@ -126,7 +126,7 @@ func entryCreate(a *admin) *cobra.Command {
 				return entryOutcome(e, err)
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
 	f.add(a, cmd)
 	return cmd
 }
@@ -181,7 +181,7 @@ An empty value, as in --dns '', removes the field. That works for --dns, --commo
 				return entryOutcome(c.UpdateEntry(ctx, e))
 			})
 		},
-	}, behaviour{shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand})
+	}, behaviour{shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand, accept: true})
 	f.add(a, cmd)
 	cmd.Flags().StringSliceVar(&add, "add-selector", nil, "a selector to add (repeatable)")
 	cmd.Flags().StringSliceVar(&remove, "remove-selector", nil, "a selector to remove (repeatable)")

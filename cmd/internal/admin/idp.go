@@ -94,7 +94,7 @@ See docs/admin/login.md.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return providerTable(res) })
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Registered identity provider NAME"})
+	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Registered identity provider NAME"})
 	f := cmd.Flags()
 	f.StringVar(&p.Preset, "preset", "",
 		"github, gitlab, nomad, aws, gcp or azure (preview): sets the issuer and the claims")

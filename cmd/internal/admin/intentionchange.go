@@ -196,7 +196,7 @@ After a failure, run the same command again to make the remaining changes.
 				return intentionOutcome(cmd, &res, conn), err
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
 	f.add(a, cmd)
 	file = ruleFileFlag(cmd)
 	return cmd

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/text/prose"
 )
 
@@ -126,7 +127,7 @@ func (a *admin) withRulePlan(cmd *cobra.Command, path string, replaceAll bool,
 // createFromFile is intention create -f.
 func (a *admin) createFromFile(cmd *cobra.Command, path string) (err error) {
 	cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
-		if f.Changed && f.Name != "file" && f.Name != "dry-run" && f.Name != "strict" {
+		if f.Changed && !slices.Contains([]string{"file", "dry-run", "strict", "accept"}, f.Name) {
 			err = fmt.Errorf("%w: --%s cannot be combined with -f. Put the setting in the file instead",
 				identity.ErrInvalid, f.Name)
 		}
@@ -225,7 +226,10 @@ func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 		ctx, cancel = context.WithTimeout(ctx, a.timeout+time.Duration(len(p.steps))*judgeTime)
 		defer cancel()
 	}
-	if err := rulefile.Judge(ctx, adminv1.NewPreviewClient(conn), p.steps); err != nil || !strict {
+	if err := rulefile.Judge(ctx, adminv1.NewPreviewClient(conn), p.steps); err != nil {
+		return err
+	}
+	if err := refuseSideEffects(cmd, p); err != nil || !strict {
 		return err
 	}
 	var warnings []string
@@ -233,7 +237,7 @@ func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 		for _, w := range warningsOf(s.Effects) {
 			// A file may well be the manager of its rules.
 			managed := s.Old != nil && slices.Contains(rulefile.ManagedWarning(s.Old.ManagedBy), w.Text)
-			if w.Blocks && !managed && !slices.Contains(p.accept[s.Place], w.Name) {
+			if w.Blocks && !managed && !p.accepts(cmd, s.Place, w.Name) {
 				warnings = append(warnings, warningLine(s.Place, w))
 			}
 		}
@@ -244,4 +248,23 @@ func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.Cl
 	}
 	return errors.Join(a.printIfJSON(cmd, map[string]any{"changes": []string{}, "warnings": warnings}),
 		refusedByStrict(len(warnings)))
+}
+
+// accepts reports whether the file or --accept accepts a warning about the intention at a place.
+func (p rulePlan) accepts(cmd *cobra.Command, place, name string) bool {
+	return slices.Contains(p.accept[place], name) || slices.Contains(accepted(cmd), name)
+}
+
+// refuseSideEffects stops a file before its first change. The changes are made one by one, and a member cannot tell
+// from a single call that a file has left something out.
+func refuseSideEffects(cmd *cobra.Command, p rulePlan) error {
+	for _, s := range p.steps {
+		for _, w := range warningsOf(s.Effects) {
+			if w.Refuses && w.Blocks && !p.accepts(cmd, s.Place, w.Name) {
+				return fmt.Errorf("%w: %w: %s: %s. If that is intended, repeat the command with --accept %s",
+					identity.ErrPrecondition, errcode.ErrSideEffect, s.Place, w.Text, w.Name)
+			}
+		}
+	}
+	return nil
 }

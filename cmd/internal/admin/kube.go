@@ -74,7 +74,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(nil, res) })
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Registered Kubernetes cluster NAME"})
+	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Registered Kubernetes cluster NAME"})
 	f := add.Flags()
 	f.StringArrayVar(&issuers, "issuer", nil,
 		"the exact issuer (`iss`) of its service account tokens (repeatable, for a change of issuer)")

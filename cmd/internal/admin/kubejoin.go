@@ -129,7 +129,7 @@ that you do not give again. That includes an image or its tag, so give the new o
 					return b.join(ctx, a, cmd, conn, o, old, wait)
 				})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Joined Kubernetes cluster NAME"})
+	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Joined Kubernetes cluster NAME"})
 	b.add(cmd)
 	f := cmd.Flags()
 	v.add(f)

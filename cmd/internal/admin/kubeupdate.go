@@ -29,7 +29,7 @@ If someone else changes or deletes the registration at the same moment, this com
 		Example: `  countersign kube update prod --agent-account old/agent --agent-account new/agent
   countersign kube update edge --no-default-id --dry-run`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
-	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Updated Kubernetes cluster NAME"})
+	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Updated Kubernetes cluster NAME"})
 	f := cmd.Flags()
 	accounts := f.StringSlice("agent-account", nil,
 		"NAMESPACE/SERVICEACCOUNT whose pods may be node agents (repeatable)")

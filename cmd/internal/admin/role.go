@@ -70,7 +70,7 @@ For a provider without groups, such as Google, give --domain or --email instead 
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bindingTable(res) })
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Saved role binding NAME"})
+	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Saved role binding NAME"})
 	f := cmd.Flags()
 	f.StringVar(&b.Provider, "idp", "", "the name of the identity provider")
 	f.StringVar(&b.Group, "group", "", "the group, exactly as the provider's ID tokens have it")

@@ -73,7 +73,7 @@ only the role security can mint or register the identities that the policy names
 				return policyOutcome(res, func() cli.Table { return policyTable(res.Policy) }, err)
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
 	cmd.Flags().StringSliceVar(&p.Can, "can", nil,
 		"read, write, list; of transit keys: encrypt, decrypt, sign, verify, hmac")
@@ -167,7 +167,7 @@ func (a *admin) policyDelete() *cobra.Command {
 				return policyOutcome(res, nil, err)
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
 	return cmd
 }

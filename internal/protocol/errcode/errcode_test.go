@@ -14,6 +14,7 @@ func TestCodeDecides(t *testing.T) {
 		"untrusted_authority": ErrUntrustedAuthority,
 		"kube_unreachable":    ErrKubeUnreachable,
 		"kube_overloaded":     ErrKubeOverloaded,
+		"side_effect":         ErrSideEffect,
 	} {
 		if got := Of(fmt.Errorf("calling: %w", want)); got != code {
 			t.Errorf("Of(%v) = %q, want %q", want, got, code)

@@ -3,16 +3,19 @@ package apply
 import (
 	"cmp"
 	"errors"
+	"fmt"
 	"regexp"
 	"slices"
+	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/server/internal/effects"
 )
 
-// describe copies the report of a checked change into the answer, and marks the warnings that the files accept.
+// describe copies the report of a checked change into the answer, and marks the warnings that are accepted.
 func (x *run) describe(c *change) {
 	r := &c.write.Report
 	r.Warnings = slices.DeleteFunc(slices.Concat(c.own, r.Warnings), func(w effects.Warning) bool {
@@ -24,6 +27,9 @@ func (x *run) describe(c *change) {
 				return slices.Contains(x.entryAccepts[id], string(w.Name))
 			})
 	}
+	r.Accept(x.accepts)
+	c.details = append(c.details, r.AcceptedSideEffects()...)
+
 	all := r.Response()
 	c.Gains, c.Losses, c.Warnings, c.NamedWarnings = all.Gains, all.Losses, all.Warnings, all.NamedWarnings
 }
@@ -44,6 +50,29 @@ func (x *run) countBlocking() (n int) {
 	return n
 }
 
+// refuseSideEffects returns an error if a change would open access that the files do not ask for. The answer has the
+// warnings that say what. A diff only shows them.
+func (x *run) refuseSideEffects() error {
+	var names []string
+	for _, c := range x.changes {
+		for _, w := range c.NamedWarnings {
+			if w.Refuses && w.Blocks && !slices.Contains(names, w.Name) {
+				names = append(names, w.Name)
+			}
+		}
+	}
+	if len(names) == 0 || x.lenient {
+		return nil
+	}
+
+	list, flag := strings.Join(names, ","), ""
+	if x.acceptsByFlag {
+		flag = ", or repeat the command with --accept " + list
+	}
+	return fmt.Errorf("%w: %w, as the warnings named %s explain. If that is intended, add \"accept: [%[3]s]\" to "+
+		"those records%s", identity.ErrPrecondition, errcode.ErrSideEffect, list, flag)
+}
+
 // answer returns the faults or the changes; nil if err says it all.
 func (x *run) answer(err error) *adminv1.ApplyResponse {
 	if x.revision == 0 {
@@ -52,7 +81,8 @@ func (x *run) answer(err error) *adminv1.ApplyResponse {
 	if len(x.faults) > 0 {
 		return &adminv1.ApplyResponse{Faults: x.faults}
 	}
-	if err != nil && !(x.options.Strict && errors.Is(err, identity.ErrPrecondition)) {
+	byStrict := x.options.Strict && errors.Is(err, identity.ErrPrecondition)
+	if err != nil && !byStrict && !errors.Is(err, errcode.ErrSideEffect) {
 		return nil
 	}
 	out := &adminv1.ApplyResponse{

@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/view"
@@ -51,6 +52,9 @@ type run struct {
 	now      time.Time
 	memory   *lease
 
+	accepts       []string // the warnings that the call accepts for all records
+	acceptsByFlag bool     // the caller has --accept
+
 	sees     func(record any) bool
 	present  map[*manifest.Kind][]any
 	future   *future
@@ -80,6 +84,7 @@ func (s *Service) newRun(ctx context.Context, memory *lease, options *adminv1.Ap
 	return &run{
 		Service: s, options: options, scope: scope, dry: dry, now: s.cfg.Now(), sees: s.visible(ctx),
 		lenient: dry && !options.AsApply, entryAccepts: map[string][]string{}, memory: memory,
+		accepts: callmeta.Accepted(ctx), acceptsByFlag: callmeta.AcceptsBy(ctx) == callmeta.ByFlag,
 	}
 }
 
@@ -185,6 +190,10 @@ func (x *run) fault(place string, err error) { x.faultf(place, "%s", manifest.Re
 // warnf adds a warning that belongs to no change, and that therefore stops none, unless it is about what is pruned.
 func (x *run) warnf(name warning.Name, place string, accepts []string, format string, args ...any) {
 	blocks := name == warning.MassDelete || name == warning.PruneCrossesScopes
+	// Only --allow-mass-delete lets a mass deletion through, so a diff must go on showing it.
+	if name != warning.MassDelete && slices.Contains(x.accepts, string(name)) {
+		return
+	}
 	if blocks || len(x.warnings) < manifest.MaxFaults && !slices.Contains(accepts, string(name)) {
 		x.warnings = append(x.warnings,
 			&adminv1.Warning{Name: string(name), Text: located(place, fmt.Sprintf(format, args...)), Blocks: blocks})
@@ -332,8 +341,9 @@ func (x *run) refusal() error {
 	case len(x.faults) > 0:
 		return fmt.Errorf("%w: nothing was changed, because of %s",
 			identity.ErrInvalid, prose.Count(len(x.faults), "error", "errors"))
-	case !x.options.Strict || len(x.changes) == 0:
-		return nil
+	}
+	if err := x.refuseSideEffects(); err != nil || !x.options.Strict || len(x.changes) == 0 {
+		return err
 	}
 	n := x.countBlocking()
 	if n == 0 {

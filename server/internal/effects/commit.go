@@ -62,7 +62,8 @@ func (p *Planner) planFor(ctx context.Context, v *view.View, detailed bool) *pla
 }
 
 // Commit adds its findings about the one change of a view to the report, and has write make the change with the
-// context that it is given. A caller who asked for the report gets it, also after a txn.Trial.
+// context that it is given. A caller who asked for the report gets it, also after a txn.Trial. A side effect
+// that the caller has not accepted refuses the change, and its trial too.
 //
 // If the caller asked for api.EffectsStrict, a warning that blocks refuses the change, and the write requires that the
 // records of Report.Basis are unchanged. Other records may change meanwhile, as they may a moment later.
@@ -81,6 +82,9 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	found := x.judge(v.Changes[0])
 	found.Merge(report)
 	*report = found
+	if err := report.Decide(ctx); err != nil {
+		return err
+	}
 	if blocking := report.Blocking(); strict && len(blocking) > 0 {
 		send(ctx, report)
 		return RefuseIfStrict(ctx, blocking)

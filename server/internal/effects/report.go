@@ -40,6 +40,8 @@ type Warning struct {
 	// Inherited says that the change does not cause it: the record had it before, or it describes another record.
 	Inherited bool
 	Accepted  bool
+	// Refuses says that it is about access that the change gives as a side effect. See refuse.go.
+	Refuses bool
 	// Concerns has the IDs of further entries that may accept it, because a pruned entry cannot.
 	Concerns []string
 }
@@ -47,7 +49,9 @@ type Warning struct {
 // Blocks reports whether the warning stops a strict change.
 func (w Warning) Blocks() bool { return !w.Inherited && !w.Accepted }
 
-func (w Warning) same(o Warning) bool { return w.Name == o.Name && w.Text == o.Text }
+func (w Warning) same(o Warning) bool {
+	return w.Name == o.Name && w.Text == o.Text && w.Refuses == o.Refuses
+}
 
 // Report says what one change does. Its sentences hold both before and after the change is made.
 type Report struct {
@@ -220,8 +224,9 @@ func (r *Report) Response(summary ...string) *adminv1.PreviewResponse {
 		Warnings: r.Texts(),
 	}
 	for _, w := range r.Warnings {
-		out.NamedWarnings = append(out.NamedWarnings,
-			&adminv1.Warning{Name: string(w.Name), Text: w.Text, Accepted: w.Accepted, Blocks: w.Blocks()})
+		out.NamedWarnings = append(out.NamedWarnings, &adminv1.Warning{
+			Name: string(w.Name), Text: w.Text, Accepted: w.Accepted, Blocks: w.Blocks(), Refuses: w.Refuses,
+		})
 	}
 	return out
 }
