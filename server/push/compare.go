@@ -18,85 +18,8 @@ import (
 // maxPolicies bounds the secret policies that are read for one added ID. With more, the ID counts as denied.
 const maxPolicies = 1000
 
-// compare holds what a workload has against what it would get now. It also updates the workload's federations, and
-// schedules another check for when an entry expires.
-func (h *hub) compare(w *watch) urgency {
-	sel := w.selectors()
-	h.blocked.set(w, h.hasBlockedID(sel))
-
-	entries, decided := h.matching(sel)
-	if !decided {
-		h.provisional.add(w)
-		h.gaining.remove(w)
-		return h.compareHeld(w, sel)
-	}
-
-	c := comparison{sel: sel, held: w.held, entries: entries}
-	how := c.judgeHeld()
-	gains := slices.ContainsFunc(entries, c.isNew)
-	switch {
-	case len(w.held) == 0 && gains:
-		how = pressing
-	case how.isStrict(), !gains && how != replaced:
-	case !c.keepsChoices(), c.gainsDenial(h.policiesOf):
-		how = stricter(how, routine)
-	default:
-		how = stricter(how, prompt)
-	}
-
-	h.provisional.set(w, how == prompt || how == replaced)
-	h.gaining.set(w, gains && !how.isStrict())
-	h.federate(w, entries)
-	h.scheduleExpiries(w, entries)
-	return how
-}
-
-// compareHeld is for a workload whose matching entries are unknown, as a pod's may be while the API server is down.
-// The pod keeps an SVID if some labels could still grant it.
-func (h *hub) compareHeld(w *watch, sel []identity.Selector) urgency {
-	if len(w.held) == 0 {
-		return upToDate
-	}
-
-	// A pod usually gets all that it holds from the same entries, so the many others need not be read.
-	entries, decided := h.grantable(sel, w.entryIDs())
-	c := comparison{sel: sel, held: w.held, entries: entries}
-	if !decided {
-		c = h.compareStored(w, sel)
-	} else if c.judgeHeld().isStrict() {
-		if all, decided := h.grantable(sel, nil); decided {
-			c = comparison{sel: sel, held: w.held, entries: all}
-		}
-	}
-
-	how := c.judgeHeld()
-	used := c.usedEntries()
-	h.federate(w, used)
-	h.scheduleExpiries(w, used)
-	if how == minor { // the renewal would need the labels too, and their arrival causes another comparison
-		return upToDate
-	}
-	return how
-}
-
-// compareStored is the last resort if the issuer cannot say what it might grant. It finds only that a held entry was
-// deleted or edited, and leaves out a default entry, which is not stored.
-func (h *hub) compareStored(w *watch, sel []identity.Selector) comparison {
-	c := comparison{sel: sel}
-	for _, x := range w.held {
-		if x.isDefault() {
-			continue
-		}
-
-		c.held = append(c.held, x)
-		if e, ok := h.entry(x.id); ok {
-			c.entries = append(c.entries, e)
-		}
-	}
-	return c
-}
-
-// comparison sets what one workload holds against some entries. Both are in the order of their SVIDs.
+// comparison sets what one workload holds against some entries. Both are in the order of their SVIDs. Its methods
+// change neither.
 type comparison struct {
 	sel     []identity.Selector
 	held    []held
@@ -105,45 +28,55 @@ type comparison struct {
 	equivalents map[*identity.Entry][]entrydigest.Digest // filled on demand
 }
 
-// judgeHeld finds what has become of the held SVIDs, and ignores added ones. It fills in the digests that it can.
-func (c *comparison) judgeHeld() urgency {
-	how := upToDate
+// compare returns the verdict on a workload, given all the entries that match it now. It is a pure function.
+func compare(c *comparison, policiesOf func(id string) ([]*secret.Policy, bool)) verdict {
+	v, gains := c.judgeHeld(), c.gains()
+	switch {
+	case len(c.held) == 0 && gains:
+		return verdict{priority: pressing, strict: true}
+	case v.strict, !gains && v.priority != immediate:
+		return v
+	case !c.keepsChoices(), c.gainsDenial(policiesOf):
+		return v.and(verdict{priority: routine, strict: true})
+	}
+	return v.and(verdict{priority: prompt})
+}
+
+// judgeHeld finds what has become of the held SVIDs, and ignores added ones.
+func (c *comparison) judgeHeld() (v verdict) {
 	for i := range c.held {
 		x := &c.held[i]
 		one := c.judge(x)
-		if x.expired && one.isStrict() { // the agent no longer serves it, but may have JWT-SVIDs of its entry
-			one = replaced
+		if x.expired && one.strict { // the agent no longer serves it, but may have JWT-SVIDs of its entry
+			one = verdict{priority: immediate}
 		}
-		how = stricter(how, one)
+		v = v.and(one)
 	}
-	return how
+	return v
 }
 
-func (c *comparison) judge(x *held) urgency {
+func (c *comparison) judge(x *held) verdict {
 	own := entryByID(c.entries, x.id)
 	switch {
 	case own == nil:
 	case own.Revision == x.revision:
-		if !x.digest.Known() {
-			x.digest = entrydigest.Of(own)
-		}
-		return upToDate
+		return verdict{}
 	case !x.digest.Known():
-		return routine
+		return verdict{priority: routine, strict: true}
 	case x.digest != entrydigest.Of(own):
 	case own.IsDefault(): // its Kubernetes cluster was edited, and may now reject the pod's token
-		return prompt
+		return verdict{priority: prompt}
 	default:
-		return minor
+		return verdict{priority: minor}
 	}
 
 	switch {
-	case c.sourceOf(x) != nil:
-		return replaced
+	case c.sourceOf(x) != nil: // members may reject the SVID, because its entry is gone or has another template
+		return verdict{priority: immediate}
 	case own != nil:
-		return pressing
+		return verdict{priority: pressing, strict: true}
 	}
-	return withdrawn
+	return verdict{priority: immediate, strict: true, ended: []string{x.id}}
 }
 
 func entryByID(entries []*identity.Entry, id string) *identity.Entry {
@@ -198,6 +131,9 @@ func (c *comparison) keepDefaultsLike(e *identity.Entry) []string {
 	}
 	return []string{"", identity.DefaultFirst, identity.DefaultLast}
 }
+
+// gains reports whether the workload may get an identity that it has not had.
+func (c *comparison) gains() bool { return slices.ContainsFunc(c.entries, c.isNew) }
 
 // isNew reports whether an entry may give an identity that the workload has not had.
 func (c *comparison) isNew(e *identity.Entry) bool {

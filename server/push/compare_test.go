@@ -414,9 +414,11 @@ func TestHarmlessChangesThatDoNotWait(t *testing.T) {
 }
 
 func TestReplacementDoesNotSoftenAWaitingNotice(t *testing.T) {
-	for _, waiting := range []urgency{minor, prompt, routine, pressing} {
-		if got := stricter(waiting, replaced); got.isStrict() != waiting.isStrict() || got < replaced {
-			t.Errorf("stricter(%d, replaced) = %d, want an urgency that does not wait and is as strict", waiting, got)
+	for _, waiting := range []verdict{
+		{priority: minor}, {priority: prompt}, {priority: routine, strict: true}, {priority: pressing, strict: true},
+	} {
+		if got := waiting.and(verdict{priority: immediate}); got.strict != waiting.strict || got.priority != immediate {
+			t.Errorf("%+v and a replacement = %+v, want a verdict that does not wait and is as strict", waiting, got)
 		}
 	}
 }

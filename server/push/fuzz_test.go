@@ -140,7 +140,7 @@ func (m *hubModel) check() {
 	for _, s := range m.sessions {
 		for handle, w := range s.watches {
 			_, told := s.mail.changed[handle]
-			if !told && w.retry == nil && m.h.compare(w) != upToDate {
+			if !told && w.retry == nil && m.h.assess(w).priority != upToDate {
 				m.t.Fatalf("workload %v holds %v, and nobody was told", selectorsOf(w), w.held)
 			}
 		}

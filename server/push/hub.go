@@ -235,15 +235,15 @@ func (h *hub) setWatch(s *Session, handle uint64, sel []identity.Selector, holds
 		w.outdate()
 	}
 
-	how := h.compare(w)
-	if how == upToDate {
+	v := h.assess(w)
+	if v.priority == upToDate {
 		w.notified = 0
 		return nil
 	}
 	// A notified agent that reports the same entries again may have asked a member that is behind. Notify it again,
 	// with growing delays.
 	if w.notified == 0 {
-		h.announce(w, how)
+		h.announce(w, v)
 	} else {
 		w.retry = time.AfterFunc(min(time.Second<<min(w.notified-1, 6), time.Minute), func() { h.recheck([]*watch{w}) })
 	}
@@ -408,7 +408,7 @@ func (h *hub) recheck(concerned []*watch) {
 		h.mu.Lock()
 		for _, w := range chunk {
 			if w.session.watches[w.handle] == w {
-				h.announce(w, h.compare(w))
+				h.announce(w, h.assess(w))
 			}
 		}
 		h.tellNext()

@@ -23,36 +23,11 @@ const (
 	toldFor = 5 * time.Second
 )
 
-// urgency says how the entries that match a workload differ from those that it holds. It decides how soon the agent is
-// told, and whether the notice is strict or harmless.
-type urgency int
-
-const (
-	upToDate  urgency = iota
-	minor             // harmless: its entries give the same names and rights as before, such as with another lifetime
-	prompt            // harmless, and waits for no flood: it gains an identity, or its Kubernetes cluster was edited
-	routine           // it keeps all its entries, but an unknown edit or an added identity may take something from it
-	pressing          // it has no identity yet, or an entry now gives other names or rights
-	replaced          // harmless, but members may reject an SVID, because its entry is gone or has another template
-	withdrawn         // an entry that it holds no longer matches, and no other gives the same
-)
-
-// isStrict reports whether the agent must withhold the workload's SVIDs until a member has confirmed them.
-func (u urgency) isStrict() bool { return u == routine || u == pressing || u == withdrawn }
-
-// stricter returns the urgency of two changes together: that of the more urgent, and strict if either is.
-func stricter(a, b urgency) urgency {
-	if max(a, b) == replaced && min(a, b).isStrict() {
-		return withdrawn
-	}
-	return max(a, b)
-}
-
 // line holds the streams with workloads to be told. Any agent or sidecar can claim pressing workloads without end, so
-// there is a list for each urgency, in order of arrival, and the lists take turns. hub.mu guards it.
+// there is a list for each priority, in order of arrival, and the lists take turns. hub.mu guards it.
 type line struct {
 	lists [pressing + 1]list.List // of *Session
-	went  urgency                 // the list that had the last turn
+	went  priority                // the list that had the last turn
 	told  int
 }
 
@@ -74,23 +49,23 @@ func (l *line) next() *Session {
 
 // place is a stream's part in the line. hub.mu guards it.
 type place struct {
-	in      urgency // upToDate: it is not in line
+	in      priority // upToDate: it is not in line
 	element *list.Element
-	untold  [pressing + 1]map[*watch]struct{}
+	untold  [pressing + 1]map[*watch]bool // whether the change is strict
 	told    int
 	taint   taintTurn
 }
 
 // announce tells a workload's agent of a change, or puts it in line for the next tellNext. The caller holds mu.
-func (h *hub) announce(w *watch, how urgency) {
+func (h *hub) announce(w *watch, v verdict) {
 	p := &w.session.place
-	if how == upToDate {
+	if v.priority == upToDate {
 		return
 	}
 
-	how = stricter(how, p.remove(w))     // a harmless change must not replace a stricter one that still waits
-	if how > pressing || w.told != nil { // the latter is asking already
-		if how.isStrict() {
+	v = v.and(p.remove(w))                        // a harmless change must not replace a stricter one that still waits
+	if v.priority == immediate || w.told != nil { // the latter is asking already
+		if v.strict {
 			w.session.notifyChanged([]uint64{w.handle}, nil)
 		} else {
 			w.session.notifyChanged(nil, []uint64{w.handle})
@@ -98,24 +73,24 @@ func (h *hub) announce(w *watch, how urgency) {
 		return
 	}
 
-	if p.untold[how] == nil {
-		p.untold[how] = map[*watch]struct{}{}
+	if p.untold[v.priority] == nil {
+		p.untold[v.priority] = map[*watch]bool{}
 	}
-	p.untold[how][w] = struct{}{}
-	if how != minor || !h.flood.gather(w.session) {
+	p.untold[v.priority][w] = v.strict
+	if v.priority != minor || !h.flood.gather(w.session) {
 		h.lineUp(w.session)
 	}
 }
 
-// remove forgets the change that a workload was to be told of, and returns its urgency.
-func (p *place) remove(w *watch) urgency {
-	for how, set := range p.untold {
-		if _, ok := set[w]; ok {
+// remove forgets the change that a workload was to be told of, and returns the verdict on it.
+func (p *place) remove(w *watch) verdict {
+	for in, set := range p.untold {
+		if strict, ok := set[w]; ok {
 			delete(set, w)
-			return urgency(how)
+			return verdict{priority: priority(in), strict: strict}
 		}
 	}
-	return upToDate
+	return verdict{}
 }
 
 // lineUp puts a stream in line if it has workloads to be told and room for them.
@@ -145,8 +120,8 @@ func (h *hub) tellNext() {
 		h.line.remove(&s.place)
 		h.beginTurn(s)
 		var strict, harmless []uint64
-		for how, set := range slices.Backward(s.place.untold[:]) {
-			for w := range set {
+		for _, set := range slices.Backward(s.place.untold[:]) {
+			for w, isStrict := range set {
 				if s.place.told >= maxToldOfOne {
 					break
 				}
@@ -159,7 +134,7 @@ func (h *hub) tellNext() {
 					h.cameBack(w)
 					h.tellNext()
 				})
-				if urgency(how).isStrict() {
+				if isStrict {
 					strict = append(strict, w.handle)
 				} else {
 					harmless = append(harmless, w.handle)

@@ -225,10 +225,10 @@ func TestEndlessClaimsStallNoChange(t *testing.T) {
 
 func TestFullListsTakeTurns(t *testing.T) {
 	var l line
-	for _, how := range []urgency{minor, routine, pressing} {
+	for _, how := range []priority{minor, routine, pressing} {
 		l.lists[how].PushBack(&Session{place: place{in: how}})
 	}
-	for i, want := range []urgency{pressing, routine, minor, pressing, routine, minor} {
+	for i, want := range []priority{pressing, routine, minor, pressing, routine, minor} {
 		if got := l.next().place.in; got != want {
 			t.Errorf("turn %d went to list %d, want %d", i, got, want)
 		}
