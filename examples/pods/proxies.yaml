@@ -21,7 +21,7 @@ spec:
     - name: proxy
       image: countersign-agent
       restartPolicy: Always            # it starts before the program, and ends after it
-      args: [proxy, --inbound, ":8443=127.0.0.1:8080,source=127.0.0.6", --health, "0.0.0.0:8082"]
+      args: [proxy, --inbound, ":8443=127.0.0.1:8080", --health, "0.0.0.0:8082"]
       env: [{name: SPIFFE_ENDPOINT_SOCKET, value: "unix:///run/countersign/agent.sock"}]
       startupProbe: {httpGet: {path: /ready, port: 8082}, periodSeconds: 1, failureThreshold: 120}
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}

@@ -33,7 +33,8 @@ speak first, unless it has one of the options protocol=http1, protocol=http2 and
 allow a call. With the option rbac=FILE, Envoy enforces the file that "countersign-agent envoy rbac" writes, and does
 not ask the agent.
 
-If the program trusts 127.0.0.1, add the option source=127.0.0.6, or else every allowed caller gets that trust.`,
+Envoy calls a program on loopback from 127.0.0.6, as the proxy does. Unlike the proxy, it cannot tell which user connects
+to an outbound TCP listener. On a machine with other users, listen on unix:/PATH.`,
 		Example: `  countersign-agent envoy bootstrap --inbound :8443=127.0.0.1:8080,protocol=http1 > envoy.yaml
   countersign-agent envoy bootstrap --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db > envoy.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {

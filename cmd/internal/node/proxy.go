@@ -41,12 +41,16 @@ target's port. Make the program listen on loopback only, or callers can bypass t
 xfcc puts the caller's SPIFFE ID into X-Forwarded-Client-Cert (HTTP only), proxy-protocol puts it into a PROXY v2
 header, and protocol=tcp, http1 or http2 says what the program speaks, for TLS clients that use ALPN.
 
-The program sees every caller as 127.0.0.1. If it trusts 127.0.0.1, as PostgreSQL's pg_hba.conf often does, every allowed
-caller gets that trust, and needs no password. The option source=127.0.0.6 calls the program from another address.
+The proxy calls a program on loopback from 127.0.0.6, because many programs trust 127.0.0.1 without a password. The
+option source=IP chooses another address. The target localhost means 127.0.0.1, and the target [::1] needs source=.
 
---outbound accepts plain connections and forwards them by mutual TLS to a target with the given SPIFFE ID. Anyone who
-reaches this listener uses your identity. On a shared machine add --same-user, or listen on unix:/PATH, which has mode
-0600 unless an option such as mode=0660 follows. Add protocol=http2 for a gRPC server that does its own TLS.
+--outbound accepts plain connections and forwards them by mutual TLS to a target with the given SPIFFE ID. Add
+protocol=http2 for a gRPC server that does its own TLS.
+
+Whoever connects to an outbound listener uses your identity, so a TCP listener accepts only the proxy's own user. Name
+other users with --allow-user or in $COUNTERSIGN_ALLOW_USERS, separated by commas. In a pod or a container that has its
+own network, every user is accepted unless you name some or add --same-user. A listener on unix:/PATH has mode 0600
+unless an option such as mode=0660 follows.
 
 To call a pod in the mesh from a machine, add the option mesh to --outbound. If the target is the mesh's gateway, name
 the exported Service with mesh=SERVICE.NAMESPACE:PORT instead.
@@ -61,11 +65,11 @@ closes them.
 
 The proxy uses one core. If that core is busy, set GOMAXPROCS in its environment.`,
 		Example: `  countersign-agent proxy --inbound :8443=127.0.0.1:8080
-  countersign-agent proxy --inbound :8443=127.0.0.1:5432,source=127.0.0.6
   countersign-agent proxy --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db
+  countersign-agent proxy --outbound 127.0.0.1:9000=api.shop:8443,spiffe://example.org/api --allow-user www-data
   countersign-agent proxy --outbound unix:/run/web/.s.PGSQL.5432=db.shop:8443,spiffe://example.org/db
   countersign-agent proxy --outbound 127.0.0.1:9000=gateway:8443,spiffe://example.org/ns/shop/sa/api,mesh=api.shop:80
-  countersign-agent proxy --inbound '[::]:8443=[::1]:8080,xfcc' --inbound :9443=127.0.0.1:9090,protocol=http2
+  countersign-agent proxy --inbound '[::]:8443=127.0.0.1:8080,xfcc' --inbound :9443=127.0.0.1:9090,protocol=http2
   countersign-agent proxy --inbound :8443=127.0.0.1:8080 --health 127.0.0.1:8082 \
     --metrics :9102 --metrics-reader spiffe://example.org/prometheus`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -143,14 +147,13 @@ time before it stops or signals its program. The old value must keep working dur
 withdrawn, there is no delay.
 
 The program can use systemd's Type=notify, watchdog and socket activation. docs/secrets/secrets.md has an example unit.
-If the program trusts 127.0.0.1, give --inbound the option source=127.0.0.6, or else every allowed caller gets that
-trust.
+If the program changes its user, as nginx does for its workers, name that user with --allow-user.
 
 The program gets the terminal and the signals, writes no core files, and is killed if this process is. When it exits,
 the proxy drains its connections. The exit code is the program's: 128+N after signal N, 126 if it cannot be run, 127 if
 it is not found.`,
 		Example: `  countersign-agent exec --inbound :8443=127.0.0.1:8080 -- ./api --listen 127.0.0.1:8080
-  countersign-agent exec --same-user --outbound 127.0.0.1:0=db.shop:8443,spiffe://example.org/db,name=DB -- \
+  countersign-agent exec --outbound 127.0.0.1:0=db.shop:8443,spiffe://example.org/db,name=DB -- \
     sh -c 'psql -h 127.0.0.1 -p $COUNTERSIGN_OUTBOUND_DB_PORT'
   countersign-agent exec --secret shop/db-password=DB_PASSWORD --on-change exit --spread 5m -- ./app
   countersign-agent exec --secret 'database/shop#url=DATABASE_URL' --on-change exit -- ./app
@@ -222,7 +225,12 @@ func (p *proxyFlags) flags(cmd *cobra.Command, logLevel string) {
 		func(c *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 			return (&workload{endpoint: p.endpoint}).completeIDs(c, nil, "")
 		})
-	f.BoolVar(&p.SameUser, "same-user", false, "outbound listeners accept only programs of the proxy's own user")
+	f.BoolVar(&p.SameUser, "same-user", false,
+		"outbound listeners accept only the proxy's own user and those of --allow-user; =false accepts all "+
+			"(default on for TCP, except in a pod or container with its own network)")
+	f.StringSliceVar(&p.Users, "allow-user", nil,
+		"name or ID of another `USER` who may call through the outbound TCP listeners; adds to $"+
+			runproxy.UsersVariable+" (repeatable)")
 	f.BoolVar(&p.RemoteCallers, "allow-remote-callers", false,
 		"allow outbound listeners on non-loopback addresses: anyone who can connect then uses your identity")
 	f.StringVar(&m.Health, "health", "",
@@ -260,6 +268,7 @@ func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {
 	if !cmd.Flags().Changed("max-connections") {
 		p.Limits.Memory = runproxy.ConnectionMemory()
 	}
+	p.AnyUser = cmd.Flags().Changed("same-user") && !p.SameUser
 	if p.Limits.Drain == 0 {
 		p.Limits.Drain = -1 // to package proxy, zero means the default
 	}

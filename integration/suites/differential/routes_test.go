@@ -81,10 +81,13 @@ func TestInboundSource(t *testing.T) {
 	}))
 	defer program.Close()
 	target := program.Listener.Addr().String()
-	for want, inbound := range map[string]string{
-		"127.0.0.1": w.ProxyOf("web", "--inbound", target).Address,
-		"127.0.0.6": w.ProxyOf("web", "--inbound", target+",source=127.0.0.6").Address,
-		"127.0.0.7": w.envoyOf("web", "--inbound", target+",protocol=http1,source=127.0.0.7"),
+	_, port, _ := net.SplitHostPort(target)
+	for inbound, want := range map[string]string{
+		w.ProxyOf("web", "--inbound", target).Address:                            "127.0.0.6",
+		w.ProxyOf("web", "--inbound", "localhost:"+port).Address:                 "127.0.0.6",
+		w.ProxyOf("web", "--inbound", target+",source=127.0.0.1").Address:        "127.0.0.1",
+		w.envoyOf("web", "--inbound", "localhost:"+port+",protocol=http1"):       "127.0.0.6",
+		w.envoyOf("web", "--inbound", target+",protocol=http1,source=127.0.0.7"): "127.0.0.7",
 	} {
 		outbound := w.ProxyOf("client", "--outbound", inbound+","+w.IDOf("web")).Address
 		if got, err := w.Output("curl", "-sS", "-m", "60", outbound); err != nil || got != want {

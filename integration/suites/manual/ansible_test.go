@@ -76,7 +76,7 @@ func TestAnsible(t *testing.T) {
 	f.fails("admin", playbook("new", "--check"), "does not support --check")
 	f.run("web-1", "p=/usr/bin/countersign-agent; cp -p $p $p.new; mv $p.new $p")
 	f.fails("admin", playbook("new", "--limit web-1"), "countersign-agent still runs the old release")
-	f.run("web-1", "p=/etc/countersign/proxy-www-data.env; cp $p wanted; sed -i 's/--same-user //' $p; "+
+	f.run("web-1", "p=/etc/countersign/proxy-www-data.env; cp $p wanted; sed -i 's/$/ --same-user=false/' $p; "+
 		"systemctl restart "+proxyUnit+"; cp wanted $p; dpkg --unpack /packages/new/*.deb")
 	f.await("web-1", "curl -fsS 127.0.0.1:9000/ready")
 	f.run("admin", playbook("new", "--limit web-1"))

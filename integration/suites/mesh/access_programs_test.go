@@ -61,8 +61,8 @@ func TestAccessTwoUsers(t *testing.T) {
 	env, toDB := []string{"SPIFFE_ENDPOINT_SOCKET=" + w.Node.Endpoint()}, "="+in+","+w.IDOf("db")
 	db := w.Launch("db", env, as(dbUser, agent, "exec", "--inbound", in+"="+program, "--",
 		pg[0]+"/postgres", "-D", data, "-h", "127.0.0.1", "-p", port, "-k", "", "-c", "jit=off")...)
-	w.AwaitReady(w.Launch("web", env,
-		as(webUser, agent, "proxy", "--same-user", "--outbound", out+toDB, "--health", ready)...), ready)
+	w.AwaitReady(w.Launch("web", append(env, "COUNTERSIGN_ALLOW_USERS="+dbUser),
+		as(webUser, agent, "proxy", "--outbound", out+toDB, "--health", ready)...), ready)
 	query := func(uid, address, sql string) func() error {
 		return func() error {
 			_, err := w.Output(as(uid, "psql", "postgresql://shop@"+address+"/postgres", "-c", sql)...)
@@ -74,9 +74,28 @@ func TestAccessTwoUsers(t *testing.T) {
 		t.Fatal("a query got through without a rule")
 	}
 	w.Rule("web", "db", "--allow", "--port", port)
+	w.Eventually("PostgreSQL does not extend its trust in 127.0.0.1 to the proxy", func() error {
+		said, _ := w.Output(as(webUser, "psql", "postgresql://shop@"+out+"/postgres", "-c", "select")...)
+		if !strings.Contains(said, `no pg_hba.conf entry for host "127.0.0.6"`) {
+			return fmt.Errorf("psql says %q", said)
+		}
+		return nil
+	})
+	w.Prints("", as(dbUser, "sh", "-c", "echo host all shop 127.0.0.6/32 trust >>"+data+"/pg_hba.conf")...)
+	w.Must(query(dbUser, program, "select pg_reload_conf()")())
 	w.Eventually("a query gets through", query(webUser, out, "select repeat('x', 1000) from generate_series(1, 5000)"))
+	if err := query(dbUser, out, "select")(); err != nil {
+		t.Errorf("the user that COUNTERSIGN_ALLOW_USERS names was refused: %v", err)
+	}
 	if query(stranger, out, "select")() == nil {
 		t.Error("another user borrowed the identity")
+	}
+	byDefault, readyByDefault := harness.FreeAddress(t), harness.FreeAddress(t)
+	w.AwaitReady(w.Launch("web-default", env,
+		as(webUser, agent, "proxy", "--outbound", byDefault+toDB, "--health", readyByDefault)...), readyByDefault)
+	w.Must(query(webUser, byDefault, "select")())
+	if query(dbUser, byDefault, "select")() == nil {
+		t.Error("another user borrowed the identity from a proxy with default flags")
 	}
 	underExec := []string{"--outbound", "127.0.0.1:0" + toDB, "--", "sh", "-c",
 		`psql -h $COUNTERSIGN_OUTBOUND_1_HOST -p $COUNTERSIGN_OUTBOUND_1_PORT -c 'select 6 * 7' postgres shop`}

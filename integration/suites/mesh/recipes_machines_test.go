@@ -153,6 +153,9 @@ func (vm machine) as(user string) *harness.Terminal {
 	shell := *vm.p.m
 	shell.Dir = vm.dir
 	shell.Env = []string{"PATH=" + vm.dir + ":/usr/bin:/bin", "SPIFFE_ENDPOINT_SOCKET=unix://" + vm.dir + "/agent.sock"}
+	// On a test machine that was made from an image, the node looks like a container, whose proxies admit every user.
+	// Naming a user who is admitted anyway makes them check callers as on a real machine.
+	shell.Env = append(shell.Env, "COUNTERSIGN_ALLOW_USERS="+user)
 	shell.Launcher = []string{"setpriv", "--reuid", user, "--regid", user, "--clear-groups", "--pdeathsig", "KILL"}
 	return &shell
 }

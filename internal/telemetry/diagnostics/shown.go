@@ -47,7 +47,7 @@ var shownWhole = []string{
 	"--inbound", "--outbound", "--endpoint", "--id", "--health", "--metrics", "--metrics-reader", "--max-connections",
 	"--max-per-source", "--max-handshakes", "--max-header-bytes", "--log", "--log-format", "--listen", "--on-change",
 	"--secret-dir", "--server", "--servers", "--trust-domain", "--bundle-file", "--ca-pin", "--token-path",
-	"--token-audience", "--platform", "--socket", "--key-type",
+	"--token-audience", "--platform", "--socket", "--key-type", "--allow-user",
 }
 
 // shownOrigin lists the settings that are URIs. Only their scheme and host are shown.

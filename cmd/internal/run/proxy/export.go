@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net"
 	"sync"
 	"time"
 
@@ -42,6 +43,9 @@ type Route struct {
 // ParseRoutes reads c.Inbound and c.Outbound, in that order. The error wraps identity.ErrInvalid.
 func ParseRoutes(ctx context.Context, c *Config) (out []Route, _ error) {
 	routes, err := parseRoutes(ctx, c)
+	if err == nil {
+		err = chooseSources(ctx, routes, net.DefaultResolver.LookupNetIP)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: %v", identity.ErrInvalid, err)
 	}

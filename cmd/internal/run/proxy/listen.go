@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"slices"
 	"syscall"
 	"time"
 
@@ -69,16 +70,16 @@ func control(c syscall.RawConn, f func(fd int) error) (result error) {
 	return result
 }
 
-// userListener accepts only the connections of one user of this machine.
+// userListener accepts only the connections of certain users of this machine.
 type userListener struct {
 	net.Listener
-	uid      uint32
+	uids     []uint32
 	log      *slog.Logger
 	logLimit rate.Sometimes
 }
 
-func onlyUser(l net.Listener, uid int, log *slog.Logger) net.Listener {
-	return &userListener{Listener: l, uid: uint32(uid), log: log, logLimit: rate.Sometimes{Interval: 10 * time.Second}}
+func onlyUsers(l net.Listener, uids []uint32, log *slog.Logger) net.Listener {
+	return &userListener{Listener: l, uids: uids, log: log, logLimit: rate.Sometimes{Interval: 10 * time.Second}}
 }
 
 func (l *userListener) Accept() (net.Conn, error) {
@@ -88,15 +89,29 @@ func (l *userListener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		uid, err := callerUID(c)
-		if err == nil && uid == l.uid {
+		if err == nil && slices.Contains(l.uids, uid) {
 			return c, nil
 		}
 		if err == nil {
-			err = fmt.Errorf("the caller has uid %d, expected %d", uid, l.uid)
+			err = fmt.Errorf("the caller has uid %d, but only %v may use this workload's identity. To admit that "+
+				"user, restart the proxy with --allow-user %d", uid, l.uids, uid)
 		}
-		l.logLimit.Do(func() { l.log.Warn("--same-user refused a caller", "listen", l.Addr().String(), "error", err) })
+		l.logLimit.Do(func() {
+			l.log.Warn("an outbound listener refused a caller", "listen", l.Addr().String(), "error", err)
+		})
 		c.Close()
 	}
+}
+
+// tryUserLookup fails if the kernel will not name the users of l's callers, so that the start fails instead of every
+// call. It asks for the listener's own socket.
+func tryUserLookup(l net.Listener) error {
+	own, ok := l.Addr().(*net.TCPAddr)
+	if !ok {
+		return nil
+	}
+	_, err := socketOwner(own, &net.TCPAddr{IP: own.IP})
+	return err
 }
 
 // callerUID returns the user who made the socket at the other end of c.
@@ -145,8 +160,8 @@ func socketOwner(from, to *net.TCPAddr) (uint32, error) {
 	binary.BigEndian.PutUint16(req.Socket.ToPort[:], uint16(to.Port))
 	answer, err := askSockDiag(&req)
 	if err != nil {
-		return 0, fmt.Errorf("cannot look up the caller's user in the kernel (%w). Listen on unix:/PATH instead of TCP",
-			err)
+		return 0, fmt.Errorf("cannot look up the caller's user in the kernel (%w). Let the proxy use AF_NETLINK, "+
+			"listen on unix:/PATH instead of TCP, or admit every user with --same-user=false", err)
 	}
 	// Without an exact match the kernel answers with a listener on that port. It gives a closed socket to root.
 	if answer.Socket.ToPort != req.Socket.ToPort || answer.Inode == 0 {

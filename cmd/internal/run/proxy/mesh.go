@@ -67,9 +67,10 @@ type pod struct {
 }
 
 func parseMesh(c *Config) (*pod, error) {
-	if len(c.Inbound)+len(c.Outbound) > 0 || c.ID != "" || c.SameUser || c.RemoteCallers || c.Monitoring.Health != "" {
+	limitsCallers := c.SameUser || c.RemoteCallers || len(c.Users) > 0
+	if len(c.Inbound)+len(c.Outbound) > 0 || c.ID != "" || limitsCallers || c.Monitoring.Health != "" {
 		return nil, errors.New("--mesh cannot be combined with --inbound, --outbound, --id, --same-user, " +
-			"--allow-remote-callers or --health. Configure a mesh proxy through the pod's annotations")
+			"--allow-user, --allow-remote-callers or --health. Configure a mesh proxy through the pod's annotations")
 	}
 	settings, err := mesh.DecodePod(c.Mesh.Pod)
 	if err != nil {

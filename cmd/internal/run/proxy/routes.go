@@ -80,6 +80,7 @@ type route struct {
 	protocol proxy.Protocol
 	name     string      // in the environment of exec
 	mode     fs.FileMode // of a Unix socket
+	users    []uint32    // who may connect; nil: the proxy does not check
 
 	serverName string // from the option mesh; empty: the target's host
 }

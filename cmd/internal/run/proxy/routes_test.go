@@ -138,10 +138,14 @@ func TestSameUser(t *testing.T) {
 			t.Errorf("%s: a closed socket has uid %d", a, uid)
 		}
 		defer dial().Close()
-		must(onlyUser(l, os.Geteuid(), quiet).Accept()).Close()
+		if err := tryUserLookup(l); err != nil {
+			t.Errorf("%s: the trial at the start failed: %v", a, err)
+		}
+		self := uint32(os.Geteuid())
+		must(onlyUsers(l, []uint32{self + 1, self}, quiet).Accept()).Close()
 
 		go func() {
-			if c, err := onlyUser(l, os.Geteuid()+1, quiet).Accept(); err == nil {
+			if c, err := onlyUsers(l, []uint32{self + 1}, quiet).Accept(); err == nil {
 				io.WriteString(c, "welcome")
 				c.Close()
 			}

@@ -10,7 +10,6 @@ import (
 	"log/slog"
 	"math"
 	"net"
-	"os"
 	"sync/atomic"
 	"time"
 
@@ -49,12 +48,14 @@ type Config struct {
 	Endpoint      func() (string, error)
 	ID            string // empty: the first identity that the agent names
 	RemoteCallers bool   // outbound listeners may be reachable from other machines
-	SameUser      bool   // outbound listeners accept only this process's user
-	Limits        proxy.Limits
-	Monitoring    Monitoring
-	Version       string
-	Log           *slog.Logger
-	Settings      diagnostics.Settings // nil: countersign-agent debug cannot reach it
+	// SameUser and AnyUser are --same-user and --same-user=false. Without either, allowedUsers decides.
+	SameUser, AnyUser bool
+	Users             []string // who may use the outbound listeners besides this process's user
+	Limits            proxy.Limits
+	Monitoring        Monitoring
+	Version           string
+	Log               *slog.Logger
+	Settings          diagnostics.Settings // nil: countersign-agent debug cannot reach it
 }
 
 // Service is a proxy with its client of the agent and its monitoring ports.
@@ -96,8 +97,8 @@ func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err err
 			return id, err
 		}
 	}
-	if c.SameUser && c.RemoteCallers {
-		return id, errors.New("--same-user and --allow-remote-callers cannot be combined")
+	if err := c.checkCallerFlags(); err != nil {
+		return id, err
 	}
 	if c.ID != "" {
 		if id, err = parseID(c.ID); err != nil {
@@ -106,6 +107,17 @@ func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err err
 	}
 	if s.routes, err = parseRoutes(ctx, c); err != nil {
 		return id, err
+	}
+	if err := chooseSources(ctx, s.routes, net.DefaultResolver.LookupNetIP); err != nil {
+		return id, err
+	}
+	for _, r := range s.routes {
+		if !r.outbound {
+			continue
+		}
+		if r.users, err = c.allowedUsers(r.listen, ownSurroundings()); err != nil {
+			return id, err
+		}
 	}
 	return id, c.Monitoring.parse()
 }
@@ -125,8 +137,11 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 			conf.Inbound = append(conf.Inbound, r.in)
 			continue
 		}
-		if c.SameUser {
-			l = onlyUser(l, os.Geteuid(), c.Log)
+		if r.users != nil {
+			if err := tryUserLookup(l); err != nil {
+				return fmt.Errorf("%s: %w", r.flag, err)
+			}
+			l = onlyUsers(l, r.users, c.Log)
 		}
 		conf.Outbound = append(conf.Outbound, proxy.Outbound{
 			Listener: l, Target: r.target.String(), ID: r.id, Protocol: r.protocol, ServerName: r.serverName,
