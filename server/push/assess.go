@@ -42,13 +42,17 @@ func (h *hub) assessHeld(w *watch, sel []identity.Selector) verdict {
 	c := w.against(sel, entries)
 	if !decided {
 		c = h.againstStored(w, sel)
-	} else if c.judgeHeld().strict {
+	} else if !c.judgeHeld().harmless() {
 		if all, decided := h.grantable(sel, nil); decided {
 			c = w.against(sel, all)
 		}
 	}
 
 	v := c.judgeHeld()
+	if !decided && !v.harmless() { // other SVIDs, such as the default, may have ended with that entry
+		v.strict = true
+	}
+
 	used := c.usedEntries()
 	h.federate(w, used)
 	h.scheduleExpiries(w, used)

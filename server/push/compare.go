@@ -9,8 +9,9 @@ import (
 )
 
 // This file asks whether a workload would still get what it holds: the same IDs, names and rights, from whichever
-// entry. If so, the change is harmless, and the agent serves the old SVIDs until it has new ones. Otherwise the agent
-// withholds all SVIDs of the workload until a member confirms them, which no member can do during an outage.
+// entry. If so, the change is harmless, and the agent serves the old SVIDs until it has new ones. If that is true of
+// all but some SVIDs that have ended, the agent drops only those. Any other change is strict: the agent withholds all
+// SVIDs of the workload until a member confirms them, which no member can do during an outage.
 //
 // The verdict depends only on the agent's report and the present state. So every member reaches the same one, also
 // after a restart.
@@ -47,8 +48,12 @@ func (c *comparison) judgeHeld() (v verdict) {
 	for i := range c.held {
 		x := &c.held[i]
 		one := c.judge(x)
-		if x.expired && one.strict { // the agent no longer serves it, but may have JWT-SVIDs of its entry
+		switch {
+		case one.harmless():
+		case x.expired: // the agent no longer serves it, but may have JWT-SVIDs of its entry
 			one = verdict{priority: immediate}
+		case i == 0: // programs would take the next SVID, and so change their identity
+			one.strict = true
 		}
 		v = v.and(one)
 	}
@@ -76,7 +81,7 @@ func (c *comparison) judge(x *held) verdict {
 	case own != nil:
 		return verdict{priority: pressing, strict: true}
 	}
-	return verdict{priority: immediate, strict: true, ended: []string{x.id}}
+	return verdict{priority: immediate, ended: []string{x.id}}
 }
 
 func entryByID(entries []*identity.Entry, id string) *identity.Entry {

@@ -3,6 +3,7 @@ package push
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -96,14 +97,24 @@ func (p *podScene) sendReport() {
 
 const none, harmless, strict = "none", "harmless", "strict"
 
+func loses(entries ...string) string { return "the loss of " + strings.Join(entries, " and ") }
+
 func (p *podScene) expect(when, want string) {
 	p.t.Helper()
 	synctest.Wait()
 	got := none
-	if isHarmless, told := p.session.takeMail().changed[1]; isHarmless {
-		got = harmless
-	} else if told {
-		got = strict
+	m := p.session.takeMail()
+	for _, notice := range m.notices() {
+		switch {
+		case !slices.Equal(notice.Handles, []uint64{1}): // all that release 0.10.0 reads of a loss
+			p.t.Errorf("%s: the notice {%v} does not name the pod's handle", when, notice)
+		case len(notice.Harmless) > 0:
+			got = harmless
+		case len(notice.Losses) > 0:
+			got = loses(notice.Losses[0].Entries...)
+		default:
+			got = strict
+		}
 	}
 	if got != want {
 		p.t.Errorf("%s: the notice is %s, want %s", when, got, want)
@@ -204,6 +215,7 @@ func steps(all ...sceneStep) sceneStep {
 func TestPodKeepsWhatItWouldStillGet(t *testing.T) {
 	first, last := keeping(identity.DefaultFirst), keeping(identity.DefaultLast)
 	hasWeb, bySA := creates("a", "/web"), selecting("k8s:sa:web")
+	hasTwo, defaultEntry := steps(hasWeb, creates("b", "/b")), identity.DefaultEntryID("main")
 	for name, c := range map[string]struct {
 		before, change       sceneStep
 		readable, unreadable string // the notice, by whether the member can read the pod's labels
@@ -234,8 +246,10 @@ func TestPodKeepsWhatItWouldStillGet(t *testing.T) {
 		"another template":           {hasWeb, updates("a", withPath("/{k8s:ns}")), strict, strict},
 		"the default is added last":  {hasWeb, updates("a", last), harmless, harmless},
 		"the default is added first": {hasWeb, updates("a", first), strict, harmless},
-		"the default is dropped":     {creates("a", "/web", last), updates("a", keeping("")), strict, strict},
-		"back to the default":        {creates("a", defaultPath), removes("a"), harmless, harmless},
+		"the default is dropped": {
+			creates("a", "/web", last), updates("a", keeping("")), loses(defaultEntry), loses(defaultEntry),
+		},
+		"back to the default": {creates("a", defaultPath), removes("a"), harmless, harmless},
 		"an equal DNS template": {
 			creates("a", "/web", naming("web.shop")), updates("a", naming("web.{k8s:ns}")), harmless, harmless,
 		},
@@ -261,6 +275,27 @@ func TestPodKeepsWhatItWouldStillGet(t *testing.T) {
 		"a replaced downstream entry": {
 			creates("a", "/web", asDownstream), steps(creates("b", "/web", bySA, asDownstream), removes("a")),
 			strict, strict,
+		},
+
+		"the second is deleted":       {hasTwo, removes("b"), loses("b"), loses("b")},
+		"the second moves away":       {hasTwo, updates("b", inNamespace("x")), loses("b"), loses("b")},
+		"the second needs a label":    {hasTwo, updates("b", selecting(otherLabel)), loses("b"), none},
+		"the second gets another ID":  {hasTwo, updates("b", withPath("/c")), strict, strict},
+		"the first of two is deleted": {hasTwo, removes("a"), strict, strict},
+		"both are deleted":            {hasTwo, steps(removes("b"), removes("a")), strict, strict},
+		"a loss and a lifetime":       {hasTwo, steps(removes("b"), updates("a", shorter)), loses("b"), loses("b")},
+		"a loss and another name":     {hasTwo, steps(removes("b"), updates("a", naming("web"))), strict, strict},
+		"a loss and an added ID":      {hasTwo, steps(removes("b"), creates("c", "/c")), loses("b"), loses("b")},
+		"the second is replaced":      {hasTwo, steps(creates("c", "/b", bySA), removes("b")), harmless, harmless},
+		"the entry after the default": {creates("a", "/web", first), removes("a"), loses("a"), loses("a")},
+		"the second kept the default": {
+			steps(hasWeb, creates("b", "/b", last)), removes("b"), loses("b", defaultEntry), loses("b", defaultEntry),
+		},
+		"two of three are deleted": {
+			steps(hasTwo, creates("c", "/c")), steps(removes("c"), removes("b")), loses("b", "c"), loses("b", "c"),
+		},
+		"a loss and an added, denied ID": {
+			steps(hasTwo, denies("/c")), steps(removes("b"), creates("c", "/c")), strict, loses("b"),
 		},
 
 		"an added ID":          {hasWeb, creates("b", "/b"), harmless, none},

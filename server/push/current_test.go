@@ -33,11 +33,11 @@ func TestStatusOvertakesWaitingUpdates(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		r.SetCurrent(true)
 		p := r.connect("a")
-		many := make([]uint64, 4*maxHandles)
-		for i := range many {
-			many[i] = uint64(i)
+		many := map[uint64]verdict{}
+		for handle := range uint64(4 * maxHandles) {
+			many[handle] = verdict{strict: true}
 		}
-		p.session.notifyChanged(many, nil)
+		p.session.notifyChanged(many)
 		synctest.Wait()
 		// The refusal of this request is in line before the status changes.
 		p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Subscribe{Subscribe: &nodev1.Subscribe{SpiffeId: db}}}

@@ -14,8 +14,9 @@ import (
 func (c *crowd) expectNotice(when string, harmless bool) {
 	c.t.Helper()
 	m := c.lone.takeMail()
-	if got := m.notice(handles(m.changed)); len(got.Handles) != 1 || (len(got.Harmless) == 1) != harmless {
-		c.t.Errorf("%s: the notice is {%v}, want one handle that is harmless: %t", when, got, harmless)
+	got := m.notices()
+	if len(got) != 1 || len(got[0].Handles) != 1 || (len(got[0].Harmless) == 1) != harmless || got[0].Losses != nil {
+		c.t.Errorf("%s: the notices are %v, want one handle that is harmless: %t", when, got, harmless)
 	}
 }
 

@@ -11,8 +11,9 @@ import (
 // An agent that is told of a change asks at once. Unless the change is harmless, it ends the workload's streams if it
 // gets no answer within ten seconds. A change that concerns more workloads than a member signs in that time would take
 // their identities. The hub therefore tells only some hundred at a time, and the next ones as those come back with new
-// SVIDs. Its pace thus follows what the member and the agents achieve. The loss of an entry does not wait. After a
-// taint, agents wait in the same line: see taint.go.
+// SVIDs. Its pace thus follows what the member and the agents achieve. The loss of an entry does not wait. An
+// agent that drops only the ended SVIDs asks for nothing, and its next report puts the workload in line if anything
+// else has changed. After a taint, agents wait in the same line: see taint.go.
 
 const (
 	// maxTold is how many workloads may have been told and not be back. An agent's turn may exceed it.
@@ -65,11 +66,7 @@ func (h *hub) announce(w *watch, v verdict) {
 
 	v = v.and(p.remove(w))                        // a harmless change must not replace a stricter one that still waits
 	if v.priority == immediate || w.told != nil { // the latter is asking already
-		if v.strict {
-			w.session.notifyChanged([]uint64{w.handle}, nil)
-		} else {
-			w.session.notifyChanged(nil, []uint64{w.handle})
-		}
+		w.session.notifyChanged(map[uint64]verdict{w.handle: v})
 		return
 	}
 
@@ -119,9 +116,9 @@ func (h *hub) tellNext() {
 		s := h.line.next()
 		h.line.remove(&s.place)
 		h.beginTurn(s)
-		var strict, harmless []uint64
+		told := map[uint64]verdict{}
 		for _, set := range slices.Backward(s.place.untold[:]) {
-			for w, isStrict := range set {
+			for w, strict := range set {
 				if s.place.told >= maxToldOfOne {
 					break
 				}
@@ -134,15 +131,11 @@ func (h *hub) tellNext() {
 					h.cameBack(w)
 					h.tellNext()
 				})
-				if isStrict {
-					strict = append(strict, w.handle)
-				} else {
-					harmless = append(harmless, w.handle)
-				}
+				told[w.handle] = verdict{strict: strict}
 			}
 		}
-		if len(strict)+len(harmless) > 0 {
-			s.notifyChanged(strict, harmless)
+		if len(told) > 0 {
+			s.notifyChanged(told)
 		}
 	}
 }

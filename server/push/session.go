@@ -25,7 +25,7 @@ var (
 )
 
 // Session is the member's end of one Sync stream. Its mailbox merges unsent notifications, so an agent that does not
-// read costs one number per workload and blocks no sender.
+// read costs one verdict per workload and blocks no sender.
 type Session struct {
 	agentID, version string
 	hostname         string     // as an agent reports it
@@ -73,7 +73,7 @@ type mail struct {
 	revocations      bool
 	turn             bool // see taint.go
 	showCertificate  bool
-	changed          map[uint64]bool // by handle: whether all of its changes are harmless
+	changed          map[uint64]verdict // by handle; the priority no longer matters
 	ended            map[uint64]struct{}
 }
 
@@ -110,34 +110,6 @@ func (s *Session) takeMail() (m mail) {
 
 func (s *Session) refresh(bundles, members bool) {
 	s.post(func(m *mail) { m.bundles, m.members = m.bundles || bundles, m.members || members })
-}
-
-// notifyChanged posts the handles of changed workloads. If a workload has an unsent notice, the stricter one wins.
-func (s *Session) notifyChanged(strict, harmless []uint64) {
-	s.post(func(m *mail) {
-		if m.changed == nil {
-			m.changed = map[uint64]bool{}
-		}
-		for _, handle := range strict {
-			m.changed[handle] = false
-		}
-		for _, handle := range harmless {
-			if _, unsent := m.changed[handle]; !unsent {
-				m.changed[handle] = true
-			}
-		}
-	})
-}
-
-// notice returns the message for some of the changed workloads.
-func (m *mail) notice(handles []uint64) *nodev1.Changed {
-	c := &nodev1.Changed{Handles: handles}
-	for _, handle := range handles {
-		if m.changed[handle] {
-			c.Harmless = append(c.Harmless, handle)
-		}
-	}
-	return c
 }
 
 func (s *Session) notifyEnded(handle uint64) {

@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	// maxHandles is how many handles go into one message.
+	// maxHandles is how many handles, and IDs of ended entries, go into one message.
 	maxHandles = 4096
 	// MaxEntryID exceeds the length of any entry ID, including a kube cluster's default.
 	MaxEntryID = 128
@@ -310,8 +310,8 @@ func (s *Service) sendMail(stream *channel, sess *Session) error {
 			return err
 		}
 	}
-	for chunk := range slices.Chunk(handles(m.changed), maxHandles) {
-		if err := stream.Send(changedMessage(revision, m.notice(chunk))); err != nil {
+	for _, notice := range m.notices() {
+		if err := stream.Send(changedMessage(revision, notice)); err != nil {
 			return err
 		}
 	}

@@ -20,9 +20,13 @@ type verdict struct {
 	priority priority
 	// strict says that the agent must withhold all of the workload's SVIDs until a member has confirmed them.
 	strict bool
-	// ended holds the entry IDs of the held SVIDs that no entry gives any more.
+	// ended holds the entry IDs of the held SVIDs that no entry gives any more. Unless the verdict is strict, the agent
+	// drops those and goes on serving the others.
 	ended []string
 }
+
+// harmless reports whether the workload keeps all that it holds.
+func (v verdict) harmless() bool { return !v.strict && len(v.ended) == 0 }
 
 // and returns the verdict on two changes together.
 func (v verdict) and(other verdict) verdict {
