@@ -62,6 +62,7 @@ type testGrant struct {
 	ttl       time.Duration
 	federates []string
 	digest    []byte
+	hint      string
 }
 
 // cluster is what the fake members share, as if it were replicated.
@@ -182,6 +183,7 @@ type member struct {
 	clock     time.Duration          // skew of its clock for pod tokens; other tokens are always valid
 	allLate   bool                   // it refuses every token for its time
 	tokenErrs map[string]error       // its answers to these tokens
+	answering chan struct{}          // closed to let go a response that has been decided
 	judges    int                    // how many it was shown
 	lag       uint64                 // revisions behind
 	past      map[string][]testGrant // instead of the cluster's grants, as they were then
@@ -558,6 +560,18 @@ func (m *member) hanging(ctx context.Context) bool {
 	}
 }
 
+func (m *member) holdResponse(ctx context.Context) {
+	var release chan struct{}
+	m.set(func() { release = m.answering })
+	if release == nil {
+		return
+	}
+	select {
+	case <-ctx.Done():
+	case <-release:
+	}
+}
+
 func (m *member) IssueX509(ctx context.Context,
 	req *workloadv1.IssueX509Request) (*workloadv1.IssueX509Response, error) {
 	direct := agentOf(ctx) == ""
@@ -569,6 +583,7 @@ func (m *member) IssueX509(ctx context.Context,
 	if m.hanging(ctx) {
 		return nil, ctx.Err()
 	}
+	defer m.holdResponse(ctx)
 	m.c.mu.Lock()
 	defer m.c.mu.Unlock()
 	if m.c.issueErr != nil {
@@ -623,7 +638,7 @@ func (m *member) IssueX509(ctx context.Context,
 		for _, g := range grants {
 			svid := &workloadv1.X509SVID{
 				EntryId: g.entry, EntryRevision: g.revision, SpiffeId: g.id, FederatesWith: g.federates,
-				EntryDigest: g.digest,
+				EntryDigest: g.digest, Hint: g.hint,
 			}
 			res.Svids = append(res.Svids, svid)
 			if m.c.keeps {
@@ -653,6 +668,7 @@ func (m *member) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) 
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
+	defer m.holdResponse(ctx)
 	m.c.mu.Lock()
 	defer m.c.mu.Unlock()
 	m.c.jwts++

@@ -177,7 +177,9 @@ func (a *Agent) issueBatch(ctx context.Context, q queues, batch []*issueRequest)
 // issueAt asks one member and verifies all that it answers.
 func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequest) (_ []cache.Result, err error) {
 	req := &workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, len(batch))}
+	notices := make([]uint64, len(batch))
 	for i, r := range batch {
+		notices[i] = a.cache.NoticesOf(r.w)
 		req.Requests[i] = &workloadv1.X509Request{
 			Evidence: evidenceToWire(r.evidence), PublicKey: r.key.Public, Held: r.f.Held.Fingerprints,
 		}
@@ -213,7 +215,7 @@ func (a *Agent) issueAt(ctx context.Context, s *link.Session, batch []*issueRequ
 		if out[i], err = verifyResult(t, resp.Results[i], issuer, resp.Revision, r.key, r.f.Held, now); err != nil {
 			return nil, fmt.Errorf("asking for X.509-SVIDs: %w", err)
 		}
-		out[i].Err = s.SoftenRefusal(out[i].Err)
+		out[i].Err, out[i].Notices = s.SoftenRefusal(out[i].Err), notices[i]
 		if len(out[i].SVIDs) > 0 && out[i].Kept == 0 { // an older SVID says nothing about the member's clock
 			a.skew.Observe(s.Addr, out[i].Starts(), asked, now)
 		}

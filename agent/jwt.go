@@ -50,6 +50,8 @@ type jwtAnswer struct {
 	misdated bool
 	// edits is Cache.EditsOf from before the request. After a harmless edit, the answer is only a fallback.
 	edits uint64
+	// notices is Cache.NoticesOf from before the request.
+	notices uint64
 }
 
 // FetchJWT returns JWT-SVIDs for the audience: for the identity id, or for every identity of the workload if id is
@@ -69,6 +71,18 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 		return nil, err
 	}
 	defer wl.Wipe()
+
+	for retries := outdatedRetries; ; retries-- {
+		svids, err := a.fetchJWT(ctx, wl, audience, id)
+		if !errors.Is(err, cache.ErrOvertaken) || retries == 0 {
+			return svids, err
+		}
+	}
+}
+
+// fetchJWT is one attempt of FetchJWT. It returns cache.ErrOvertaken if a change has ended all that a member sent.
+func (a *Agent) fetchJWT(ctx context.Context, wl *attestor.Workload, audience []string,
+	id spiffeid.ID) ([]identity.JWTSVID, error) {
 	enough := time.NewTimer(freshWait) // it includes the wait for a newer X.509-SVID
 	defer enough.Stop()
 	w, err := a.find(ctx, wl, nil)
@@ -79,9 +93,11 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 	if key.epoch, err = a.cache.EpochOf(w); err != nil {
 		return nil, err
 	}
-	now, edits := a.clock.Now(), a.cache.EditsOf(w)
+	now, edits, notices := a.clock.Now(), a.cache.EditsOf(w), a.cache.NoticesOf(w)
 	if got, ok := a.jwts.Get(key); ok && got.edits == edits && now.Before(got.until) && a.stillAccepts(got, now) {
-		return got.svids, got.err
+		if svids := a.remainingJWTs(w, key, got); svids != nil || got.err != nil {
+			return svids, got.err
+		}
 	}
 	if err := tokenNeeded(wl.Key, &wl.Evidence); err != nil {
 		if old := a.heldJWTs(w, key); old != nil {
@@ -103,7 +119,7 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 		if err != nil {
 			got = jwtAnswer{err: err, until: a.clock.Now().Add(cache.RefusalTTL)}
 		}
-		got.edits = edits
+		got.edits, got.notices = edits, notices
 		switch now, gone := a.cache.EpochOf(w); {
 		case got.unique:
 			a.jwts.Remove(key) // an older answer is no fallback either
@@ -130,8 +146,12 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 				if got, err = a.issueJWT(ctx, ev, audience, id, a.cache.KnownRevisionOf(w)); err != nil {
 					return nil, err
 				}
+				got.notices = notices
 			}
-			return got.svids, nil
+			if svids := a.remainingJWTs(w, key, got); svids != nil {
+				return svids, nil
+			}
+			return nil, cache.ErrOvertaken
 		case <-enough.C:
 			if old := a.heldJWTs(w, key); old != nil {
 				return old, nil
@@ -145,22 +165,38 @@ func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []s
 // heldJWTs returns a cached response that has not expired, or nil. It is the fallback when a renewal fails or is slow.
 func (a *Agent) heldJWTs(w *cache.Workload, key jwtKey) []identity.JWTSVID {
 	old, ok := a.jwts.Get(key)
-	if now, err := a.cache.EpochOf(w); !ok || err != nil || now != key.epoch || !a.clock.Now().Before(old.ends) ||
-		!a.stillAccepts(old, a.clock.Now()) {
+	if !ok || !a.clock.Now().Before(old.ends) || !a.stillAccepts(old, a.clock.Now()) {
 		return nil
 	}
-	if old.edits == a.cache.EditsOf(w) {
-		return old.svids
-	}
 
-	// The edit may have ended an identity whose X.509-SVID had expired or had not arrived.
-	var held []identity.JWTSVID
-	for i, entry := range old.entries {
-		if a.cache.HoldsEntry(w, entry) {
-			held = append(held, old.svids[i])
+	if old.edits != a.cache.EditsOf(w) {
+		// The edit may have ended an identity whose X.509-SVID had expired or had not arrived.
+		old = old.only(func(entry string) bool { return a.cache.HoldsEntry(w, entry) })
+	}
+	return a.remainingJWTs(w, key, old)
+}
+
+// remainingJWTs returns the tokens of a response that no change has ended since its request began, or nil.
+func (a *Agent) remainingJWTs(w *cache.Workload, key jwtKey, answer jwtAnswer) []identity.JWTSVID {
+	answer = answer.only(func(entry string) bool { return !a.cache.LostSince(w, entry, answer.notices) })
+
+	// The epoch is read last, because a new one makes the cache forget the lost entries.
+	if now, gone := a.cache.EpochOf(w); gone != nil || now != key.epoch {
+		return nil
+	}
+	return answer.svids
+}
+
+// only returns the answer with the tokens of those entries for which keep is true.
+func (all jwtAnswer) only(keep func(entry string) bool) jwtAnswer {
+	some := all
+	some.svids, some.entries = nil, nil
+	for i, entry := range all.entries {
+		if keep(entry) {
+			some.svids, some.entries = append(some.svids, all.svids[i]), append(some.entries, entry)
 		}
 	}
-	return held
+	return some
 }
 
 // stillAccepts reports whether a cached response is not revoked, and its keys are still in the bundle. A key can leave

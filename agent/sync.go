@@ -98,7 +98,8 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	case m.GetChanged() != nil:
 		c := m.GetChanged()
 		a.cache.PodsGone(c.Ended)
-		strict := strictHandles(c)
+		dropped := a.cache.DropEnded(c.Losses, m.Revision)
+		strict := without(c.Handles, slices.Concat(c.Harmless, dropped))
 		a.cache.EntriesChanged(strict, m.Revision, a.clock.Now())
 		a.cache.EntriesEdited(c.Harmless, m.Revision, a.clock.Now())
 		a.boundChange(s.Session, strict)
@@ -111,17 +112,17 @@ func (a *Agent) handle(s *syncStream, m *nodev1.SyncResponse) error {
 	return nil
 }
 
-// strictHandles returns the changed workloads for which the member has not said that the change is harmless.
-func strictHandles(c *nodev1.Changed) []uint64 {
-	harmless := slices.Sorted(slices.Values(c.Harmless))
-	return slices.DeleteFunc(slices.Clone(c.Handles), func(h uint64) bool {
-		_, found := slices.BinarySearch(harmless, h)
+// without returns the handles that are not among others, which it sorts.
+func without(handles, others []uint64) []uint64 {
+	slices.Sort(others)
+	return slices.DeleteFunc(slices.Clone(handles), func(h uint64) bool {
+		_, found := slices.BinarySearch(others, h)
 		return found
 	})
 }
 
 // send tells the member which workloads the agent serves, and what it has applied. An Ack of a Changed says that none
-// of the SVIDs named is handed to a new caller any more, unless its change was harmless.
+// of the SVIDs named is handed to a new caller any more, unless its change was harmless, or ended only others.
 func (a *Agent) send(s *syncStream) error {
 	for {
 		select {

@@ -117,7 +117,7 @@ func (c *Cache) add(key string) *Workload {
 
 func (c *Cache) newEpoch(w *Workload) {
 	c.epochs++
-	w.epoch = c.epochs
+	w.epoch, w.lostAt = c.epochs, nil
 }
 
 // Usable reports whether a live SVID can be served while no newer one is to be had.

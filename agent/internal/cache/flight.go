@@ -15,6 +15,10 @@ import (
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 
+// ErrOvertaken is the reason for discarding a response if a notice of a change has arrived since its request began.
+var ErrOvertaken = fmt.Errorf("%w: the workload's registration entries changed during the request. Try again",
+	identity.ErrUnavailable)
+
 // Flight is one pending request to a member, shared by all its waiters.
 type Flight struct {
 	Held Held // never changed
@@ -26,6 +30,8 @@ type Flight struct {
 	// Outdated says that the response was discarded because it predates a change, and that the workload still has its
 	// old SVIDs. It is set before done is closed.
 	Outdated bool
+
+	notices uint64 // Workload.notices when the flight began
 }
 
 // Result is a member's verified answer for one workload: its SVIDs, or err.
@@ -37,13 +43,17 @@ type Result struct {
 	TokenHash [sha256.Size]byte // the hash of the token in the request
 	LeftOut   error             // set by FinishFlight: why the workload does not get all of the SVIDs
 
+	// Notices is Cache.NoticesOf from just before the request was sent. A flight may wait long in a queue, and a notice
+	// that comes meanwhile does not overtake its response.
+	Notices uint64
+
 	Fingerprints []uint64 // of each of SVIDs
 	Kept         int      // how many of SVIDs are from Flight.Held
 }
 
 func (w *Workload) beginFlight(now time.Time) (f *Flight, mine bool) {
 	if w.flight == nil {
-		w.flight, mine = &Flight{Held: w.held(now), Done: make(chan struct{})}, true
+		w.flight, mine = &Flight{Held: w.held(now), Done: make(chan struct{}), notices: w.notices}, true
 		w.unasked = false
 	}
 	return w.flight, mine
@@ -75,6 +85,11 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 			identity.ErrUnavailable)
 		f.Outdated = len(w.svids) > 0
 		c.askLater(w, f.Err, now)
+	case res.Err == nil && max(f.notices, res.Notices) != w.notices:
+		// A pod's labels change without a revision, so only the order shows that this response may restore what the
+		// notice has taken. A refusal restores nothing, and is applied in any order.
+		f.Err, f.Outdated = ErrOvertaken, len(w.svids) > 0
+		c.schedule(w, now)
 	case res.Err == nil && res.Kept > 0 && w.fingerprints == nil: // keepNone came after the request
 		f.Err = errNotKept
 		c.schedule(w, now)
@@ -95,7 +110,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		}
 		c.rename(w, key)
 		if lost(w.svids, res.SVIDs) {
-			w.ended = cmp.Or(w.minRevision, res.Revision)
+			w.ended = max(w.ended, cmp.Or(w.minRevision, res.Revision))
 		}
 		c.noteUnreported(w, res, now)
 		w.noteEnded(res)

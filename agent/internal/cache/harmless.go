@@ -31,6 +31,7 @@ func (c *Cache) EntriesEdited(handles []uint64, revision uint64, now time.Time) 
 
 		w.edit = &harmlessEdit{at: now, revision: revision}
 		w.edits++
+		w.notices++
 		c.schedule(w, now)
 
 		// The member tells only some hundred workloads at a time, so one that will not ask must give up its place.
@@ -44,9 +45,21 @@ func (c *Cache) EntriesEdited(handles []uint64, revision uint64, now time.Time) 
 // noteUnreported outdates the workload's JWT-SVIDs if a response has overtaken the report of a change. That report will
 // never come, because the member finds the new SVIDs up to date.
 func (c *Cache) noteUnreported(w *Workload, res *Result, now time.Time) {
+	if !w.live(now) {
+		return
+	}
+
+	ended := func(was identity.X509SVID) bool {
+		return !slices.ContainsFunc(res.SVIDs, func(is identity.X509SVID) bool { return is.EntryID == was.EntryID })
+	}
 	had := w.watchedSVIDs()
+	if slices.ContainsFunc(had, ended) && w.keepsChoices(ended) {
+		w.notices++
+		c.endJWTs(w, ended)
+		had = slices.DeleteFunc(slices.Clone(had), ended)
+	}
+
 	switch {
-	case !w.live(now):
 	case !stillGives(had, res.SVIDs):
 		c.newEpoch(w)
 	case w.edit == nil && !SameEntries(had, res.SVIDs):

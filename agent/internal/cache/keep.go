@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // When its entries change, a workload keeps the SVIDs that the member would sign the same again. The others get a new
@@ -49,13 +50,19 @@ func (w *Workload) noteEnded(res *Result) {
 		w.siblings = nil
 		return
 	}
-	for i, was := range w.svids {
+	w.siblings = append(w.siblings, siblingsOf(w.svids, res.SVIDs)...)
+}
+
+// siblingsOf returns the SVIDs that have ended between before and after, although their key is still in use.
+func siblingsOf(before, after []identity.X509SVID) (siblings []revocation.SVID) {
+	for i, was := range before {
 		sameKey := func(s identity.X509SVID) bool { return bytes.Equal(s.Key, was.Key) }
 		sameLeaf := func(s identity.X509SVID) bool { return bytes.Equal(s.Chain[0], was.Chain[0]) }
-		if !slices.ContainsFunc(res.SVIDs, sameLeaf) && slices.ContainsFunc(res.SVIDs, sameKey) {
-			w.siblings = append(w.siblings, factsOf(w.svids[i:i+1])...)
+		if !slices.ContainsFunc(after, sameLeaf) && slices.ContainsFunc(after, sameKey) {
+			siblings = append(siblings, factsOf(before[i:i+1])...)
 		}
 	}
+	return siblings
 }
 
 // maxSiblings bounds Workload.siblings: with more, the next change replaces all SVIDs.

@@ -33,7 +33,8 @@ func (c *Cache) Restore(s *Snapshot, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	served := s.Served(now)
-	if c.tombstones[s.Key] > 0 || c.anyRevoked(served, now) {
+	siblings := siblingsOf(s.SVIDs, served)
+	if c.tombstones[s.Key] > 0 || c.anyRevoked(served, now) || c.covers(siblings, now) {
 		c.markUnsaved(s.Key) // this removes its file
 		return
 	}
@@ -53,7 +54,7 @@ func (c *Cache) Restore(s *Snapshot, now time.Time) {
 	if len(served) < len(s.SVIDs) {
 		w.beforeExpiry = s.SVIDs
 	}
-	w.selectors, w.persisted = selectors, true
+	w.selectors, w.siblings, w.persisted = selectors, siblings, true
 	c.watch(w)
 	for i := range w.svids {
 		at := clock.RenewRestored(w.svids[i].NotBefore, w.svids[i].NotAfter, now)

@@ -90,12 +90,11 @@ func (c *Cache) expire(now time.Time) (renew []*Workload) {
 				continue
 			}
 			issued := w.watchedSVIDs()
-			c.replace(w, slices.DeleteFunc(slices.Clone(w.svids), func(s identity.X509SVID) bool {
+			c.keepOnly(w, slices.DeleteFunc(slices.Clone(w.svids), func(s identity.X509SVID) bool {
 				return !now.Before(s.NotAfter)
 			}))
-			w.update, w.beforeExpiry = nil, issued
+			w.beforeExpiry = issued
 			c.watch(w)
-			c.wakeStreams(w)
 		}
 		switch {
 		case !w.changedAt.IsZero() && !now.Before(w.changedAt.Add(ChangedGrace)):

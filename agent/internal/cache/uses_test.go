@@ -14,6 +14,7 @@ import (
 func svidUnder(authority string, until time.Time) identity.X509SVID {
 	return identity.X509SVID{
 		ID: spiffeid.RequireFromString("spiffe://example.org/web"), Authority: authority, NotAfter: until,
+		Chain: [][]byte{[]byte(until.String())},
 	}
 }
 

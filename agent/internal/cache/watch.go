@@ -127,6 +127,7 @@ func (c *Cache) EntriesChanged(handles []uint64, revision uint64, now time.Time)
 		if w == nil || revision < w.revisionOfRights() { // the member lags behind the workload's state
 			continue
 		}
+		w.notices++
 		c.change(w, revision, now)
 	}
 }

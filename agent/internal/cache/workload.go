@@ -43,6 +43,9 @@ type Workload struct {
 	edit  *harmlessEdit // nil: none is pending
 	edits uint64        // see EditsOf
 
+	notices uint64            // see NoticesOf
+	lostAt  map[string]uint64 // by entry ID: the value of notices when it was last lost; see endJWTs
+
 	// beforeExpiry is svids as it was before some of them expired; nil: none has. The member goes on watching all their
 	// entries, and is told which have expired. It would take a missing one for an added identity, which up to 0.9.0
 	// ends the other SVIDs too.
