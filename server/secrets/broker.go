@@ -102,6 +102,7 @@ func (s *Service) ReadSecret(ctx context.Context,
 	if err == nil {
 		if len(p.IDs) > 1 {
 			resp.Reader = s.decide(p.IDs, req.Get.GetName(), secret.Read).ID
+			resp.Readers = s.readersAmong(p.IDs, req.Get.GetName())
 		}
 		return resp, nil
 	}
@@ -115,6 +116,17 @@ func (s *Service) ReadSecret(ctx context.Context,
 		return resp, nil
 	}
 	return nil, s.report(ctx, method, err)
+}
+
+// readersAmong returns those of a workload's IDs that may read a name by themselves. The loss of other IDs only removes
+// denials, so the agent need not ask again while the workload has one of these.
+func (s *Service) readersAmong(ids []string, name string) (readers []string) {
+	for _, id := range ids {
+		if s.decide([]string{id}, name, secret.Read).Allowed {
+			readers = append(readers, id)
+		}
+	}
+	return readers
 }
 
 // WriteSecret adds a version for a workload.

@@ -2,12 +2,14 @@ package secrets
 
 import (
 	"context"
+	"slices"
 	"testing"
 	"time"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/rpc"
@@ -60,5 +62,39 @@ func TestProvidersTokenBoundsALogin(t *testing.T) {
 		if err != nil || len(got) != 1 || !got[0].Equal(c.want) {
 			t.Errorf("%s: got logins until %v and the error %v, want one until %v", name, got, err, c.want)
 		}
+	}
+}
+
+// severalIDs gives its IDs to every workload.
+type severalIDs struct {
+	jobEntry
+	ids []string
+}
+
+func (e severalIDs) Identities([]identity.Selector, time.Time) ([]string, time.Time, error) {
+	return e.ids, time.Time{}, nil
+}
+
+func TestAnswerNamesTheReaders(t *testing.T) {
+	const other, a, b, blocked = jobID + "-other", jobID + "/a", jobID + "/b", jobID + "/blocked"
+	m := newest.Member(t)
+	state, end := &policyState{State: m.State}, m.Now.Add(time.Hour)
+	state.policies.Put(&secret.Policy{
+		Prefix: secret.DatabasePrefix, ID: jobID + "/*", Can: []secret.Capability{secret.Read},
+	})
+	state.revoked = state.revoked.With(revocation.Record{ID: blocked, BlockUntil: end, ExpiresAt: end, Revision: 1})
+	s := New(Config{
+		Self: m.Self, State: state, Clock: stoppedClock{now: m.Now}, Ready: func() error { return nil },
+		RPC: new(rpc.Server), Access: nobodyBanned{}, Issuer: severalIDs{ids: []string{other, a, blocked, b}},
+		Reserved: Reserved{Logins: func(_ context.Context, g Grant, _ string) (*secretv1.Secret, bool, error) {
+			return &secretv1.Secret{Name: g.Name}, false, nil
+		}},
+	})
+
+	resp, err := s.ReadSecret(t.Context(), &secretv1.ReadSecretRequest{
+		Get: &secretv1.GetRequest{Name: secret.DatabasePrefix + "orders"},
+	})
+	if want := []string{a, b}; err != nil || !slices.Equal(resp.Readers, want) {
+		t.Errorf("got the readers %v and the error %v, want %v", resp.GetReaders(), err, want)
 	}
 }

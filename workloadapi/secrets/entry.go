@@ -2,7 +2,6 @@ package secrets
 
 import (
 	"cmp"
-	"slices"
 	"time"
 
 	"countersign.io/countersign/api"
@@ -139,26 +138,12 @@ func (d *demand) wake() {
 	}
 }
 
-// grant says to whom a member gave the secret.
-type grant struct {
-	ids      []string // the identities with which it was read
-	reader   string   // the one of them that the policy names; empty: the first
-	recorded bool     // a member has recorded a delivery of the secret that is still to be made
-}
-
-// renew notes a read that a member has allowed.
-func (g *grant) renew(c caller, reader string) { g.ids, g.reader = c.ids, reader }
-
-// lostIdentity reports whether the value was read with an identity that the caller no longer has.
-func (g *grant) lostIdentity(c caller) bool {
-	return slices.ContainsFunc(g.ids, func(id string) bool { return !slices.Contains(c.ids, id) })
-}
-
 // schedule says when an entry is read for its followers.
 type schedule struct {
-	stale        bool   // the last answer may be out of date
-	running      bool   // Store.readFor is under way
-	begun, ended uint64 // the numbers of the last reads that began and ended, including those of Gets
+	stale        bool     // the last answer may be out of date
+	running      bool     // Store.readFor is under way
+	begun, ended uint64   // the numbers of the last reads that began and ended, including those of Gets
+	lostIDs      []string // that a follower has lost since the last read began
 	notBefore    time.Time
 	backoff      retry.Backoff
 }
@@ -175,7 +160,7 @@ func (s *schedule) pauseLeft() time.Duration { return time.Until(s.notBefore) }
 
 // begin takes up the requests so far. One that comes during the read causes another read.
 func (s *schedule) begin() {
-	s.stale = false
+	s.stale, s.lostIDs = false, nil
 	s.begun++
 }
 

@@ -170,7 +170,8 @@ func (s *Store) leave(f *follower) {
 	}
 }
 
-// renewed asks again after every new SVID. The identities may be the same and still rest on other entries.
+// renewed asks again after every new SVID. The identities may be the same and still rest on other entries. If SVIDs
+// have only ended, it asks for no more than that concerns, because thousands of workloads may lose one at once.
 func (s *Store) renewed(f *follower, u *identity.Update) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -179,15 +180,19 @@ func (s *Store) renewed(f *follower, u *identity.Update) {
 		return
 	}
 	f.caller = was.with(u)
-	sameEntry := func(a, b identity.X509SVID) bool {
-		return a.ID == b.ID && a.EntryID == b.EntryID && a.EntryRevision == b.EntryRevision
-	}
 	if f.caller.until.Equal(was.until) && slices.EqualFunc(f.caller.svids, was.svids, sameEntry) {
 		return
 	}
 	f.wake.Notify()
+	if f.ctx.Err() != nil {
+		return
+	}
+
+	lost, onlyLost := slices.DeleteFunc(slices.Clone(was.ids), f.caller.has), f.caller.onlyLost(was)
 	for i := range f.names {
-		if e := f.names[i].entry; f.ctx.Err() == nil {
+		e := f.names[i].entry
+		concerned := e.noteLoss(f.caller, lost)
+		if concerned || !onlyLost {
 			e.reads.requestNow()
 			s.settle(e)
 		}

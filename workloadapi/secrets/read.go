@@ -29,6 +29,8 @@ const (
 var (
 	errAnswer = fmt.Errorf("%w: cannot read the secret, because the member's response does not match the agent's "+
 		"request. This is probably a bug in Countersign", identity.ErrUnavailable)
+	errOvertaken = fmt.Errorf("%w: the workload lost a SPIFFE ID during the request for the secret. Try again",
+		identity.ErrUnavailable)
 )
 
 type question func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (revision uint64, err error)
@@ -121,6 +123,9 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if err == nil && e.overtaken(c, a) {
+		err = errOvertaken
+	}
 	troubled := false
 	if err == nil {
 		troubled = e.takeStates(ids, copies, a.Copies)
@@ -131,10 +136,9 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 		return err
 	}
 	e.failure = err
-	if err != nil && e.secret != nil && e.grant.lostIdentity(c) {
-		s.set(e, nil, fmt.Errorf("%w: access to secret %s was withdrawn, because the workload has lost one of its "+
-			"SPIFFE IDs",
-			identity.ErrDenied, e.name))
+	if err != nil && e.secret != nil && (e.grant.lost || e.grant.lostIdentity(c)) {
+		s.set(e, nil, fmt.Errorf("%w: access to secret %s was withdrawn, because the workload has lost the SPIFFE "+
+			"ID with which it could read the secret", identity.ErrDenied, e.name))
 	}
 	e.wake()
 	// The member that told of a change may be ahead of another that answered. And by this node's clock a fresh answer
@@ -166,7 +170,7 @@ func (s *Store) apply(e *entry, c caller, a answer, had *secretv1.Secret) error 
 			next.Receipt = cmp.Or(had.Receipt, next.Receipt) // a later one is no news
 		}
 	}
-	e.grant.renew(c, a.Reader)
+	e.renewGrant(c, a.ReadSecretResponse)
 	if proto.Equal(next, e.secret) {
 		return nil
 	}

@@ -37,6 +37,8 @@ type rig struct {
 	stream                            *changesStream
 	svidEnd                           time.Time
 	spent                             []string // of the last read of a login
+	reader                            string
+	readers                           []string
 }
 
 func bubble(t *testing.T, f func(*rig)) {
@@ -115,6 +117,7 @@ func (r *rig) Invoke(_ context.Context, _ string, in, out any, _ ...grpc.CallOpt
 		r.values[id] = s
 	}
 	resp.Revision, resp.Secret = r.revision, proto.CloneOf(s)
+	resp.Reader, resp.Readers = r.reader, r.readers
 	if s == nil {
 		resp.Refused = &workloadv1.Error{Code: uint32(codes.PermissionDenied), Message: "refused"}
 	} else if s.Id == req.Have {
