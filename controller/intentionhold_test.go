@@ -33,6 +33,7 @@ func TestHeldAllowKeepsWhatItCovers(t *testing.T) {
 		two    = ", ports: [80, 81]"
 		kept   = "Allows Conflict"
 		lost   = "None Conflict"
+		whole  = "Allows Ready Delivered"
 		orders = ", http: [{path: /orders/*}]"
 	)
 	web := calls("allow", "web", "db")
@@ -44,12 +45,9 @@ func TestHeldAllowKeepsWhatItCovers(t *testing.T) {
 		"a further port for longer":    {web + one + soon, web + two + later, kept},
 		"a further port for good":      {web + one + soon, web + two, kept},
 		"a shadow allow is enforced":   {web + ", shadow: true", web, "Shadow Conflict"},
-		"a port fewer":                 {web + two, web + one, lost},
+		"a port fewer":                 {web + two, web + one, whole},
 		"another port":                 {web + one, web + ", ports: [81]", lost},
-		"fewer requests":               {web + one, web + two + orders, lost},
 		"another caller":               {web, calls("allow", "bob", "db"), lost},
-		"a further port for less":      {web + one + later, web + two + soon, lost},
-		"a further port with an end":   {web + one, web + two + later, lost},
 		"a further port in the shadow": {web + one, web + two + ", shadow: true", "Shadow Ready Delivered"},
 		"an invalid edit":              {web + one, web + two + ambiguous, "None Refused"},
 	} {
@@ -81,6 +79,36 @@ func TestHeldAllowKeepsWhatItCovers(t *testing.T) {
 	}
 }
 
+func TestHeldAllowStillWithdraws(t *testing.T) {
+	web := calls("allow", "web", "db")
+	for name, c := range map[string]struct{ before, after, left string }{
+		"one port for another": {"ports: [80, 82]", "ports: [80, 81]", "on port 80\n"},
+		"fewer requests": {
+			"ports: [80]", "ports: [80, 81], http: [{path: /orders/*}]", "on port 80 that are * /orders/*\n",
+		},
+		"an earlier expiry": {
+			"ports: [80], expiresAt: 2031-01-01T00:00:00Z", "ports: [80, 81], expiresAt: 2030-01-01T00:00:00Z",
+			"on port 80 until 2030-01-01T00:00:00Z\n",
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newRuleWorld(t)
+			w.apply("a", web+", "+c.before)
+			w.settle()
+			w.apply("d", calls("deny", "eve", "db")+ambiguous)
+			w.apply("a", web+", "+c.after)
+			w.shows("a", "Allows Conflict", c.left)
+			w.holds("allow web db")
+			revision := w.rules.revision
+			w.restart()
+			w.later(time.Hour)
+			if w.rules.revision != revision {
+				t.Errorf("got %d writes after a restart, want none", w.rules.revision-revision)
+			}
+		})
+	}
+}
+
 func TestExpiredAllowIsHeld(t *testing.T) {
 	w := newRuleWorld(t)
 	w.apply("a", calls("allow", "*", "db")+", expiresAt: "+w.now.Add(time.Hour).Format(time.RFC3339))
@@ -108,10 +136,9 @@ func TestInterruptedDeniesStayAndAreBounded(t *testing.T) {
 	w.holds("deny v0 db", "deny v1 db", "deny v2 db", "deny v3 db")
 
 	w.apply("d", calls("deny", "last", "db"))
-	w.shows("d", "Denies Refused", "under another name")
+	w.holds("deny last db", "deny v1 db", "deny v2 db", "deny v3 db")
 	w.rules.fault = nil
-	w.apply("other", calls("deny", "last", "db"))
-	w.remove("d")
+	w.later(retryMost)
 	w.holds("deny last db")
 }
 
@@ -126,7 +153,7 @@ func TestAllowBesideALeftoverDenyChangesFirst(t *testing.T) {
 	w.rules.set("leftover", &leftover)
 
 	w.wrote = func() {
-		if enforced(slices.Collect(maps.Values(w.rules.all)), w.now)[modelCall{"eve", "db", 80}] {
+		if enforced(slices.Collect(maps.Values(w.rules.all)), w.now)[modelCall{from: "eve", to: "db", port: 80}] {
 			t.Errorf("eve may call db at revision %d, although she may not before or after", w.rules.revision)
 		}
 	}

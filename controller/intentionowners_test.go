@@ -43,6 +43,8 @@ func TestIntentionSharedLater(t *testing.T) {
 		w.restart()
 	}
 	w.apply("db", calls("allow", "*", "db"))
+	w.holds("allow job db", "allow web *", "allow web /db")
+	w.apply("db", calls("allow", "bob", "db"))
 	w.holds("allow web *", "allow web /db")
 	w.give("/ns/shop/sa/db/vault", "unix:uid:71") // which no pod of shop can be
 	w.holds("allow web /db")

@@ -4,18 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
 	"time"
 
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
 )
-
-// namespaceQuota is how many denies one namespace may have, and how many other rules. They are counted apart, so that
-// allows never leave an emergency deny without room.
-const namespaceQuota = 200
 
 // pass is one reconciliation of a namespace.
 type pass struct {
@@ -27,6 +23,10 @@ type pass struct {
 	names     *naming   // nil: it could not be read
 	wishes    []*wish   // the oldest first
 	next      time.Time // when to come back without an event; zero: never
+
+	verdicts map[identity.Pattern]*verdict
+	todo     [steps][]ruleChange // as of the last plan
+	crowded  []ruleChange        // the resources' own rules for which there was no room in this pass
 }
 
 // wish is one resource in a pass, with its rules.
@@ -35,13 +35,13 @@ type wish struct {
 	obj     *v1alpha1.Intention   // shared with the cache; nil: it is gone
 	to      identity.Pattern      // empty: it cannot be resolved
 	want    *identity.Intention   // nil: the resource is ending or invalid
+	allowed *identity.Intention   // the calls that the resource allows, even if it is invalid; nil: none
 	expired bool                  // want has ended
-	have    []*identity.Intention // more than one while a deny is replaced, or after a lost answer
-	err     error                 // why want is not made
-	held    bool                  // want is a valid allow that waits for a rejected deny, as err says
+	fault   error                 // the resource is invalid, or its destination is not the namespace's own
+	err     error                 // for the status: fault, or why the last plan has rejected the resource
+	have    []*identity.Intention // more than one while a rule is replaced, or while the resource is rejected
 	current bool                  // the API server has confirmed obj
 	unseen  bool                  // obj is nil, but no deletion was seen: after a restore it may be yet to come
-	lost    []*identity.Intention // those of have whose destination is another namespace's now
 }
 
 func (w *wish) ending() bool { return w.obj == nil || !w.obj.DeletionTimestamp.IsZero() }
@@ -59,24 +59,15 @@ func (w *wish) made() *identity.Intention {
 	return w.find(func(r *identity.Intention) bool { return w.want != nil && sameRule(r, w.want) })
 }
 
-// pending reports whether want has yet to be written.
-func (w *wish) pending() bool { return w.want != nil && !w.expired && w.err == nil && w.made() == nil }
-
-// surplus reports whether one of the resource's rules must go.
-func (w *wish) surplus(r *identity.Intention) bool {
-	switch {
-	case slices.Contains(w.lost, r):
-		return true
-	case w.held && stillAllows(w.want, r):
-		return false
-	case w.unseen, w.err != nil:
-		return !denies(r) && r != w.made() // fail closed
-	case w.ending():
-		return true
-	case w.want == nil, w.pending():
-		return false
+// twin returns the stored rule that an update can turn into r, or nil. The members accept a twin only beside an expired
+// one, so of several it must be the one that lasts longest.
+func (w *wish) twin(r *identity.Intention) (found *identity.Intention) {
+	for _, old := range w.have {
+		if areTwins(old, r) && (found == nil || intention.LastsAsLong(old, found)) {
+			found = old
+		}
 	}
-	return r != w.made() // a rule that merely expires is left to the members, because this clock may be wrong
+	return found
 }
 
 func (p *pass) comeBack(at time.Time) {
@@ -92,18 +83,29 @@ func (p *pass) run(ctx context.Context, resources []v1alpha1.Intention) (err err
 	if err == nil {
 		if p.names, err = p.naming(ctx); err == nil {
 			p.resolve()
-			p.applyQuota()
 			err = p.write(ctx)
-		} else if werr := p.removeSurplus(ctx, false); werr != nil { // deleting an allow depends on nothing
+		} else if werr := p.withdrawUnresolved(ctx); werr != nil {
 			err = werr
 		}
 	}
+	p.awaitRefusals()
 	known := p.rules
 	if err != nil && !errors.Is(err, errBehind) {
 		known = nil
 	}
 	p.book.close(p.namespace, known, len(resources))
 	return err
+}
+
+// awaitRefusals comes back when a refused rule may be offered again. It forgets those that are not offered again.
+func (p *pass) awaitRefusals() {
+	for key, last := range p.page.refusals {
+		if p.began.Before(last.until) {
+			p.comeBack(last.until)
+		} else if p.began.Sub(last.until) > refusedMost {
+			delete(p.page.refusals, key)
+		}
+	}
 }
 
 // collect pairs resources and rules.
@@ -115,7 +117,6 @@ func (p *pass) collect(resources []v1alpha1.Intention) {
 	p.wishes = slices.SortedFunc(maps.Values(byName), func(a, b *wish) int {
 		return cmp.Or(a.obj.CreationTimestamp.Compare(b.obj.CreationTimestamp.Time), cmp.Compare(a.name, b.name))
 	})
-	maps.DeleteFunc(p.page.refusals, func(name string, _ *refusal) bool { return byName[name] == nil })
 	for _, id := range slices.Sorted(maps.Keys(p.rules)) {
 		_, name, _ := p.book.resourceOf(p.rules[id])
 		if byName[name] == nil {
@@ -142,7 +143,7 @@ func (p *pass) resolve() {
 	targets := map[identity.Pattern]bool{}
 	for _, w := range p.wishes {
 		if !w.ending() {
-			if w.to, w.err = p.names.destinationOf(w.obj); w.err == nil {
+			if w.to, w.fault = p.names.destinationOf(w.obj); w.fault == nil {
 				targets[w.to] = true
 			}
 		}
@@ -152,60 +153,34 @@ func (p *pass) resolve() {
 	}
 	// Follow the entries before reading them, or a change in between would be missed.
 	p.book.follow(p.namespace, targets)
-	verdicts := map[identity.Pattern]*verdict{}
+	p.verdicts = map[identity.Pattern]*verdict{}
 	for to := range targets {
-		verdicts[to] = p.book.judge(p.page, p.names, to)
+		p.verdicts[to] = p.book.judge(p.page, p.names, to)
 	}
 	for _, w := range p.wishes {
-		for _, r := range w.have {
-			if verdicts[r.To].lost {
-				w.lost = append(w.lost, r)
-			}
-		}
 		if w.to == "" {
 			continue
 		}
-		v := verdicts[w.to]
-		if v.err == nil || v.shared {
-			w.want, w.err = p.names.ruleOf(w.obj, w.to)
+		w.want, w.fault = p.names.ruleOf(w.obj, w.to)
+		if allows(w.want) {
+			w.allowed = w.want
+		} else if w.want == nil {
+			w.allowed = p.names.allowedByInvalid(w.obj, w.to)
 		}
 		// A namespace that keeps its rules for an ID that became shared must still be able to shut a caller out.
-		if w.want == nil || !denies(w.want) || !p.governs(w.to, verdicts) {
-			w.err = cmp.Or(v.err, w.err)
+		if v := p.verdicts[w.to]; !denies(w.want) || !v.shared || !p.governs(w.to) {
+			w.fault = cmp.Or(v.err, w.fault)
 		}
 		w.expired = w.want != nil && w.want.Expired(p.began)
 	}
 }
 
 // governs reports whether the namespace has an enforced rule for all of a destination that it now shares with others.
-func (p *pass) governs(to identity.Pattern, verdicts map[identity.Pattern]*verdict) bool {
+func (p *pass) governs(to identity.Pattern) bool {
 	for _, r := range p.rules {
-		if verdicts[r.To].shared && !r.Shadow && r.To.Matches(string(to)) {
+		if p.verdicts[r.To].shared && !r.Shadow && r.To.Matches(string(to)) {
 			return true
 		}
 	}
 	return false
-}
-
-// applyQuota refuses the youngest resources that have no room. One that has a rule never loses it to another.
-func (p *pass) applyQuota() {
-	used := map[bool]int{} // by whether they deny
-	var asking []*wish
-	for _, w := range p.wishes {
-		kept := w.find(func(r *identity.Intention) bool { return !w.surplus(r) })
-		if kept != nil {
-			used[denies(kept)]++
-		}
-		if w.pending() && (kept == nil || denies(kept) != denies(w.want)) {
-			asking = append(asking, w)
-		}
-	}
-	for _, w := range asking {
-		if used[denies(w.want)]++; used[denies(w.want)] > p.quota {
-			w.err = fmt.Errorf(
-				"%w: namespace %s has reached its quota of %d Intentions (deny Intentions have a separate quota of "+
-					"the same size). Delete an Intention, or combine several by using an ID prefix",
-				identity.ErrInvalid, p.namespace, p.quota)
-		}
-	}
 }

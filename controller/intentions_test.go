@@ -116,7 +116,7 @@ func TestIntentionOutageDeletesNothing(t *testing.T) {
 		}
 	}
 	for name, fail := range map[string]func(*ruleWorld){
-		"no quorum": failing(identity.ErrUnavailable), "a limit": failing(identity.ErrExhausted),
+		"no quorum":       failing(identity.ErrUnavailable),
 		"an older level":  failing(identity.ErrPrecondition),
 		"no rules":        func(w *ruleWorld) { w.rules.unlisted = identity.ErrInvalid },
 		"no entries":      func(w *ruleWorld) { w.member.fault = identity.ErrInvalid },

@@ -101,7 +101,13 @@ func (n *naming) ruleOf(o *v1alpha1.Intention, to identity.Pattern) (*identity.I
 		}
 		rule.HTTP = append(rule.HTTP, match)
 	}
-	if rule, err = identity.NormalizeIntention(n.td, rule); err != nil {
+	return n.normalize(rule)
+}
+
+// normalize returns a rule as the members would store it, or why it is invalid.
+func (n *naming) normalize(rule identity.Intention) (*identity.Intention, error) {
+	rule, err := identity.NormalizeIntention(n.td, rule)
+	if err != nil {
 		return nil, err
 	}
 	if raw, _ := json.Marshal(&rule); len(raw) > maxRuleBytes { // only a time could fail, and that is checked
@@ -112,17 +118,64 @@ func (n *naming) ruleOf(o *v1alpha1.Intention, to identity.Pattern) (*identity.I
 	return &rule, nil
 }
 
+// allowedByInvalid returns the calls that an invalid resource allows beyond doubt, or nil. A note decides nothing, and
+// HTTP matches are alternatives, so a mistyped one takes nothing from the others. The result may be too large to store.
+func (n *naming) allowedByInvalid(o *v1alpha1.Intention, to identity.Pattern) *identity.Intention {
+	part := *o
+	part.Spec.Note, part.Spec.HTTP = "", nil
+	allowed, err := n.ruleOf(&part, to)
+	if err != nil || !allows(allowed) {
+		return nil
+	}
+
+	for i := range o.Spec.HTTP {
+		part.Spec.HTTP = o.Spec.HTTP[i : i+1]
+		if one, err := n.ruleOf(&part, to); err == nil {
+			allowed.HTTP = append(allowed.HTTP, one.HTTP...)
+		}
+	}
+	if len(o.Spec.HTTP) > 0 && len(allowed.HTTP) == 0 {
+		return nil // an empty list would stand for all requests
+	}
+	return allowed
+}
+
+// ruleKey identifies a rule that is not stored yet by its content, which includes its resource.
+func ruleKey(r *identity.Intention) string {
+	raw, _ := json.Marshal(r) // normalize has encoded it
+	return string(raw)
+}
+
 // sameRule compares all the fields of a rule that a resource determines.
 func sameRule(a, b *identity.Intention) bool {
-	return a.SameTraffic(b) && a.Action == b.Action && a.Shadow == b.Shadow && a.Note == b.Note &&
-		a.ExpiresAt.Equal(b.ExpiresAt)
+	return areTwins(a, b) && a.Note == b.Note && a.ExpiresAt.Equal(b.ExpiresAt)
+}
+
+// areTwins reports whether two rules of one resource differ at most in their notes and expiries.
+func areTwins(a, b *identity.Intention) bool {
+	return a.SameTraffic(b) && a.Action == b.Action && a.Shadow == b.Shadow
 }
 
 // stillAllows reports whether old is an allow, and next allows all of its calls for at least as long. Keeping old in
 // place of next then lets no call through that the resource's author has withdrawn.
 func stillAllows(next, old *identity.Intention) bool {
-	lastsAsLong := next.ExpiresAt.IsZero() || (!old.ExpiresAt.IsZero() && !next.ExpiresAt.Before(old.ExpiresAt))
-	return allows(next) && old.Action == identity.Allow && lastsAsLong && intention.Covers(next, old)
+	return allows(next) && old.Action == identity.Allow && intention.LastsAsLong(next, old) &&
+		intention.Covers(next, old)
+}
+
+// stillDenies reports whether old is a deny, and next denies all of its calls for at least as long.
+func stillDenies(next, old *identity.Intention) bool {
+	return denies(next) && denies(old) && intention.LastsAsLong(next, old) && intention.Covers(next, old)
+}
+
+// supersedes reports whether old changes no decision while next is stored.
+func supersedes(next, old *identity.Intention) bool {
+	return stillAllows(next, old) || stillDenies(next, old)
+}
+
+// liftsSooner reports whether an update brings the expiry of a deny forward. old may be nil.
+func liftsSooner(next, old *identity.Intention) bool {
+	return denies(old) && !intention.LastsAsLong(next, old)
 }
 
 // denies and allows report what a rule enforces. The rule may be nil.

@@ -49,7 +49,8 @@ func (p *pass) report(ctx context.Context, failure error) error {
 		held := controllerutil.ContainsFinalizer(w.obj, finalizer)
 		hold := held
 		if p.rules != nil && (failure == nil || len(w.have) > 0 || w.ending()) {
-			hold = len(w.have) > 0 && (held || !w.ending())
+			// A rule that a deleted resource still has after a complete pass stays for the sake of another resource.
+			hold = len(w.have) > 0 && (!w.ending() || (held && failure != nil))
 		}
 		status := w.obj.Status
 		if (hold || !w.ending()) && (failure == nil || p.affected(w)) {
@@ -74,8 +75,13 @@ func (p *pass) report(ctx context.Context, failure error) error {
 // affected reports whether a failed pass may have made a resource's status untrue.
 func (p *pass) affected(w *wish) bool {
 	st := &w.obj.Status
-	if w.ending() || st.ObservedGeneration != w.obj.Generation || w.pending() || w.find(w.surplus) != nil {
+	if w.ending() || st.ObservedGeneration != w.obj.Generation {
 		return true
+	}
+	for _, step := range p.todo {
+		if slices.ContainsFunc(step, func(c ruleChange) bool { return c.of == w }) {
+			return true
+		}
 	}
 	return p.rules != nil && st.Rule != "" && p.rules[st.Rule] == nil
 }
@@ -133,6 +139,9 @@ func (p *pass) statusOf(w *wish, failure error, reword func() bool) v1alpha1.Int
 		st.From, st.To, st.BeatenBy = string(rule.From), string(rule.To), known.beatenBy
 		if st.Effect, words = p.describe(rule, known.beatenBy); w.err != nil || failure != nil {
 			words = "The last applied version remains: " + words
+		}
+		if len(w.have) > 1 {
+			words += fmt.Sprintf("; this Intention has %d stored intentions in all", len(w.have))
 		}
 	}
 	err := cmp.Or(failure, w.err)

@@ -31,6 +31,7 @@ type fakeRules struct {
 	asked, statuses   int // all requests, and those for IntentionStatus
 	agents, delivered uint32
 	silent            []string
+	room              int                             // for so many rules; 0: for any number
 	fault             func(*identity.Intention) error // before a write
 	lost, unlisted    error                           // after a write, and of a list
 	tell              func(identity.Change)
@@ -54,6 +55,14 @@ func (f *fakeRules) write(id string, r *identity.Intention) error {
 	}
 	if r != nil && r.Expired(f.now) {
 		return api.ToStatus(fmt.Errorf("%w: its expiry is past", identity.ErrInvalid))
+	}
+	for _, twin := range f.all {
+		if r != nil && twin.ID != id && twin.ManagedBy == r.ManagedBy && areTwins(twin, r) && !twin.Expired(f.now) {
+			return api.ToStatus(fmt.Errorf("%w: intention %s already has the same effect", identity.ErrExists, twin.ID))
+		}
+	}
+	if f.room > 0 && f.all[id] == nil && len(f.all) >= f.room {
+		return api.ToStatus(fmt.Errorf("%w: there is no room for this intention", identity.ErrExhausted))
 	}
 	f.set(id, r)
 	return api.ToStatus(f.lost)

@@ -115,6 +115,9 @@ type verdict struct {
 	first [reaches]string // the name of one grant of each reach
 }
 
+// permitsAllows reports whether the namespace may have allows for the destination, because that is its own or shared.
+func (v *verdict) permitsAllows() bool { return v.err == nil || v.shared }
+
 // judge refuses a destination unless pods of the namespace can have it, and nobody else can. It goes by who is granted
 // an ID, because the text of an ID proves nothing.
 func (n *naming) judge(namespace string, to identity.Pattern) *verdict {

@@ -43,7 +43,7 @@ type rulePage struct {
 	// owned by the namespace's reconciliation
 	delivery deliveries
 	asking   <-chan deliveryAnswer // nil: no question is under way
-	refusals map[string]*refusal   // by the resource's name
+	refusals map[string]*refusal   // by ruleKey
 	seen     map[string]bool       // by the name of each wish: whether this controller has ever seen its resource
 }
 

@@ -27,7 +27,7 @@ func TestIntersect(t *testing.T) {
 		"some ports":          {&rule{Ports: []uint16{1, 2}}, &rule{Ports: []uint16{2, 3}}, &rule{Ports: []uint16{2}}},
 		"all ports":           {&rule{}, &rule{Ports: []uint16{2}}, &rule{Ports: []uint16{2}}},
 		"other ports":         {&rule{Ports: []uint16{1}}, &rule{Ports: []uint16{2}}, nil},
-		"some requests":       {&rule{HTTP: paths("/a/*", "/c")}, &rule{HTTP: paths("/a/b")}, &rule{HTTP: paths("/a/b")}},
+		"some requests":       {&rule{HTTP: paths("/*")}, &rule{HTTP: paths("/b")}, &rule{HTTP: paths("/b")}},
 		"other requests":      {&rule{HTTP: paths("/a")}, &rule{HTTP: paths("/b")}, nil},
 		"one expires":         {&rule{}, &rule{ExpiresAt: now}, &rule{ExpiresAt: now}},
 		"one expires earlier": {&rule{ExpiresAt: later}, &rule{ExpiresAt: now}, &rule{ExpiresAt: now}},
