@@ -254,6 +254,23 @@ func TestRecreatedAccountComparesTheCachedPod(t *testing.T) {
 	}
 }
 
+// All volumes of an account come this way at each renewal, so a key that is known must cost no request.
+func TestRecreatedAccountFetchesNoKnownKey(t *testing.T) {
+	r := newRecreatedRig(t)
+	r.cluster.JWKS = nil
+	r.start()
+	if _, err := r.verify(); err != nil {
+		t.Fatalf("the volume's token is rejected: %v", err)
+	}
+
+	r.clock.add(time.Minute) // longer than the least time between two fetches
+	r.api.setRefuse("jwks", http.StatusServiceUnavailable)
+	r.token = newIssuer(t, "one", r.clock.now).token(t)
+	if _, err := r.verify(); !errors.Is(err, identity.ErrUnauthenticated) {
+		t.Errorf("a forged token that names the known key: got the error %v, want a rejection without a fetch", err)
+	}
+}
+
 func TestAccountIsUnknownWithoutAKubeconfig(t *testing.T) {
 	api := newAPIServer(newRig(t, time.Now).cfg, "east", filepath.Join(t.TempDir(), "missing"))
 	recreated, err := api.isRecreated(t.Context(), "prod", ref{Name: "web", UID: "sa-uid-1"})
