@@ -218,8 +218,7 @@ type Pods interface {
 	directory.Kube
 	issuance.Pods
 	operator.Pods
-	// Ended reports whether a pod has ended, also if Run did not report that.
-	Ended(context.Context, *kube.Claims) (bool, error)
+	push.Pods
 	// SameKeys is that of joined.Config.
 	SameKeys(*identity.KubeCluster) string
 	// SetInterest sets the labels and owners that entries name, by kube cluster.

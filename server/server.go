@@ -154,7 +154,8 @@ func (s *Server) Run(ctx context.Context) error {
 	// If one of these parts ends, the member stops.
 	g.Go(func() error { return ended(outer, s.cfg.State.Watch(ctx, s.applyChanges)) })
 	g.Go(func() error {
-		return ended(outer, s.cfg.Pods.Run(ctx, kube.Events{Gone: s.podGone, Changed: s.podChanged}))
+		events := kube.Events{Gone: s.podGone, Changed: s.podChanged, Watching: s.push.CheckPods}
+		return ended(outer, s.cfg.Pods.Run(ctx, events))
 	})
 	g.Go(func() error { return ended(outer, s.cfg.CA.Run(ctx)) })
 	for _, x := range []struct {

@@ -149,7 +149,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}))
 	s.push = push.New(demand(m, push.Config{
 		Self: c.Self, State: c.State, Access: s.access, Issuer: s.issuance, Partners: s.partners,
-		Ready:  s.readyAfterStart,
+		Ready: s.readyAfterStart, Pods: c.Pods,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
 		CheckProvided: s.providers.CheckWorkload,
 		AgentHello:    s.losses.Hear, InQuorum: s.hearsLeader,

@@ -63,7 +63,12 @@ func (t *podTable) drop(m *metav1.PartialObjectMetadata) {
 }
 
 func (t *podTable) setState(watching bool, fault error) bool {
-	return t.a.pods.setState(watching, fault, t.a.cfg.Now())
+	wasWatching, _, _ := t.a.pods.status()
+	isNew := t.a.pods.setState(watching, fault, t.a.cfg.Now())
+	if watching && !wasWatching && t.events.Watching != nil {
+		t.events.Watching(t.a.cluster)
+	}
+	return isNew
 }
 
 // objectTable is what namespaceTable and replicaSetTable have in common.

@@ -393,7 +393,7 @@ func TestNewRefuses(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if err := r.Run(ctx, Events{func(string, string) {}, func(string, string, string) {}}); err != nil {
+	if err := r.Run(ctx, ignoreEvents()); err != nil {
 		t.Errorf("ended by its context: %v", err)
 	}
 }

@@ -32,13 +32,16 @@ const (
 	endLeeway  = time.Minute // how long a pod's tokens outlive its grace period if its end is not confirmed
 )
 
-// Events are the callbacks of Run. Neither may block for long.
+// Events are the callbacks of Run. None may block for long.
 type Events struct {
 	// Gone is called once for each pod that ended. Its tokens are already refused by then.
 	Gone func(cluster, podUID string)
 	// Changed is called when the facts of a pod change. An empty podUID means all pods of the namespace. It may be
 	// called although nothing changed.
 	Changed func(cluster, namespace, podUID string)
+	// Watching is called when the watch of a cluster's pods starts to run, after a list or an interruption. Gone says
+	// nothing of a pod that the watch has never seen, so this is the time to call Presence again. It may be nil.
+	Watching func(cluster string)
 }
 
 // Run watches the pods of every cluster that has a kubeconfig, and the related objects that entries refer to. It also

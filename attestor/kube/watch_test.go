@@ -47,6 +47,10 @@ func (r *rig) runWithEvents(t *testing.T) (gone, changed chan string) {
 	return gone, changed
 }
 
+func ignoreEvents() Events {
+	return Events{Gone: func(string, string) {}, Changed: func(string, string, string) {}}
+}
+
 func await[T any](t *testing.T, c <-chan T, what string) T {
 	t.Helper()
 	select {
@@ -410,7 +414,7 @@ func TestRunFollowsSetClusters(t *testing.T) {
 	for keys.fetches.Load() == 0 {
 		await(t, time.After(time.Millisecond), "")
 	}
-	if err := r.Run(t.Context(), Events{func(string, string) {}, func(string, string, string) {}}); err == nil {
+	if err := r.Run(t.Context(), ignoreEvents()); err == nil {
 		t.Error("ran twice")
 	}
 	select {

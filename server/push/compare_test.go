@@ -80,6 +80,7 @@ func withPodScene(t *testing.T, before func(*podScene), test func(*podScene)) {
 // restartMember connects the agent to a service that has seen none of the changes so far.
 func (p *podScene) restartMember() {
 	service := New(Config{
+		Pods: new(fakePods),
 		Self: p.Self, State: p.State, Issuer: p.issuer, Steady: p.Self.Now, AgentChanged: func() {},
 	})
 	go p.State.Watch(p.t.Context(), service.hub.Apply)

@@ -337,6 +337,7 @@ func (h *hub) unsetWatch(s *Session, handle uint64) {
 
 func (h *hub) dropWatch(w *watch) {
 	delete(w.session.watches, w.handle)
+	delete(w.session.missing.watches, w)
 	h.blocked.remove(w)
 	h.provisional.remove(w)
 	h.gaining.remove(w)
@@ -407,7 +408,7 @@ func (h *hub) recheck(concerned []*watch) {
 	for chunk := range slices.Chunk(concerned, recheckChunk) {
 		h.mu.Lock()
 		for _, w := range chunk {
-			if w.session.watches[w.handle] == w {
+			if w.isCurrent() {
 				h.announce(w, h.assess(w))
 			}
 		}

@@ -99,19 +99,6 @@ func reservationOf(e *identity.Entry) reservation {
 	return reservation{e.SPIFFEID, e.Power(), e.Downstream, e.ExpiresAt.Unix()}
 }
 
-// PodGone ends the workload of a pod, at every agent that serves it.
-func (h *hub) PodGone(cluster, podUID string) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	concerned := map[*watch]struct{}{}
-	h.collectWatches([]identity.Selector{
-		identity.Selector("k8s:cluster:" + cluster), identity.Selector("k8s:pod-uid:" + podUID),
-	}, concerned)
-	for w := range concerned {
-		w.session.notifyEnded(w.handle)
-	}
-}
-
 // collectWatches adds the workloads that have all of the selectors to into, starting from the rarest.
 func (h *hub) collectWatches(sel []identity.Selector, into map[*watch]struct{}) {
 	var rarest *posting

@@ -1,6 +1,6 @@
 // Package push notifies connected agents, and pods without an agent, of the changes that concern them. hub.go finds the
 // affected workloads, compare.go judges what a change means for each, session.go queues the notifications, and sync.go
-// and follow.go serve the streams.
+// and follow.go serve the streams. pods.go ends the workloads of pods that are gone.
 //
 // The same streams carry rules to proxies and their traffic back. proof.go verifies which destinations an agent serves,
 // subscriptions.go indexes them, ruleset.go and channel.go send their sets, and records.go writes the audit records.
@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/semaphore"
+	"golang.org/x/time/rate"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
@@ -31,6 +32,7 @@ type Config struct {
 	Issuer   Issuer
 	Partners Partners
 	Audit    Audit
+	Pods     Pods
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// InQuorum reports whether a majority of the members is up. It must not block.
@@ -100,6 +102,7 @@ type Service struct {
 	rules   ruleIndex
 	records recorder
 	refused refusedKeys
+	lookups *rate.Limiter // see podLookupRate
 
 	current     currentStatus
 	redirected  redirects
@@ -123,6 +126,7 @@ func New(cfg Config) *Service {
 		now: cfg.Now, steady: cfg.Steady, holders: map[string]*holder{}, byID: map[string]*destination{},
 		byPattern: map[identity.Pattern]map[*destination]struct{}{},
 	}
+	s.lookups = rate.NewLimiter(podLookupRate, podLookupBurst)
 	s.records.room = semaphore.NewWeighted(maxRecording)
 	return s
 }

@@ -37,6 +37,7 @@ func (i storeIssuer) Matching(sel []identity.Selector) ([]*identity.Entry, bool)
 func newService(t *testing.T) (*servertest.Member, *Service) {
 	m := newest.Member(t)
 	return m, New(Config{
+		Pods: new(fakePods),
 		Self: m.Self, State: m.State, Issuer: storeIssuer{state: m.State}, Steady: m.Self.Now, AgentChanged: func() {},
 	})
 }

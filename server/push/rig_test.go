@@ -31,6 +31,7 @@ type rig struct {
 	*Service
 	t      *testing.T
 	member *servertest.Member
+	pods   fakePods
 
 	lock     sync.Mutex
 	list     []*identity.Intention
@@ -46,7 +47,7 @@ func withRig(t *testing.T, test func(*testing.T, *rig)) {
 		r := &rig{State: m.State, t: t, member: m, revision: 10}
 		r.Service = New(Config{
 			Self: m.Self, State: r, Issuer: storeIssuer{state: m.State}, Partners: r, Audit: m.RPC, Steady: time.Now,
-			AgentChanged: func() {},
+			AgentChanged: func() {}, Pods: &r.pods,
 		})
 		test(t, r)
 	})

@@ -41,6 +41,7 @@ type Session struct {
 	weight  int               // of watches; guarded by hub.mu
 	holding int               // how many of watches have an identity; guarded by hub.mu
 	place   place
+	missing missingPods // guarded by hub.mu
 	// missingHeaderAt is a steady time, or nil. See noteMissingHeader.
 	missingHeaderAt atomic.Pointer[time.Time]
 	// See usage.Party.

@@ -265,6 +265,7 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 			holds); err != nil {
 			return err
 		}
+		s.checkReportedPod(sess, wl.Handle, sel)
 	}
 	return nil
 }
