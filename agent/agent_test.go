@@ -300,7 +300,7 @@ func TestEnded(t *testing.T) {
 	w := watchUpdates(t, a.Agent, caller("web"))
 	w.next()
 	eventually(t, "watched", func() (ok bool) { c.locked(func() { ok = len(c.watched) == 1 }); return ok })
-	c.pushChanged(true)
+	c.pushChangedNow(true)
 	w.end(identity.ErrDenied)
 	if n := a.Status().Workloads; n != 0 {
 		t.Errorf("%d workloads", n)

@@ -16,6 +16,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -529,8 +530,14 @@ func (c *cluster) push(r *nodev1.SyncResponse) {
 	}
 }
 
-// pushChanged tells of every watched workload as of now.
+// pushChanged lets the members read the agents' reports, and then tells of every watched workload. It needs synctest.
 func (c *cluster) pushChanged(ended bool) {
+	synctest.Wait()
+	c.pushChangedNow(ended)
+}
+
+// pushChangedNow is pushChanged for a test on the real clock, which must itself wait until its workloads are watched.
+func (c *cluster) pushChangedNow(ended bool) {
 	c.mu.Lock()
 	var handles []uint64
 	for h := range c.watched {

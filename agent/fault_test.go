@@ -60,7 +60,7 @@ func TestFailover(t *testing.T) {
 		w.quiet() // the same state is not sent again
 	}
 	c.grant("web", web(), testGrant{entry: "e-2", id: "spiffe://example.org/second"})
-	c.pushChanged(false)
+	c.pushChangedNow(false)
 	if u := w.next(); len(u.SVIDs) != 2 {
 		t.Errorf("got %+v", u)
 	}

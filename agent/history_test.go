@@ -154,7 +154,7 @@ func TestRevisionsBeginAnew(t *testing.T) {
 	is, others := c.at(a.Agent)
 	is.stop()
 	eventually(t, "it is at the other one", func() bool { return a.Status().Member == others[0].addr })
-	c.pushChanged(false)
+	c.pushChangedNow(false)
 	for {
 		if u := w.next(); u.SVIDs[0].EntryID == "e-restored" {
 			break

@@ -68,7 +68,7 @@ func TestFetchJWT(t *testing.T) {
 	// A change invalidates the cache.
 	eventually(t, "watched", func() (ok bool) { c.locked(func() { ok = len(c.watched) == 2 }); return ok })
 	c.grant("web", second)
-	c.pushChanged(false)
+	c.pushChangedNow(false)
 	eventually(t, "changed", func() bool {
 		s, err := a.FetchJWT(t.Context(), caller("web"), []string{"db", "cache"}, spiffeid.ID{})
 		if err != nil && !errors.Is(err, identity.ErrUnavailable) { // A call that meets the change must be repeated.
@@ -95,7 +95,7 @@ func TestFetchJWT(t *testing.T) {
 	}
 	c.grant("web")
 	eventually(t, "ended", func() bool {
-		c.pushChanged(true) // each time, because the agent may not have reported the workload's new handle yet
+		c.pushChangedNow(true) // each time, because the agent may not have reported the workload's new handle yet
 		_, err := a.FetchJWT(t.Context(), caller("web"), []string{"db", "cache"}, spiffeid.ID{})
 		return errors.Is(err, identity.ErrDenied)
 	})

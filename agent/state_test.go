@@ -72,7 +72,7 @@ func TestRestartServesWithoutAnyMember(t *testing.T) {
 			}
 		}
 	})
-	c.pushChanged(false)
+	c.pushChangedNow(false)
 	eventually(t, "removed", func() bool { return len(workloadFiles(t, a.dir)) == 1 })
 	for _, path := range append(workloadFiles(t, a.dir), a.dir.OwnPath(), a.dir.TrustPath()) {
 		if st := must(os.Stat(path)); st.Mode().Perm() != 0o600 {
@@ -111,7 +111,7 @@ func TestRestartServesWithoutAnyMember(t *testing.T) {
 	w := watchUpdates(t, d.Agent, caller("web"))
 	w.next()
 	c.grant("web")
-	c.pushChanged(false)
+	c.pushChangedNow(false)
 	w.end(identity.ErrDenied)
 }
 
