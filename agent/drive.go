@@ -97,7 +97,7 @@ func (a *Agent) notAttested(err error) error {
 	if errors.Is(err, identity.ErrDenied) {
 		a.dropAll(err)
 	} else if fault.Refused(err) && !errors.Is(err, identity.ErrWrongTime) && a.cfg.Pod == nil && a.own.Load() != nil {
-		a.noteRefusal(err) // its SVID has expired, and the members no longer know its credential
+		_ = a.noteRefusal(err) // its SVID has expired, and the members no longer know its credential
 	}
 	if !a.canReattest() && a.own.Load() == nil && a.cache.Stats().Workloads == 0 {
 		return &fatalError{err}
@@ -111,8 +111,8 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 	// A TLS alert looks like a lost connection. The agent therefore tries its credential in some rounds even without a
 	// refusal, so that an SVID that no member accepts cannot lock it out.
 	if a.cfg.Pod != nil {
-		// Once its provider or kube cluster is gone, members do not know the token, which alone would end nothing.
-		if errors.Is(err, identity.ErrDenied) || dismissed && fault.Refused(err) {
+		// After a dismissal, as when its provider is deleted, even the rejection of an expired token counts.
+		if a.endsSidecar(err) || (dismissed && fault.Refused(err)) {
 			a.dropAll(err)
 		}
 		a.recontact.Store(rounds%4 == 3)
@@ -146,16 +146,19 @@ func (a *Agent) notConnected(ctx context.Context, err error, rounds int, dismiss
 }
 
 // noteRefusal keeps only the text of err, because the code for a spent token would hide the denial from a caller.
-func (a *Agent) noteRefusal(err error) {
-	a.refusal.Store(new(fmt.Errorf("%w: the CA cluster denies access to this node's agent: %v",
-		identity.ErrDenied, err)))
+func (a *Agent) noteRefusal(err error) (denial error) {
+	who := "this node's agent"
+	if a.cfg.Pod != nil {
+		who = "this sidecar"
+	}
+	denial = fmt.Errorf("%w: the CA cluster denies access to %s: %v", identity.ErrDenied, who, err)
+	a.refusal.Store(&denial)
+	return denial
 }
 
 // DropAll enforces a ban: it stops serving every identity that this agent obtained.
 func (a *Agent) dropAll(err error) {
-	a.noteRefusal(err)
-	if n := a.cache.DropAll(fault.Denied(fmt.Errorf("the CA cluster denies access to this node's agent: %w",
-		err))); n > 0 {
+	if n := a.cache.DropAll(a.noteRefusal(err)); n > 0 {
 		a.log.Error("the CA cluster denies access to this agent, so the agent has stopped serving the SVIDs of all "+
 			"its workloads",
 			"workloads", n, "error", err)
@@ -232,6 +235,10 @@ func (a *Agent) serve(ctx context.Context, s *link.Session) (string, error) {
 		}
 		next, err := a.link.Reconnect(ctx, s, link.ConnectTimeout(moves), looks)
 		if err != nil {
+			if a.cfg.Pod != nil && a.endsSidecar(err) {
+				a.dropAll(err)
+				a.link.Fail(s, err)
+			}
 			moves++
 			timer.Reset(max(time.Second, a.link.Backoff(moves)))
 			continue

@@ -298,6 +298,7 @@ func (a *Agent) issueJWT(ctx context.Context, ev identity.Evidence, audience []s
 		return jwtAnswer{}, fault.Unavailable(out.verdict)
 	}
 	verdict := out.at.SoftenRefusal(awaitsToken(&ev, out.verdict))
+	a.noteCallError(verdict)
 	if verdict != nil && !fault.Transient(verdict) {
 		verdict = fault.Denied(verdict)
 	}

@@ -1,11 +1,13 @@
 package agent
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"time"
 
 	"countersign.io/countersign/agent/internal/trust"
+	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 )
 
@@ -38,4 +40,40 @@ func (a *Agent) podToken() (string, error) {
 			identity.ErrUnavailable, len(token), identity.MaxTokenBytes)
 	}
 	return token, nil
+}
+
+// endsSidecar reports whether the error of an attempt to connect takes a sidecar's identities away. Without a stream,
+// the sidecar would hear of no deletion or block, and a member's decision against its token is no outage.
+//
+// A token that has only expired ends nothing. A CI job's token lasts minutes, and the job relies on its SVID after
+// that, even if its provider has replaced its keys meanwhile. If a pod's token is rejected for more than its dates, as
+// when the pod is gone, that counts as it does at a renewal.
+func (a *Agent) endsSidecar(err error) bool {
+	if errors.Is(err, identity.ErrDenied) {
+		return true
+	}
+	if !isRejection(err) {
+		return false
+	}
+
+	token, err := a.podToken()
+	if err != nil { // the member has rejected the last token that there was
+		return true
+	}
+	_, notOfPod := attestor.ReadClaims([]byte(token))
+	expiry := attestor.ReadExpiry([]byte(token))
+	return notOfPod == nil || expiry.IsZero() || a.clock.Now().Before(expiry)
+}
+
+// isRejection reports whether a member has rejected a token for another reason than its dates.
+func isRejection(err error) bool {
+	return errors.Is(err, identity.ErrUnauthenticated) && !errors.Is(err, identity.ErrWrongTime)
+}
+
+// noteCallError makes a sidecar connect again if a member has rejected its token in a call. The members then decide on
+// its current token, which the call may not have had.
+func (a *Agent) noteCallError(err error) {
+	if a.cfg.Pod != nil && isRejection(err) {
+		a.ownSooner.Notify()
+	}
 }

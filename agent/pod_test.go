@@ -100,7 +100,8 @@ func TestPodIsBanned(t *testing.T) {
 		"banned while away":   {identity.ErrUnavailable, identity.ErrDenied, true},
 		"provider is deleted": {identity.ErrDenied, identity.ErrUnauthenticated, true},
 		"members are away":    {identity.ErrUnavailable, identity.ErrUnavailable, false},
-		"token has ended":     {identity.ErrUnavailable, identity.ErrUnauthenticated, false},
+		"token is rejected":   {identity.ErrUnavailable, identity.ErrUnauthenticated, true},
+		"token has expired":   {identity.ErrUnavailable, errExpiredToken, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

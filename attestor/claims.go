@@ -22,31 +22,11 @@ type Claims struct {
 // ReadClaims reads a service account token (a compact JWS, RFC 7515 section 7.1). Errors wrap
 // identity.ErrUnauthenticated and never quote the token.
 func ReadClaims(token []byte) (Claims, error) {
-	bad := func(why string) (Claims, error) {
-		return Claims{}, fmt.Errorf("%w: invalid service account token: %s", identity.ErrUnauthenticated, why)
-	}
-	if len(token) > identity.MaxTokenBytes {
-		return bad("the token is too long")
-	}
-	_, rest, ok := bytes.Cut(token, []byte{'.'})
-	payload, signature, ok2 := bytes.Cut(rest, []byte{'.'})
-	if !ok || !ok2 || bytes.IndexByte(signature, '.') >= 0 {
-		return bad("expected three parts separated by dots")
-	}
-	if !identity.IsCompact(token) {
-		return bad("the token contains a character that is not base64url")
-	}
-	decoded := make([]byte, base64.RawURLEncoding.DecodedLen(len(payload)))
-	defer clear(decoded)
-	n, err := base64.RawURLEncoding.Strict().Decode(decoded, payload)
+	top, err := readPayload(token)
 	if err != nil {
-		return bad("the second part is not base64url")
+		return Claims{}, err
 	}
-	// Maps and not structs: JSON names are matched exactly, as a member does.
-	var top, kube map[string]json.RawMessage
-	if json.Unmarshal(decoded[:n], &top) != nil {
-		return bad("the claims are not a JSON object")
-	}
+	var kube map[string]json.RawMessage
 	var out Claims
 	if json.Unmarshal(top["aud"], &out.Audience) != nil {
 		var one string
@@ -56,7 +36,7 @@ func ReadClaims(token []byte) (Claims, error) {
 		}
 	}
 	if json.Unmarshal(top["kubernetes.io"], &kube) != nil {
-		return bad("the token is not bound to a pod")
+		return Claims{}, badToken("the token is not bound to a pod")
 	}
 	out.ExpiresAt, out.ValidFrom = timeOf(top["exp"]), timeOf(top["nbf"])
 	if iat := timeOf(top["iat"]); iat.After(out.ValidFrom) {
@@ -66,9 +46,45 @@ func ReadClaims(token []byte) (Claims, error) {
 	out.PodName, out.PodUID = objectOf(kube["pod"])
 	out.ServiceAccount, out.ServiceAccountUID = objectOf(kube["serviceaccount"])
 	if out.PodUID == "" {
-		return bad("the token is not bound to a pod")
+		return Claims{}, badToken("the token is not bound to a pod")
 	}
 	return out, nil
+}
+
+// ReadExpiry returns the unverified expiry of any JSON Web Token, or zero if it has none.
+func ReadExpiry(token []byte) time.Time {
+	top, _ := readPayload(token) // a malformed token has no claims
+	return timeOf(top["exp"])
+}
+
+func readPayload(token []byte) (map[string]json.RawMessage, error) {
+	if len(token) > identity.MaxTokenBytes {
+		return nil, badToken("the token is too long")
+	}
+	_, rest, ok := bytes.Cut(token, []byte{'.'})
+	payload, signature, ok2 := bytes.Cut(rest, []byte{'.'})
+	if !ok || !ok2 || bytes.IndexByte(signature, '.') >= 0 {
+		return nil, badToken("expected three parts separated by dots")
+	}
+	if !identity.IsCompact(token) {
+		return nil, badToken("the token contains a character that is not base64url")
+	}
+	decoded := make([]byte, base64.RawURLEncoding.DecodedLen(len(payload)))
+	defer clear(decoded)
+	n, err := base64.RawURLEncoding.Strict().Decode(decoded, payload)
+	if err != nil {
+		return nil, badToken("the second part is not base64url")
+	}
+	// Maps and not structs: JSON names are matched exactly, as a member does.
+	var top map[string]json.RawMessage
+	if json.Unmarshal(decoded[:n], &top) != nil {
+		return nil, badToken("the claims are not a JSON object")
+	}
+	return top, nil
+}
+
+func badToken(why string) error {
+	return fmt.Errorf("%w: invalid service account token: %s", identity.ErrUnauthenticated, why)
 }
 
 // timeOf reads a NumericDate (RFC 7519 section 2); zero where there is none.

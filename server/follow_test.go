@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"errors"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -27,6 +28,23 @@ func (w *world) follow(t *testing.T, token string) (followClient, *nodev1.SyncRe
 	_ = stream.Send(helloOf(&nodev1.Hello{Version: "test", Token: token}))
 	m, err := stream.Recv()
 	return stream, m, api.FromStatus(err)
+}
+
+// A sidecar stops when its token is rejected, so a member that lacks changes must leave that to the others.
+func TestMemberThatIsBehindRejectsNoSidecar(t *testing.T) {
+	w := newWorld(t).start(t)
+	token := w.podToken(t, pod{}) // of a cluster that this member does not know
+	for ahead, want := range map[uint64]error{0: identity.ErrUnauthenticated, 100: identity.ErrUnavailable} {
+		stream, err := nodev1.NewNodeClient(w.dial(t, nil)).Follow(servertest.Context(t))
+		w.state.Must(err)
+		_ = stream.Send(helloOf(&nodev1.Hello{
+			Version: "test", Token: token, Revision: w.state.Revision() + ahead,
+			BundleSequence: w.state.Bundle().Sequence,
+		}))
+		if _, err := stream.Recv(); !errors.Is(api.FromStatus(err), want) {
+			t.Errorf("a sidecar that is %d revisions ahead gets %v, want %v", ahead, err, want)
+		}
+	}
 }
 
 func watchOne(handle uint64, entry string, revision uint64, selectors ...string) *nodev1.SyncRequest {

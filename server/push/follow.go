@@ -2,6 +2,7 @@ package push
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -35,6 +36,8 @@ var (
 	errTooManyProvided = fmt.Errorf("%w: this member serves too many workloads that use identity provider tokens. "+
 		"Use another member",
 		identity.ErrUnavailable)
+	errBehindPod = fmt.Errorf("%w: this member cannot verify the token, because it has not caught up with the "+
+		"cluster yet. Use another member", identity.ErrUnavailable)
 	errTooManyOfPod = fmt.Errorf("%w: the pod's sidecar asked for updates for too many workloads (the limit is %d)",
 		identity.ErrExhausted, MaxPodWatches)
 )
@@ -71,6 +74,10 @@ func (s *Service) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nod
 	ctx, cancel := context.WithTimeout(stream.Context(), rpc.AttestTime)
 	defer cancel()
 	sel, err := s.cfg.Issuer.Prove(ctx, who, &workloadv1.Evidence{Token: hello.Token})
+	// A rejection makes the sidecar stop serving, and this member may lack the registration that admits the token.
+	if errors.Is(err, identity.ErrUnauthenticated) && s.isBehind(hello) {
+		return errBehindPod
+	}
 	if err != nil {
 		return err
 	}

@@ -347,21 +347,22 @@ const (
 
 // catchUp waits until this member has the revision that the agent saw at another member.
 func (s *Service) catchUp(ctx context.Context, hello *nodev1.Hello) {
-	behind := func() bool {
-		return s.cfg.State.Revision() < hello.GetRevision() &&
-			!identity.Recovered(hello.GetBundleSequence(), s.cfg.State.Bundle().Sequence)
-	}
-	if !behind() {
+	if !s.isBehind(hello) {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, CatchUpTime)
 	defer cancel()
 	backoff := retry.Backoff{Min: catchUpPoll, Max: CatchUpTime} // thousands may wait
-	for behind() {
+	for s.isBehind(hello) {
 		if !backoff.Wait(ctx) {
 			return
 		}
 	}
+}
+
+func (s *Service) isBehind(hello *nodev1.Hello) bool {
+	return s.cfg.State.Revision() < hello.GetRevision() &&
+		!identity.Recovered(hello.GetBundleSequence(), s.cfg.State.Bundle().Sequence)
 }
 
 // checkSession returns why a stream must end, or nil.
