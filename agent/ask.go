@@ -3,11 +3,14 @@ package agent
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/agent/internal/link"
+	"countersign.io/countersign/api"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
@@ -52,11 +55,49 @@ func (a *Agent) Ask(ctx context.Context, attest attestor.Func, since uint64, onc
 	if err != nil {
 		return err
 	}
-	return awaitsToken(&wl.Evidence, a.link.CallSticky(ctx, link.StickyCall{
+	err = a.link.CallSticky(ctx, link.StickyCall{
 		Since: since, Once: once, Extra: extra, InTime: mayBeInTime(wl.Evidence.Token, a.clock.Now()),
 		MinRevision: func() uint64 { return a.cache.KnownRevisionOf(w) },
 		Do: func(ctx context.Context, conn grpc.ClientConnInterface) (uint64, error) {
 			return ask(ctx, conn, evidenceToWire(wl.Evidence))
 		},
-	}))
+	})
+	a.noteCallError(api.FromStatus(err))
+	return awaitsToken(&wl.Evidence, err)
+}
+
+// AskWithProofs calls a member with proofs that the agent has the keys of those of svids that have not expired. since
+// and ask are as for Ask. It fails for a sidecar, because members take proofs only from an agent that they know.
+func (a *Agent) AskWithProofs(ctx context.Context, svids []identity.X509SVID, since uint64,
+	ask func(context.Context, grpc.ClientConnInterface, []*nodev1.Proof) (uint64, error)) error {
+	own := a.own.Load()
+	if own == nil {
+		return fmt.Errorf("%w: the agent has no SVID of its own", identity.ErrUnavailable)
+	}
+	if err := a.link.Outage(); err != nil {
+		return err
+	}
+
+	var proofs []*nodev1.Proof
+	for i := range svids {
+		if !a.clock.Now().Before(svids[i].NotAfter) {
+			continue
+		}
+		proof, err := api.NewProof(&svids[i], own.ID.String())
+		if err != nil {
+			return err
+		}
+		// A member that does not have the entry yet would take it for deleted.
+		proofs, since = append(proofs, proof), max(since, svids[i].EntryRevision)
+	}
+	if len(proofs) == 0 {
+		return fmt.Errorf("%w: the workload's SVIDs have expired", identity.ErrUnavailable)
+	}
+
+	return a.link.CallSticky(ctx, link.StickyCall{
+		Since: since, Once: true, MinRevision: func() uint64 { return 0 },
+		Do: func(ctx context.Context, conn grpc.ClientConnInterface) (uint64, error) {
+			return ask(ctx, conn, proofs)
+		},
+	})
 }

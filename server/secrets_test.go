@@ -37,6 +37,7 @@ type secretsWorld struct {
 	t      testing.TB
 	local  adminv1.SecretsClient
 	broker secretv1.BrokerClient
+	issuer workloadv1.WorkloadClient
 	node   identity.Agent
 	entry  *adminv1.Entry
 	jumped atomic.Int64 // the part of world.ahead that is no passing of time
@@ -57,7 +58,8 @@ func newSecretsWorld(t testing.TB, edits ...func(*Config)) *secretsWorld {
 		c.Clock.Uptime = func() time.Duration { return uptime() - time.Duration(w.jumped.Load()) }
 	})...).start(t)
 	node, cert := w.agent(t, "host", "")
-	w.node, w.broker = node, secretv1.NewBrokerClient(w.dial(t, cert))
+	conn := w.dial(t, cert)
+	w.node, w.broker, w.issuer = node, secretv1.NewBrokerClient(conn), workloadv1.NewWorkloadClient(conn)
 	w.local = adminv1.NewSecretsClient(dialWith(t, w.socket, insecure.NewCredentials()))
 	w.entry = w.createEntry(t, &adminv1.Entry{
 		Selectors: []string{"agent:id:" + node.ID}, SpiffeId: secretsTD + "/uid/{unix:uid}",

@@ -210,7 +210,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
 		Writes:   writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
-		ProveForVault: s.issuance.ProveForVault,
+		ProveForVault: s.issuance.ProveForVault, ProveHeld: s.push.ProveHeld,
 		Reserved: demand(m, secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
 				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {

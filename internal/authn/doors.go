@@ -18,6 +18,8 @@ const (
 	MemberAlone
 	OwnProof
 	Proof
+	HeldSecret
+	WithdrawnSVID
 	ACME
 	Partner
 	Open
@@ -131,6 +133,14 @@ var doors = [doorCount]door{
 		lifetime: lateCounts, contact: checksReady, taint: keepsRules, power: onlyRules, provider: keepsRules,
 		account: keepsRules, node: keepsRules, cluster: keepsRules, entry: keepsRules, pod: keepsRules,
 	}},
+	HeldSecret: {name: "an agent's proof of the IDs with which a pod holds a secret", waived: [conditionCount]string{
+		contact: checksReady, taint: onlyRefusals, power: needsNoPower, provider: onlyRefusals, account: onlyRefusals,
+		node: onlyRefusals, cluster: onlyRefusals, entry: onlyRefusals, pod: onlyRefusals,
+	}},
+	WithdrawnSVID: {name: "whether such an ID counts after its SVID was withdrawn", waived: [conditionCount]string{
+		contact: checksReady, taint: onlyRefusals, power: needsNoPower, provider: onlyRefusals, account: onlyRefusals,
+		node: onlyRefusals, cluster: onlyRefusals, pod: onlyRefusals,
+	}},
 	ACME: {name: "an ACME client's request for a certificate", waived: [conditionCount]string{
 		lifetime: accountKey, contact: checksReady, authority: accountKey, taint: accountKey, revoked: accountKey,
 		power: "the account decides what the client gets",
@@ -155,6 +165,7 @@ const (
 	lateCounts     = "the subscription ends with the SVID, and its last counts of traffic may arrive later"
 	keepsRules     = "a proxy needs current rules for as long as it uses the SVID"
 	onlyRules      = "it gets only the rules for that ID"
+	onlyRefusals   = "the answer can only take the secret away"
 	accountKey     = "the client signs with its account key, and shows no SVID"
 	partnersBundle = "the partner's current bundle verifies the certificate at each request"
 )

@@ -66,14 +66,46 @@ func (s *Service) verifyProofs(sess *Session, h *holder, id string, proofs []*no
 	return grants, until, err
 }
 
-// verifyProof checks the signatures from the authority downwards, so it never computes with an uncertified key.
+// verifyProof checks a proof of the destination want.
 func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.Proof) (grant, error) {
-	refuse := func(format string, args ...any) (grant, error) {
-		return grant{}, fmt.Errorf("%w: %s", identity.ErrDenied, fmt.Sprintf(format, args...))
-	}
 	if !h.proofs.Allow() {
 		return grant{}, fmt.Errorf("%w: this agent sent too many proofs of SVID possession. Try again later",
 			identity.ErrExhausted)
+	}
+	leaf, proven, err := s.checkProof(h.id, p)
+	if err != nil {
+		return grant{}, err
+	}
+	if proven.ID.String() != want {
+		return grant{}, fmt.Errorf("%w: the agent asked for a workload's intentions (access rules) with an SVID for "+
+			"a different ID (%s). The agent may have a bug, or be compromised", identity.ErrDenied, proven.ID)
+	}
+
+	g := grant{leaf: sha256.Sum256(leaf.Raw), authority: proven.Authority, until: leaf.NotAfter}
+	if svid := revocation.OfCertificate(proven.ID, leaf); !s.issuedTo(sess, &svid) {
+		g.foreign = &proven
+	}
+	return g, nil
+}
+
+// ProveHeld returns the ID of a workload's SVID whose key the agent has, and whether the SVID's entry is gone. It does
+// not show that the workload still runs, so nothing may be granted on it.
+func (s *Service) ProveHeld(agentID string, p *nodev1.Proof) (id string, entryGone bool, err error) {
+	_, proven, err := s.checkProof(agentID, p)
+	if err != nil {
+		return "", false, err
+	}
+	if err := s.proofs.CheckRecords(proven, authn.HeldSecret); err != nil {
+		return "", false, err
+	}
+	return proven.ID.String(), s.proofs.CheckRecords(proven, authn.WithdrawnSVID) != nil, nil
+}
+
+// checkProof verifies that the holder has the key of a workload's SVID from this cluster. It checks the signatures from
+// the authority downwards, so it never computes with an uncertified key.
+func (s *Service) checkProof(holder string, p *nodev1.Proof) (*x509.Certificate, authn.Principal, error) {
+	refuse := func(format string, args ...any) (*x509.Certificate, authn.Principal, error) {
+		return nil, authn.Principal{}, fmt.Errorf("%w: %s", identity.ErrDenied, fmt.Sprintf(format, args...))
 	}
 	if len(p.GetLeaf())+len(p.GetIssuer())+len(p.GetSignature()) > maxProofBytes {
 		return refuse("the workload certificate, issuer and signature that the agent sent are larger than %d bytes. "+
@@ -86,7 +118,7 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 	}
 	a, ok := s.countingAuthority(hex.EncodeToString(issuer.AuthorityKeyId))
 	if !ok {
-		return grant{}, errAuthority
+		return nil, authn.Principal{}, errAuthority
 	}
 	// Only a member's issuer has path length zero. A downstream cluster's authority can sign any name.
 	above, err := x509.ParseCertificate(a.Cert)
@@ -99,17 +131,10 @@ func (s *Service) verifyProof(sess *Session, h *holder, want string, p *nodev1.P
 	case err != nil || !id.MemberOf(s.cfg.TrustDomain) ||
 		strings.HasPrefix(id.Path()+"/", "/"+identity.ReservedPath+"/"):
 		return refuse("the SVID does not belong to a workload of %s", s.cfg.TrustDomain)
-	case id.String() != want:
-		return refuse("the agent asked for a workload's intentions (access rules) with an SVID for a different ID "+
-			"(%s). The agent may have a bug, or be compromised", id)
 	case leaf.NotBefore.After(s.cfg.Now().Add(clockSkew)):
 		return refuse("the SVID is not valid yet by this member's clock")
 	}
-	g := grant{leaf: sha256.Sum256(leaf.Raw), authority: a.ID, until: leaf.NotAfter}
-	if svid := revocation.OfCertificate(id, leaf); !s.issuedTo(sess, &svid) {
-		g.foreign = new(authn.FromCertificate(id, leaf, a.ID))
-	}
-	return g, api.CheckProof(leaf, h.id, p.GetSignature())
+	return leaf, authn.FromCertificate(id, leaf, a.ID), api.CheckProof(leaf, holder, p.GetSignature())
 }
 
 // issuedTo reports whether an SVID came through the agent, or has an ID that the sidecar's pod gets.

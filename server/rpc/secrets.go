@@ -35,6 +35,11 @@ var secretCalls = map[string]Row{
 			return []string{"transit/" + ShortText(req.(*secretv1.UseTransitRequest).Transit.GetKey())}
 		},
 	},
+	// It hands out nothing, so only refusals are recorded.
+	secretv1.Broker_CheckHeld_FullMethodName: {
+		By:     Agent,
+		Action: audit.ReadSecret, Mode: AuditByHandler, On: secretSubject,
+	},
 	// It has no evidence, so a guest would be anybody. It decides nothing, so only refusals are recorded.
 	secretv1.Broker_Changes_FullMethodName: {
 		By:     Agent,

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	memberv1 "countersign.io/countersign/api/member/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
@@ -39,6 +40,8 @@ type Config struct {
 	Envelope secret.Envelope
 	// ProveForVault is that of issuance.Service. Only VaultPrincipal needs it.
 	ProveForVault func(context.Context, string, vaultlogin.Settings) (vaultlogin.Proof, time.Time, error)
+	// ProveHeld is that of push.Service. Only CheckHeld needs it.
+	ProveHeld func(agentID string, p *nodev1.Proof) (id string, entryGone bool, err error)
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// ScanLog is that of rules.Service.

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
@@ -49,6 +50,11 @@ func (b *broker) Ask(ctx context.Context, _ attestor.Func, _ uint64, _ bool, _ t
 	ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error {
 	_, err := ask(ctx, b, nil)
 	return err
+}
+
+func (*broker) AskWithProofs(context.Context, []identity.X509SVID, uint64,
+	func(context.Context, grpc.ClientConnInterface, []*nodev1.Proof) (uint64, error)) error {
+	return identity.ErrUnavailable
 }
 
 func (*broker) WithMembers(context.Context, func(error), func(context.Context, grpc.ClientConnInterface)) {

@@ -141,6 +141,9 @@ func (s *Store) changed(names []string, byMember bool) {
 			e.reads.request()
 			if byMember {
 				e.reads.endPause()
+				if c, ok := e.anyFollower(); ok { // the next read may have to wait for many that hang
+					s.awaitAnswer(c, e, time.Now())
+				}
 			}
 			s.settle(e)
 		}

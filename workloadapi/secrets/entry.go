@@ -24,6 +24,7 @@ type entry struct {
 	demand
 	grant grant
 	reads schedule
+	doubt *time.Timer // calls Store.checkHeld unless a read is answered first; nil: no answer is awaited
 	job   bool        // the login was made for one job
 	timer *time.Timer // calls Store.settle
 

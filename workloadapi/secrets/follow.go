@@ -88,7 +88,7 @@ func (s *Store) Watch(ctx context.Context, attest attestor.Func, identities Iden
 		}
 		changed, until := s.news(f)
 		if f.ctx.Err() != nil {
-			return f.finish(ctx, until, send)
+			return s.finish(ctx, f, until, send)
 		}
 		if len(changed) > 0 {
 			if err := send(changed); err != nil {
@@ -110,9 +110,15 @@ func (s *Store) settleForHeld(f *follower) {
 }
 
 // finish tells a follower whose identities have ended.
-func (f *follower) finish(call context.Context, until time.Time, send func([]State) error) error {
+func (s *Store) finish(call context.Context, f *follower, until time.Time, send func([]State) error) error {
 	err := context.Cause(f.ctx)
-	if call.Err() != nil || (Passing(undecided(err)) && time.Until(until) > time.Second) {
+	if call.Err() != nil {
+		return err
+	}
+	if Passing(undecided(err)) && time.Until(until) > time.Second {
+		if denied := s.checkWithoutSVIDs(call, f); len(denied) > 0 {
+			_ = send(denied) // err says more
+		}
 		return err
 	}
 	var all []State

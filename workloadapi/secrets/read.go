@@ -104,6 +104,10 @@ func (s *Store) askRead(ctx context.Context, c caller, get *secretv1.GetRequest,
 
 // read asks a member about an entry, and applies the answer. An error means that there was no answer.
 func (s *Store) read(ctx context.Context, c caller, e *entry) error {
+	s.mu.Lock()
+	s.awaitAnswer(c, e, time.Now())
+	s.mu.Unlock()
+
 	select {
 	case e.reading <- struct{}{}:
 		defer func() { <-e.reading }()
@@ -120,14 +124,22 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	s.mu.Unlock()
 
 	a, err := s.askRead(ctx, c, &secretv1.GetRequest{Name: e.name}, have, spent, since, oneOff, copies...)
+	if err != nil {
+		s.checkUnanswered(ctx, c, e)
+	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	checkedSince := e.revision != since // only checkHeld changes it during a read
+	if err == nil && checkedSince && a.Revision < e.revision {
+		err = errRefusedSince
+	}
 	if err == nil && e.overtaken(c, a) {
 		err = errOvertaken
 	}
 	troubled := false
 	if err == nil {
+		e.endDoubt()
 		troubled = e.takeStates(ids, copies, a.Copies)
 		err = s.apply(e, c, a, had)
 	}
@@ -248,6 +260,7 @@ func (s *Store) Get(ctx context.Context, attest attestor.Func, name string, vers
 func (s *Store) readBriefly(ctx context.Context, c caller, e *entry, began time.Time) error {
 	s.mu.Lock()
 	e.gets++
+	s.awaitAnswer(c, e, began)
 	s.mu.Unlock()
 	done := make(chan error, 1)
 	go func() {

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/api"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
@@ -32,6 +33,8 @@ type Source interface {
 	Identify(ctx context.Context, attest attestor.Func) (key string, u *identity.Update, err error)
 	Ask(ctx context.Context, attest attestor.Func, since uint64, once bool, slow time.Duration,
 		ask func(context.Context, grpc.ClientConnInterface, *workloadv1.Evidence) (uint64, error)) error
+	AskWithProofs(ctx context.Context, svids []identity.X509SVID, since uint64,
+		ask func(context.Context, grpc.ClientConnInterface, []*nodev1.Proof) (uint64, error)) error
 	WithMembers(ctx context.Context, away func(error), use func(context.Context, grpc.ClientConnInterface))
 	// CountReread must not wait for a disk or the network.
 	CountReread(reader *identity.X509SVID, name string, version uint64)
@@ -60,6 +63,7 @@ type Store struct {
 	perID  quota
 	needed chan struct{} // closed by the first follower
 	edited retry.Signal  // the followed names have changed
+	checks chan struct{} // a semaphore for checkHeld
 
 	mu       sync.Mutex
 	entries  map[entryKey]*entry
@@ -75,6 +79,7 @@ type Store struct {
 func New(source Source, log *slog.Logger) *Store {
 	return &Store{
 		source: source, log: log, needed: make(chan struct{}), edited: retry.NewSignal(),
+		checks:  make(chan struct{}, maxChecks),
 		perID:   quota{entries: 1024, bytes: 16 << 20, calls: 8},
 		total:   newAccount("all workloads", quota{entries: 16384, bytes: 64 << 20, calls: 32}),
 		entries: map[entryKey]*entry{}, followed: map[string]map[*entry]struct{}{}, accounts: map[string]*account{},
@@ -85,20 +90,26 @@ func New(source Source, log *slog.Logger) *Store {
 type caller struct {
 	key    string
 	attest attestor.Func
+	isPod  bool
 	ids    []string
 	svids  []identity.X509SVID // of ids
 	until  time.Time           // when its last SVID ends
 }
 
 func (s *Store) identify(ctx context.Context, attest attestor.Func) (caller, error) {
-	key, u, err := s.source.Identify(ctx, attest)
+	isPod := false
+	key, u, err := s.source.Identify(ctx, func(ctx context.Context) (*attestor.Workload, error) {
+		w, err := attest(ctx)
+		isPod = w != nil && (len(w.Evidence.Token) > 0 || w.Evidence.Pod != "")
+		return w, err
+	})
 	if err != nil {
 		return caller{}, err
 	}
 	if len(u.SVIDs) == 0 {
 		return caller{}, fmt.Errorf("%w: no identity is issued for this workload", identity.ErrDenied)
 	}
-	return caller{key: key, attest: attest}.with(u), nil
+	return caller{key: key, attest: attest, isPod: isPod}.with(u), nil
 }
 
 func (c caller) with(u *identity.Update) caller {

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
@@ -74,6 +75,11 @@ func (r *rig) Ask(ctx context.Context, _ attestor.Func, since uint64, _ bool, sl
 		return identity.ErrUnavailable
 	}
 	return err
+}
+
+func (*rig) AskWithProofs(context.Context, []identity.X509SVID, uint64,
+	func(context.Context, grpc.ClientConnInterface, []*nodev1.Proof) (uint64, error)) error {
+	panic("a process needs no API server, so its secrets must cost no check")
 }
 
 func (r *rig) WithMembers(ctx context.Context, _ func(error), use func(context.Context, grpc.ClientConnInterface)) {

@@ -9,6 +9,7 @@
 package secretv1
 
 import (
+	v11 "countersign.io/countersign/api/node/v1"
 	v1 "countersign.io/countersign/api/workload/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -1260,6 +1261,136 @@ func (x *ReadSecretResponse) GetCopies() []CopyState {
 	return nil
 }
 
+type CheckHeldRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Name   string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Proofs []*v11.Proof           `protobuf:"bytes,2,rep,name=proofs,proto3" json:"proofs,omitempty"` // one for each of the pod's SVIDs; the call fails unless all are valid
+	Copies []*Copy                `protobuf:"bytes,3,rep,name=copies,proto3" json:"copies,omitempty"` // as in ReadSecretRequest
+	// The agent has stopped serving these SVIDs, and got no new ones. An SVID whose entry is gone then allows nothing.
+	SvidsWithdrawn bool `protobuf:"varint,4,opt,name=svids_withdrawn,json=svidsWithdrawn,proto3" json:"svids_withdrawn,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *CheckHeldRequest) Reset() {
+	*x = CheckHeldRequest{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckHeldRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckHeldRequest) ProtoMessage() {}
+
+func (x *CheckHeldRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckHeldRequest.ProtoReflect.Descriptor instead.
+func (*CheckHeldRequest) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *CheckHeldRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CheckHeldRequest) GetProofs() []*v11.Proof {
+	if x != nil {
+		return x.Proofs
+	}
+	return nil
+}
+
+func (x *CheckHeldRequest) GetCopies() []*Copy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+func (x *CheckHeldRequest) GetSvidsWithdrawn() bool {
+	if x != nil {
+		return x.SvidsWithdrawn
+	}
+	return false
+}
+
+type CheckHeldResponse struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the state that was decided on
+	// The policies deny the secret to the proven IDs, or all copies have ended. Its absence is no permission.
+	Refused       *v1.Error   `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`
+	Copies        []CopyState `protobuf:"varint,3,rep,packed,name=copies,proto3,enum=countersign.secret.v1.CopyState" json:"copies,omitempty"` // as in ReadSecretResponse
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckHeldResponse) Reset() {
+	*x = CheckHeldResponse{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckHeldResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckHeldResponse) ProtoMessage() {}
+
+func (x *CheckHeldResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckHeldResponse.ProtoReflect.Descriptor instead.
+func (*CheckHeldResponse) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *CheckHeldResponse) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *CheckHeldResponse) GetRefused() *v1.Error {
+	if x != nil {
+		return x.Refused
+	}
+	return nil
+}
+
+func (x *CheckHeldResponse) GetCopies() []CopyState {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
 type WriteSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
@@ -1270,7 +1401,7 @@ type WriteSecretRequest struct {
 
 func (x *WriteSecretRequest) Reset() {
 	*x = WriteSecretRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1282,7 +1413,7 @@ func (x *WriteSecretRequest) String() string {
 func (*WriteSecretRequest) ProtoMessage() {}
 
 func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1295,7 +1426,7 @@ func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteSecretRequest.ProtoReflect.Descriptor instead.
 func (*WriteSecretRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WriteSecretRequest) GetEvidence() *v1.Evidence {
@@ -1322,7 +1453,7 @@ type ListSecretNamesRequest struct {
 
 func (x *ListSecretNamesRequest) Reset() {
 	*x = ListSecretNamesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1465,7 @@ func (x *ListSecretNamesRequest) String() string {
 func (*ListSecretNamesRequest) ProtoMessage() {}
 
 func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1478,7 @@ func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSecretNamesRequest.ProtoReflect.Descriptor instead.
 func (*ListSecretNamesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListSecretNamesRequest) GetEvidence() *v1.Evidence {
@@ -1374,7 +1505,7 @@ type UseTransitRequest struct {
 
 func (x *UseTransitRequest) Reset() {
 	*x = UseTransitRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1386,7 +1517,7 @@ func (x *UseTransitRequest) String() string {
 func (*UseTransitRequest) ProtoMessage() {}
 
 func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1399,7 +1530,7 @@ func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UseTransitRequest.ProtoReflect.Descriptor instead.
 func (*UseTransitRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UseTransitRequest) GetEvidence() *v1.Evidence {
@@ -1426,7 +1557,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1438,7 +1569,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1451,7 +1582,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ChangesRequest) GetWatch() []string {
@@ -1477,7 +1608,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1489,7 +1620,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1502,7 +1633,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{20}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ChangesResponse) GetNames() []string {
@@ -1516,7 +1647,7 @@ var File_api_secret_v1_secret_proto protoreflect.FileDescriptor
 
 const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/secret/v1/secret.proto\x12\x15countersign.secret.v1\x1a\x1eapi/workload/v1/workload.proto\x1a\x1fgoogle/protobuf/timestamp.proto\":\n" +
+	"\x1aapi/secret/v1/secret.proto\x12\x15countersign.secret.v1\x1a\x16api/node/v1/node.proto\x1a\x1eapi/workload/v1/workload.proto\x1a\x1fgoogle/protobuf/timestamp.proto\":\n" +
 	"\n" +
 	"GetRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
@@ -1626,7 +1757,16 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x06reader\x18\x06 \x01(\tR\x06reader\x12\x18\n" +
 	"\areaders\x18\n" +
 	" \x03(\tR\areaders\x128\n" +
-	"\x06copies\x18\x14 \x03(\x0e2 .countersign.secret.v1.CopyStateR\x06copies\"\x88\x01\n" +
+	"\x06copies\x18\x14 \x03(\x0e2 .countersign.secret.v1.CopyStateR\x06copies\"\xb8\x01\n" +
+	"\x10CheckHeldRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x122\n" +
+	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x123\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1b.countersign.secret.v1.CopyR\x06copies\x12'\n" +
+	"\x0fsvids_withdrawn\x18\x04 \x01(\bR\x0esvidsWithdrawn\"\xa3\x01\n" +
+	"\x11CheckHeldResponse\x12\x1a\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\x128\n" +
+	"\arefused\x18\x02 \x01(\v2\x1e.countersign.workload.v1.ErrorR\arefused\x128\n" +
+	"\x06copies\x18\x03 \x03(\x0e2 .countersign.secret.v1.CopyStateR\x06copies\"\x88\x01\n" +
 	"\x12WriteSecretRequest\x12=\n" +
 	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x123\n" +
 	"\x03put\x18\x02 \x01(\v2!.countersign.secret.v1.PutRequestR\x03put\"\x8f\x01\n" +
@@ -1650,7 +1790,7 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x05Watch\x12#.countersign.secret.v1.WatchRequest\x1a\x1d.countersign.secret.v1.Update0\x01\x12L\n" +
 	"\x03Put\x12!.countersign.secret.v1.PutRequest\x1a\".countersign.secret.v1.PutResponse\x12O\n" +
 	"\x04List\x12\".countersign.secret.v1.ListRequest\x1a#.countersign.secret.v1.ListResponse\x12X\n" +
-	"\aTransit\x12%.countersign.secret.v1.TransitRequest\x1a&.countersign.secret.v1.TransitResponse2\xee\x03\n" +
+	"\aTransit\x12%.countersign.secret.v1.TransitRequest\x1a&.countersign.secret.v1.TransitResponse2\xce\x04\n" +
 	"\x06Broker\x12a\n" +
 	"\n" +
 	"ReadSecret\x12(.countersign.secret.v1.ReadSecretRequest\x1a).countersign.secret.v1.ReadSecretResponse\x12\\\n" +
@@ -1658,7 +1798,8 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\x0fListSecretNames\x12-.countersign.secret.v1.ListSecretNamesRequest\x1a#.countersign.secret.v1.ListResponse\x12^\n" +
 	"\n" +
 	"UseTransit\x12(.countersign.secret.v1.UseTransitRequest\x1a&.countersign.secret.v1.TransitResponse\x12\\\n" +
-	"\aChanges\x12%.countersign.secret.v1.ChangesRequest\x1a&.countersign.secret.v1.ChangesResponse(\x010\x01B3Z1countersign.io/countersign/api/secret/v1;secretv1b\x06proto3"
+	"\aChanges\x12%.countersign.secret.v1.ChangesRequest\x1a&.countersign.secret.v1.ChangesResponse(\x010\x01\x12^\n" +
+	"\tCheckHeld\x12'.countersign.secret.v1.CheckHeldRequest\x1a(.countersign.secret.v1.CheckHeldResponseB3Z1countersign.io/countersign/api/secret/v1;secretv1b\x06proto3"
 
 var (
 	file_api_secret_v1_secret_proto_rawDescOnce sync.Once
@@ -1673,7 +1814,7 @@ func file_api_secret_v1_secret_proto_rawDescGZIP() []byte {
 }
 
 var file_api_secret_v1_secret_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_api_secret_v1_secret_proto_goTypes = []any{
 	(CopyState)(0),                 // 0: countersign.secret.v1.CopyState
 	(*GetRequest)(nil),             // 1: countersign.secret.v1.GetRequest
@@ -1692,69 +1833,78 @@ var file_api_secret_v1_secret_proto_goTypes = []any{
 	(*Copy)(nil),                   // 14: countersign.secret.v1.Copy
 	(*ReadSecretRequest)(nil),      // 15: countersign.secret.v1.ReadSecretRequest
 	(*ReadSecretResponse)(nil),     // 16: countersign.secret.v1.ReadSecretResponse
-	(*WriteSecretRequest)(nil),     // 17: countersign.secret.v1.WriteSecretRequest
-	(*ListSecretNamesRequest)(nil), // 18: countersign.secret.v1.ListSecretNamesRequest
-	(*UseTransitRequest)(nil),      // 19: countersign.secret.v1.UseTransitRequest
-	(*ChangesRequest)(nil),         // 20: countersign.secret.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 21: countersign.secret.v1.ChangesResponse
-	nil,                            // 22: countersign.secret.v1.WatchRequest.HaveEntry
-	nil,                            // 23: countersign.secret.v1.WatchRequest.ReceiptsEntry
-	(*timestamppb.Timestamp)(nil),  // 24: google.protobuf.Timestamp
-	(*v1.Error)(nil),               // 25: countersign.workload.v1.Error
-	(*v1.Evidence)(nil),            // 26: countersign.workload.v1.Evidence
+	(*CheckHeldRequest)(nil),       // 17: countersign.secret.v1.CheckHeldRequest
+	(*CheckHeldResponse)(nil),      // 18: countersign.secret.v1.CheckHeldResponse
+	(*WriteSecretRequest)(nil),     // 19: countersign.secret.v1.WriteSecretRequest
+	(*ListSecretNamesRequest)(nil), // 20: countersign.secret.v1.ListSecretNamesRequest
+	(*UseTransitRequest)(nil),      // 21: countersign.secret.v1.UseTransitRequest
+	(*ChangesRequest)(nil),         // 22: countersign.secret.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 23: countersign.secret.v1.ChangesResponse
+	nil,                            // 24: countersign.secret.v1.WatchRequest.HaveEntry
+	nil,                            // 25: countersign.secret.v1.WatchRequest.ReceiptsEntry
+	(*timestamppb.Timestamp)(nil),  // 26: google.protobuf.Timestamp
+	(*v1.Error)(nil),               // 27: countersign.workload.v1.Error
+	(*v1.Evidence)(nil),            // 28: countersign.workload.v1.Evidence
+	(*v11.Proof)(nil),              // 29: countersign.node.v1.Proof
 }
 var file_api_secret_v1_secret_proto_depIdxs = []int32{
-	24, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
-	24, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
-	24, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
-	22, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
-	23, // 4: countersign.secret.v1.WatchRequest.receipts:type_name -> countersign.secret.v1.WatchRequest.ReceiptsEntry
+	26, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
+	26, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
+	26, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
+	24, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
+	25, // 4: countersign.secret.v1.WatchRequest.receipts:type_name -> countersign.secret.v1.WatchRequest.ReceiptsEntry
 	4,  // 5: countersign.secret.v1.WatchRequest.uses:type_name -> countersign.secret.v1.Use
 	2,  // 6: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
-	25, // 7: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
-	24, // 8: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
-	24, // 9: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 7: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
+	26, // 8: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
+	26, // 9: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
 	11, // 10: countersign.secret.v1.TransitRequest.kms:type_name -> countersign.secret.v1.KMSProvider
 	12, // 11: countersign.secret.v1.KMSProvider.used:type_name -> countersign.secret.v1.UsedKeyVersion
-	24, // 12: countersign.secret.v1.UsedKeyVersion.created_at:type_name -> google.protobuf.Timestamp
-	24, // 13: countersign.secret.v1.TransitResponse.key_created_at:type_name -> google.protobuf.Timestamp
-	26, // 14: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	26, // 12: countersign.secret.v1.UsedKeyVersion.created_at:type_name -> google.protobuf.Timestamp
+	26, // 13: countersign.secret.v1.TransitResponse.key_created_at:type_name -> google.protobuf.Timestamp
+	28, // 14: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
 	1,  // 15: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
 	14, // 16: countersign.secret.v1.ReadSecretRequest.copies:type_name -> countersign.secret.v1.Copy
-	25, // 17: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
+	27, // 17: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
 	2,  // 18: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
 	0,  // 19: countersign.secret.v1.ReadSecretResponse.copies:type_name -> countersign.secret.v1.CopyState
-	26, // 20: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	6,  // 21: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
-	26, // 22: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	8,  // 23: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
-	26, // 24: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	10, // 25: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
-	1,  // 26: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
-	3,  // 27: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
-	6,  // 28: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
-	8,  // 29: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
-	10, // 30: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
-	15, // 31: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
-	17, // 32: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
-	18, // 33: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
-	19, // 34: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
-	20, // 35: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
-	2,  // 36: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
-	5,  // 37: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
-	7,  // 38: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
-	9,  // 39: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
-	13, // 40: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
-	16, // 41: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
-	7,  // 42: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
-	9,  // 43: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
-	13, // 44: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
-	21, // 45: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
-	36, // [36:46] is the sub-list for method output_type
-	26, // [26:36] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	29, // 20: countersign.secret.v1.CheckHeldRequest.proofs:type_name -> countersign.node.v1.Proof
+	14, // 21: countersign.secret.v1.CheckHeldRequest.copies:type_name -> countersign.secret.v1.Copy
+	27, // 22: countersign.secret.v1.CheckHeldResponse.refused:type_name -> countersign.workload.v1.Error
+	0,  // 23: countersign.secret.v1.CheckHeldResponse.copies:type_name -> countersign.secret.v1.CopyState
+	28, // 24: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	6,  // 25: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
+	28, // 26: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	8,  // 27: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
+	28, // 28: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	10, // 29: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
+	1,  // 30: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
+	3,  // 31: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
+	6,  // 32: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
+	8,  // 33: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
+	10, // 34: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
+	15, // 35: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
+	19, // 36: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
+	20, // 37: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
+	21, // 38: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
+	22, // 39: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
+	17, // 40: countersign.secret.v1.Broker.CheckHeld:input_type -> countersign.secret.v1.CheckHeldRequest
+	2,  // 41: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
+	5,  // 42: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
+	7,  // 43: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
+	9,  // 44: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
+	13, // 45: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
+	16, // 46: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
+	7,  // 47: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
+	9,  // 48: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
+	13, // 49: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
+	23, // 50: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
+	18, // 51: countersign.secret.v1.Broker.CheckHeld:output_type -> countersign.secret.v1.CheckHeldResponse
+	41, // [41:52] is the sub-list for method output_type
+	30, // [30:41] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_api_secret_v1_secret_proto_init() }
@@ -1769,7 +1919,7 @@ func file_api_secret_v1_secret_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_secret_v1_secret_proto_rawDesc), len(file_api_secret_v1_secret_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

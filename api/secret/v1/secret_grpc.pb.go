@@ -290,6 +290,7 @@ const (
 	Broker_ListSecretNames_FullMethodName = "/countersign.secret.v1.Broker/ListSecretNames"
 	Broker_UseTransit_FullMethodName      = "/countersign.secret.v1.Broker/UseTransit"
 	Broker_Changes_FullMethodName         = "/countersign.secret.v1.Broker/Changes"
+	Broker_CheckHeld_FullMethodName       = "/countersign.secret.v1.Broker/CheckHeld"
 )
 
 // BrokerClient is the client API for Broker service.
@@ -304,6 +305,8 @@ type BrokerClient interface {
 	UseTransit(ctx context.Context, in *UseTransitRequest, opts ...grpc.CallOption) (*TransitResponse, error)
 	// Changes names the watched secrets about which the agent should ask again. It names each once when its watch begins.
 	Changes(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ChangesRequest, ChangesResponse], error)
+	// CheckHeld tells an agent whether a pod must give up a secret. It needs no API server, and it grants nothing.
+	CheckHeld(ctx context.Context, in *CheckHeldRequest, opts ...grpc.CallOption) (*CheckHeldResponse, error)
 }
 
 type brokerClient struct {
@@ -367,6 +370,16 @@ func (c *brokerClient) Changes(ctx context.Context, opts ...grpc.CallOption) (gr
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Broker_ChangesClient = grpc.BidiStreamingClient[ChangesRequest, ChangesResponse]
 
+func (c *brokerClient) CheckHeld(ctx context.Context, in *CheckHeldRequest, opts ...grpc.CallOption) (*CheckHeldResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckHeldResponse)
+	err := c.cc.Invoke(ctx, Broker_CheckHeld_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // BrokerServer is the server API for Broker service.
 // All implementations must embed UnimplementedBrokerServer
 // for forward compatibility.
@@ -379,6 +392,8 @@ type BrokerServer interface {
 	UseTransit(context.Context, *UseTransitRequest) (*TransitResponse, error)
 	// Changes names the watched secrets about which the agent should ask again. It names each once when its watch begins.
 	Changes(grpc.BidiStreamingServer[ChangesRequest, ChangesResponse]) error
+	// CheckHeld tells an agent whether a pod must give up a secret. It needs no API server, and it grants nothing.
+	CheckHeld(context.Context, *CheckHeldRequest) (*CheckHeldResponse, error)
 	mustEmbedUnimplementedBrokerServer()
 }
 
@@ -403,6 +418,9 @@ func (UnimplementedBrokerServer) UseTransit(context.Context, *UseTransitRequest)
 }
 func (UnimplementedBrokerServer) Changes(grpc.BidiStreamingServer[ChangesRequest, ChangesResponse]) error {
 	return status.Error(codes.Unimplemented, "method Changes not implemented")
+}
+func (UnimplementedBrokerServer) CheckHeld(context.Context, *CheckHeldRequest) (*CheckHeldResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckHeld not implemented")
 }
 func (UnimplementedBrokerServer) mustEmbedUnimplementedBrokerServer() {}
 func (UnimplementedBrokerServer) testEmbeddedByValue()                {}
@@ -504,6 +522,24 @@ func _Broker_Changes_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Broker_ChangesServer = grpc.BidiStreamingServer[ChangesRequest, ChangesResponse]
 
+func _Broker_CheckHeld_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckHeldRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(BrokerServer).CheckHeld(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Broker_CheckHeld_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(BrokerServer).CheckHeld(ctx, req.(*CheckHeldRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Broker_ServiceDesc is the grpc.ServiceDesc for Broker service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -526,6 +562,10 @@ var Broker_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "UseTransit",
 			Handler:    _Broker_UseTransit_Handler,
+		},
+		{
+			MethodName: "CheckHeld",
+			Handler:    _Broker_CheckHeld_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{
