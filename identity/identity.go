@@ -27,6 +27,7 @@ const (
 	MaxAudiences      = 32
 	MaxAudienceBytes  = 512
 	MaxBatch          = 50 // X.509 requests in one call
+	MaxCheckedPeers   = 25 // SPIFFE IDs in one call of CheckPeers
 	MaxX509TTL        = 24 * time.Hour
 	MaxJWTTL          = 24 * time.Hour
 	MinTTL            = 5 * time.Second

@@ -35,6 +35,8 @@ const (
 	reasonResets       = "too many HTTP/2 streams were reset"
 	reasonProxyHeader  = "the client sent its own PROXY header"
 
+	reasonPeerWithdrawn = "the peer's SVID has expired, and nothing grants its SPIFFE ID any more"
+
 	reasonStrict       = "the namespace is strict, and the connection is plaintext"
 	reasonLateHello    = "the mesh's handshake came after the program's greeting"
 	reasonNoAnswer     = "the directory gave no answer about the address"

@@ -124,6 +124,7 @@ func start(agent *feed.Client, r *rules, log *slog.Logger) (stop func()) {
 	all.Go(r.RunEmbedded)
 	all.Go(func() { agent.WatchIdentity(watching) })
 	all.Go(func() { agent.WatchRules(watching) })
+	all.Go(func() { feed.WatchPeers(watching, meshv1.NewMeshClient(agent.Conn), r, log) })
 	all.Go(func() {
 		defer endWatches()
 		select {

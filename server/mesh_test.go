@@ -37,7 +37,7 @@ func (w *world) meshAgent(t *testing.T, cfg agent.Config) (client meshv1.MeshCli
 		},
 	})
 	w.state.Must(err)
-	mesh.Register(sockets, a.Relay())
+	mesh.Register(sockets, a.Relay(), a)
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { a.Run(ctx) })
@@ -92,6 +92,11 @@ func TestMeshBothWays(t *testing.T) {
 				d := w.srv.push.RuleDelivery(rule.To, rule.Revision)
 				return len(d) == 1 && d[0].Has && d[0].Connected
 			})
+
+			peers, err := client.CheckPeers(ctx, &meshv1.CheckPeersRequest{SpiffeIds: []string{from, to}})
+			if got := peers.GetWithdrawn(); err != nil || len(got) != 1 || got[0] != from {
+				t.Errorf("withdrawn peers = %q, %v; want only %s", got, err, from)
+			}
 
 			count := func(denied bool) *meshv1.Traffic {
 				return api.TrafficToWire(&identity.Traffic{

@@ -34,6 +34,8 @@ type Config struct {
 	Ledger    Ledger
 	// Ready must return an error while this member may not issue.
 	Ready func() error
+	// ReadBarrier must return nil only once State has every acknowledged write.
+	ReadBarrier func(context.Context) error
 	// Federated returns the federated bundles that the caller needs with these results.
 	Federated       func(rpc.Call, []*workloadv1.X509Result) []*workloadv1.Bundle
 	X509TTL, JWTTTL time.Duration // the CA's default lifetimes
@@ -54,6 +56,7 @@ type State interface {
 	MatchWithoutFacts(sel []identity.Selector, only []string, limit int) (entries []*identity.Entry, complete bool)
 	Revocations() *revocation.Set
 	ACMEAccount(name string) (*identity.ACMEAccount, bool)
+	ACMEAccounts() []identity.ACMEAccount
 	Authorities() []identity.Authority
 }
 
@@ -64,6 +67,8 @@ type entryReader interface {
 	// FactsMatter reports whether an entry could match these selectors (sorted) if the pod's labels or owner were
 	// known. It runs at every issuance.
 	FactsMatter(sel []identity.Selector) bool
+	// EntriesGiving returns all entries that may give an ID of the pattern, possibly with expired ones.
+	EntriesGiving(pattern identity.Pattern) []*identity.Entry
 }
 
 type kubeStore interface {

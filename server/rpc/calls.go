@@ -46,6 +46,10 @@ var calls = map[string]Row{
 	},
 
 	// They decide nothing, so only refusals are recorded.
+	workloadv1.Workload_CheckPeers_FullMethodName: {
+		By:     Agent | Guest,
+		Action: "agent.check_peers", Mode: AuditByHandler,
+	},
 	nodev1.Brokers_WatchBroker_FullMethodName: {
 		By:     Agent,
 		Action: "agent.watch_broker", Mode: AuditByHandler, Streams: true,

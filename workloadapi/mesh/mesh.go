@@ -1,5 +1,5 @@
-// Package mesh serves proxies on the Workload API's sockets: it sends them the rules of their own identities, and takes
-// their counts. Proxies are as untrusted as any other caller.
+// Package mesh serves proxies on the Workload API's sockets: it sends them the rules of their own identities, takes
+// their counts, and asks the members about their peers. Proxies are as untrusted as any other caller.
 package mesh
 
 import (
@@ -16,6 +16,7 @@ import (
 
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/revocation/delta"
@@ -37,10 +38,16 @@ var errNotRead = fmt.Errorf("%w: the proxy did not read the intentions that the 
 // Sockets identifies callers. *workloadapi.Server implements it, and describes the methods.
 type Sockets interface {
 	grpc.ServiceRegistrar
+	callers
+	BeforeSend(ctx context.Context, size int) error
+	ChargeMemberCall(ctx context.Context, refused bool)
+	Memo(ctx context.Context) *atomic.Value
+}
+
+type callers interface {
+	Attest(ctx context.Context) (attestor.Func, error)
 	Identities(ctx context.Context) (*identity.Update, error)
 	WatchIdentities(ctx context.Context, send func(*identity.Update) error) error
-	BeforeSend(ctx context.Context, size int) error
-	Memo(ctx context.Context) *atomic.Value
 }
 
 // Source connects to the members. Its methods must not wait for one. *relay.Relay implements it.
@@ -58,11 +65,12 @@ type service struct {
 	meshv1.UnsafeMeshServer
 	sockets Sockets
 	source  Source
+	members Members
 }
 
 // Register adds the service Mesh to the sockets.
-func Register(sockets Sockets, source Source) {
-	meshv1.RegisterMeshServer(sockets, &service{sockets: sockets, source: source})
+func Register(sockets Sockets, source Source, members Members) {
+	meshv1.RegisterMeshServer(sockets, &service{sockets: sockets, source: source, members: members})
 }
 
 // watched is the memo of a connection: the SVID whose rules it followed last, and until when it may report under it.

@@ -84,7 +84,7 @@ func newNode(t *testing.T) *node {
 		Path: filepath.Join(dir, "n"), Source: asAgent{n}, Attestor: n,
 		Limits: workloadapi.Limits{Caller: workloadapi.Quota{Streams: 2}},
 	}))
-	Register(memoSpy{s, n}, n)
+	Register(memoSpy{s, n}, n, nil)
 	must(s.Open(filepath.Join(dir, "v"), 0, "web", func(context.Context) (*attestor.Workload, error) {
 		return &attestor.Workload{Key: web}, nil
 	}))

@@ -25,6 +25,94 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type CheckPeersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	SpiffeIds     []string               `protobuf:"bytes,1,rep,name=spiffe_ids,json=spiffeIds,proto3" json:"spiffe_ids,omitempty"` // at most 25, all of the caller's trust domain
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckPeersRequest) Reset() {
+	*x = CheckPeersRequest{}
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckPeersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckPeersRequest) ProtoMessage() {}
+
+func (x *CheckPeersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckPeersRequest.ProtoReflect.Descriptor instead.
+func (*CheckPeersRequest) Descriptor() ([]byte, []int) {
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *CheckPeersRequest) GetSpiffeIds() []string {
+	if x != nil {
+		return x.SpiffeIds
+	}
+	return nil
+}
+
+type CheckPeersResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Withdrawn     []string               `protobuf:"bytes,1,rep,name=withdrawn,proto3" json:"withdrawn,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckPeersResponse) Reset() {
+	*x = CheckPeersResponse{}
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckPeersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckPeersResponse) ProtoMessage() {}
+
+func (x *CheckPeersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckPeersResponse.ProtoReflect.Descriptor instead.
+func (*CheckPeersResponse) Descriptor() ([]byte, []int) {
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *CheckPeersResponse) GetWithdrawn() []string {
+	if x != nil {
+		return x.Withdrawn
+	}
+	return nil
+}
+
 type WatchRulesRequest struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	SpiffeId         string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
@@ -37,7 +125,7 @@ type WatchRulesRequest struct {
 
 func (x *WatchRulesRequest) Reset() {
 	*x = WatchRulesRequest{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[0]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -49,7 +137,7 @@ func (x *WatchRulesRequest) String() string {
 func (*WatchRulesRequest) ProtoMessage() {}
 
 func (x *WatchRulesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[0]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -62,7 +150,7 @@ func (x *WatchRulesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRulesRequest.ProtoReflect.Descriptor instead.
 func (*WatchRulesRequest) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{0}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *WatchRulesRequest) GetSpiffeId() string {
@@ -115,7 +203,7 @@ type RuleSet struct {
 
 func (x *RuleSet) Reset() {
 	*x = RuleSet{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[1]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -127,7 +215,7 @@ func (x *RuleSet) String() string {
 func (*RuleSet) ProtoMessage() {}
 
 func (x *RuleSet) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[1]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -140,7 +228,7 @@ func (x *RuleSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RuleSet.ProtoReflect.Descriptor instead.
 func (*RuleSet) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{1}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *RuleSet) GetSpiffeId() string {
@@ -222,7 +310,7 @@ type Revocations struct {
 
 func (x *Revocations) Reset() {
 	*x = Revocations{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -234,7 +322,7 @@ func (x *Revocations) String() string {
 func (*Revocations) ProtoMessage() {}
 
 func (x *Revocations) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[2]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -247,7 +335,7 @@ func (x *Revocations) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocations.ProtoReflect.Descriptor instead.
 func (*Revocations) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{2}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Revocations) GetRecords() []*Revocation {
@@ -305,7 +393,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -317,7 +405,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[3]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -330,7 +418,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{3}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Revocation) GetSerial() []byte {
@@ -421,7 +509,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -433,7 +521,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[4]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -446,7 +534,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{4}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Revoked) GetIds() []string {
@@ -472,7 +560,7 @@ type EgressSupport struct {
 
 func (x *EgressSupport) Reset() {
 	*x = EgressSupport{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -484,7 +572,7 @@ func (x *EgressSupport) String() string {
 func (*EgressSupport) ProtoMessage() {}
 
 func (x *EgressSupport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[5]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -497,7 +585,7 @@ func (x *EgressSupport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EgressSupport.ProtoReflect.Descriptor instead.
 func (*EgressSupport) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
 }
 
 type ReportRequest struct {
@@ -514,7 +602,7 @@ type ReportRequest struct {
 
 func (x *ReportRequest) Reset() {
 	*x = ReportRequest{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -526,7 +614,7 @@ func (x *ReportRequest) String() string {
 func (*ReportRequest) ProtoMessage() {}
 
 func (x *ReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[6]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -539,7 +627,7 @@ func (x *ReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
 func (*ReportRequest) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{6}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ReportRequest) GetReporter() string {
@@ -578,7 +666,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +678,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -603,7 +691,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{9}
 }
 
 // Intention is identity.Intention.
@@ -627,7 +715,7 @@ type Intention struct {
 
 func (x *Intention) Reset() {
 	*x = Intention{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -639,7 +727,7 @@ func (x *Intention) String() string {
 func (*Intention) ProtoMessage() {}
 
 func (x *Intention) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -652,7 +740,7 @@ func (x *Intention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Intention.ProtoReflect.Descriptor instead.
 func (*Intention) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{8}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Intention) GetId() string {
@@ -750,7 +838,7 @@ type HTTPMatch struct {
 
 func (x *HTTPMatch) Reset() {
 	*x = HTTPMatch{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -762,7 +850,7 @@ func (x *HTTPMatch) String() string {
 func (*HTTPMatch) ProtoMessage() {}
 
 func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -775,7 +863,7 @@ func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HTTPMatch.ProtoReflect.Descriptor instead.
 func (*HTTPMatch) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{9}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *HTTPMatch) GetMethod() string {
@@ -809,7 +897,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -821,7 +909,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -834,7 +922,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{10}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Header) GetName() string {
@@ -883,7 +971,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -895,7 +983,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -908,7 +996,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{11}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Traffic) GetKind() string {
@@ -1070,7 +1158,7 @@ type Revocation_Upstream struct {
 
 func (x *Revocation_Upstream) Reset() {
 	*x = Revocation_Upstream{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1170,7 @@ func (x *Revocation_Upstream) String() string {
 func (*Revocation_Upstream) ProtoMessage() {}
 
 func (x *Revocation_Upstream) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1183,7 @@ func (x *Revocation_Upstream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation_Upstream.ProtoReflect.Descriptor instead.
 func (*Revocation_Upstream) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{3, 0}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{5, 0}
 }
 
 func (x *Revocation_Upstream) GetRevision() uint64 {
@@ -1130,7 +1218,12 @@ var File_api_mesh_v1_mesh_proto protoreflect.FileDescriptor
 
 const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/mesh/v1/mesh.proto\x12\x13countersign.mesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa3\x01\n" +
+	"\x16api/mesh/v1/mesh.proto\x12\x13countersign.mesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"2\n" +
+	"\x11CheckPeersRequest\x12\x1d\n" +
+	"\n" +
+	"spiffe_ids\x18\x01 \x03(\tR\tspiffeIds\"2\n" +
+	"\x12CheckPeersResponse\x12\x1c\n" +
+	"\twithdrawn\x18\x01 \x03(\tR\twithdrawn\"\xa3\x01\n" +
 	"\x11WatchRulesRequest\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12!\n" +
 	"\fonly_revoked\x18\x02 \x01(\bR\vonlyRevoked\x12+\n" +
@@ -1230,11 +1323,13 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\x06secret\x18\x12 \x01(\tR\x06secret\x12\x18\n" +
 	"\aversion\x18\x13 \x01(\x04R\aversion\x12\x16\n" +
 	"\x06failed\x18\x14 \x01(\x04R\x06failed\x12\x18\n" +
-	"\alatency\x18\x15 \x03(\x04R\alatency2\xaf\x01\n" +
+	"\alatency\x18\x15 \x03(\x04R\alatency2\x8e\x02\n" +
 	"\x04Mesh\x12T\n" +
 	"\n" +
 	"WatchRules\x12&.countersign.mesh.v1.WatchRulesRequest\x1a\x1c.countersign.mesh.v1.RuleSet0\x01\x12Q\n" +
-	"\x06Report\x12\".countersign.mesh.v1.ReportRequest\x1a#.countersign.mesh.v1.ReportResponseB/Z-countersign.io/countersign/api/mesh/v1;meshv1b\x06proto3"
+	"\x06Report\x12\".countersign.mesh.v1.ReportRequest\x1a#.countersign.mesh.v1.ReportResponse\x12]\n" +
+	"\n" +
+	"CheckPeers\x12&.countersign.mesh.v1.CheckPeersRequest\x1a'.countersign.mesh.v1.CheckPeersResponseB/Z-countersign.io/countersign/api/mesh/v1;meshv1b\x06proto3"
 
 var (
 	file_api_mesh_v1_mesh_proto_rawDescOnce sync.Once
@@ -1248,48 +1343,52 @@ func file_api_mesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_api_mesh_v1_mesh_proto_rawDescData
 }
 
-var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_api_mesh_v1_mesh_proto_goTypes = []any{
-	(*WatchRulesRequest)(nil),     // 0: countersign.mesh.v1.WatchRulesRequest
-	(*RuleSet)(nil),               // 1: countersign.mesh.v1.RuleSet
-	(*Revocations)(nil),           // 2: countersign.mesh.v1.Revocations
-	(*Revocation)(nil),            // 3: countersign.mesh.v1.Revocation
-	(*Revoked)(nil),               // 4: countersign.mesh.v1.Revoked
-	(*EgressSupport)(nil),         // 5: countersign.mesh.v1.EgressSupport
-	(*ReportRequest)(nil),         // 6: countersign.mesh.v1.ReportRequest
-	(*ReportResponse)(nil),        // 7: countersign.mesh.v1.ReportResponse
-	(*Intention)(nil),             // 8: countersign.mesh.v1.Intention
-	(*HTTPMatch)(nil),             // 9: countersign.mesh.v1.HTTPMatch
-	(*Header)(nil),                // 10: countersign.mesh.v1.Header
-	(*Traffic)(nil),               // 11: countersign.mesh.v1.Traffic
-	(*Revocation_Upstream)(nil),   // 12: countersign.mesh.v1.Revocation.Upstream
-	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
+	(*CheckPeersRequest)(nil),     // 0: countersign.mesh.v1.CheckPeersRequest
+	(*CheckPeersResponse)(nil),    // 1: countersign.mesh.v1.CheckPeersResponse
+	(*WatchRulesRequest)(nil),     // 2: countersign.mesh.v1.WatchRulesRequest
+	(*RuleSet)(nil),               // 3: countersign.mesh.v1.RuleSet
+	(*Revocations)(nil),           // 4: countersign.mesh.v1.Revocations
+	(*Revocation)(nil),            // 5: countersign.mesh.v1.Revocation
+	(*Revoked)(nil),               // 6: countersign.mesh.v1.Revoked
+	(*EgressSupport)(nil),         // 7: countersign.mesh.v1.EgressSupport
+	(*ReportRequest)(nil),         // 8: countersign.mesh.v1.ReportRequest
+	(*ReportResponse)(nil),        // 9: countersign.mesh.v1.ReportResponse
+	(*Intention)(nil),             // 10: countersign.mesh.v1.Intention
+	(*HTTPMatch)(nil),             // 11: countersign.mesh.v1.HTTPMatch
+	(*Header)(nil),                // 12: countersign.mesh.v1.Header
+	(*Traffic)(nil),               // 13: countersign.mesh.v1.Traffic
+	(*Revocation_Upstream)(nil),   // 14: countersign.mesh.v1.Revocation.Upstream
+	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
 }
 var file_api_mesh_v1_mesh_proto_depIdxs = []int32{
-	8,  // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
-	13, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
-	4,  // 2: countersign.mesh.v1.RuleSet.revoked:type_name -> countersign.mesh.v1.Revoked
-	2,  // 3: countersign.mesh.v1.RuleSet.revocations:type_name -> countersign.mesh.v1.Revocations
-	3,  // 4: countersign.mesh.v1.Revocations.records:type_name -> countersign.mesh.v1.Revocation
-	13, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
-	13, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
-	13, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
-	13, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	13, // 9: countersign.mesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	12, // 10: countersign.mesh.v1.Revocation.upstream:type_name -> countersign.mesh.v1.Revocation.Upstream
-	11, // 11: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
-	9,  // 12: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
-	13, // 13: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
-	13, // 14: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
-	10, // 15: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
-	13, // 16: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
-	13, // 17: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
-	0,  // 18: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
-	6,  // 19: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
-	1,  // 20: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
-	7,  // 21: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
-	20, // [20:22] is the sub-list for method output_type
-	18, // [18:20] is the sub-list for method input_type
+	10, // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
+	15, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
+	6,  // 2: countersign.mesh.v1.RuleSet.revoked:type_name -> countersign.mesh.v1.Revoked
+	4,  // 3: countersign.mesh.v1.RuleSet.revocations:type_name -> countersign.mesh.v1.Revocations
+	5,  // 4: countersign.mesh.v1.Revocations.records:type_name -> countersign.mesh.v1.Revocation
+	15, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
+	15, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
+	15, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
+	15, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 9: countersign.mesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	14, // 10: countersign.mesh.v1.Revocation.upstream:type_name -> countersign.mesh.v1.Revocation.Upstream
+	13, // 11: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
+	11, // 12: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
+	15, // 13: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 14: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
+	12, // 15: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
+	15, // 16: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
+	15, // 17: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
+	2,  // 18: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
+	8,  // 19: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
+	0,  // 20: countersign.mesh.v1.Mesh.CheckPeers:input_type -> countersign.mesh.v1.CheckPeersRequest
+	3,  // 21: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
+	9,  // 22: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
+	1,  // 23: countersign.mesh.v1.Mesh.CheckPeers:output_type -> countersign.mesh.v1.CheckPeersResponse
+	21, // [21:24] is the sub-list for method output_type
+	18, // [18:21] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
 	18, // [18:18] is the sub-list for extension extendee
 	0,  // [0:18] is the sub-list for field type_name
@@ -1306,7 +1405,7 @@ func file_api_mesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_mesh_v1_mesh_proto_rawDesc), len(file_api_mesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Mesh_WatchRules_FullMethodName = "/countersign.mesh.v1.Mesh/WatchRules"
 	Mesh_Report_FullMethodName     = "/countersign.mesh.v1.Mesh/Report"
+	Mesh_CheckPeers_FullMethodName = "/countersign.mesh.v1.Mesh/CheckPeers"
 )
 
 // MeshClient is the client API for Mesh service.
@@ -35,6 +36,9 @@ type MeshClient interface {
 	WatchRules(ctx context.Context, in *WatchRulesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RuleSet], error)
 	// Report hands over what the proxy has decided since its last report.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
+	// CheckPeers asks a member which of the SPIFFE IDs nothing grants any more. It is for open connections that have
+	// outlasted their peer's SVID.
+	CheckPeers(ctx context.Context, in *CheckPeersRequest, opts ...grpc.CallOption) (*CheckPeersResponse, error)
 }
 
 type meshClient struct {
@@ -74,6 +78,16 @@ func (c *meshClient) Report(ctx context.Context, in *ReportRequest, opts ...grpc
 	return out, nil
 }
 
+func (c *meshClient) CheckPeers(ctx context.Context, in *CheckPeersRequest, opts ...grpc.CallOption) (*CheckPeersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckPeersResponse)
+	err := c.cc.Invoke(ctx, Mesh_CheckPeers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // MeshServer is the server API for Mesh service.
 // All implementations must embed UnimplementedMeshServer
 // for forward compatibility.
@@ -83,6 +97,9 @@ type MeshServer interface {
 	WatchRules(*WatchRulesRequest, grpc.ServerStreamingServer[RuleSet]) error
 	// Report hands over what the proxy has decided since its last report.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)
+	// CheckPeers asks a member which of the SPIFFE IDs nothing grants any more. It is for open connections that have
+	// outlasted their peer's SVID.
+	CheckPeers(context.Context, *CheckPeersRequest) (*CheckPeersResponse, error)
 	mustEmbedUnimplementedMeshServer()
 }
 
@@ -98,6 +115,9 @@ func (UnimplementedMeshServer) WatchRules(*WatchRulesRequest, grpc.ServerStreami
 }
 func (UnimplementedMeshServer) Report(context.Context, *ReportRequest) (*ReportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Report not implemented")
+}
+func (UnimplementedMeshServer) CheckPeers(context.Context, *CheckPeersRequest) (*CheckPeersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckPeers not implemented")
 }
 func (UnimplementedMeshServer) mustEmbedUnimplementedMeshServer() {}
 func (UnimplementedMeshServer) testEmbeddedByValue()              {}
@@ -149,6 +169,24 @@ func _Mesh_Report_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Mesh_CheckPeers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckPeersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MeshServer).CheckPeers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Mesh_CheckPeers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MeshServer).CheckPeers(ctx, req.(*CheckPeersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Mesh_ServiceDesc is the grpc.ServiceDesc for Mesh service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -159,6 +197,10 @@ var Mesh_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Report",
 			Handler:    _Mesh_Report_Handler,
+		},
+		{
+			MethodName: "CheckPeers",
+			Handler:    _Mesh_CheckPeers_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -25,6 +25,102 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type CheckPeersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Evidence      *Evidence              `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`                    // of the workload that asks; only a caller without a certificate needs it
+	SpiffeIds     []string               `protobuf:"bytes,2,rep,name=spiffe_ids,json=spiffeIds,proto3" json:"spiffe_ids,omitempty"` // at most 25, all of this trust domain
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckPeersRequest) Reset() {
+	*x = CheckPeersRequest{}
+	mi := &file_api_workload_v1_workload_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckPeersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckPeersRequest) ProtoMessage() {}
+
+func (x *CheckPeersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_workload_v1_workload_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckPeersRequest.ProtoReflect.Descriptor instead.
+func (*CheckPeersRequest) Descriptor() ([]byte, []int) {
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *CheckPeersRequest) GetEvidence() *Evidence {
+	if x != nil {
+		return x.Evidence
+	}
+	return nil
+}
+
+func (x *CheckPeersRequest) GetSpiffeIds() []string {
+	if x != nil {
+		return x.SpiffeIds
+	}
+	return nil
+}
+
+type CheckPeersResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Withdrawn     []string               `protobuf:"bytes,1,rep,name=withdrawn,proto3" json:"withdrawn,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckPeersResponse) Reset() {
+	*x = CheckPeersResponse{}
+	mi := &file_api_workload_v1_workload_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckPeersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckPeersResponse) ProtoMessage() {}
+
+func (x *CheckPeersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_workload_v1_workload_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckPeersResponse.ProtoReflect.Descriptor instead.
+func (*CheckPeersResponse) Descriptor() ([]byte, []int) {
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *CheckPeersResponse) GetWithdrawn() []string {
+	if x != nil {
+		return x.Withdrawn
+	}
+	return nil
+}
+
 type Evidence struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Selectors   []string               `protobuf:"bytes,1,rep,name=selectors,proto3" json:"selectors,omitempty"`                        // what the agent saw: unix:, systemd:, docker:
@@ -38,7 +134,7 @@ type Evidence struct {
 
 func (x *Evidence) Reset() {
 	*x = Evidence{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[0]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -50,7 +146,7 @@ func (x *Evidence) String() string {
 func (*Evidence) ProtoMessage() {}
 
 func (x *Evidence) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[0]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -63,7 +159,7 @@ func (x *Evidence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Evidence.ProtoReflect.Descriptor instead.
 func (*Evidence) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{0}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Evidence) GetSelectors() []string {
@@ -103,7 +199,7 @@ type IssueX509Request struct {
 
 func (x *IssueX509Request) Reset() {
 	*x = IssueX509Request{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[1]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -115,7 +211,7 @@ func (x *IssueX509Request) String() string {
 func (*IssueX509Request) ProtoMessage() {}
 
 func (x *IssueX509Request) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[1]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -128,7 +224,7 @@ func (x *IssueX509Request) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueX509Request.ProtoReflect.Descriptor instead.
 func (*IssueX509Request) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{1}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *IssueX509Request) GetRequests() []*X509Request {
@@ -150,7 +246,7 @@ type X509Request struct {
 
 func (x *X509Request) Reset() {
 	*x = X509Request{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[2]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -162,7 +258,7 @@ func (x *X509Request) String() string {
 func (*X509Request) ProtoMessage() {}
 
 func (x *X509Request) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[2]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -175,7 +271,7 @@ func (x *X509Request) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use X509Request.ProtoReflect.Descriptor instead.
 func (*X509Request) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{2}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *X509Request) GetEvidence() *Evidence {
@@ -213,7 +309,7 @@ type IssueX509Response struct {
 
 func (x *IssueX509Response) Reset() {
 	*x = IssueX509Response{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[3]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -225,7 +321,7 @@ func (x *IssueX509Response) String() string {
 func (*IssueX509Response) ProtoMessage() {}
 
 func (x *IssueX509Response) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[3]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -238,7 +334,7 @@ func (x *IssueX509Response) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueX509Response.ProtoReflect.Descriptor instead.
 func (*IssueX509Response) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{3}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *IssueX509Response) GetResults() []*X509Result {
@@ -294,7 +390,7 @@ type X509Result struct {
 
 func (x *X509Result) Reset() {
 	*x = X509Result{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[4]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -306,7 +402,7 @@ func (x *X509Result) String() string {
 func (*X509Result) ProtoMessage() {}
 
 func (x *X509Result) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[4]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -319,7 +415,7 @@ func (x *X509Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use X509Result.ProtoReflect.Descriptor instead.
 func (*X509Result) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{4}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *X509Result) GetError() *Error {
@@ -356,7 +452,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[5]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -368,7 +464,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[5]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -381,7 +477,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{5}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Error) GetCode() uint32 {
@@ -433,7 +529,7 @@ type X509SVID struct {
 
 func (x *X509SVID) Reset() {
 	*x = X509SVID{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[6]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -445,7 +541,7 @@ func (x *X509SVID) String() string {
 func (*X509SVID) ProtoMessage() {}
 
 func (x *X509SVID) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[6]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -458,7 +554,7 @@ func (x *X509SVID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use X509SVID.ProtoReflect.Descriptor instead.
 func (*X509SVID) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{6}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *X509SVID) GetEntryId() string {
@@ -549,7 +645,7 @@ type IssueJWTRequest struct {
 
 func (x *IssueJWTRequest) Reset() {
 	*x = IssueJWTRequest{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[7]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -561,7 +657,7 @@ func (x *IssueJWTRequest) String() string {
 func (*IssueJWTRequest) ProtoMessage() {}
 
 func (x *IssueJWTRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[7]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -574,7 +670,7 @@ func (x *IssueJWTRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueJWTRequest.ProtoReflect.Descriptor instead.
 func (*IssueJWTRequest) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{7}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *IssueJWTRequest) GetEvidence() *Evidence {
@@ -610,7 +706,7 @@ type IssueJWTResponse struct {
 
 func (x *IssueJWTResponse) Reset() {
 	*x = IssueJWTResponse{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[8]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -622,7 +718,7 @@ func (x *IssueJWTResponse) String() string {
 func (*IssueJWTResponse) ProtoMessage() {}
 
 func (x *IssueJWTResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[8]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -635,7 +731,7 @@ func (x *IssueJWTResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueJWTResponse.ProtoReflect.Descriptor instead.
 func (*IssueJWTResponse) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{8}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *IssueJWTResponse) GetSvids() []*JWTSVID {
@@ -681,7 +777,7 @@ type JWTSVID struct {
 
 func (x *JWTSVID) Reset() {
 	*x = JWTSVID{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[9]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -693,7 +789,7 @@ func (x *JWTSVID) String() string {
 func (*JWTSVID) ProtoMessage() {}
 
 func (x *JWTSVID) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[9]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -706,7 +802,7 @@ func (x *JWTSVID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JWTSVID.ProtoReflect.Descriptor instead.
 func (*JWTSVID) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{9}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *JWTSVID) GetEntryId() string {
@@ -790,7 +886,7 @@ type Bundle struct {
 
 func (x *Bundle) Reset() {
 	*x = Bundle{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[10]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -802,7 +898,7 @@ func (x *Bundle) String() string {
 func (*Bundle) ProtoMessage() {}
 
 func (x *Bundle) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[10]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -815,7 +911,7 @@ func (x *Bundle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bundle.ProtoReflect.Descriptor instead.
 func (*Bundle) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{10}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Bundle) GetTrustDomain() string {
@@ -919,7 +1015,7 @@ type JWTKey struct {
 
 func (x *JWTKey) Reset() {
 	*x = JWTKey{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[11]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -931,7 +1027,7 @@ func (x *JWTKey) String() string {
 func (*JWTKey) ProtoMessage() {}
 
 func (x *JWTKey) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[11]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -944,7 +1040,7 @@ func (x *JWTKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JWTKey.ProtoReflect.Descriptor instead.
 func (*JWTKey) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{11}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *JWTKey) GetKid() string {
@@ -972,7 +1068,7 @@ type IssueWITRequest struct {
 
 func (x *IssueWITRequest) Reset() {
 	*x = IssueWITRequest{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1080,7 @@ func (x *IssueWITRequest) String() string {
 func (*IssueWITRequest) ProtoMessage() {}
 
 func (x *IssueWITRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[12]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1093,7 @@ func (x *IssueWITRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueWITRequest.ProtoReflect.Descriptor instead.
 func (*IssueWITRequest) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{12}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *IssueWITRequest) GetEvidence() *Evidence {
@@ -1031,7 +1127,7 @@ type IssueWITResponse struct {
 
 func (x *IssueWITResponse) Reset() {
 	*x = IssueWITResponse{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[13]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +1139,7 @@ func (x *IssueWITResponse) String() string {
 func (*IssueWITResponse) ProtoMessage() {}
 
 func (x *IssueWITResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[13]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,7 +1152,7 @@ func (x *IssueWITResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueWITResponse.ProtoReflect.Descriptor instead.
 func (*IssueWITResponse) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{13}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *IssueWITResponse) GetSvids() []*WITSVID {
@@ -1083,7 +1179,7 @@ type WITSVID struct {
 
 func (x *WITSVID) Reset() {
 	*x = WITSVID{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[14]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1095,7 +1191,7 @@ func (x *WITSVID) String() string {
 func (*WITSVID) ProtoMessage() {}
 
 func (x *WITSVID) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[14]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1108,7 +1204,7 @@ func (x *WITSVID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WITSVID.ProtoReflect.Descriptor instead.
 func (*WITSVID) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{14}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WITSVID) GetEntryId() string {
@@ -1137,7 +1233,7 @@ type Bundle_Ending struct {
 
 func (x *Bundle_Ending) Reset() {
 	*x = Bundle_Ending{}
-	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1149,7 +1245,7 @@ func (x *Bundle_Ending) String() string {
 func (*Bundle_Ending) ProtoMessage() {}
 
 func (x *Bundle_Ending) ProtoReflect() protoreflect.Message {
-	mi := &file_api_workload_v1_workload_proto_msgTypes[15]
+	mi := &file_api_workload_v1_workload_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1162,7 +1258,7 @@ func (x *Bundle_Ending) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Bundle_Ending.ProtoReflect.Descriptor instead.
 func (*Bundle_Ending) Descriptor() ([]byte, []int) {
-	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{10, 0}
+	return file_api_workload_v1_workload_proto_rawDescGZIP(), []int{12, 0}
 }
 
 func (x *Bundle_Ending) GetId() string {
@@ -1190,7 +1286,13 @@ var File_api_workload_v1_workload_proto protoreflect.FileDescriptor
 
 const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\n" +
-	"\x1eapi/workload/v1/workload.proto\x12\x17countersign.workload.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"s\n" +
+	"\x1eapi/workload/v1/workload.proto\x12\x17countersign.workload.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"q\n" +
+	"\x11CheckPeersRequest\x12=\n" +
+	"\bevidence\x18\x01 \x01(\v2!.countersign.workload.v1.EvidenceR\bevidence\x12\x1d\n" +
+	"\n" +
+	"spiffe_ids\x18\x02 \x03(\tR\tspiffeIds\"2\n" +
+	"\x12CheckPeersResponse\x12\x1c\n" +
+	"\twithdrawn\x18\x01 \x03(\tR\twithdrawn\"s\n" +
 	"\bEvidence\x12\x1c\n" +
 	"\tselectors\x18\x01 \x03(\tR\tselectors\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\x12!\n" +
@@ -1286,11 +1388,13 @@ const file_api_workload_v1_workload_proto_rawDesc = "" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\":\n" +
 	"\aWITSVID\x12\x19\n" +
 	"\bentry_id\x18\x01 \x01(\tR\aentryId\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\tR\x05token2\xb0\x02\n" +
+	"\x05token\x18\x02 \x01(\tR\x05token2\x97\x03\n" +
 	"\bWorkload\x12b\n" +
 	"\tIssueX509\x12).countersign.workload.v1.IssueX509Request\x1a*.countersign.workload.v1.IssueX509Response\x12_\n" +
 	"\bIssueJWT\x12(.countersign.workload.v1.IssueJWTRequest\x1a).countersign.workload.v1.IssueJWTResponse\x12_\n" +
-	"\bIssueWIT\x12(.countersign.workload.v1.IssueWITRequest\x1a).countersign.workload.v1.IssueWITResponseB7Z5countersign.io/countersign/api/workload/v1;workloadv1b\x06proto3"
+	"\bIssueWIT\x12(.countersign.workload.v1.IssueWITRequest\x1a).countersign.workload.v1.IssueWITResponse\x12e\n" +
+	"\n" +
+	"CheckPeers\x12*.countersign.workload.v1.CheckPeersRequest\x1a+.countersign.workload.v1.CheckPeersResponseB7Z5countersign.io/countersign/api/workload/v1;workloadv1b\x06proto3"
 
 var (
 	file_api_workload_v1_workload_proto_rawDescOnce sync.Once
@@ -1304,57 +1408,62 @@ func file_api_workload_v1_workload_proto_rawDescGZIP() []byte {
 	return file_api_workload_v1_workload_proto_rawDescData
 }
 
-var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_api_workload_v1_workload_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_api_workload_v1_workload_proto_goTypes = []any{
-	(*Evidence)(nil),              // 0: countersign.workload.v1.Evidence
-	(*IssueX509Request)(nil),      // 1: countersign.workload.v1.IssueX509Request
-	(*X509Request)(nil),           // 2: countersign.workload.v1.X509Request
-	(*IssueX509Response)(nil),     // 3: countersign.workload.v1.IssueX509Response
-	(*X509Result)(nil),            // 4: countersign.workload.v1.X509Result
-	(*Error)(nil),                 // 5: countersign.workload.v1.Error
-	(*X509SVID)(nil),              // 6: countersign.workload.v1.X509SVID
-	(*IssueJWTRequest)(nil),       // 7: countersign.workload.v1.IssueJWTRequest
-	(*IssueJWTResponse)(nil),      // 8: countersign.workload.v1.IssueJWTResponse
-	(*JWTSVID)(nil),               // 9: countersign.workload.v1.JWTSVID
-	(*Bundle)(nil),                // 10: countersign.workload.v1.Bundle
-	(*JWTKey)(nil),                // 11: countersign.workload.v1.JWTKey
-	(*IssueWITRequest)(nil),       // 12: countersign.workload.v1.IssueWITRequest
-	(*IssueWITResponse)(nil),      // 13: countersign.workload.v1.IssueWITResponse
-	(*WITSVID)(nil),               // 14: countersign.workload.v1.WITSVID
-	(*Bundle_Ending)(nil),         // 15: countersign.workload.v1.Bundle.Ending
-	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
+	(*CheckPeersRequest)(nil),     // 0: countersign.workload.v1.CheckPeersRequest
+	(*CheckPeersResponse)(nil),    // 1: countersign.workload.v1.CheckPeersResponse
+	(*Evidence)(nil),              // 2: countersign.workload.v1.Evidence
+	(*IssueX509Request)(nil),      // 3: countersign.workload.v1.IssueX509Request
+	(*X509Request)(nil),           // 4: countersign.workload.v1.X509Request
+	(*IssueX509Response)(nil),     // 5: countersign.workload.v1.IssueX509Response
+	(*X509Result)(nil),            // 6: countersign.workload.v1.X509Result
+	(*Error)(nil),                 // 7: countersign.workload.v1.Error
+	(*X509SVID)(nil),              // 8: countersign.workload.v1.X509SVID
+	(*IssueJWTRequest)(nil),       // 9: countersign.workload.v1.IssueJWTRequest
+	(*IssueJWTResponse)(nil),      // 10: countersign.workload.v1.IssueJWTResponse
+	(*JWTSVID)(nil),               // 11: countersign.workload.v1.JWTSVID
+	(*Bundle)(nil),                // 12: countersign.workload.v1.Bundle
+	(*JWTKey)(nil),                // 13: countersign.workload.v1.JWTKey
+	(*IssueWITRequest)(nil),       // 14: countersign.workload.v1.IssueWITRequest
+	(*IssueWITResponse)(nil),      // 15: countersign.workload.v1.IssueWITResponse
+	(*WITSVID)(nil),               // 16: countersign.workload.v1.WITSVID
+	(*Bundle_Ending)(nil),         // 17: countersign.workload.v1.Bundle.Ending
+	(*timestamppb.Timestamp)(nil), // 18: google.protobuf.Timestamp
 }
 var file_api_workload_v1_workload_proto_depIdxs = []int32{
-	2,  // 0: countersign.workload.v1.IssueX509Request.requests:type_name -> countersign.workload.v1.X509Request
-	0,  // 1: countersign.workload.v1.X509Request.evidence:type_name -> countersign.workload.v1.Evidence
-	4,  // 2: countersign.workload.v1.IssueX509Response.results:type_name -> countersign.workload.v1.X509Result
-	10, // 3: countersign.workload.v1.IssueX509Response.bundle:type_name -> countersign.workload.v1.Bundle
-	10, // 4: countersign.workload.v1.IssueX509Response.federated:type_name -> countersign.workload.v1.Bundle
-	5,  // 5: countersign.workload.v1.X509Result.error:type_name -> countersign.workload.v1.Error
-	6,  // 6: countersign.workload.v1.X509Result.svids:type_name -> countersign.workload.v1.X509SVID
-	16, // 7: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
-	16, // 8: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
-	0,  // 9: countersign.workload.v1.IssueJWTRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	9,  // 10: countersign.workload.v1.IssueJWTResponse.svids:type_name -> countersign.workload.v1.JWTSVID
-	10, // 11: countersign.workload.v1.IssueJWTResponse.bundle:type_name -> countersign.workload.v1.Bundle
-	16, // 12: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
-	16, // 13: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
-	11, // 14: countersign.workload.v1.Bundle.jwt_authorities:type_name -> countersign.workload.v1.JWTKey
-	15, // 15: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
-	11, // 16: countersign.workload.v1.Bundle.spire_jwt_authorities:type_name -> countersign.workload.v1.JWTKey
-	0,  // 17: countersign.workload.v1.IssueWITRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	14, // 18: countersign.workload.v1.IssueWITResponse.svids:type_name -> countersign.workload.v1.WITSVID
-	1,  // 19: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
-	7,  // 20: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
-	12, // 21: countersign.workload.v1.Workload.IssueWIT:input_type -> countersign.workload.v1.IssueWITRequest
-	3,  // 22: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
-	8,  // 23: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
-	13, // 24: countersign.workload.v1.Workload.IssueWIT:output_type -> countersign.workload.v1.IssueWITResponse
-	22, // [22:25] is the sub-list for method output_type
-	19, // [19:22] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	2,  // 0: countersign.workload.v1.CheckPeersRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	4,  // 1: countersign.workload.v1.IssueX509Request.requests:type_name -> countersign.workload.v1.X509Request
+	2,  // 2: countersign.workload.v1.X509Request.evidence:type_name -> countersign.workload.v1.Evidence
+	6,  // 3: countersign.workload.v1.IssueX509Response.results:type_name -> countersign.workload.v1.X509Result
+	12, // 4: countersign.workload.v1.IssueX509Response.bundle:type_name -> countersign.workload.v1.Bundle
+	12, // 5: countersign.workload.v1.IssueX509Response.federated:type_name -> countersign.workload.v1.Bundle
+	7,  // 6: countersign.workload.v1.X509Result.error:type_name -> countersign.workload.v1.Error
+	8,  // 7: countersign.workload.v1.X509Result.svids:type_name -> countersign.workload.v1.X509SVID
+	18, // 8: countersign.workload.v1.X509SVID.not_before:type_name -> google.protobuf.Timestamp
+	18, // 9: countersign.workload.v1.X509SVID.not_after:type_name -> google.protobuf.Timestamp
+	2,  // 10: countersign.workload.v1.IssueJWTRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	11, // 11: countersign.workload.v1.IssueJWTResponse.svids:type_name -> countersign.workload.v1.JWTSVID
+	12, // 12: countersign.workload.v1.IssueJWTResponse.bundle:type_name -> countersign.workload.v1.Bundle
+	18, // 13: countersign.workload.v1.JWTSVID.issued_at:type_name -> google.protobuf.Timestamp
+	18, // 14: countersign.workload.v1.JWTSVID.expires_at:type_name -> google.protobuf.Timestamp
+	13, // 15: countersign.workload.v1.Bundle.jwt_authorities:type_name -> countersign.workload.v1.JWTKey
+	17, // 16: countersign.workload.v1.Bundle.ending:type_name -> countersign.workload.v1.Bundle.Ending
+	13, // 17: countersign.workload.v1.Bundle.spire_jwt_authorities:type_name -> countersign.workload.v1.JWTKey
+	2,  // 18: countersign.workload.v1.IssueWITRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	16, // 19: countersign.workload.v1.IssueWITResponse.svids:type_name -> countersign.workload.v1.WITSVID
+	3,  // 20: countersign.workload.v1.Workload.IssueX509:input_type -> countersign.workload.v1.IssueX509Request
+	9,  // 21: countersign.workload.v1.Workload.IssueJWT:input_type -> countersign.workload.v1.IssueJWTRequest
+	14, // 22: countersign.workload.v1.Workload.IssueWIT:input_type -> countersign.workload.v1.IssueWITRequest
+	0,  // 23: countersign.workload.v1.Workload.CheckPeers:input_type -> countersign.workload.v1.CheckPeersRequest
+	5,  // 24: countersign.workload.v1.Workload.IssueX509:output_type -> countersign.workload.v1.IssueX509Response
+	10, // 25: countersign.workload.v1.Workload.IssueJWT:output_type -> countersign.workload.v1.IssueJWTResponse
+	15, // 26: countersign.workload.v1.Workload.IssueWIT:output_type -> countersign.workload.v1.IssueWITResponse
+	1,  // 27: countersign.workload.v1.Workload.CheckPeers:output_type -> countersign.workload.v1.CheckPeersResponse
+	24, // [24:28] is the sub-list for method output_type
+	20, // [20:24] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_api_workload_v1_workload_proto_init() }
@@ -1368,7 +1477,7 @@ func file_api_workload_v1_workload_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_workload_v1_workload_proto_rawDesc), len(file_api_workload_v1_workload_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,9 +22,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Workload_IssueX509_FullMethodName = "/countersign.workload.v1.Workload/IssueX509"
-	Workload_IssueJWT_FullMethodName  = "/countersign.workload.v1.Workload/IssueJWT"
-	Workload_IssueWIT_FullMethodName  = "/countersign.workload.v1.Workload/IssueWIT"
+	Workload_IssueX509_FullMethodName  = "/countersign.workload.v1.Workload/IssueX509"
+	Workload_IssueJWT_FullMethodName   = "/countersign.workload.v1.Workload/IssueJWT"
+	Workload_IssueWIT_FullMethodName   = "/countersign.workload.v1.Workload/IssueWIT"
+	Workload_CheckPeers_FullMethodName = "/countersign.workload.v1.Workload/CheckPeers"
 )
 
 // WorkloadClient is the client API for Workload service.
@@ -35,6 +36,9 @@ type WorkloadClient interface {
 	IssueJWT(ctx context.Context, in *IssueJWTRequest, opts ...grpc.CallOption) (*IssueJWTResponse, error)
 	// IssueWIT is for agents only. A member without drafts.wit answers Unimplemented.
 	IssueWIT(ctx context.Context, in *IssueWITRequest, opts ...grpc.CallOption) (*IssueWITResponse, error)
+	// CheckPeers says which of the SPIFFE IDs nothing in this cluster grants any more. A member that cannot be sure of
+	// that returns an error.
+	CheckPeers(ctx context.Context, in *CheckPeersRequest, opts ...grpc.CallOption) (*CheckPeersResponse, error)
 }
 
 type workloadClient struct {
@@ -75,6 +79,16 @@ func (c *workloadClient) IssueWIT(ctx context.Context, in *IssueWITRequest, opts
 	return out, nil
 }
 
+func (c *workloadClient) CheckPeers(ctx context.Context, in *CheckPeersRequest, opts ...grpc.CallOption) (*CheckPeersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckPeersResponse)
+	err := c.cc.Invoke(ctx, Workload_CheckPeers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // WorkloadServer is the server API for Workload service.
 // All implementations must embed UnimplementedWorkloadServer
 // for forward compatibility.
@@ -83,6 +97,9 @@ type WorkloadServer interface {
 	IssueJWT(context.Context, *IssueJWTRequest) (*IssueJWTResponse, error)
 	// IssueWIT is for agents only. A member without drafts.wit answers Unimplemented.
 	IssueWIT(context.Context, *IssueWITRequest) (*IssueWITResponse, error)
+	// CheckPeers says which of the SPIFFE IDs nothing in this cluster grants any more. A member that cannot be sure of
+	// that returns an error.
+	CheckPeers(context.Context, *CheckPeersRequest) (*CheckPeersResponse, error)
 	mustEmbedUnimplementedWorkloadServer()
 }
 
@@ -101,6 +118,9 @@ func (UnimplementedWorkloadServer) IssueJWT(context.Context, *IssueJWTRequest) (
 }
 func (UnimplementedWorkloadServer) IssueWIT(context.Context, *IssueWITRequest) (*IssueWITResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method IssueWIT not implemented")
+}
+func (UnimplementedWorkloadServer) CheckPeers(context.Context, *CheckPeersRequest) (*CheckPeersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckPeers not implemented")
 }
 func (UnimplementedWorkloadServer) mustEmbedUnimplementedWorkloadServer() {}
 func (UnimplementedWorkloadServer) testEmbeddedByValue()                  {}
@@ -177,6 +197,24 @@ func _Workload_IssueWIT_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Workload_CheckPeers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckPeersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WorkloadServer).CheckPeers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Workload_CheckPeers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WorkloadServer).CheckPeers(ctx, req.(*CheckPeersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Workload_ServiceDesc is the grpc.ServiceDesc for Workload service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -195,6 +233,10 @@ var Workload_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "IssueWIT",
 			Handler:    _Workload_IssueWIT_Handler,
+		},
+		{
+			MethodName: "CheckPeers",
+			Handler:    _Workload_CheckPeers_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

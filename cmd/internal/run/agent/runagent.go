@@ -109,7 +109,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 		return err
 	}
 	defer api.Close() // harmless after its Run
-	mesh.Register(api, a.Relay())
+	mesh.Register(api, a.Relay(), a)
 	registerDiagnosis(api, a)
 	held := secrets.New(a, o.Log)
 	secrets.Register(api, held)

@@ -77,7 +77,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 		return err
 	}
 	defer api.Close() // harmless after its Run
-	mesh.Register(api, a.Relay())
+	mesh.Register(api, a.Relay(), a)
 	registerDiagnosis(api, a)
 	held := secrets.New(a, c.Log)
 	secrets.Register(api, held)

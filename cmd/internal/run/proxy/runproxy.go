@@ -218,6 +218,10 @@ func (s *Service) Run(ctx context.Context) error {
 	g.Go(func() error { s.Notifier.Watch(ctx, s.ready, s.notes); return nil })
 	if len(s.routes) > 0 || s.pod != nil {
 		g.Go(func() error { s.client.WatchRules(watching); return nil })
+		g.Go(func() error {
+			feed.WatchPeers(watching, meshv1.NewMeshClient(s.client.Conn), s.proxy, s.log)
+			return nil
+		})
 	}
 	if s.pod != nil {
 		s.runMesh(ctx, watching, g)
