@@ -30,6 +30,7 @@ type State interface {
 	agentReader
 	agentWriter
 	clusterReader
+	TokenStore
 	CreateJoinToken(ctx context.Context, t identity.JoinToken) error
 	BanAndRevoke(ctx context.Context, r revocation.Record) error
 	DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error

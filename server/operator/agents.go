@@ -86,7 +86,7 @@ func (s *Service) agents(endBan bool) *write.Kind[identity.Agent] {
 					r.Summarize("the agent is already banned")
 				}
 				s.warnOfUpstream(r, "this agent's workloads")
-				return func(ctx context.Context) (agent, error) { return agent{}, s.ban(ctx, old) }, nil
+				return func(ctx context.Context) (agent, error) { return agent{}, s.banMachine(ctx, r, old) }, nil
 			case old.Banned && !endBan:
 				return nil, fmt.Errorf("%w: agent %s is banned, and evicting it would lift the ban. If that is "+
 					"intended, run: `countersign agent evict --banned %s`",

@@ -68,6 +68,9 @@ The other commands take a name in place of the ID, unless several agents have it
 Kubernetes node, and those whose certificates have the same common name. A warning lists them. Use --dry-run to see
 them first.
 
+The ban also revokes the unused join tokens that have the agent's name or Kubernetes node. A warning lists the unused
+tokens without a name, which stay valid.
+
 The command then waits a few seconds for every member to have the ban. A warning names each member that may still serve
 the machine. The exit code is 0 all the same, because the ban is stored.
 
@@ -80,15 +83,15 @@ Using a new join token admits the machine again. To lift the ban, run:
 				req := &adminv1.NameRequest{Name: args[0]}
 				if isDryRun(cmd) {
 					out, err := previewed(adminv1.NewPreviewClient(conn).BanAgent(ctx, req))
-					if err == nil { // only before the ban is there time to revoke a token that the machine has
-						*out.warnings = append(*out.warnings, waysBackIn(ctx, conn.ClientConnInterface, req.Name)...)
+					if err == nil {
+						*out.warnings = append(*out.warnings, laterAgents(ctx, conn.ClientConnInterface, req.Name)...)
 					}
 					return out, err
 				}
 				out, err := nothingReturned(adminv1.NewAdminClient(conn).BanAgent(ctx, req))
 				if err == nil {
 					*out.warnings = append(awaitBan(ctx, adminv1.NewAdminClient(conn.ClientConnInterface)),
-						waysBackIn(ctx, conn.ClientConnInterface, req.Name)...)
+						laterAgents(ctx, conn.ClientConnInterface, req.Name)...)
 				}
 				return out, err
 			})

@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 )
@@ -64,29 +63,15 @@ func membersWithoutBan(st *adminv1.ClusterStatusResponse, index uint64) (warning
 	return warnings, lagging
 }
 
-// waysBackIn warns about unused join tokens and later agents with the name of a banned agent. A repeated script or an
-// unfinished relabelling may have left a token on the machine, and the agent uses it as soon as it is banned. The
-// tokens are read first, so that one which is used meanwhile appears as an agent.
-func waysBackIn(ctx context.Context, conn grpc.ClientConnInterface, id string) (warnings []string) {
-	var tokens []*adminv1.JoinToken
-	for page, more := "", true; more; more = page != "" {
-		// A ban does not fail if the caller's role may not list the tokens or the agents.
-		res, _ := adminv1.NewJoinTokensClient(conn).ListJoinTokens(ctx, &adminv1.ListJoinTokensRequest{PageToken: page})
-		tokens, page = append(tokens, res.GetTokens()...), res.GetNextPageToken()
-	}
-	agents, _ := allAgents(ctx, conn, false)
+// laterAgents warns about agents that have joined by token under the name of a banned agent, and after it.
+func laterAgents(ctx context.Context, conn grpc.ClientConnInterface, id string) (warnings []string) {
+	agents, _ := allAgents(ctx, conn, false) // a ban does not fail if the caller's role may not list them
 	i := slices.IndexFunc(agents, func(g *adminv1.Agent) bool { return g.Id == id })
 	if i < 0 || agents[i].Name == "" {
 		return nil
 	}
 	name, joined := agents[i].Name, agents[i].AttestedAt.AsTime()
 
-	for _, t := range tokens {
-		if t.Purpose == identity.JoinAgent && t.Name == name && t.State == "unused" {
-			warnings = append(warnings, fmt.Sprintf("an unused join token is also named %q, and readmits the machine "+
-				"if the machine has it. To revoke it, run: `countersign token revoke %s`", name, shellword.Quote(t.Id)))
-		}
-	}
 	for _, g := range agents {
 		later := g.Id != id && !g.AttestedAt.AsTime().Before(joined)
 		if later && g.Kind == node.KindJoin && g.Name == name && !g.Banned {
