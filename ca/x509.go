@@ -24,6 +24,7 @@ type PreparedX509 struct {
 	tbs    []byte // DER TBSCertificate
 	svid   identity.X509SVID
 	serial *big.Int
+	key    []byte // DER SubjectPublicKeyInfo
 	used   atomic.Bool
 	// crossSigned says that the chain goes on to earlier roots.
 	crossSigned bool
@@ -135,7 +136,7 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
 	if err := c.lintLeaf(is, tbs); err != nil {
 		return fail(err)
 	}
-	return &PreparedX509{ca: c, issuer: is, tbs: tbs, serial: l.serial, svid: identity.X509SVID{
+	return &PreparedX509{ca: c, issuer: is, tbs: tbs, serial: l.serial, key: l.publicKey, svid: identity.X509SVID{
 		ID: iss.ID, NotBefore: l.notBefore, NotAfter: l.notAfter,
 	}}, nil
 }
@@ -164,6 +165,9 @@ func (c *CA) lintLeaf(is *issuer, tbs []byte) error {
 
 // Serial returns the certificate's serial number in hex, for the audit record that precedes the signature.
 func (p *PreparedX509) Serial() string { return p.serial.Text(16) }
+
+// PublicKey returns the certified key in PKIX DER. The caller must not modify it.
+func (p *PreparedX509) PublicKey() []byte { return p.key }
 
 // NotBefore returns the start of the certificate's validity.
 func (p *PreparedX509) NotBefore() time.Time { return p.svid.NotBefore }

@@ -178,3 +178,47 @@ func TestACMEIssuesNothingDuringABlock(t *testing.T) {
 		t.Error("after the block, want just the earlier certificate covered")
 	}
 }
+
+// TestRevokedACMEKeyGetsNoCertificate renews with the same key, as Traefik and acme.sh do.
+func TestRevokedACMEKeyGetsNoCertificate(t *testing.T) {
+	const name = "a.shop.test"
+	w, ctx := newACMEWorld(t, 1), t.Context()
+	b := w.create("shop", "none")
+	host, admin := w.join(b), adminv1.NewRevocationsClient(w.members[0].adminConn(t))
+	renew := func(what string, key crypto.Signer, wantRefusal bool) {
+		t.Helper()
+		csr := w.csr(&x509.CertificateRequest{DNSNames: []string{name}}, key)
+		_, _, err := host.CreateOrderCert(ctx, host.order(name).FinalizeURL, csr, true)
+		if (err != nil) != wantRefusal || (err != nil && !strings.Contains(err.Error(), "key of a revoked")) {
+			t.Errorf("renewing with %s: error = %v, want the key refused: %t", what, err, wantRefusal)
+		}
+	}
+	revoke := func(req *adminv1.CreateRevocationRequest) *adminv1.Revocation {
+		made, err := admin.CreateRevocation(ctx, req)
+		w.must(err)
+		return made
+	}
+
+	replaced, goodKey := host.obtainWithKey(name)
+	w.must(host.RevokeCert(ctx, nil, replaced.Raw, acme.CRLReasonSuperseded))
+	reported, key := host.obtainWithKey(name)
+	w.must(host.RevokeCert(ctx, nil, reported.Raw, acme.CRLReasonKeyCompromise))
+	renew("a key that the client has reported", key, true)
+	renew("the key of a superseded certificate", goodKey, false)
+
+	leaked, key := host.obtainWithKey(name)
+	made := revoke(&adminv1.CreateRevocationRequest{Serial: leaked.SerialNumber.Text(16)})
+	renew("a key that an admin has revoked", key, true)
+	if until := made.ExpiresAt.AsTime(); until.Before(leaked.NotAfter.Add(revocation.StolenACMEKeyTime)) {
+		t.Errorf("the revocation expires at %v, want it to outlast the certificate by a week", until)
+	}
+	_, err := admin.DeleteRevocation(ctx, &adminv1.RevocationRequest{Name: made.Name})
+	w.must(err)
+	renew("that key after the revocation was undone", key, false)
+
+	revoke(&adminv1.CreateRevocationRequest{Id: b.Account.SpiffeId})
+	renew("an earlier key of a revoked ID", goodKey, true)
+	fresh := newKey(t)
+	renew("a new key", fresh, false)
+	renew("the new key again", fresh, false)
+}

@@ -3,6 +3,7 @@ package server
 import (
 	"cmp"
 	"context"
+	"crypto"
 	"crypto/x509"
 	"strings"
 
@@ -135,6 +136,9 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, Settings: c.ACME, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: writes,
 		Store: c.State,
+		CheckKey: func(ctx context.Context, id string, key crypto.PublicKey) error {
+			return s.revoking.CheckACMEKey(ctx, id, key)
+		},
 	}))
 	s.refused = s.newRefused(m)
 	s.admission = admission.New(demand(m, admission.Config{

@@ -38,6 +38,9 @@ const (
 	MaxReasonBytes = 256
 	// Leeway is how long a record outlasts what it covers. Verifiers of JWTs accept one for a minute after its expiry.
 	Leeway = time.Minute
+	// StolenACMEKeyTime is how much longer the record of an ACME certificate with a stolen key lasts. Members do not
+	// certify that key again meanwhile, so a host that keeps it fails visibly once its certificate has expired.
+	StolenACMEKeyTime = identity.MaxACMETTL
 )
 
 // Record is one revocation. It needs level 5. With a Serial it covers that certificate. Without one it covers the
@@ -89,6 +92,12 @@ func (r *Record) Key() string {
 
 // LogIndex returns the revision of the state from which on it has had the record.
 func (r *Record) LogIndex() uint64 { return cmp.Or(r.Index, uint64(r.Revision)) }
+
+// ReasonKeyCompromise is the Reason of an ACME client that reports its key as stolen.
+const ReasonKeyCompromise = "keyCompromise"
+
+// SaysKeyIsStolen is false only if an ACME client has made the record for another reason, such as a replacement.
+func (r *Record) SaysKeyIsStolen() bool { return r.Account == "" || r.Reason == ReasonKeyCompromise }
 
 // Public returns what agents and proxies need of the record.
 func (r Record) Public() Record {

@@ -275,6 +275,7 @@ func (s *Service) prepareGrants(ctx context.Context, who rpc.Call, w *walk, key 
 			[]string{g.ID.String()}, w.workload, g.entry.ID, g.entry.Revision, rev
 		e.Serial, e.NotAfter = p.Serial(), p.NotAfter()
 		e.Details = append(e.Details, rpc.SubjectDetails(iss.CommonName, iss.IPAddresses)...)
+		e.Details = append(e.Details, audit.OfPublicKey(p.PublicKey()))
 		w.prepared[i], w.events = p, append(w.events, e)
 		if who.Kind == rpc.Agent { // the agent reports the SVID once it has it
 			s.cfg.Ledger.RecordSent(p.Authority(), now)

@@ -97,6 +97,7 @@ func (s *Service) recordAndSign(ctx context.Context, p *ca.PreparedX509, e audit
 		return svid, err
 	}
 	e.Serial, e.NotAfter = p.Serial(), p.NotAfter()
+	e.Details = append(e.Details, audit.OfPublicKey(p.PublicKey()))
 	if err := s.cfg.Audit.Record(ctx, e); err != nil {
 		return svid, err
 	}

@@ -14,11 +14,13 @@ import (
 	acmeapi "github.com/smallstep/certificates/acme/api"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/revocation"
 )
 
 // reasons are the codes of RFC 5280, section 5.3.1, that a certificate's holder can know.
 var reasons = map[int]string{
-	0: "unspecified", 1: "keyCompromise", 3: "affiliationChanged", 4: "superseded", 5: "cessationOfOperation",
+	0: "unspecified", 1: revocation.ReasonKeyCompromise, 3: "affiliationChanged", 4: "superseded",
+	5: "cessationOfOperation",
 }
 
 // GetCertificateBySerial ends smallstep's handler for revocation, which needs every certificate in a database.

@@ -43,6 +43,8 @@ type Config struct {
 	Ledger     *usage.Ledger
 	Writes     *write.Path
 	Seal, Open func(text, ad []byte) ([]byte, error)
+	// CheckKey is revocations.Service.CheckACMEKey.
+	CheckKey func(ctx context.Context, id string, key crypto.PublicKey) error
 }
 
 // Settings come from the owner of the server.
@@ -185,9 +187,15 @@ func (s *Service) Check(o issuance.ACMEOrder) (*identity.ACMEAccount, error) {
 	return s.cfg.Issuer.CheckACME(o)
 }
 
-// Issue is issuance.Service.IssueACME, and keeps the client from counting as silent.
+// Issue is issuance.Service.IssueACME for a key that is not revoked, and keeps the client from counting as silent.
 func (s *Service) Issue(ctx context.Context, o issuance.ACMEOrder,
 	key crypto.PublicKey) (*issuance.ACMECertificate, error) {
+	if a, ok := s.cfg.Store.ACMEAccount(o.Account); ok {
+		if err := s.cfg.CheckKey(ctx, a.SPIFFEID, key); err != nil {
+			return nil, err
+		}
+	}
+
 	c, err := s.cfg.Issuer.IssueACME(ctx, o, key)
 	if err == nil {
 		s.see(ctx, o.Account, o.Client)

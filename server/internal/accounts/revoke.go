@@ -45,6 +45,9 @@ func (s *Service) Revoke(ctx context.Context, account, client string, leaf *x509
 		Serial: revocation.SerialOf(leaf.SerialNumber), ID: leaf.URIs[0].String(), Reason: reason, CreatedAt: now,
 		ExpiresAt: leaf.NotAfter.Add(revocation.Leeway), Account: formerClients, By: "acme:certificate-key",
 	}
+	if r.SaysKeyIsStolen() {
+		r.ExpiresAt = r.ExpiresAt.Add(revocation.StolenACMEKeyTime)
+	}
 	// 2. It is the signer's.
 	accounts := slices.DeleteFunc(s.cfg.Access.Credentials().AccountsOf(o), func(a *identity.ACMEAccount) bool {
 		return a.SPIFFEID != r.ID || account != "" && (a.Name != account || !gotBy(a, client, o))

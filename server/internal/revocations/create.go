@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/write"
@@ -48,10 +49,19 @@ func (s *Service) CreateRevocation(ctx context.Context,
 		return s.revokePerson(ctx, req, next)
 	}
 	out, err := s.commit(ctx, req, next, nil)
-	if err == nil && len(gaps) > 0 {
+	if err != nil {
+		return nil, err
+	}
+
+	incomplete := len(gaps) > 0
+	if stored, ok := s.cfg.State.Revocation(out.Name); ok {
+		warnings, silent := s.revokeSiblings(ctx, stored)
+		out.Warnings, incomplete = append(out.Warnings, warnings...), incomplete || silent
+	}
+	if incomplete {
 		s.addReport(ctx, out)
 	}
-	return out, err
+	return out, nil
 }
 
 // addReport is for a call that has met a silent member. A further call for the report would wait for it again.
@@ -181,6 +191,9 @@ func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bo
 	case issued != nil:
 		// An expired certificate may still have open connections.
 		r.ID, r.ExpiresAt = issued.Subjects[0], later(issued.NotAfter, r.CreatedAt).Add(revocation.Leeway)
+		if strings.Contains(workloadKey(issued), acmeAccount) {
+			r.ExpiresAt = r.ExpiresAt.Add(revocation.StolenACMEKeyTime)
+		}
 		return nil, nil
 	case force:
 		r.ExpiresAt = r.CreatedAt.Add(identity.MaxACMETTL + revocation.Leeway)
@@ -330,7 +343,12 @@ func (s *Service) planCreation(ctx context.Context, report *effects.Report, r *r
 			"validity starts before %s",
 			r.Before.Format(time.RFC3339))
 	}
-	if txn.InTrial(ctx) && kind != ofSerial { // a real revocation must not wait for this, and its report says the same
-		report.WarnAll(warning.MatchesNobody, s.history(ctx, r).unknown(r))
+	if txn.InTrial(ctx) { // a real revocation must not wait for this, and its report says the same
+		h := s.history(ctx, r)
+		report.WarnAll(warning.MatchesNobody, h.unknown(r))
+		if found, _ := s.siblings(ctx, r, h); len(found) > 0 {
+			report.Lose("%s with the same key would be revoked too",
+				prose.Count(len(found), "other certificate", "other certificates"))
+		}
 	}
 }

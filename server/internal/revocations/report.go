@@ -43,10 +43,11 @@ type findings struct {
 	people  []string
 	history *history
 	exposed exposure
+	sameKey []string // the IDs of the siblings that are not revoked
 	gaps    []string // what any of the searches may have missed
 	cutOff  bool     // a list has reached maxListed
 
-	hiddenSecrets, hiddenIDs int // how many restrictTo has removed from exposed
+	hiddenSecrets, hiddenIDs int // how many restrictTo has removed from exposed and sameKey
 }
 
 // investigate searches the audit logs, and meanwhile asks the members and the other clusters.
@@ -62,11 +63,17 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findin
 		f.upstream, f.outsiders = s.judgeUpstream(r), s.cfg.Holders.OfRevocation()
 	}
 	f.history = s.history(ctx, r)
+	var siblingGaps []string
+	asking.Go(func() {
+		var left []sibling
+		left, siblingGaps = s.siblings(ctx, r, f.history)
+		f.sameKey = idsOf(left)
+	})
 	f.exposed = s.exposure(ctx, r, f.history)
 	asking.Wait()
 
 	f.limits, f.nameAlone = s.limits(r), s.blocksNameAlone(r)
-	f.gaps = slices.Concat(peopleGaps, f.history.gaps, f.exposed.gaps)
+	f.gaps = slices.Concat(peopleGaps, f.history.gaps, f.exposed.gaps, siblingGaps)
 	f.cutOff = len(f.exposed.secrets) == maxListed || len(f.history.holders) == maxListed
 	return f
 }
@@ -75,7 +82,7 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findin
 // infrastructure. The caller still learns that something is left to do, and so can tell a cluster-wide operator.
 func (f *findings) restrictTo(set scope.Set) {
 	f.enforcers.Behind, f.outsiders = nil, nil
-	f.hiddenIDs, f.exposed.otherIDs = len(f.exposed.otherIDs), nil
+	f.hiddenIDs, f.sameKey = len(f.sameKey), nil
 
 	var visible []string
 	for _, name := range f.exposed.secrets {

@@ -18,7 +18,8 @@ func TestScopedReportNamesNothingOutside(t *testing.T) {
 		enforcers:   usage.Enforcers{Behind: []usage.Laggard{{Name: "private-agent"}}},
 		downstreams: []holders.Status{{Holder: holders.Holder{Name: "private-cluster"}}},
 		outsiders:   []holders.Status{{Holder: holders.Holder{Name: "private-partner"}}},
-		exposed:     exposure{secrets: []string{"private-key", "shop/key"}, otherIDs: []string{"private-id"}},
+		exposed:     exposure{secrets: []string{"private-key", "shop/key"}},
+		sameKey:     []string{"private-id"},
 	}
 	if got := fmt.Sprint(f.toWire(), f.warnings()); strings.Count(got, "private-") != 5 {
 		t.Errorf("the whole report is %s, want all 5 private names", got)

@@ -80,11 +80,14 @@ type table interface {
 // Service serves the Revocations API.
 type Service struct {
 	adminv1.UnsafeRevocationsServer
-	cfg Config
+	cfg      Config
+	acmeKeys revokedKeys
 }
 
 // New starts nothing.
-func New(cfg Config) *Service { return &Service{cfg: cfg} }
+func New(cfg Config) *Service {
+	return &Service{cfg: cfg, acmeKeys: revokedKeys{byID: map[string]keySearch{}}}
+}
 
 // find returns the revocation that a name stands for, unless it is deleted or hidden from the caller. A person's
 // other names serve only toShow it.

@@ -39,6 +39,7 @@ type history struct {
 	seen      bool      // one was issued, even if it has expired, or the ID has read a secret
 	from      time.Time // the issue of the first that was still valid at the revocation, or the search's start
 	workloads workloads
+	leaked    leakedKeys
 	served    map[string]bool
 	holders   map[string]*adminv1.RevocationReport_Holder
 	gaps      []string
@@ -110,6 +111,7 @@ func isOf(r *revocation.Record, id string) bool {
 // add takes the record of a covered SVID.
 func (h *history) add(e *audit.Record) {
 	h.seen = true
+	h.leaked.add(e)
 	if h.from.IsZero() || e.Time.Before(h.from) {
 		h.from = e.Time
 	}

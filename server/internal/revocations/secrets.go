@@ -26,10 +26,9 @@ var byIDAlone = []string{"workload", "resource"}
 
 // exposure is what a thief may know.
 type exposure struct {
-	secrets  []string  // sorted
-	since    time.Time // when the first of them was read, or the first covered SVID was issued
-	otherIDs []string  // of the covered workloads, sorted
-	gaps     []string
+	secrets []string  // sorted
+	since   time.Time // when the first of them was read, or the first covered SVID was issued
+	gaps    []string
 }
 
 // workloadKey tells the workloads in audit records apart. It is empty for a record without one.
@@ -112,9 +111,6 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 			"audit query\"")
 	}
 	out.secrets, out.gaps = slices.Sorted(maps.Keys(names)), gaps
-	if len(agents) == 0 {
-		out.otherIDs = slices.Sorted(maps.Keys(ids))
-	}
 	return out
 }
 

@@ -48,13 +48,13 @@ func (f *findings) warnings() []string {
 			"a new username. Block their OIDC subject, or repeat the block once the audit log has a login attempt by "+
 			"the person")
 	}
-	if others := f.exposed.otherIDs; len(others) > 0 || f.hiddenIDs > 0 {
+	if others := f.sameKey; len(others) > 0 || f.hiddenIDs > 0 {
 		which := "other IDs"
 		if len(others) > 0 {
 			which = effects.Some(others)
 		}
-		warnings = append(warnings, "the same workloads also have SVIDs for "+which+", usually with the same "+
-			"keys. Revoke those too, if you have not already")
+		warnings = append(warnings, "a revoked key still works with certificates for "+which+". To revoke those "+
+			"too, repeat the revocation in this cluster")
 	}
 	if n := f.hiddenSecrets; n > 0 {
 		warnings = append(warnings, fmt.Sprintf("%s outside your scopes %s read too. Tell an operator with a "+
