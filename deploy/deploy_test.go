@@ -96,9 +96,10 @@ func TestRenderDefaults(t *testing.T) {
 		"Service/countersign-members", "ServiceAccount/countersign", "ServiceAccount/countersign-agent",
 		"StatefulSet/countersign",
 		"ValidatingAdmissionPolicy/countersign-agent", "ValidatingAdmissionPolicy/countersign-members",
-		"ValidatingAdmissionPolicy/countersign-namespace", "ValidatingAdmissionPolicy/countersign-trust-domain",
+		"ValidatingAdmissionPolicy/countersign-namespace", "ValidatingAdmissionPolicy/countersign-strict",
+		"ValidatingAdmissionPolicy/countersign-trust-domain",
 		"ValidatingAdmissionPolicyBinding/countersign-agent", "ValidatingAdmissionPolicyBinding/countersign-members",
-		"ValidatingAdmissionPolicyBinding/countersign-namespace",
+		"ValidatingAdmissionPolicyBinding/countersign-namespace", "ValidatingAdmissionPolicyBinding/countersign-strict",
 		"ValidatingAdmissionPolicyBinding/countersign-trust-domain",
 	}
 	if ids := slices.Sorted(maps.Keys(got)); !slices.Equal(ids, want) {
@@ -604,6 +605,7 @@ func FuzzValues(f *testing.F) {
 	}
 	for _, part := range []string{
 		"members", "agent", "controller", "edits", "namespace", "trust-domain", "webhook", "mesh-label", "secretsyncs",
+		"strict",
 	} {
 		known = append(known, "ValidatingAdmissionPolicy/countersign-"+part,
 			"ValidatingAdmissionPolicyBinding/countersign-"+part)

@@ -109,3 +109,22 @@ func TestBadMeshValues(t *testing.T) {
 		}
 	}
 }
+
+// TestStrictPolicyGoesWithTheAgents: exactly one half of an installation in two namespaces has the policy, also without
+// mesh.enabled, and it exempts the same namespaces as the webhook.
+func TestStrictPolicyGoesWithTheAgents(t *testing.T) {
+	const name = "ValidatingAdmissionPolicy/countersign-strict"
+	members := render(t, deploy.Options{Namespace: "cs", Values: values(t, "trustDomain: example.org\n"+
+		"agent: {enabled: false}\nmembers: {agentAccounts: [agents/countersign-agent]}")})
+	if _, ok := members[name]; ok {
+		t.Error("the members' half has the policy, which the agents' release owns")
+	}
+
+	agents := render(t, deploy.Options{Namespace: "agents", Values: values(t, "trustDomain: example.org\n"+
+		"members: {enabled: false}\nagent: {servers: ['countersign.cs.svc:8443']}")})
+	policy := into[admissionv1.ValidatingAdmissionPolicy](t, agents[name])
+	exempt := policy.Spec.MatchConstraints.NamespaceSelector.MatchExpressions[2].Values
+	if want := []string{"agents", "cs", "kube-system"}; !slices.Equal(exempt, want) || len(policy.Finalizers) > 0 {
+		t.Errorf("exempt namespaces = %q and finalizers = %q, want %q and none", exempt, policy.Finalizers, want)
+	}
+}

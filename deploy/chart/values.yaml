@@ -426,7 +426,8 @@ priorityQuota: null
 
 # Admission policies by which the API server refuses a second installation of the same parts, which would break the first,
 # deleting the members' namespace, a change of trustDomain, edits of a WorkloadIdentity that would take from pods the ID that
-# they have, a mistyped label countersign.io/mesh, and any change that the mesh's webhook makes to its own configuration beyond the certificates.
+# they have, a mistyped label countersign.io/mesh, a pod without a proxy in a strict namespace,
+# and any change that the mesh's webhook makes to its own configuration beyond the certificates.
 guard: true
 
 # For Prometheus: /metrics of members (port 8080) and agents (8081).

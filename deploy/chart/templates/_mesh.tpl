@@ -12,7 +12,7 @@
 {{- end -}}
 {{- end }}
 
-{{/* Without the webhook, new pods of strict namespaces would get no proxy and accept plaintext. A forgotten value must not do that. */}}
+{{/* Without the webhook, new pods of strict namespaces are refused, and those of permissive ones get no proxy. A forgotten value must not do that. */}}
 {{- define "countersign.checkMeshOff" -}}
 {{- if and (not (kindIs "bool" (.Values.mesh).enabled)) (lookup "v1" "Service" (include "countersign.namespace" .) "countersign-webhook") -}}
 {{- $labelled := list -}}
@@ -22,7 +22,7 @@
 {{- end -}}
 {{- end -}}
 {{- with $labelled -}}
-{{- fail (printf "mesh.enabled is not set, but the mesh is on and these namespaces have the label countersign.io/mesh: %s. Set mesh.enabled=true to keep it. With mesh.enabled=false their new pods get no proxy and accept plaintext (docs/access/mesh-off.md)" (join ", " . | abbrev 300)) -}}
+{{- fail (printf "mesh.enabled is not set, but the mesh is on and these namespaces have the label countersign.io/mesh: %s. Set mesh.enabled=true to keep it. To turn it off, first take these namespaces out of the mesh (docs/access/mesh-off.md)" (join ", " . | abbrev 300)) -}}
 {{- end -}}
 {{- end -}}
 {{- end }}
@@ -139,9 +139,25 @@ namespaceSelector:
 matchConditions:
   - name: {{ if .not }}needs{{ else }}gets-no{{ end }}-proxy
     expression: >-
-      {{ .not }}((object.metadata.?annotations[?'countersign.io/inject'].orValue('') == 'false'
-      || object.spec.?hostNetwork.orValue(false)
-      || object.spec.?os.?name.orValue('') == 'windows' || object.spec.?nodeSelector[?'kubernetes.io/os'].orValue('') == 'windows'
-      || object.metadata.?annotations[?'kubernetes.io/config.mirror'].hasValue())
-      && !object.spec.?initContainers.orValue([]).exists(c, c.?name.orValue('') == 'countersign-proxy'))
+      {{ .not }}(({{ include "countersign.webhook.skips" . | indent 6 | trim }})
+      && !{{ include "countersign.webhook.hasProxy" . }})
+{{- end }}
+
+{{/* In CEL: the pod gets no proxy. */}}
+{{- define "countersign.webhook.skips" -}}
+object.metadata.?annotations[?'countersign.io/inject'].orValue('') == 'false'
+|| object.spec.?hostNetwork.orValue(false)
+|| object.spec.?os.?name.orValue('') == 'windows' || object.spec.?nodeSelector[?'kubernetes.io/os'].orValue('') == 'windows'
+|| object.metadata.?annotations[?'kubernetes.io/config.mirror'].hasValue()
+{{- end }}
+
+{{- define "countersign.webhook.hasProxy" -}}
+object.spec.?initContainers.orValue([]).exists(c, c.?name.orValue('') == 'countersign-proxy')
+{{- end }}
+
+{{/* In the agents' half of an installation in two namespaces, the members' namespace, as further items of a list. */}}
+{{- define "countersign.nearbyNamespaces" -}}
+{{- range .Values.agent.servers -}}
+{{- with regexFind `^countersign\.[-a-z0-9]+\.svc[.:]` . }}, {{ index (splitList "." .) 1 | quote }}{{ end -}}
+{{- end -}}
 {{- end }}

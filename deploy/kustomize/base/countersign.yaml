@@ -598,6 +598,41 @@ spec:
         'namespace ' + variables.there + ' has the agents of this cluster already, and a second installation would break the first. Uninstall the first one, or abandon the second by deleting namespace '
         + variables.here + '. Do not use "countersign uninstall kube" for the second, because that also removes the objects that both share'
 ---
+# Source: countersign/templates/strict.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: countersign-strict
+  labels:
+    app.kubernetes.io/name: countersign
+    app.kubernetes.io/part-of: countersign
+    app.kubernetes.io/instance: countersign
+    app.kubernetes.io/version: "0.11.0-dev"
+    helm.sh/chart: countersign-0.11.0-dev
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods], scope: Namespaced}
+    namespaceSelector:
+      matchExpressions:
+        - {key: countersign.io/mesh, operator: Exists}
+        # Proxies take a mistyped value for strict too.
+        - {key: countersign.io/mesh, operator: NotIn, values: [permissive]}
+        - {key: kubernetes.io/metadata.name, operator: NotIn, values: ["countersign", kube-system]}
+  validations:
+    - expression: >-
+        object.metadata.?annotations[?'countersign.io/inject'].orValue('') == 'false'
+        || object.spec.?hostNetwork.orValue(false)
+        || object.spec.?os.?name.orValue('') == 'windows' || object.spec.?nodeSelector[?'kubernetes.io/os'].orValue('') == 'windows'
+        || object.metadata.?annotations[?'kubernetes.io/config.mirror'].hasValue()
+        || object.spec.?initContainers.orValue([]).exists(c, c.?name.orValue('') == 'countersign-proxy')
+      reason: Forbidden
+      messageExpression: >-
+        'this pod has no Countersign proxy, so it would accept plaintext in the strict namespace ' + request.namespace
+        + '. The webhook that adds the proxy is missing. To restore it, install the chart with mesh.enabled=true.'
+        + ' To take the namespace out of the mesh instead, run: kubectl label namespace ' + request.namespace + ' countersign.io/mesh-'
+---
 # Source: countersign/templates/trustdomain.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
@@ -661,6 +696,21 @@ spec:
   policyName: countersign-agent
   validationActions: [Deny]
   paramRef: {name: countersign-agent, parameterNotFoundAction: Allow}
+---
+# Source: countersign/templates/strict.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: countersign-strict
+  labels:
+    app.kubernetes.io/name: countersign
+    app.kubernetes.io/part-of: countersign
+    app.kubernetes.io/instance: countersign
+    app.kubernetes.io/version: "0.11.0-dev"
+    helm.sh/chart: countersign-0.11.0-dev
+spec:
+  policyName: countersign-strict
+  validationActions: [Deny]
 ---
 # Source: countersign/templates/trustdomain.yaml
 apiVersion: admissionregistration.k8s.io/v1
