@@ -85,6 +85,8 @@ type Config struct {
 	Revoked func() ([][]byte, error)
 	// StateDir keeps live SVIDs and their keys across a restart. It must be private and on a tmpfs; empty: none.
 	StateDir string
+	// OtherStateDir, if not empty, is where an earlier agent may have left its state. New moves that into StateDir.
+	OtherStateDir string
 	// KeyFile holds the lasting key of an agent that joins by a token. The key readmits the agent after a reboot or a
 	// long outage. The file must be private and on a disk; empty: none. A CloudInstance needs one. The file also
 	// holds the members and roots, and an agent with other evidence keeps only those in it.
@@ -214,6 +216,11 @@ func New(cfg Config) (*Agent, error) {
 	}
 	if err := errors.Join(errs...); err != nil {
 		return nil, fmt.Errorf("configuring the agent: %w", err)
+	}
+	if a.dir != nil && cfg.OtherStateDir != "" {
+		if err := a.dir.TakeOver(cfg.OtherStateDir, cfg.Log); err != nil {
+			return nil, err
+		}
 	}
 	var err error
 	if a.jwts, err = lru.New[jwtKey, jwtAnswer](maxJWTs); err != nil {

@@ -35,17 +35,18 @@ type Log struct {
 const (
 	DefaultPort        = "8443"
 	DefaultServerFile  = "/etc/countersign/server.yaml"
-	DefaultAdminSocket = "/run/countersign/admin.sock"
+	DefaultAdminSocket = "/run/countersign-member/admin.sock"
+	// DefaultAgentSocket is in a directory that containers mount, so nothing private may be kept there.
 	DefaultAgentSocket = "/run/countersign/agent.sock"
 	// SharedAgentSocket is the agent's socket in a folder of its own, for pods to mount.
 	SharedAgentSocket = "/run/countersign/shared/agent.sock"
 	DefaultDataDir    = "/var/lib/countersign"
-	DefaultStateDir   = "/run/countersign/agent"
+	DefaultStateDir   = "/run/countersign-agent/state"
 	// DefaultAgentDataDir holds what an agent keeps over a reboot.
 	DefaultAgentDataDir = "/var/lib/countersign-agent"
 	DefaultTokenPath    = "/var/run/secrets/countersign.io/token"
 	DefaultKubeletDir   = "/var/lib/kubelet"
-	DefaultCSIDir       = "/run/countersign/csi"
+	DefaultCSIDir       = "/run/countersign-agent/csi"
 	DefaultAudience     = "countersign"
 )
 

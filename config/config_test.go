@@ -291,7 +291,7 @@ func TestCSIDefaults(t *testing.T) {
 		Socket:          "/var/lib/kubelet/plugins/csi.countersign.io/csi.sock",
 		RegistrationDir: "/var/lib/kubelet/plugins_registry",
 		KubeletDir:      "/var/lib/kubelet",
-		Dir:             "/run/countersign/csi",
+		Dir:             "/run/countersign-agent/csi",
 		Node:            "node-7",
 		Audience:        "countersign",
 	}

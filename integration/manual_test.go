@@ -95,7 +95,7 @@ func TestManualExcerpts(t *testing.T) {
 // TestManualFirstSteps types the README's first steps, which need no root.
 func TestManualFirstSteps(t *testing.T) {
 	t.Parallel()
-	for _, socket := range []string{config.DefaultAdminSocket, config.DefaultAgentSocket} {
+	for _, socket := range []string{config.DefaultAdminSocket, config.FormerAdminSocket, config.DefaultAgentSocket} {
 		if _, err := os.Lstat(socket); !os.IsNotExist(err) {
 			t.Skipf("Countersign is installed on this machine: %s", socket)
 		}

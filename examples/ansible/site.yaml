@@ -229,7 +229,7 @@
         # The member creates its socket when it starts, so this also notices what an interrupted run has copied.
         - name: Restart the member if its settings have changed
           shell: >-
-            set -e; newer=$(find shared.yaml server.yaml -newer /run/countersign/admin.sock);
+            set -e; newer=$(find shared.yaml server.yaml -newer "$(ls -t /run/countersign*/admin.sock | head -n 1)");
             if [ -n "$newer" ]; then countersign config check; timeout 2m systemctl restart countersign; fi
           args: {chdir: /etc/countersign}
           register: restart

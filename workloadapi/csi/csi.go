@@ -51,12 +51,13 @@ const (
 	staticVersion   = "1.0.0" // the CSI version reported to the kubelet, which checks the major number
 )
 
-// Config of a Driver. All but Log, Forget, Version, Secrets, Capture and SPIRE are required.
+// Config of a Driver. All but Log, Forget, Version, OtherDir, Secrets, Capture and SPIRE are required.
 type Config struct {
 	Socket          string // of the driver; the kubelet finds it under the same path
 	RegistrationDir string // the kubelet's, watched by it
 	KubeletDir      string // the kubelet's --root-dir, as it writes it in target paths
 	Dir             string // of the volumes; on a tmpfs
+	OtherDir        string // where an earlier agent may have left volumes, which are served in place
 	Node            string // name of the node
 	Audience        string // of the pods' tokens
 	Version         string
@@ -77,13 +78,15 @@ type Driver struct {
 	csispec.UnimplementedNodeServer
 	registration.UnimplementedRegistrationServer
 
-	cfg    Config
-	log    *slog.Logger
-	dir    *folder
-	unlock func() error // releases the folder's lock
-	csi    net.Listener
-	reg    net.Listener
-	caller func(net.Conn) (uint32, error)
+	cfg       Config
+	log       *slog.Logger
+	dir       *folder
+	unlock    func() error // releases the folder's lock
+	other     *folder      // of Config.OtherDir; nil: there is none. It does not change after restore
+	otherLock io.Closer    // nil without other
+	csi       net.Listener
+	reg       net.Listener
+	caller    func(net.Conn) (uint32, error)
 	// background has the values of Run's context, and never ends. Run sets it before there are volumes.
 	background context.Context
 
@@ -150,7 +153,15 @@ func newDriver(c Config, h hooks) (*Driver, error) {
 	if err != nil {
 		return nil, fmt.Errorf("opening csi.dir: %w", err)
 	}
-	d.unlock = sync.OnceValue(lock.Close)
+	d.unlock = sync.OnceValue(func() error {
+		if d.otherLock != nil {
+			defer d.otherLock.Close()
+		}
+		return lock.Close()
+	})
+	if err := d.openOther(h.memory); err != nil {
+		return nil, errors.Join(err, d.Close())
+	}
 	if err := d.listen(); err != nil {
 		return nil, errors.Join(err, d.Close())
 	}
@@ -297,31 +308,59 @@ func (d *Driver) Volumes() int {
 
 // restore serves the volumes of an earlier process that are still mounted, and removes the rest.
 func (d *Driver) restore() error {
+	for _, dir := range d.folders() {
+		if err := d.restoreFrom(dir); err != nil {
+			return err
+		}
+	}
+	d.mu.Lock()
+	d.incomplete = nil
+	d.mu.Unlock()
+
+	if err := d.removeOrphanedTokens(); err != nil {
+		d.log.Error("could not remove the saved tokens that belong to no volume", "path", d.dir.tokens(), "error", err)
+	}
+	if err := d.vacateOther(); err != nil {
+		d.log.Error("could not remove what an earlier agent left", "path", d.cfg.OtherDir, "error", err)
+	}
+	if n := d.Volumes(); n > 0 {
+		d.log.Info("restored the volumes from before the restart", "volumes", n)
+	}
+	return nil
+}
+
+// restoreFrom does the work of restore for the records and volumes of one folder.
+func (d *Driver) restoreFrom(dir *folder) error {
 	kept := func(path string, err error) {
 		d.log.Error("cannot read a volume's saved state, so its pod has no identity until the kubelet republishes "+
 			"the volume",
 			"path", path, "error", err)
 	}
-	all, err := d.dir.read(kept)
+	all, err := dir.read(kept)
 	if err != nil {
 		return err
 	}
 	for _, w := range all {
 		name := nameOf(w.ID)
-		at, err := d.mounts.mountedAt(d.dir.volume(name), w.place())
+		home, at, err := d.locate(w)
 		if err != nil { // when in doubt, take nothing from a pod that may be running
 			d.log.Error("cannot check whether a volume is still mounted, so the agent keeps serving it",
 				"volume", w.ID, "error", err)
-			at = ours
+			home, at = dir, ours
 		}
-		if at != ours {
-			if err := errors.Join(d.mounts.unbind(w.place()), d.dir.remove(name)); err != nil {
+		if at != ours || home != dir {
+			if at != ours { // otherwise an agent that did not know dir has mounted the volume from its own
+				err = d.mounts.unbind(w.place())
+			}
+			if err := errors.Join(err, dir.remove(name)); err != nil {
 				d.log.Error("could not remove a volume whose pod is gone", "volume", w.ID, "error", err)
 			}
 			continue
 		}
 		v := newVolume(w)
+		v.home = dir
 		d.restoreToken(v)
+		d.moveToken(v)
 		if err := d.serve(v); err != nil {
 			d.log.Error("could not restore a volume, so its pod has no identity until the kubelet republishes the "+
 				"volume",
@@ -333,24 +372,15 @@ func (d *Driver) restore() error {
 		d.volumes[w.ID] = v
 		d.mu.Unlock()
 	}
-	d.mu.Lock()
-	d.incomplete = nil
-	d.mu.Unlock()
-	orphans, err := d.dir.withoutRecord(d.dir.volumes())
+	orphans, err := dir.withoutRecord(dir.volumes())
 	if err != nil {
 		return err
 	}
 	for _, name := range orphans {
-		if err := d.dir.remove(name); err != nil {
+		if err := dir.remove(name); err != nil {
 			d.log.Error("could not remove a directory that belongs to no volume",
-				"path", d.dir.volume(name), "error", err)
+				"path", dir.volume(name), "error", err)
 		}
-	}
-	if err := d.dir.removeOrphanedTokens(); err != nil {
-		d.log.Error("could not remove the saved tokens that belong to no volume", "path", d.dir.tokens(), "error", err)
-	}
-	if n := d.Volumes(); n > 0 {
-		d.log.Info("restored the volumes from before the restart", "volumes", n)
 	}
 	return nil
 }
@@ -358,14 +388,14 @@ func (d *Driver) restore() error {
 // serve makes the folder of a volume and opens its sockets.
 func (d *Driver) serve(v *volume) error {
 	name := nameOf(v.ID)
-	if err := d.dir.make(name); err != nil {
+	if err := v.home.make(name); err != nil {
 		return err
 	}
-	if err := v.linkSocket(d.dir.volume(name)); err != nil {
+	if err := v.linkSocket(v.home.volume(name)); err != nil {
 		return err
 	}
 	// pods need no label under permissive SELinux or a custom policy
-	if err := labelForPods(d.dir.volume(name)); err != nil {
+	if err := labelForPods(v.home.volume(name)); err != nil {
 		d.log.Warn("cannot set the SELinux label of a volume, so the pod may be unable to open it if SELinux is "+
 			"enforcing",
 			"pod", v.Pod.Namespace+"/"+v.Pod.Name, "error", err)
@@ -379,13 +409,13 @@ func (d *Driver) serve(v *volume) error {
 				identity.ErrInvalid, mesh.VolumeAttribute)
 		}
 		var err error
-		v.capture, err = d.cfg.Capture(filepath.Join(d.dir.volume(name), mesh.CaptureSocket), v.Pod.UID,
+		v.capture, err = d.cfg.Capture(filepath.Join(v.home.volume(name), mesh.CaptureSocket), v.Pod.UID,
 			v.Pod.Namespace+"/"+v.Pod.Name)
 		if err != nil {
 			return err
 		}
 	}
-	socket, err := d.cfg.API.Open(filepath.Join(d.dir.volume(name), socketName), os.FileMode(0o777),
+	socket, err := d.cfg.API.Open(filepath.Join(v.home.volume(name), socketName), os.FileMode(0o777),
 		v.Pod.Namespace+"/"+v.Pod.Name+" "+v.ID, v.attest)
 	if err != nil {
 		return err
@@ -396,7 +426,7 @@ func (d *Driver) serve(v *volume) error {
 	}
 	if v.Files {
 		v.files = &keeper{
-			v: v, dir: d.dir.volume(name), source: d.cfg.Source, log: d.log, now: d.now, minRetry: d.minRetry,
+			v: v, dir: v.home.volume(name), source: d.cfg.Source, log: d.log, now: d.now, minRetry: d.minRetry,
 			clockEvery: d.clockEvery,
 		}
 		v.files.start(d.background)

@@ -260,6 +260,7 @@ type world struct {
 	mounts *fakeMounts
 	log    *syncBuffer
 	uid    func(net.Conn) (uint32, error)
+	place  func(*Config) // if not nil, it chooses the drivers' directories
 }
 
 func newWorld(t testing.TB) *world {
@@ -292,7 +293,7 @@ func (attestNobody) Attest(context.Context, *attestor.Peer) (*attestor.Workload,
 }
 
 func (w *world) config(api *workloadapi.Server) Config {
-	return Config{
+	c := Config{
 		Socket: filepath.Join(w.dir, "plugin", "csi.sock"), RegistrationDir: filepath.Join(w.dir, "reg"),
 		KubeletDir: w.kubelet(),
 		Dir:        filepath.Join(w.dir, "v"),
@@ -303,6 +304,10 @@ func (w *world) config(api *workloadapi.Server) Config {
 		API:        api,
 		Log:        slog.New(slog.NewTextHandler(w.log, &slog.HandlerOptions{Level: slog.LevelDebug})),
 	}
+	if w.place != nil {
+		w.place(&c)
+	}
+	return c
 }
 
 func (w *world) make() (*Driver, *workloadapi.Server) {
@@ -426,7 +431,11 @@ func (n *node) folder(req *csispec.NodePublishVolumeRequest) string {
 
 // x509 asks on a volume's socket and returns the SPIFFE ID.
 func (n *node) x509(req *csispec.NodePublishVolumeRequest) (string, error) {
-	stream, err := workload.NewSpiffeWorkloadAPIClient(dial(n.t, filepath.Join(n.folder(req), socketName))).
+	return n.x509At(n.folder(req))
+}
+
+func (n *node) x509At(folder string) (string, error) {
+	stream, err := workload.NewSpiffeWorkloadAPIClient(dial(n.t, filepath.Join(folder, socketName))).
 		FetchX509SVID(n.ctx(), &workload.X509SVIDRequest{})
 	if err != nil {
 		return "", err

@@ -67,7 +67,6 @@ func (d *Driver) find(id string) (v *volume, n int) {
 // publish takes ownership of the token. On an error it rolls back, as the kubelet expects after a final error, unless
 // the pod may already be running.
 func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
-	name := nameOf(w.ID)
 	v, n := d.find(w.ID)
 	isNew := v == nil
 	if !isNew {
@@ -85,12 +84,15 @@ func (d *Driver) publish(ctx context.Context, w *wanted, token []byte) error {
 		v = newVolume(w)
 		v.setToken(token)
 	}
-	at, err := d.mounts.mountedAt(d.dir.volume(name), w.place())
+	home, at, err := d.locate(w)
 	if err != nil {
 		if isNew {
 			_ = v.close(errNotServed)
 		}
 		return err
+	}
+	if isNew {
+		v.home = home
 	}
 	if at == ours && v.socket != nil {
 		d.saveToken(v)
@@ -135,7 +137,7 @@ func (d *Driver) mount(ctx context.Context, v *volume, at mountState) error {
 	} else if v.stopPrefetch == nil {
 		d.prefetchIdentity(v)
 	}
-	if err := d.dir.write(&v.wanted); err != nil {
+	if err := v.home.write(&v.wanted); err != nil {
 		return err
 	}
 	if err := d.step("record"); err != nil {
@@ -168,7 +170,7 @@ func (d *Driver) mount(ctx context.Context, v *volume, at mountState) error {
 			return err
 		}
 	}
-	if err := d.mounts.bind(d.dir.volume(nameOf(v.ID)), v.place()); err != nil {
+	if err := d.mounts.bind(v.home.volume(nameOf(v.ID)), v.place()); err != nil {
 		return err
 	}
 	return d.step("mount")
@@ -225,7 +227,11 @@ func (d *Driver) dropVolume(v *volume) error {
 	if d.cfg.Secrets != nil {
 		d.cfg.Secrets.Forget(key)
 	}
-	return errors.Join(err, d.mounts.unbind(v.place()), d.dir.remove(nameOf(v.ID)))
+	err = errors.Join(err, d.mounts.unbind(v.place()))
+	for _, dir := range d.folders() {
+		err = errors.Join(err, dir.remove(nameOf(v.ID)))
+	}
+	return err
 }
 
 // NodeUnpublishVolume removes a pod's volume, even one that was only partly set up.

@@ -48,7 +48,7 @@ func (d *Driver) saveToken(v *volume) {
 
 // restoreToken gives a restored volume its saved token, if there is one that can still be used.
 func (d *Driver) restoreToken(v *volume) {
-	token, err := d.readToken(&v.wanted)
+	token, err := d.readToken(d.dir, &v.wanted)
 	switch {
 	case errors.Is(err, fs.ErrNotExist): // releases up to 0.9.0 saved none
 	case err != nil:
@@ -61,8 +61,8 @@ func (d *Driver) restoreToken(v *volume) {
 }
 
 // readToken returns a volume's saved token, which the caller must wipe.
-func (d *Driver) readToken(w *wanted) ([]byte, error) {
-	token, err := durable.ReadPrivateFile(d.dir.tokenFile(nameOf(w.ID)), identity.MaxTokenBytes)
+func (d *Driver) readToken(dir *folder, w *wanted) ([]byte, error) {
+	token, err := durable.ReadPrivateFile(dir.tokenFile(nameOf(w.ID)), identity.MaxTokenBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -109,15 +109,17 @@ func (d *folder) removeToken(name string) error {
 
 // removeOrphanedTokens removes the tokens that have no record. A crash during a write leaves such a file, and so does
 // an earlier release that removes a volume.
-func (d *folder) removeOrphanedTokens() error {
-	names, err := d.withoutRecord(d.tokens())
+func (d *Driver) removeOrphanedTokens() error {
+	names, err := d.dir.withoutRecord(d.dir.tokens())
 	if err != nil {
 		return err
 	}
 
 	var errs []error
 	for _, name := range names {
-		errs = append(errs, d.removeToken(name))
+		if d.other == nil || d.other.lacksRecord(name) {
+			errs = append(errs, d.dir.removeToken(name))
+		}
 	}
 	return errors.Join(errs...)
 }

@@ -102,7 +102,7 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 		return nil, fmt.Errorf("%w: volume attribute %s cannot be used, because this agent does not deliver secrets",
 			identity.ErrInvalid, secretsAttribute)
 	}
-	folder := &secrets.Folder{Set: secrets.NewSet(items), Dir: filepath.Join(d.dir.volume(nameOf(v.ID)), secretsDir)}
+	folder := &secrets.Folder{Set: secrets.NewSet(items), Dir: filepath.Join(v.home.volume(nameOf(v.ID)), secretsDir)}
 	folder.Mode, folder.UID, folder.GID = v.secretMode()
 	if err = os.MkdirAll(folder.Dir, 0o755); err == nil {
 		err = os.Chmod(folder.Dir, 0o755) // whatever the umask

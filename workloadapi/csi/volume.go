@@ -33,7 +33,8 @@ var (
 // volume is a volume that the driver serves.
 type volume struct {
 	wanted
-	key     string // attestor.Workload.Key
+	key     string  // attestor.Workload.Key
+	home    *folder // holds its directory and its record
 	socket  io.Closer
 	capture io.Closer     // nil unless Mesh
 	files   *keeper       // nil without files
@@ -290,11 +291,16 @@ func (d *folder) withoutRecord(dir string) ([]string, error) {
 	}
 	var out []string
 	for _, e := range entries {
-		if _, err := os.Lstat(d.recordFile(e.Name())); errors.Is(err, fs.ErrNotExist) {
+		if d.lacksRecord(e.Name()) {
 			out = append(out, e.Name())
 		}
 	}
 	return out, nil
+}
+
+func (d *folder) lacksRecord(name string) bool {
+	_, err := os.Lstat(d.recordFile(name))
+	return errors.Is(err, fs.ErrNotExist)
 }
 
 // make makes a volume's folder, or takes the one that is there.

@@ -45,7 +45,7 @@ type Dir struct {
 
 // OpenDir creates or opens a private directory. memory reports whether a path is on a tmpfs, which it must be.
 func OpenDir(path string, memory func(string) (bool, error)) (*Dir, error) {
-	// By default the parent also holds the Workload API socket, which every user must reach.
+	// The parent may also hold the Workload API socket, which every user must reach.
 	if err := durable.MakeDirs(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("opening the agent's state directory (state_dir): %w: %w", identity.ErrInvalid, err)
 	}

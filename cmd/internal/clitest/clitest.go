@@ -117,7 +117,7 @@ func scriptCommands(programs map[string]Program, commands map[string]Command) ma
 // DefaultSockets is a Command that lets the programs search for their sockets. It skips the script if they would find
 // those of a real installation.
 func DefaultSockets(t *testing.T, ts *testscript.TestScript, _ []string) {
-	for _, socket := range []string{config.DefaultAdminSocket, config.DefaultAgentSocket} {
+	for _, socket := range []string{config.DefaultAdminSocket, config.FormerAdminSocket, config.DefaultAgentSocket} {
 		if _, err := os.Lstat(socket); !os.IsNotExist(err) {
 			t.Skipf("Countersign is installed on this machine: %s", socket)
 		}

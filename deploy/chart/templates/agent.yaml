@@ -127,6 +127,7 @@ metadata:
             - {name: config, mountPath: /etc/countersign, readOnly: true}
             - {name: token, mountPath: /var/run/secrets/countersign.io, readOnly: true}
             - {name: run, mountPath: /run/countersign}
+            - {name: run-private, mountPath: /run/countersign-agent}
             {{- if $csi.enabled }}
             - {name: plugin, mountPath: {{ $csi.kubeletDir }}/plugins/csi.countersign.io}
             - {name: registration, mountPath: {{ $csi.kubeletDir }}/plugins_registry}
@@ -152,9 +153,12 @@ metadata:
               # Made by the members once there is an authority. Until then the kubelet holds this pod back.
               - configMap: {name: countersign-bundle}
               {{- end }}
-        # On the host's tmpfs: the socket, what must outlive a restart of the agent, and pods' volumes.
+        # The node's socket. Other pods may mount this directory.
         - name: run
           hostPath: {path: /run/countersign, type: DirectoryOrCreate}
+        # On the host's tmpfs: the keys that must outlive a restart of the agent, and pods' volumes.
+        - name: run-private
+          hostPath: {path: /run/countersign-agent, type: DirectoryOrCreate}
         {{- if $csi.enabled }}
         - name: plugin
           hostPath: {path: {{ $csi.kubeletDir }}/plugins/csi.countersign.io, type: DirectoryOrCreate}

@@ -98,7 +98,7 @@ metadata:
             - {name: config, mountPath: /etc/countersign, readOnly: true}
             # The member makes data/ in it, for itself alone: the volume's own root is for fsGroup.
             - {name: data, mountPath: /var/lib/countersign}
-            # The member makes countersign/ in it for the admin socket: an emptyDir itself is everybody's to write.
+            # The member makes countersign-member/ in it for the admin socket: an emptyDir itself is everybody's to write.
             - {name: run, mountPath: /run}
             - {name: join, mountPath: /var/run/secrets/countersign.io/join, readOnly: true}
             {{- with .Values.backup }}

@@ -366,6 +366,7 @@ spec:
             - {name: config, mountPath: /etc/countersign, readOnly: true}
             - {name: token, mountPath: /var/run/secrets/countersign.io, readOnly: true}
             - {name: run, mountPath: /run/countersign}
+            - {name: run-private, mountPath: /run/countersign-agent}
             - {name: plugin, mountPath: /var/lib/kubelet/plugins/csi.countersign.io}
             - {name: registration, mountPath: /var/lib/kubelet/plugins_registry}
             - {name: pods, mountPath: /var/lib/kubelet/pods, mountPropagation: Bidirectional}
@@ -378,9 +379,12 @@ spec:
               - serviceAccountToken: {path: token, audience: "countersign", expirationSeconds: 600}
               # Made by the members once there is an authority. Until then the kubelet holds this pod back.
               - configMap: {name: countersign-bundle}
-        # On the host's tmpfs: the socket, what must outlive a restart of the agent, and pods' volumes.
+        # The node's socket. Other pods may mount this directory.
         - name: run
           hostPath: {path: /run/countersign, type: DirectoryOrCreate}
+        # On the host's tmpfs: the keys that must outlive a restart of the agent, and pods' volumes.
+        - name: run-private
+          hostPath: {path: /run/countersign-agent, type: DirectoryOrCreate}
         - name: plugin
           hostPath: {path: /var/lib/kubelet/plugins/csi.countersign.io, type: DirectoryOrCreate}
         - name: registration
@@ -486,7 +490,7 @@ spec:
             - {name: config, mountPath: /etc/countersign, readOnly: true}
             # The member makes data/ in it, for itself alone: the volume's own root is for fsGroup.
             - {name: data, mountPath: /var/lib/countersign}
-            # The member makes countersign/ in it for the admin socket: an emptyDir itself is everybody's to write.
+            # The member makes countersign-member/ in it for the admin socket: an emptyDir itself is everybody's to write.
             - {name: run, mountPath: /run}
             - {name: join, mountPath: /var/run/secrets/countersign.io/join, readOnly: true}
       volumes:

@@ -65,7 +65,7 @@ agent_files() {
   named | while read -r file; do
     case $file in
       /etc/countersign | /run/countersign | /run/countersign/agent | /run/countersign/agent.sock) ;;
-      /var/lib/countersign-agent | /var/lib/countersign-agent/*) ;;
+      /var/lib/countersign-agent | /var/lib/countersign-agent/* | /run/countersign-agent | /run/countersign-agent/*) ;;
       *) [ "$(owner "$file")" != countersign ] || echo "$file" ;;
     esac
   done
@@ -96,13 +96,13 @@ migrate_files() {
 
 migrate_capabilities() {
   { echo /etc/countersign/agent.yaml && paths agent.yaml; } | while read -r file; do
-    case $file in /run/countersign/* | /var/lib/countersign-agent/*) continue ;; esac
+    case $file in /run/countersign/* | /run/countersign-agent/* | /var/lib/countersign-agent/*) continue ;; esac
     [ ! -f "$file" ] || as_agent test -r "$file" || keep_reading "its user cannot read $file"
   done
   if [ -d /var/lib/kubelet/pods ] || grep -qs 'kubernetes\.io~' /proc/mounts; then
     keep_reading "it may have to read the tokens of pods"
   fi
-  # Only a member knows which programs the entries name.
+  # Only a member knows which programs the entries name. With the socket's former path, the command tries both.
   if ! entries=$("$bin/countersign" entry list -o json --socket /run/countersign/admin.sock 2>/dev/null); then
     keep_reading "no member here could tell whether entries name programs that only their owners can open"
     return

@@ -143,3 +143,26 @@ func TestHelmUpgradeKeepsServing(t *testing.T) {
 	x509.wantNoFailure("in the agent's crash")
 	jwt.wantNoFailure("in the agent's crash")
 }
+
+// TestHelmRollbackKeepsServing takes the step of the upgrade notes, and rolls back on a real kubelet. Pods from before
+// and from after the upgrade must not notice.
+func TestHelmRollbackKeepsServing(t *testing.T) {
+	harness.Slow(t)
+	p, m := onLastRelease(t)
+	before := startFetcher(p, "x509")
+
+	notes := harness.TextOf(t, "../docs/reference/upgrade-notes.md")
+	_, section, _ := strings.Cut(notes, "### The socket's directory")
+	_, values, _ := strings.Cut(section, "```yaml\n")
+	values, _, _ = strings.Cut(values, "```")
+	m.OK(strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1) +
+		" -f " + fileWith(t, values))
+	rolled(p, "the upgrade")
+	before.wantNoFailure("in the upgrade")
+	after := startFetcher(p, "jwt")
+
+	m.OK(documented(t, upgradeGuide, "helm rollback countersign"))
+	rolled(p, "the rollback")
+	before.wantNoFailure("in the rollback")
+	after.wantNoFailure("in the rollback")
+}

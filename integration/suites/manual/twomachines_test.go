@@ -94,7 +94,7 @@ func (f *fleet) checkPruning(apply string) {
 func (f *fleet) checkStartingOver() {
 	const join = "countersign token create --agent --name web-2 | " +
 		"ssh web-1 countersign init agent --name web-2 --token-file - --start "
-	const key, state = "/var/lib/countersign-agent/agent.key", "/run/countersign/agent"
+	const key, state = "/var/lib/countersign-agent/agent.key", "/run/countersign-agent/state"
 	f.fails("ca-1", join+"--ensure", "delete "+key+" and "+state)
 
 	f.run("web-1", "systemctl stop countersign-agent; rm -r "+key+" "+state)
@@ -160,7 +160,8 @@ func (f *fleet) checkRelabelling(replaceToken, evict string) {
 func (f *fleet) checkBan(join, replaceToken string) {
 	// After a reboot, only the persistent key shows that the agent has joined.
 	f.run("ca-1", "countersign agent ban web-1")
-	f.run("web-1", "systemctl stop countersign-agent; rm -r /run/countersign; cp /etc/countersign/agent.token spent")
+	f.run("web-1", "systemctl stop countersign-agent; rm -r /run/countersign /run/countersign-agent; "+
+		"cp /etc/countersign/agent.token spent")
 	f.blockFails(strings.Replace(join, "--start", "--start --wait 1s", 1), "is not ready")
 	f.await("web-1", "systemctl show -p StatusText countersign-agent | grep banned")
 	f.fails("web-1", "countersign init agent --ensure --start --wait 2s", "--name web-1 --label role=web")

@@ -152,7 +152,7 @@ func TestPodman(t *testing.T) {
 	}
 	_, documented, _ := strings.Cut(string(page), "\n    podman run ")
 	documented, _, _ = strings.Cut(documented, "\n")
-	out := shell.OK("podman run " + strings.ReplaceAll(documented, "/run/countersign/shared", a.Dir))
+	out := shell.OK("podman run " + strings.ReplaceAll(documented, "-v /run/countersign:", "-v "+a.Dir+":"))
 	if !strings.Contains(out, "spiffe://example.org/web") {
 		t.Fatalf("the documented container got %q", out)
 	}

@@ -153,7 +153,7 @@ agent() {
   one "ssh $1 countersign token create --agent | install -m 600 /dev/stdin /etc/countersign/agent-join"
   start 'countersign-agent run'
   soon 'countersign-agent health'
-  one 'cat /run/countersign/agent/agent.json'
+  one 'cat /run/countersign-agent/state/agent.json'
   agent=$(found 'spiffe://[^"]+')
 }
 

@@ -179,13 +179,14 @@ func AdminSocket(explicit string) (string, error) {
 		explicit = os.Getenv("COUNTERSIGN_ADMIN_SOCKET")
 	}
 	if explicit != "" {
-		return filepath.Abs(strings.TrimPrefix(explicit, "unix://"))
+		path, err := filepath.Abs(strings.TrimPrefix(explicit, "unix://"))
+		return namedSocket(path), err
 	}
 	if runtime.GOOS != "linux" {
 		return "", fmt.Errorf("%w: there is no local member, because members run only on Linux. Connect to a remote "+
 			"member with \"countersign login\", or with --member and --svid", identity.ErrUnavailable)
 	}
-	candidates := []string{config.DefaultAdminSocket}
+	candidates := []string{defaultSocket()}
 	if dir, err := localsocket.DevDir(); err == nil {
 		candidates = append(candidates, filepath.Join(dir, "admin.sock"))
 	}

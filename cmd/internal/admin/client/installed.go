@@ -20,8 +20,8 @@ func (t Target) localSocket() (string, error) {
 
 	// A running member has not loaded a changed admin_socket yet.
 	socket := socketOf(t.MemberFile)
-	if isMissing(socket) && !isMissing(config.DefaultAdminSocket) {
-		return config.DefaultAdminSocket, nil
+	if usual := defaultSocket(); socket == config.DefaultAdminSocket || (isMissing(socket) && !isMissing(usual)) {
+		return usual, nil
 	}
 	return socket, nil
 }
@@ -43,8 +43,9 @@ func socketOf(file string) string {
 // configuration that the package's unit runs.
 func startAdvice(socket, file, unitFile string) string {
 	file = cmp.Or(file, unitFile)
+	isDefault := socket == config.DefaultAdminSocket || socket == config.FormerAdminSocket
 	switch {
-	case !memberConfigured(file), socket != config.DefaultAdminSocket && socket != socketOf(file):
+	case !memberConfigured(file), !isDefault && socket != socketOf(file):
 		return `"countersign server run" or "countersign dev"`
 	case file == unitFile:
 		return "\"systemctl start countersign\". To see why it stopped, run: `journalctl -u countersign -n 50`"

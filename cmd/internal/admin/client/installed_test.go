@@ -52,8 +52,8 @@ func TestConfiguredMemberIsNotReplacedByDev(t *testing.T) {
 	// A machine with an installed member has the default socket, which comes before the others.
 	packaged, edited, own := memberFiles(t)
 	usual := dev
-	if !isMissing(config.DefaultAdminSocket) {
-		own = config.DefaultAdminSocket
+	if !isMissing(defaultSocket()) {
+		own = defaultSocket()
 		usual, _ = AdminSocket("")
 	}
 

@@ -14,10 +14,10 @@ import (
 	"countersign.io/countersign/internal/network/peercred"
 )
 
-// socketOptions makes a connection to the default admin socket verify who listens. The packaged agent may create files
+// socketOptions makes a connection to the former admin socket verify who listens. The packaged agent may create files
 // in that folder, so it could take the socket's name while the member is stopped.
 func socketOptions(path string) []grpc.DialOption {
-	if path != config.DefaultAdminSocket {
+	if path != config.FormerAdminSocket {
 		return nil
 	}
 	return []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {

@@ -196,6 +196,11 @@ func (a *Answers) inspectAgent(ctx context.Context) error {
 	if c.StateDir != "none" {
 		a.found.stateDir = c.StateDir
 	}
+	if other := c.OtherStateDir(); other != "" {
+		if has, _ := exists(filepath.Join(other, "agent.json")); has { // the agent moves it at its next start
+			a.found.stateDir = other
+		}
+	}
 
 	// A new token would readmit a banned machine, so --ensure stops if it cannot tell whether the agent has joined.
 	a.found.joined, err = a.agentJoined(ctx)

@@ -72,6 +72,6 @@ func Preflight(ctx context.Context, c *config.Agent, writable func(dir string) e
 func csiSettings(c *config.AgentCSI) csi.Config {
 	return csi.Config{
 		Socket: c.Socket, RegistrationDir: c.RegistrationDir, KubeletDir: c.KubeletDir, Dir: c.Dir, Node: c.Node,
-		Audience: c.Audience, SPIRE: c.SPIRE,
+		Audience: c.Audience, SPIRE: c.SPIRE, OtherDir: c.OtherDir(),
 	}
 }

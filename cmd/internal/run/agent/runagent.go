@@ -231,7 +231,7 @@ func agentConfig(ctx context.Context, c *config.Agent, o Options) (agent.Config,
 		Hostname: identity.AgentName(nodeName()),
 	}
 	if c.StateDir != "none" {
-		conf.StateDir = c.StateDir
+		conf.StateDir, conf.OtherStateDir = c.StateDir, c.OtherStateDir()
 	}
 	if c.KeyFile != "none" {
 		conf.KeyFile = c.KeyFile
