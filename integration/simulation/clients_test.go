@@ -151,9 +151,7 @@ func (c *client) fetchSecret(r *agentRun, u *use, name string) {
 		return
 	}
 	c.forbidSecret(name, value, began, noticeTime, false)
-	if c.lostID.Before(began) { // otherwise the value may have been read with that ID
-		u.hold(name, c.holding.firstExpiry())
-	}
+	u.holdSecret(name)
 }
 
 // repeat calls follow again whenever it returns, while the agent runs.
@@ -217,13 +215,10 @@ func (c *client) followSecrets() {
 			switch value, ok := files.Values()[name]; {
 			case c.run == nil || c.run != fedBy:
 			case !ok:
-				if c.filesUnconfirmed() {
-					delete(u.held, name)
-				}
 				u.requireSecret(name, files.Why(name), time.Now())
 			default:
 				c.forbidSecret(name, string(value), time.Now(), atOnce, true)
-				u.hold(name, c.holding.firstExpiry())
+				u.holdSecret(name)
 			}
 		}
 	}
@@ -307,10 +302,27 @@ func (c *client) receive(svids []identity.X509SVID) {
 		return
 	}
 
-	if c.holding != nil && lacksID(svids, c.holding.svids) {
-		c.lostID = time.Now()
-	}
+	before := c.holding
 	c.holding = &holding{svids: svids, since: time.Now()}
+	if before != nil {
+		lost := lostIDs(before.svids, svids)
+		if len(lost) > 0 {
+			c.lostID = time.Now()
+		}
+		isKept := func(s identity.X509SVID) bool {
+			return slices.ContainsFunc(before.svids, func(had identity.X509SVID) bool { return sameLeaf(had, s) })
+		}
+		if slices.ContainsFunc(svids, isKept) {
+			c.holding.ended = slices.Concat(before.ended, lost)
+		}
+
+		// The agent drops ended SVIDs by itself, so that does not show that a member has confirmed the others.
+		onlyDropped := sameLeaf(before.svids[0], svids[0]) && len(slices.DeleteFunc(slices.Clone(svids), isKept)) == 0
+		if onlyDropped && c.keeps(heldItem{holding: before, expires: svids[0].NotAfter}) == nil {
+			return
+		}
+	}
+
 	var shown []grant
 	for _, s := range svids {
 		shown = append(shown, c.w.grantOf(s))
@@ -326,11 +338,14 @@ func (c *client) receive(svids []identity.X509SVID) {
 	}
 }
 
-// lacksID reports whether one of the earlier SVIDs has an ID that none of svids has.
-func lacksID(svids, earlier []identity.X509SVID) bool {
-	return slices.ContainsFunc(earlier, func(had identity.X509SVID) bool {
-		return !slices.ContainsFunc(svids, func(s identity.X509SVID) bool { return s.ID == had.ID })
-	})
+// lostIDs returns the IDs of the earlier SVIDs that none of svids has.
+func lostIDs(earlier, svids []identity.X509SVID) (lost []string) {
+	for _, had := range earlier {
+		if !slices.ContainsFunc(svids, func(s identity.X509SVID) bool { return s.ID == had.ID }) {
+			lost = append(lost, had.ID.String())
+		}
+	}
+	return lost
 }
 
 func unexpired(svids []identity.X509SVID) []identity.X509SVID {

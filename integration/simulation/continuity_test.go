@@ -11,7 +11,7 @@ import (
 // What the model grants both before and after a step is served throughout, and what it no longer grants stops.
 //
 // While a member can issue, a client must get all that it is granted. While none can, it must keep what it holds until
-// that expires, unless a step takes away or changes one of its identities.
+// that expires, unless a step changes one of its identities, or takes away one that programs choose.
 const (
 	keptThroughout = "what is held and still granted is served throughout"
 	servedAlways   = "what is granted is served while a member can issue"
@@ -45,14 +45,8 @@ type circumstances struct {
 type holding struct {
 	svids []identity.X509SVID
 	since time.Time
-	basis *view // that gives exactly these; nil if none does, as during a block
-}
-
-func (h *holding) firstExpiry() (at time.Time) {
-	if h == nil {
-		return at
-	}
-	return slices.MinFunc(h.svids, func(a, b identity.X509SVID) int { return a.NotAfter.Compare(b.NotAfter) }).NotAfter
+	ended []string // the IDs of SVIDs that have ended, although their key may still be in svids
+	basis *view    // that gives exactly these; nil if none does, as during a block
 }
 
 // use is one way in which a client uses its agent.
@@ -66,14 +60,53 @@ type use struct {
 type heldItem struct {
 	*holding
 	served, expires time.Time
+	restsOn         []string // of a secret: the IDs that the client must keep
 }
 
 func (c *client) newUse(what string) *use { return &use{c, what, map[string]heldItem{}} }
 
 func (u *use) hold(item string, expires time.Time) {
 	if u.holding != nil {
-		u.held[item] = heldItem{u.holding, time.Now(), expires}
+		u.held[item] = heldItem{holding: u.holding, served: time.Now(), expires: expires}
 	}
+}
+
+// holdSecret notes a secret, which rests on an ID that may read it. The agent knows of those only from a member's last
+// answer. If no ID has certainly been allowed since then, the secret rests on all, unless one was lost meanwhile.
+func (u *use) holdSecret(name string) {
+	if u.holding == nil {
+		return
+	}
+
+	m, now := u.w.model, time.Now()
+	sinceAnswer := u.inEffect(now.Add(-patience), atOnce)
+	if k := u.w.kube; u.process == nil && k.obstacles.since(sinceAnswer.from.Add(-renewalTime)) {
+		sinceAnswer.from = slices.MinFunc(
+			[]time.Time{sinceAnswer.from, k.obstacles.began.Add(-atOnce)}, time.Time.Compare)
+	}
+	isReader := func(s identity.X509SVID) bool {
+		id := s.ID.String()
+		unsure := func(v *view) bool { return v.troubled || !slices.Contains(idsOf(v.grants), id) }
+		return m.hasPolicy(m.must, allow, name, []string{id}, sinceAnswer) &&
+			!slices.ContainsFunc(u.viewsSince(sinceAnswer.from), unsure)
+	}
+
+	needed := u.holding.svids
+	if i := slices.IndexFunc(needed, isReader); i >= 0 {
+		needed = needed[i : i+1]
+	} else if u.lostID.After(sinceAnswer.from) {
+		delete(u.held, name)
+		return
+	}
+
+	item := heldItem{holding: u.holding, served: now, expires: needed[0].NotAfter}
+	for _, s := range needed {
+		item.restsOn = append(item.restsOn, s.ID.String())
+		if s.NotAfter.Before(item.expires) {
+			item.expires = s.NotAfter
+		}
+	}
+	u.held[name] = item
 }
 
 // currentView assumes that a step which is under way succeeds.
@@ -184,9 +217,14 @@ func (c *client) keeps(item heldItem) []*view {
 	if first < 0 || !c.undisturbed(c.views[first:], p) {
 		return nil
 	}
+	if slices.ContainsFunc(item.ended, func(id string) bool { return c.w.model.mayDisturb(id, p) }) {
+		return nil
+	}
+
 	views := c.views[first:]
 	for i, held := range views {
-		if held.tainted {
+		isLost := func(id string) bool { return !slices.Contains(idsOf(held.grants), id) }
+		if held.tainted || slices.ContainsFunc(item.restsOn, isLost) {
 			return nil
 		}
 		// The agent may have renewed under a later view, since the client last looked.
@@ -206,13 +244,13 @@ func (c *client) keeps(item heldItem) []*view {
 	return views
 }
 
-// stillGets is stillGives for this client. The model does not know the order of a process's identities, so an added one
-// may have become the first.
+// stillGets reports whether the client keeps all that it held and is granted now. The model does not know the order of
+// a process's identities, so any that was added or lost may be the first.
 func (c *client) stillGets(held, now []grant) bool {
 	if c.process != nil {
 		return slices.Equal(held, now)
 	}
-	return stillGives(held, now)
+	return stillGives(held, now) || keepsTheRest(held, now)
 }
 
 // require fails the run if the agent had to serve an item, which it has not. granted must hold for every view.
@@ -253,15 +291,6 @@ func (u *use) requireSecret(name string, refusal error, began time.Time) {
 		return m.hasPolicy(m.must, allow, name, idsOf(v.grants), p) &&
 			!m.hasPolicy(m.may, deny, name, idsOf(v.grants), p) && !m.may(secretFact(name), p, "")
 	})
-}
-
-// filesUnconfirmed reports whether a pod's files may still rest on an ID that it has lost, because no member could
-// answer from soon after that loss until now. The files stay beside the new SVIDs while the agent asks whether those
-// may read the secrets too. The agent does not know the policies, so it must remove the files if it gets no answer.
-func (c *client) filesUnconfirmed() bool {
-	obstacles := &c.w.kube.obstacles
-	return c.process == nil && obstacles.since(time.Now().Add(-renewalTime)) &&
-		obstacles.began.Before(c.lostID.Add(atOnce))
 }
 
 // inEffect returns the period whose steps need not have reached a client by the time that it asked.

@@ -22,6 +22,7 @@ var directed = map[string]struct {
 	"lose-a-revocation":   {[]string{revocations}, loseRevocation},
 	loseTheAPIServer:      {nil, loseAPIServer},
 	editInAnOutage:        {nil, editInOutage},
+	loseInAnOutage:        {nil, loseInOutage},
 	"restart-and-change":  {nil, restartAndChange},
 	"member-ahead":        {nil, withClockError(clockError{off: 35 * time.Second, lasts: time.Minute})},
 	"node-corrected":      {nil, withClockError(clockError{node: true, off: 70 * time.Second, lasts: atOnce})},
@@ -35,7 +36,7 @@ func TestDirected(t *testing.T) {
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Themes: d.themes, Favourite: ids[0],
 				Directed: name, Site: name == revokeAtASite, Partner: name == editInAnOutage,
-				Pods: name == loseTheAPIServer || name == editInAnOutage,
+				Pods: name == loseTheAPIServer || name == editInAnOutage || name == loseInAnOutage,
 			})
 			if r.Failure != "" || r.Stalled != "" {
 				t.Errorf("schedule %s: %s: %s%s\n\n%s", name, r.Invariant, r.Failure, r.Stalled,

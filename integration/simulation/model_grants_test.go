@@ -149,6 +149,24 @@ func stillGives(held, now []grant) bool {
 	})
 }
 
+// keepsTheRest reports whether a workload has only lost identities that no program chooses as the first or by a hint.
+// With a gain as well, an entry may have been edited, and that is strict.
+func keepsTheRest(held, now []grant) bool {
+	if slices.ContainsFunc(now, func(g grant) bool { return !slices.Contains(held, g) }) || len(now) >= len(held) {
+		return false
+	}
+
+	var mustStay []grant
+	for i, g := range held {
+		sameHint := func(earlier grant) bool { return earlier.hint == g.hint }
+		chosen := i == 0 || (g.hint != "" && !slices.ContainsFunc(held[:i], sameHint))
+		if chosen || slices.Contains(now, g) {
+			mustStay = append(mustStay, g)
+		}
+	}
+	return stillGives(mustStay, now)
+}
+
 // mayBeDenied reports whether a secret policy may have denied anything to the ID during p.
 func (m *model) mayBeDenied(id string, p period) bool {
 	return slices.ContainsFunc(m.named("policy "), func(fact string) bool {
@@ -184,6 +202,27 @@ func TestModelOfGrants(t *testing.T) {
 	} {
 		if got := stillGives(c.before.grants(web), c.after.grants(web)); got != c.want {
 			t.Errorf("%s: the pod would get what it holds: %t, want %t", name, got, c.want)
+		}
+	}
+}
+
+func TestModelOfLosses(t *testing.T) {
+	a, b, c := grant{id: "a"}, grant{id: "b"}, grant{id: "c"}
+	hinted, sameHint := grant{id: "d", hint: "h"}, grant{id: "e", hint: "h"}
+	for name, x := range map[string]struct {
+		held, now []grant
+		want      bool
+	}{
+		"the second":               {[]grant{a, b, c}, []grant{a, c}, true},
+		"the first":                {[]grant{a, b}, []grant{b}, false},
+		"all":                      {[]grant{a, b}, nil, false},
+		"an edit":                  {[]grant{a, b}, []grant{a, c}, false},
+		"an edit into a copy":      {[]grant{a, b}, []grant{a, a}, false},
+		"the one that a hint has":  {[]grant{a, hinted, sameHint}, []grant{a, sameHint}, false},
+		"a later one of that hint": {[]grant{a, hinted, sameHint}, []grant{a, hinted}, true},
+	} {
+		if got := keepsTheRest(x.held, x.now); got != x.want {
+			t.Errorf("%s: the workload keeps the rest: %t, want %t", name, got, x.want)
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 const (
 	loseTheAPIServer = "lose-the-api-server"
 	editInAnOutage   = "edit-in-an-outage"
+	loseInAnOutage   = "lose-an-id-in-an-outage"
 )
 
 // loseAPIServer takes the API server from one, two and all members, for longer than an SVID lasts. Each outage has a
@@ -47,6 +48,30 @@ func loseAPIServer(w *world) {
 		restore()
 	}
 	w.sleep(renewalTime + atOnce)
+}
+
+// loseInOutage takes a pod's second identity while no member can issue, first by a deletion and then by its expiry. The
+// pod must keep its first identity and its secrets.
+func loseInOutage(w *world) {
+	k, a := w.kube, w.newAdmin(w.home.intact(), 0)
+	second := podEntry{Account: pods[0].account, Path: "/api"}
+	w.must(a.createPodEntry(podEntry{Account: pods[0].account, Path: "/web", TTL: 4 * x509TTL}))
+	w.must(a.createPodEntry(second))
+	w.sleep(patience + 2*atOnce)
+
+	restore := k.loseAPIServer(members, false)
+	w.sleep(time.Second)
+	w.must(a.deletePodEntry(1))
+	w.sleep(atOnce + fetchEvery)
+	restore()
+
+	second.TTL = jwtTTL
+	w.must(a.createPodEntry(second))
+	w.sleep(renewalTime + atOnce)
+	restore = k.loseAPIServer(members, false)
+	w.sleep(second.TTL + atOnce)
+	restore()
+	w.sleep(renewalTime)
 }
 
 // editInOutage makes each kind of change while no member can issue. In most of them, one pod must keep its SVIDs.
