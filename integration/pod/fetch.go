@@ -23,29 +23,30 @@ func fetch(kind string) {
 		}
 		conn.Close()
 
-		if id, err := fetchOnce(kind); err != nil {
+		if ids, err := fetchOnce(kind); err != nil {
 			seen{Event: "error", Error: err.Error()}.print()
 		} else {
-			seen{Event: "svid", ID: id}.print()
+			seen{Event: "svid", ID: ids[0], SVIDs: len(ids)}.print()
 		}
 	}
 }
 
-func fetchOnce(kind string) (id string, err error) {
+// fetchOnce returns at least one ID, because the client rejects an empty response.
+func fetchOnce(kind string) (ids []string, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
 	if kind == "jwt" {
-		svid, err := workloadapi.FetchJWTSVID(ctx, jwtsvid.Params{Audience: "billing"})
-		if err != nil {
-			return "", err
+		svids, err := workloadapi.FetchJWTSVIDs(ctx, jwtsvid.Params{Audience: "billing"})
+		for _, svid := range svids {
+			ids = append(ids, svid.ID.String())
 		}
-		return svid.ID.String(), nil
+		return ids, err
 	}
 
-	svid, err := workloadapi.FetchX509SVID(ctx)
-	if err != nil {
-		return "", err
+	svids, err := workloadapi.FetchX509SVIDs(ctx)
+	for _, svid := range svids {
+		ids = append(ids, svid.ID.String())
 	}
-	return svid.ID.String(), nil
+	return ids, err
 }

@@ -17,6 +17,7 @@ type seen struct {
 	Time    time.Time `json:"time"`
 	Event   string    `json:"event"` // start, svid, error, away
 	ID      string    `json:"id,omitempty"`
+	SVIDs   int       `json:"svids,omitempty"` // how many a fetch has returned; ID is that of the first
 	Serial  string    `json:"serial,omitempty"`
 	Expires time.Time `json:"expires,omitzero"`
 	Error   string    `json:"error,omitempty"`

@@ -151,6 +151,7 @@ func (p *Play) Follow(name, account, more string) *RunningPod {
 type Glimpse struct {
 	Time              time.Time
 	Event, ID, Serial string
+	SVIDs             int
 	Expires           time.Time
 	Error             string
 }

@@ -110,12 +110,36 @@ func (f *fetcher) wantNoFailure(when string) {
 	}
 }
 
-// TestHelmUpgradeKeepsServing takes pods through an upgrade from the last release on a real kubelet, and then through a
-// rollout and a crash of the agent.
+// wantOnlyTheSecondLost waits until the pod has fetched its first identity alone many times. No fetch since the last
+// step may have failed or put another identity first, and none may have brought the second one back.
+func (f *fetcher) wantOnlyTheSecondLost() {
+	f.P.T.Helper()
+	const enough = 50
+	first, from := f.Identity(), f.checked
+	f.Until("its first identity alone", from, func(g harness.Glimpse) bool { return g.SVIDs == 1 })
+	f.Until("further fetches", len(f.Seen())+enough, func(harness.Glimpse) bool { return true })
+
+	events := f.Seen()
+	if events[from-1].SVIDs != 2 {
+		f.P.T.Errorf("before the deletion, pod %s fetched %+v, want two SVIDs", f.Pod.Name, events[from-1])
+	}
+	for i := from; i < len(events); i++ {
+		if g := events[i]; g.ID != first.ID || g.SVIDs > events[i-1].SVIDs {
+			f.P.T.Fatalf("pod %s fetched %+v after %+v, want %s and no added SVID",
+				f.Pod.Name, g, events[i-1], first.ID)
+		}
+	}
+	f.checked = len(events)
+}
+
+// TestHelmUpgradeKeepsServing takes pods with two identities through an upgrade from the last release on a real
+// kubelet. They then lose the second, and go through a rollout and a crash of the agent.
 func TestHelmUpgradeKeepsServing(t *testing.T) {
 	harness.Slow(t)
 	harness.TypesManual(t)
 	p, m := onLastRelease(t)
+	second := strings.TrimSpace(m.OK(inFirstMember + "entry create -o name -s k8s:ns:" + p.NS +
+		" --keep-default first --id spiffe://" + harness.KubeDomain + "/former"))
 	x509, jwt := startFetcher(p, "x509"), startFetcher(p, "jwt")
 
 	images := m.OK(documented(t, "reference/upgrade-notes.md", "kubectl get pods"))
@@ -127,6 +151,10 @@ func TestHelmUpgradeKeepsServing(t *testing.T) {
 	rolled(p, "the upgrade")
 	x509.wantNoFailure("in the upgrade")
 	jwt.wantNoFailure("in the upgrade")
+
+	m.OK(inFirstMember + "entry delete " + second)
+	x509.wantOnlyTheSecondLost()
+	jwt.wantOnlyTheSecondLost()
 
 	m.OK("kubectl rollout restart -n countersign daemonset/countersign-agent")
 	rolled(p, "the agent's rollout")

@@ -177,7 +177,8 @@ func (w *reviewedWorld) notify(change func()) {
 }
 
 // TestChangesInAnOutageBetweenReleases makes changes that no member can confirm. A workload keeps its SVID through
-// each change after which it would still get it.
+// each change after which it would still get it. The loss of a second identity takes the first too if either program
+// is of the last release, and it ends that second one at once in every case.
 func TestChangesInAnOutageBetweenReleases(t *testing.T) {
 	t.Parallel()
 	old := harness.BuildRelease(t, harness.LastCommit)
@@ -194,7 +195,7 @@ func TestChangesInAnOutageBetweenReleases(t *testing.T) {
 }
 
 func changesInAnOutage(t *testing.T, member, agent string) {
-	w := newReviewedWorld(t, member, "default", "added", "replaced", "deleted", "expired")
+	w := newReviewedWorld(t, member, "default", "added", "replaced", "deleted", "expired", "second")
 	w.Bin = agent
 	endpoint := w.Agent().Endpoint()
 	w.Bin = member
@@ -203,6 +204,8 @@ func changesInAnOutage(t *testing.T, member, agent string) {
 	replaced, deleted := w.createEntry("replaced", "/{k8s:sa}"), w.createEntry("deleted", "/one")
 	w.createEntry("expired", "/one")
 	expired := w.createEntry("expired", "/brief", "--x509-ttl", "5s")
+	w.createEntry("second", "/one")
+	second, bothNew := w.createEntry("second", "/lost"), member == agent
 	remove := func(entry string) func() { return func() { w.MustAdmin("entry", "delete", entry) } }
 	steps := []struct {
 		account string
@@ -215,11 +218,13 @@ func changesInAnOutage(t *testing.T, member, agent string) {
 		{"replaced", remove(replaced), true, "/replaced"},
 		{"deleted", remove(deleted), false, "/ns/shop"},
 		{"expired", remove(expired), true, "/one"},
+		{"second", remove(second), bothNew, "/one"},
 	}
 	w.createEntry("replaced", "/replaced")
 	for _, step := range steps {
 		w.awaitSVID(endpoint, step.account, "/", true)
 	}
+	w.awaitSVID(endpoint, "second", "/lost", true)
 
 	w.down.Store(true)
 	w.awaitSVID(endpoint, "expired", "/brief", false)
@@ -228,8 +233,12 @@ func changesInAnOutage(t *testing.T, member, agent string) {
 			t.Fatalf("the pod %q has lost its SVID before its own change: %v", step.account, err)
 		}
 		w.notify(step.change)
-		if _, err := w.fetch(endpoint, step.account, "x509"); (err == nil) != step.kept {
+		out, err := w.fetch(endpoint, step.account, "x509")
+		if (err == nil) != step.kept {
 			t.Errorf("the pod %q has kept its SVID: %t, want %t (%v)", step.account, err == nil, step.kept, err)
+		}
+		if strings.Contains(out, harness.TrustDomain+"/lost") {
+			t.Errorf("the pod %q still has the SVID of a deleted entry:\n%s", step.account, out)
 		}
 	}
 
