@@ -1,6 +1,6 @@
 // Package push notifies connected agents, and pods without an agent, of the changes that concern them. hub.go finds the
-// affected workloads, compare.go judges what a change means for each, session.go queues the notifications, and sync.go
-// and follow.go serve the streams. pods.go ends the workloads of pods that are gone.
+// affected workloads, assess.go and compare.go judge what a change means for each, session.go and notice.go queue the
+// notifications, and sync.go and follow.go serve the streams. pods.go ends the workloads of pods that are gone.
 //
 // The same streams carry rules to proxies and their traffic back. proof.go verifies which destinations an agent serves,
 // subscriptions.go indexes them, ruleset.go and channel.go send their sets, and records.go writes the audit records.
