@@ -185,7 +185,8 @@ func (c *credentials) serverConfig(p *Proxy, protocol Protocol) *tls.Config {
 		},
 	}
 	cfg.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		if len(hello.SupportedProtos) == 0 || protocol == ProtocolTCP {
+		offers := slices.DeleteFunc(slices.Clone(hello.SupportedProtos), isPeerExchange)
+		if len(offers) == 0 || protocol == ProtocolTCP {
 			return nil, nil
 		}
 		own := cfg.Clone()
@@ -195,13 +196,17 @@ func (c *credentials) serverConfig(p *Proxy, protocol Protocol) *tls.Config {
 		case ProtocolHTTP2:
 			own.NextProtos = []string{"h2", "http/1.1"}
 		default:
-			own.NextProtos = []string{"http/1.1", "h2", hello.SupportedProtos[0]}
+			own.NextProtos = []string{"http/1.1", "h2", offers[0]}
 		}
 		return own, nil
 	}
 	c.servers[protocol] = cfg
 	return cfg
 }
+
+// isPeerExchange recognizes the ALPN protocol that an Istio sidecar offers first for TCP. If a server selects it, the
+// sidecar puts a binary header before the client's bytes, and that header would reach the program.
+func isPeerExchange(protocol string) bool { return protocol == "istio-peer-exchange" }
 
 // clientConfig returns the configuration of one outbound connection. A server with another name gets neither the
 // proxy's certificate nor any data.

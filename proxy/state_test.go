@@ -110,6 +110,8 @@ func TestALPN(t *testing.T) {
 	for _, c := range []struct{ protocol, offer, want string }{
 		{"auto", "h2 http/1.1", "http/1.1"}, {"auto", "grpc-exp h2", "h2"}, {"auto", "postgresql", "postgresql"},
 		{"auto", "", ""}, {"tcp", "h2", ""}, {"http2", "http/1.1 h2", "h2"}, {"http1", "h2", "refused"},
+		{"auto", "istio-peer-exchange istio", "istio"}, {"auto", "istio-peer-exchange h2", "h2"},
+		{"auto", "istio-peer-exchange", ""}, {"http1", "istio-peer-exchange", ""},
 	} {
 		w := newWorld(t, func(cfg *Config) { cfg.Inbound[0].Protocol = must(ParseProtocol(c.protocol)) })
 		cfg := w.as(web)
