@@ -262,7 +262,7 @@ func TestStrangerIsRefused(t *testing.T) {
 		{kindPropose, []byte("evil")}, {kindAdd, []byte("x\x00127.0.0.1:9")}, {kindRemove, []byte(leader.name)},
 		{kindTransfer, nil}, {kindReadIndex, nil},
 	} {
-		if _, err := l.ask(within(t), req); !errors.Is(err, ErrRefused) {
+		if _, err := l.ask(within(t), req); !errors.Is(err, errNotExecuted) || !contains(err, "is not a member") {
 			t.Errorf("%d: %v", req.kind, err)
 		}
 	}

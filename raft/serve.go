@@ -125,7 +125,9 @@ func (s *served) handle(ctx context.Context, f frame) {
 	case s.n.Agreement().Diverged != "" && f.kind != kindTransfer:
 		err = fmt.Errorf("%w: %w", errNotExecuted, ErrDiverged)
 	case s.n.isNonMember(s.peer):
-		err = fmt.Errorf("%w: %q is not a member of this cluster. It may have been removed", ErrRefused, s.peer)
+		// This is no verdict on the request, which another member may well carry out. The asker's own callers must
+		// therefore see that it is unavailable, and not a refusal.
+		err = fmt.Errorf("%w: %q is not a member of this cluster. It may have been removed", errNotExecuted, s.peer)
 	default:
 		a, err = s.n.carryOut(ctx, request{f.kind, f.payload})
 	}
