@@ -273,6 +273,9 @@ func (a *Agent) wire() {
 // Relay returns the source of rules for package workloadapi/mesh. Use it only with SVIDs that this agent has served.
 func (a *Agent) Relay() *relay.Relay { return a.relay }
 
+// Members returns the addresses that the cluster has named. The caller must not modify the result.
+func (a *Agent) Members() []string { return a.link.Members() }
+
 // CountReread counts that a workload got a secret that this agent held already, for the audit log.
 func (a *Agent) CountReread(reader *identity.X509SVID, name string, version uint64) {
 	a.relay.CountReread(reader, name, version)

@@ -32,6 +32,10 @@ const (
 	ALPNAttest = "countersign-attest/1"
 )
 
+// MembersKey is the gRPC header in which an agent tells the members' addresses to a caller that asks for
+// identity.OwnRootsKey. They are only hints, because that caller verifies every member.
+const MembersKey = "countersign-members-bin"
+
 // RequestIDKey is the gRPC trailer that tells a caller the ID of its call, by which operators find its records.
 const RequestIDKey = "countersign-request"
 

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -31,6 +32,9 @@ func errClosed() error { return status.Error(codes.Canceled, "sdk: the Workload 
 // countersign.io/countersign/api/admin/v1. The Workload's SPIFFE ID needs an admin role. Each address is a member's
 // host:port, and names are looked up anew for every connection. AdminConn fails only if an address is invalid or none
 // is given.
+//
+// Beside the given addresses, the connection uses those that the agent has learned from the cluster. It therefore keeps
+// working after all the given members have been replaced.
 //
 // The connection verifies and chooses members as the command countersign does. It connects at the first call, follows
 // renewals and rotations, and ends when the Workload is closed. It is safe for concurrent use, so create it once.
@@ -64,9 +68,10 @@ type adminConns struct {
 }
 
 func (a *adminConns) open(members []string) *adminConn {
-	c := &adminConn{agent: a.agent, life: a.life}
+	c := &adminConn{agent: a.agent, life: a.life, given: members}
+	c.known.Store(&members)
 	c.renewing = &adminconn.Renewing{
-		Members: func() []string { return members }, Connect: c.connect, Log: a.log, Now: time.Now,
+		Members: func() []string { return *c.known.Load() }, Connect: c.connect, Log: a.log, Now: time.Now,
 	}
 
 	a.mu.Lock()
@@ -102,6 +107,29 @@ type adminConn struct {
 	life     context.Context
 	renewing *adminconn.Renewing
 	dialer   resolve.Dialer
+	given    []string                 // the caller's addresses
+	known    atomic.Pointer[[]string] // those, and then the ones that the agent named last
+}
+
+// learn replaces the addresses that came from the agent. It returns all known addresses, and keeps the order of those
+// that are in order, because that puts a member that has just failed last.
+func (c *adminConn) learn(fromAgent, order []string) []string {
+	known := appendNew(c.given, fromAgent)
+	c.known.Store(&known)
+
+	forgotten := func(address string) bool { return !slices.Contains(known, address) }
+	return appendNew(slices.DeleteFunc(slices.Clone(order), forgotten), known)
+}
+
+// appendNew returns a copy of addresses, followed by those of more that it lacks.
+func appendNew(addresses, more []string) []string {
+	all := slices.Clone(addresses)
+	for _, address := range more {
+		if !slices.Contains(all, address) {
+			all = append(all, address)
+		}
+	}
+	return all
 }
 
 func (c *adminConn) connect(ctx context.Context, members []string) (adminconn.Link, error) {
@@ -113,6 +141,8 @@ func (c *adminConn) connect(ctx context.Context, members []string) (adminconn.Li
 	if err != nil {
 		return adminconn.Link{}, err
 	}
+
+	members = c.learn(credentials.Members, members)
 
 	// Without pings, a stream would wait forever for a member that hangs or has lost its power.
 	pings := keepalive.ClientParameters{Time: 20 * time.Second, Timeout: 10 * time.Second, PermitWithoutStream: true}

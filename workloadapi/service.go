@@ -27,6 +27,11 @@ import (
 func (s *Server) FetchX509SVID(_ *workload.X509SVIDRequest,
 	stream grpc.ServerStreamingServer[workload.X509SVIDResponse]) error {
 	if len(metadata.ValueFromIncomingContext(stream.Context(), identity.OwnRootsKey)) > 0 {
+		if s.members != nil {
+			if err := stream.SetHeader(metadata.MD{api.MembersKey: s.members()}); err != nil {
+				return err
+			}
+		}
 		return s.updates(stream, s.views.x509OwnRoots)
 	}
 	return s.updates(stream, s.views.x509Stream())

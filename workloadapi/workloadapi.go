@@ -85,6 +85,8 @@ type Config struct {
 	SDSWithoutHeader bool
 	// SDSHeaderMissing is called for each SDS call that is rejected for that header. It may be nil, and must not block.
 	SDSHeaderMissing func()
+	// Members returns the addresses of the members, for programs that call the admin API. It may be nil.
+	Members func() []string
 }
 
 // Server is one Workload API socket.
@@ -100,6 +102,7 @@ type Server struct {
 
 	sdsWithoutHeader bool
 	sdsHeaderMissing func()
+	members          func() []string
 	logRevoked       rate.Sometimes
 	logUnidentified  rate.Sometimes
 
@@ -176,6 +179,7 @@ func New(c Config) (*Server, error) {
 	s := &Server{source: c.Source, attestor: c.Attestor, log: c.Log, tracer: c.Tracer, now: c.Now,
 		sdsWithoutHeader: c.SDSWithoutHeader,
 		sdsHeaderMissing: c.SDSHeaderMissing,
+		members:          c.Members,
 		identify:         identifyPeer, handshakeTimeout: handshakeTimeout, callTimeout: callTimeout,
 		checkEvery: checkEvery}
 	s.admit = newAdmission(limits, c.Log)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -40,6 +41,24 @@ func adminConnTo(w *harness.World, agent *cluster.Agent, members ...string) grpc
 	if err != nil {
 		w.T.Fatalf("AdminConn(%q): %v", members, err)
 	}
+	return conn
+}
+
+// adminConnThrough returns a connection that has made a write through one of the relays. On a busy machine, a relay can
+// lose the race against the member's own address, which the agent knows.
+func adminConnThrough(w *harness.World, agent *cluster.Agent, relays ...string) (conn grpc.ClientConnInterface) {
+	w.T.Helper()
+	w.Eventually("the first write", func() error {
+		var answered peer.Peer
+		conn = adminConnTo(w, agent, relays...)
+		if err := createToken(w.Ctx, conn, "", grpc.Peer(&answered)); err != nil {
+			return err
+		}
+		if !slices.Contains(relays, answered.Addr.String()) {
+			return fmt.Errorf("the connection goes to %s", answered.Addr)
+		}
+		return nil
+	})
 	return conn
 }
 
@@ -142,6 +161,29 @@ func TestAdminConnOutlasts(t *testing.T) {
 	})
 }
 
+// TestAdminConnFollowsTheMembers removes the only member that two programs were given. One of them is connected to
+// that member, and the other makes its first call afterwards.
+func TestAdminConnFollowsTheMembers(t *testing.T) {
+	t.Parallel()
+	w := harness.WorldOf(t, 3, "")
+	agent := w.Agent()
+	w.AdminEntry(agent, programID, "operator")
+	given := w.Members[2]
+	busy, idle := adminConnThrough(w, agent, given.Address), adminConnTo(w, agent, given.Address)
+
+	w.Eventually("the member is removed", func() error {
+		_, err := w.Admin(w.Ctx, "cluster", "remove", given.Name)
+		return err
+	})
+	if err := createToken(w.Ctx, busy, ""); status.Code(err) != codes.Unavailable {
+		t.Errorf("a write at the removed member: got %v, want Unavailable", err)
+	}
+	w.Eventually("a write at another member", func() error { return createToken(w.Ctx, busy, "") })
+
+	given.Stop()
+	w.Eventually("the first write of the idle program", func() error { return createToken(w.Ctx, idle, "") })
+}
+
 // TestAdminConnLostAnswer checks that a write whose answer is lost is made once, and that the next call goes elsewhere.
 func TestAdminConnLostAnswer(t *testing.T) {
 	t.Parallel()
@@ -152,8 +194,7 @@ func TestAdminConnLostAnswer(t *testing.T) {
 	// Both addresses lead to the member, and a connection stops carrying answers if it was open when lose was raised.
 	var lose atomic.Int32
 	address := w.Members[0].Address
-	conn := adminConnTo(w, agent, lossyRelay(t, address, &lose), lossyRelay(t, address, &lose))
-	w.Eventually("the first write", func() error { return createToken(w.Ctx, conn, "first") })
+	conn := adminConnThrough(w, agent, lossyRelay(t, address, &lose), lossyRelay(t, address, &lose))
 
 	lose.Add(1)
 	ctx, cancel := context.WithTimeout(w.Ctx, 3*time.Second)
@@ -181,8 +222,7 @@ func TestAdminConnSilentStream(t *testing.T) {
 	w.AdminEntry(agent, programID, "operator")
 
 	var lose atomic.Int32
-	conn := adminConnTo(w, agent, lossyRelay(t, w.Members[0].Address, &lose))
-	w.Eventually("the first write", func() error { return createToken(w.Ctx, conn, "first") })
+	conn := adminConnThrough(w, agent, lossyRelay(t, w.Members[0].Address, &lose))
 
 	ctx, cancel := context.WithTimeout(w.Ctx, time.Minute)
 	defer cancel()

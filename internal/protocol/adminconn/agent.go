@@ -92,7 +92,11 @@ func fetchSVID(ctx context.Context, agent grpc.ClientConnInterface, id string) (
 	if err != nil {
 		return nil, fmt.Errorf("reading the trust bundle of %s: %w", id, err)
 	}
-	return &Credentials{SVID: svid, Bundle: bundle}, nil
+	header, err := stream.Header()
+	if err != nil {
+		return nil, api.FromStatus(err)
+	}
+	return &Credentials{SVID: svid, Bundle: bundle, Members: header.Get(api.MembersKey)}, nil
 }
 
 // revokedAuthorities returns the list that the agent gives its proxies.

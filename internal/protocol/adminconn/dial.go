@@ -44,6 +44,8 @@ type Credentials struct {
 	// subject key IDs, in hex. A login or a directory has their keys instead, which CheckChains looks for if it is set.
 	RevokedIDs  []string
 	CheckChains func([][]*x509.Certificate) error
+	// Members are the addresses that the agent knows, if the credentials come from one.
+	Members []string
 }
 
 // Expires returns when the SVID expires. A member ends the connection then.

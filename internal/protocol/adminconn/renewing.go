@@ -231,7 +231,7 @@ func (l *Renewing) openLink(ctx context.Context) (*countedLink, error) {
 
 	c := &countedLink{Link: link, made: l.Now()}
 	if len(members) > 0 {
-		l.first = slices.Index(members, link.Member)
+		l.first = max(slices.Index(l.Members(), link.Member), 0) // Connect may have learned of that member
 		c.renew = c.made.Add(link.Expires.Sub(c.made) / 2)
 	}
 	return c, nil

@@ -103,7 +103,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	api, err := workloadapi.New(workloadapi.Config{
 		Path: c.Socket, Shared: shared, Source: a, Attestor: workloads, Log: o.Log, Tracer: tracer,
 		WIT: witSource(c.Drafts, a, o.Log), SDSWithoutHeader: c.SDSWithoutHeader,
-		SDSHeaderMissing: a.ReportMissingHeader,
+		SDSHeaderMissing: a.ReportMissingHeader, Members: a.Members,
 	})
 	if err != nil {
 		return err

@@ -71,7 +71,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	}
 	api, err := workloadapi.New(workloadapi.Config{
 		Path: c.Socket, Source: a, Pod: pod, Log: c.Log, SDSWithoutHeader: c.SDSWithoutHeader,
-		SDSHeaderMissing: a.ReportMissingHeader,
+		SDSHeaderMissing: a.ReportMissingHeader, Members: a.Members,
 	})
 	if err != nil {
 		return err
