@@ -72,8 +72,12 @@ func (r *Report) Notes() (lines []string) {
 }
 
 // Invalid returns an error about the input, which wraps identity.ErrInvalid.
+//
+// Such errors have names from the imported files, also inside the errors of decoders. Text between backticks would be
+// laid out as a command to copy, so every backtick is escaped, and the message cannot suggest a command in that way.
 func Invalid(format string, args ...any) error {
-	return fmt.Errorf("%w: %s", identity.ErrInvalid, identity.Printable(fmt.Sprintf(format, args...)))
+	message := strings.ReplaceAll(identity.Printable(fmt.Sprintf(format, args...)), "`", `\x60`)
+	return fmt.Errorf("%w: %s", identity.ErrInvalid, message)
 }
 
 // Reason returns the text of an error of package identity, as one line.

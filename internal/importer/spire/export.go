@@ -122,7 +122,7 @@ func redact(text string) string {
 	return text
 }
 
-const wantExport = "Use the output of: `spire-server entry show -output json`"
+const wantExport = `Use the output of "spire-server entry show -output json"`
 
 // readExport fails for a file that is not a whole export. An entry that it cannot read gets a fault instead.
 func readExport(data []byte) ([]*entry, error) {
