@@ -26,6 +26,10 @@ func readInput(cmd *cobra.Command, file string, limit int64) ([]byte, error) {
 			defer f.Close()
 			r = f
 		}
+		if isLargerFile(r, limit) {
+			return nil, errTooLarge
+		}
+
 		data, err := io.ReadAll(io.LimitReader(r, limit+1))
 		if err != nil {
 			return nil, fmt.Errorf("%w: reading the input: %v", identity.ErrInvalid, err)
@@ -35,6 +39,16 @@ func readInput(cmd *cobra.Command, file string, limit int64) ([]byte, error) {
 		}
 		return data, nil
 	})
+}
+
+// isLargerFile reports whether r is a regular file of more than limit bytes, which need not be read to reject it.
+func isLargerFile(r io.Reader, limit int64) bool {
+	f, ok := r.(*os.File)
+	if !ok {
+		return false
+	}
+	info, err := f.Stat()
+	return err == nil && info.Mode().IsRegular() && info.Size() > limit
 }
 
 // interruptible abandons a read at Ctrl-C, which only cancels the context.

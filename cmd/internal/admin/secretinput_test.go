@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -91,5 +92,27 @@ func TestOversizedInputIsNotReadToItsEnd(t *testing.T) {
 	cmd.SetIn(in)
 	if _, err := readValue(cmd, "a", "-"); !errors.Is(err, identity.ErrInvalid) || in.Len() != secret.MaxValueBytes-1 {
 		t.Errorf("%d bytes are left: %v", in.Len(), err)
+	}
+}
+
+func TestOversizedFileIsNotRead(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "entries.json")
+	if err := os.WriteFile(path, []byte("12345"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	cmd := &cobra.Command{}
+	cmd.SetContext(t.Context())
+	cmd.SetIn(file)
+
+	if _, err := readInput(cmd, "-", 4); !errors.Is(err, errTooLarge) {
+		t.Errorf("got the error %v, want the file to be too large", err)
+	}
+	if data, err := readInput(cmd, "-", 5); string(data) != "12345" {
+		t.Errorf("got %q and the error %v at the limit, want the whole file, still unread", data, err)
 	}
 }
