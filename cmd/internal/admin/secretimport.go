@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/secretimport"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
 )
 
 func (a *admin) secretImport() *cobra.Command {
@@ -31,7 +32,8 @@ NAMESPACE/NAME/KEY. Service account tokens, Helm releases, empty values and othe
 
 An export is JSON: an object that maps each path to the output of "vault kv get -format=json", or to its data. One such
 output alone needs --name. Each path becomes one secret, whose value is the JSON object. A deletion_time becomes
-its expiry, unless --ttl is sooner. Warnings name what is not kept, such as labels and custom_metadata.
+its expiry, unless --ttl is sooner. Warnings name what is not kept, such as labels and custom_metadata. A nested
+export, in which folders are objects, is rejected, because it cannot be told from a secret whose fields are objects.
 
 The whole file is checked before anything is written. Secrets that exist are kept, so an import that was interrupted
 can be repeated. --overwrite reads them, which is audited, and adds a version to those that differ. --ttl never extends
@@ -48,6 +50,7 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 			if err := checkSecretTTL(ttl); err != nil {
 				return err
 			}
+			opts.Nested = slices.Contains(accepted(cmd), string(warning.NestedSecret))
 			file, err := readExport(cmd, files[0], opts)
 			if err != nil {
 				return err
@@ -88,7 +91,7 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 				return a.printImport(cmd, steps, file, isDryRun(cmd))
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
 	f := cmd.Flags()
 	f.StringArrayVarP(&files, "file", "f", nil, "the file to import, 64 MiB at most; - is standard input")
 	f.StringVar(&opts.Prefix, "prefix", "", "put all names below this prefix, such as prod/")

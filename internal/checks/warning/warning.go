@@ -103,6 +103,7 @@ const (
 
 	PruneCrossesScopes Name = "prune-crosses-scopes"
 	NotTried           Name = "not-tried"
+	NestedSecret       Name = "nested-secret"
 )
 
 // Names returns all names.
@@ -119,6 +120,6 @@ func Names() []Name {
 		Unreachable, SameIssuer, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries,
 		NoLogin, NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults,
 		ScopeRolesEnd, ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,
-		NotTried,
+		NotTried, NestedSecret,
 	}
 }

@@ -68,6 +68,10 @@ func TestOptions(t *testing.T) {
 		{answer, Options{Prefix: "p", Name: "a"}, `p/a={"k":"s3cret"} 0`},
 		{bare, Options{Prefix: "p/", Namespace: "n"}, "p/n/a/k=v 0"},
 		{bare, Options{}, "--namespace"},
+		{`{"shop": {"db": {"k": "v"}, "pay": {"key": {"k": "v"}}}}`, Options{}, "--accept nested-secret"},
+		{`{"shop": {"db": {"k": "v"}}}`, Options{Nested: true}, `shop={"db":{"k":"v"}} 0`},
+		{`{"shop": {"db": {"k": "v"}, "port": 1}}`, Options{}, `shop={"db":{"k":"v"},"port":1} 0`},
+		{strings.Replace(answer, `"s3cret"`, "{}", 1), Options{Name: "a"}, `a={"k":{}} 0`},
 		{bare, Options{Prefix: "../"}, "--prefix"},
 		{bare, Options{Namespace: "n", Name: "a"}, "--name applies only"},
 	} {

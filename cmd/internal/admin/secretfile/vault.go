@@ -9,6 +9,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
 )
 
 // export reads one answer of Vault, or an object that maps paths to answers or to their data.
@@ -63,6 +64,14 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 	if !ok {
 		return
 	}
+	// An answer of Vault is one secret, whatever its fields are.
+	if !isAnswer && !p.Nested && hasOnlyObjects(data) {
+		p.bad(at, "all fields of %s are objects, so it may be a folder in a nested export. Export each secret under "+
+			"its full path (docs/secrets/secrets.md#export-secrets-from-vault). If it really is one secret, add "+
+			"--accept %s", name, warning.NestedSecret)
+		return
+	}
+
 	var expires time.Time
 	if isAnswer {
 		if expires, ok = p.metadata(at, name, n, data); !ok {
@@ -84,6 +93,16 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 		return
 	}
 	p.add(at, name, bytes.TrimSuffix(value.Bytes(), []byte("\n")), expires)
+}
+
+// hasOnlyObjects reports whether an object has fields, and all of them are objects.
+func hasOnlyObjects(n *yaml.Node) bool {
+	for _, value := range pairs(n) {
+		if value.Kind != yaml.MappingNode {
+			return false
+		}
+	}
+	return hasEntries(n)
 }
 
 // metadata returns when the version in an answer expires, and whether to import it. It notes what is not kept.
