@@ -59,7 +59,8 @@ func (h *Handler) kv(r *request, mount kvMount, path string) (*envelope, error) 
 		return nil, refusal{http.StatusBadRequest,
 			"unsupported path: the KV engine supports only data/NAME and metadata/NAME"}
 	case kind != "data" && kind != "metadata":
-		return nil, refusal{http.StatusNotFound, fmt.Sprintf(
+		// Vault answers 404, but a client of version 1 takes that for a deleted secret, and may remove its copy.
+		return nil, refusal{http.StatusBadRequest, fmt.Sprintf(
 			"invalid path for a versioned K/V secrets engine: use %s/data/NAME or %[1]s/metadata/NAME", mount.path)}
 	case r.verb == "LIST":
 		return nil, r.only(http.MethodGet)

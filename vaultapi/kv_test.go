@@ -91,7 +91,7 @@ func TestUnservedMount(t *testing.T) {
 
 	// Clients go on after these, and only after a 404.
 	for _, line := range []string{
-		"GET secret/data/shop/absent", "GET secret/data/shop,prod", "LIST secret/metadata/absent", "GET secret/shop/db",
+		"GET secret/data/shop/absent", "GET secret/data/shop,prod", "LIST secret/metadata/absent",
 	} {
 		w.expect(404, "", line, token)
 	}

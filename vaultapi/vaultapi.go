@@ -243,7 +243,8 @@ func (h *Handler) route(r *request) (any, error) {
 			"header"}
 	}
 	if ns := strings.Trim(r.Header.Get("X-Vault-Namespace"), "/"); ns != "" && ns != "root" {
-		return nil, refusal{http.StatusNotFound, "namespace not found: Countersign does not support Vault namespaces"}
+		return nil, refusal{http.StatusBadRequest,
+			"Countersign does not support Vault namespaces. Remove the X-Vault-Namespace header"}
 	}
 	switch r.path {
 	case "sys/health":

@@ -39,7 +39,7 @@ func TestPaths(t *testing.T) {
 		{"GET secret/data/shop/db%00", 404, "[]"},
 		{"GET secret/data/sh%D0%BEp/db", 404, "[]"},
 		{"GET secret/data/database/orders", 404, "[]"},
-		{"GET secret/shop/db", 404, "secret/data/NAME"},
+		{"GET secret/shop/db", 400, "secret/data/NAME"},
 		{"HEAD secret/data/shop/db", 403, "read-only"},
 		{`PUT secret/data/shop/db {"data":{"a":"s3cret"}}`, 403, "read-only"},
 		{"DELETE secret/metadata/shop/db", 403, "read-only"},
@@ -77,7 +77,7 @@ func TestPaths(t *testing.T) {
 		w.expect(c.status, c.text, c.line, token)
 	}
 	w.expect(200, "s3cret", read, [2]string{"Authorization", "bearer " + token})
-	w.expect(404, "namespace", read, token, [2]string{"X-Vault-Namespace", "team"})
+	w.expect(400, "namespace", read, token, [2]string{"X-Vault-Namespace", "team"})
 }
 
 func TestWrappingGetsNoSecret(t *testing.T) {
