@@ -57,6 +57,7 @@ func ManualDuties() []Duty {
 			"example.org unix:user:enrol /run/countersign/agent.sock bin/enrol AGENT-ID web-1 2m 120", ""),
 		of("TestApplyManual", "docs/admin/apply.md", "", "countersign"),
 		of("TestMigrateFromSPIRE", "docs/migrate/from-spire.md", "", "countersign", "spire-server", "mkdir", "rm"),
+		of("TestIstioMove", "docs/migrate/from-istio.md", "", ""),
 		of("TestMoveFromVault", "docs/migrate/from-vault.md", "", ""),
 		of("TestMoveFromAppRole", "docs/migrate/from-approle.md", "", ""),
 		of("TestProviderManual", "docs/identities/ci-jobs.md", "", "countersign"),

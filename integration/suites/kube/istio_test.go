@@ -28,6 +28,7 @@ import (
 const istioTestValues = `
 global: {hub: node.test, tag: it, imagePullPolicy: Never, nativeNftables: true}
 meshConfig:
+  trustDomain: ` + harness.KubeDomain + `
   defaultConfig:
     proxyMetadata: {CLOUD_PLATFORM: none}
     binaryPath: /envoy
@@ -66,15 +67,12 @@ const istioAdmin = "kubectl exec -n countersign countersign-0 -- /countersign "
 // TestIstio follows docs/consumers/envoy.md with Istio's charts, istiod, pilot-agent and Envoy. They run only in pods
 // of the test's node, whose network namespace has no way out.
 func TestIstio(t *testing.T) {
-	harness.Slow(t)
-	harness.NeedRoot(t)
-	for _, name := range []string{"ISTIO_PILOT_DISCOVERY", "ISTIO_PILOT_AGENT", "ISTIO_SOURCE"} {
-		if os.Getenv(name) == "" {
-			t.Skipf("set %s, as docs/dev/MIGRATION.md says", name)
-		}
-	}
 	p := istioStage(t)
+	if err := p.N.Install(p.Ctx, p.Installed); err != nil { // its agent still requires the header
+		t.Fatal(err)
+	}
 	installIstio(p)
+	giveSidecarsTheSocket(p)
 	p.Apply(istioShop)
 	for _, account := range []string{"web", "client", "stranger"} {
 		p.Account(account)
@@ -103,8 +101,15 @@ func TestIstio(t *testing.T) {
 	wantIstioRejects(p.Start("other-ca", withoutTemplate), "other-ca", `ssl\.fail_verify_error`)
 }
 
-// istioStage starts a node with Countersign, whose agent still requires the header.
+// istioStage starts a node, on which nothing is installed yet.
 func istioStage(t *testing.T) *harness.Play {
+	harness.Slow(t)
+	harness.NeedRoot(t)
+	for _, name := range []string{"ISTIO_PILOT_DISCOVERY", "ISTIO_PILOT_AGENT", "ISTIO_SOURCE"} {
+		if os.Getenv(name) == "" {
+			t.Skipf("set %s, as docs/dev/MIGRATION.md says", name)
+		}
+	}
 	programs := harness.Built(t, harness.BuildStatic)
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Minute)
 	t.Cleanup(cancel)
@@ -125,13 +130,10 @@ func istioStage(t *testing.T) *harness.Play {
 		}
 		n.PowerOff()
 	})
-	if err := n.Install(ctx, p.Installed); err != nil {
-		t.Fatal(err)
-	}
 	return p
 }
 
-// installIstio makes Istio's two images, and installs its charts with the values of the page.
+// installIstio makes Istio's two images, and installs its charts with istiod's own CA.
 func installIstio(p *harness.Play) {
 	istiod := node.Image{
 		Name: "node.test/pilot:it", Entrypoint: []string{"/pilot-discovery"}, User: "1337:1337",
@@ -149,16 +151,29 @@ func installIstio(p *harness.Play) {
 		p.T.Fatal(err)
 	}
 
+	m := p.Terminal()
+	harness.WriteFile(p.T, m.Dir+"/test.yaml", []byte(istioTestValues))
+	m.OK(helmForIstio + `base "$ISTIO_SOURCE"/manifests/charts/base`)
+	m.OK(helmForIstio + istiodChart + " -f test.yaml")
+	// The API server reaches the webhook a moment after istiod is ready.
+	shellSays(m, injectedProbe, func(out string) bool { return strings.Contains(out, "istio-proxy") })
+}
+
+const (
+	helmForIstio  = "helm upgrade --install -n istio-system --create-namespace --hide-notes "
+	istiodChart   = `istiod "$ISTIO_SOURCE"/manifests/charts/istio-control/istio-discovery`
+	injectedProbe = "kubectl run probe --image none -l sidecar.istio.io/inject=true --dry-run=server -o json " +
+		"2>&1 || true"
+)
+
+// giveSidecarsTheSocket adds the values of the page to Istio's chart.
+func giveSidecarsTheSocket(p *harness.Play) {
 	values := documentedYAML(p.T, "consumers/envoy.md", "### Give the sidecars the agent's socket")
 	m := p.Terminal()
 	harness.WriteFile(p.T, m.Dir+"/page.yaml", []byte(strings.ReplaceAll(values, "example.org", harness.KubeDomain)))
 	harness.WriteFile(p.T, m.Dir+"/test.yaml", []byte(istioTestValues))
-	const install = `helm install -n istio-system --create-namespace --hide-notes `
-	m.OK(install + `base "$ISTIO_SOURCE"/manifests/charts/base`)
-	m.OK(install + `istiod "$ISTIO_SOURCE"/manifests/charts/istio-control/istio-discovery -f page.yaml -f test.yaml`)
-	// The API server reaches the webhook a moment after istiod is ready.
-	shellSays(m, "kubectl run probe --image none -l sidecar.istio.io/inject=true --dry-run=server "+
-		"-o jsonpath={..csi.driver} 2>&1 || true", func(out string) bool { return out == "csi.countersign.io" })
+	m.OK(helmForIstio + istiodChart + " -f page.yaml -f test.yaml")
+	shellSays(m, injectedProbe, func(out string) bool { return strings.Contains(out, "csi.countersign.io") })
 }
 
 // rotateUnderIstio replaces the root and restarts the agent. None of the client's requests may fail meanwhile.
