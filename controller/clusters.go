@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -148,21 +149,28 @@ func (r *clusters) register(ctx context.Context, k *v1alpha1.KubeCluster) error 
 				errConflict, s.DefaultID, others[i].Name, others[i].DefaultId)
 		}
 	}
+	err = r.store(ctx, found, want)
+	if isSideEffect(err) && found != nil {
+		return cmp.Or(r.store(ctx, found, withdrawnFrom(found, want)), err)
+	}
+	return err
+}
+
+// store registers want, unless found says the same. found is nil for a new cluster.
+func (r *clusters) store(ctx context.Context, found, want *adminv1.KubeCluster) error {
+	want = proto.CloneOf(want)
 	if found != nil {
-		have := proto.Clone(found).(*adminv1.KubeCluster)
+		have, stored := proto.CloneOf(found), proto.CloneOf(want)
 		have.Revision, have.Replace = 0, false
 		keys, _, err := pubkeys.Keys{CA: want.CaPem, JWKS: want.Jwks}.Accept() // the member reports an error
 		if err == nil && keys.Equal(pubkeys.Keys{CA: have.CaPem, JWKS: have.Jwks}) {
 			have.CaPem, have.Jwks = want.CaPem, want.Jwks // the member stores only their public part
 		}
-		if want.DefaultId == "" && !want.NoDefaultId {
-			want.DefaultId = identity.DefaultKubeID
+		if stored.DefaultId == "" && !stored.NoDefaultId {
+			stored.DefaultId = identity.DefaultKubeID
 		}
-		if proto.Equal(have, want) {
+		if proto.Equal(have, stored) {
 			return nil
-		}
-		if s.DefaultID == "" {
-			want.DefaultId = ""
 		}
 	}
 	want.Replace = found != nil

@@ -56,6 +56,7 @@ type Config struct {
 	SPIRE       *SPIREConfig // if set, SPIRE's resources are followed
 
 	Admin      adminv1.AdminClient
+	Preview    adminv1.PreviewClient // needed with Resources
 	Federation adminv1.FederationClient
 	Intentions adminv1.IntentionsClient
 	// ParseBundle reads another trust domain's bundle in the SPIFFE format; needed with Resources.
@@ -120,10 +121,10 @@ func (c *Config) validate() error {
 		return fmt.Errorf("%w: controller.Config needs REST, Log, TrustDomain and Cluster. This is a bug in the "+
 			"calling program",
 			identity.ErrInvalid)
-	case c.Resources && (c.Admin == nil || c.Federation == nil || c.Intentions == nil || c.ParseBundle == nil):
-		return fmt.Errorf("%w: controller.Config needs Admin, Federation, Intentions and ParseBundle. This is a bug "+
-			"in the calling program",
-			identity.ErrInvalid)
+	case c.Resources && (c.Admin == nil || c.Preview == nil || c.Federation == nil || c.Intentions == nil ||
+		c.ParseBundle == nil):
+		return fmt.Errorf("%w: controller.Config needs Admin, Preview, Federation, Intentions and ParseBundle. This "+
+			"is a bug in the calling program", identity.ErrInvalid)
 	case c.SPIRE != nil && (c.Admin == nil || c.Federation == nil || c.ParseBundle == nil):
 		return fmt.Errorf("%w: controller.Config needs Admin, Federation and ParseBundle. This is a bug in the "+
 			"calling program",

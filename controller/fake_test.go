@@ -42,6 +42,7 @@ type fakeMember struct {
 	fault               error                        // of every call
 	denied              error                        // of every change
 	local               error                        // of listing the kube clusters, as it comes: not by the wire
+	sideEffect          func(record any) bool        // what is refused unless accepted; nil: nothing
 	changes             int
 	asked               int // questions and changes
 	now                 time.Time
@@ -97,8 +98,8 @@ func (f *fakeMember) ListEntries(context.Context, *adminv1.ListRequest,
 
 func clonedEntry(e *adminv1.Entry) *adminv1.Entry { return proto.Clone(e).(*adminv1.Entry) }
 
-func (f *fakeMember) CreateEntry(_ context.Context, e *adminv1.Entry, _ ...grpc.CallOption) (*adminv1.Entry, error) {
-	if err := f.change(); err != nil {
+func (f *fakeMember) CreateEntry(ctx context.Context, e *adminv1.Entry, _ ...grpc.CallOption) (*adminv1.Entry, error) {
+	if err := f.changeTo(ctx, e); err != nil {
 		return nil, err
 	}
 	kept := clonedEntry(e)
@@ -108,12 +109,12 @@ func (f *fakeMember) CreateEntry(_ context.Context, e *adminv1.Entry, _ ...grpc.
 	return clonedEntry(kept), nil
 }
 
-func (f *fakeMember) UpdateEntry(_ context.Context, e *adminv1.Entry, _ ...grpc.CallOption) (*adminv1.Entry, error) {
+func (f *fakeMember) UpdateEntry(ctx context.Context, e *adminv1.Entry, _ ...grpc.CallOption) (*adminv1.Entry, error) {
 	old := f.entries[e.Id]
 	if old == nil {
 		return nil, api.ToStatus(identity.ErrNotFound)
 	}
-	if err := f.change(); err != nil {
+	if err := f.changeTo(ctx, e); err != nil {
 		return nil, err
 	}
 	kept := clonedEntry(e)
@@ -153,7 +154,7 @@ func (f *fakeMember) ListKubeClusters(_ context.Context, req *adminv1.ListReques
 	return out, api.ToStatus(f.fault)
 }
 
-func (f *fakeMember) AddKubeCluster(_ context.Context, k *adminv1.KubeCluster,
+func (f *fakeMember) AddKubeCluster(ctx context.Context, k *adminv1.KubeCluster,
 	_ ...grpc.CallOption) (*adminv1.KubeCluster, error) {
 	switch {
 	case strings.Contains(string(k.Jwks), "garbage"):
@@ -161,7 +162,7 @@ func (f *fakeMember) AddKubeCluster(_ context.Context, k *adminv1.KubeCluster,
 	case (f.clusters[k.Name] != nil) != k.Replace:
 		return nil, api.ToStatus(identity.ErrExists)
 	}
-	if err := f.change(); err != nil {
+	if err := f.changeTo(ctx, k); err != nil {
 		return nil, err
 	}
 	kept := api.KubeClusterToWire(api.KubeClusterFromWire(k))
@@ -310,7 +311,7 @@ func newKubeWorldOf(t *testing.T, keep time.Duration, tell func(name string)) *k
 			}).Build()
 	cfg := &Config{
 		TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"), Cluster: "main", Admin: w.member,
-		Federation: w.fed, Resync: defaultResync,
+		Preview: fakePreview{member: w.member}, Federation: w.fed, Resync: defaultResync,
 		Log: slog.New(slog.NewTextHandler(io.Discard, nil)),
 		ParseBundle: func(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
 			if !strings.HasPrefix(string(raw), "bundle ") {

@@ -216,7 +216,7 @@ func (f *follower[T]) Reconcile(ctx context.Context, req ctrl.Request) (ctrl.Res
 		}
 		err = fmt.Errorf("deleting this resource's records from the CA cluster: %w", err)
 	} else {
-		good, err = f.put(ctx, obj)
+		good, err = f.put(accepting(ctx, acceptedBy(obj)), obj)
 	}
 	var serr error
 	behind := errors.Is(err, errBehind)

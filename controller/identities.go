@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -369,8 +370,38 @@ func (r *identities) conflict(w *v1alpha1.WorkloadIdentity, own []string) error 
 // syncEntries brings an owner's entries to the desired state. It leaves an entry that is already correct unchanged.
 func (r *identities) syncEntries(ctx context.Context, owner string, want []*adminv1.Entry) error {
 	defer r.entries.holdChanges(owner)()
-	have := r.entries.of(owner)
+	writes, surplus := pairEntries(r.entries.of(owner), want)
+
 	var errs []error
+	refusal := r.tryAll(ctx, writes)
+	for i := 0; refusal == nil && i < len(writes); i++ {
+		write := r.update
+		if writes[i].Id == "" {
+			write = r.create
+		}
+		if err := write(ctx, writes[i]); isSideEffect(err) {
+			refusal = err
+		} else {
+			errs = append(errs, err)
+		}
+	}
+
+	switch {
+	case isSideEffect(refusal):
+		// A withdrawal that fails is retried sooner than a refusal, so its error must not be hidden.
+		return cmp.Or(r.withdraw(ctx, r.entries.of(owner), want), refusal)
+	case refusal != nil:
+		return refusal
+	}
+	for _, e := range surplus {
+		errs = append(errs, r.remove(ctx, e.ID))
+	}
+	return errors.Join(errs...)
+}
+
+// pairEntries gives the wanted entries the IDs of the stored ones that they replace. It returns those that must be
+// written, and the stored ones that must go.
+func pairEntries(have []*identity.Entry, want []*adminv1.Entry) (writes []*adminv1.Entry, surplus []*identity.Entry) {
 	for _, e := range want {
 		i := slices.IndexFunc(have, func(h *identity.Entry) bool {
 			return slices.Equal(selectorTexts(h.Selectors), e.Selectors)
@@ -381,26 +412,20 @@ func (r *identities) syncEntries(ctx context.Context, owner string, want []*admi
 		old := api.EntryToWire(have[i])
 		e.Id = old.Id
 		have = slices.Delete(have, i, i+1)
-		if same(old, e) {
-			continue
+		if !same(old, e) {
+			writes = append(writes, e)
 		}
-		errs = append(errs, r.update(ctx, e))
 	}
 	for _, e := range want {
-		switch {
-		case e.Id != "":
-		case len(have) > 0: // reuse an entry with other selectors, so that a pod that matches both sees no gap
-			e.Id = have[0].ID
-			have = have[1:]
-			errs = append(errs, r.update(ctx, e))
-		default:
-			errs = append(errs, r.create(ctx, e))
+		if e.Id != "" {
+			continue
 		}
+		if len(have) > 0 { // reuse an entry with other selectors, so that a pod that matches both sees no gap
+			e.Id, have = have[0].ID, have[1:]
+		}
+		writes = append(writes, e)
 	}
-	for _, e := range have {
-		errs = append(errs, r.remove(ctx, e.ID))
-	}
-	return errors.Join(errs...)
+	return writes, have
 }
 
 // same compares all the fields of an entry that a resource determines.

@@ -144,11 +144,12 @@ func identityEvents(c *claims) handler.EventHandler {
 	}
 }
 
-// specOnly passes only the updates that change a resource's spec or begin its deletion.
+// specOnly passes only the updates that change a resource's spec or what it accepts, or begin its deletion.
 func specOnly() predicate.Predicate {
 	return predicate.Funcs{UpdateFunc: func(e event.UpdateEvent) bool {
 		return e.ObjectOld.GetUID() != e.ObjectNew.GetUID() ||
 			e.ObjectOld.GetGeneration() != e.ObjectNew.GetGeneration() ||
+			!slices.Equal(acceptedBy(e.ObjectOld), acceptedBy(e.ObjectNew)) ||
 			(e.ObjectOld.GetDeletionTimestamp() == nil) != (e.ObjectNew.GetDeletionTimestamp() == nil)
 	}}
 }

@@ -100,7 +100,7 @@ func TestRunWithoutKube(t *testing.T) {
 	cfg := Config{
 		REST: &rest.Config{Host: stopped.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"),
 		Cluster: "main", Resources: true,
-		Admin: &fakeMember{}, Federation: &fakeFederation{}, ParseBundle: federation.Parse,
+		Admin: &fakeMember{}, Preview: fakePreview{}, Federation: &fakeFederation{}, ParseBundle: federation.Parse,
 		Intentions: &fakeRules{}, Log: slog.New(slog.DiscardHandler),
 	}
 	if err := Run(t.Context(), cfg); !errors.Is(err, identity.ErrUnavailable) {

@@ -382,7 +382,8 @@ func TestRun(t *testing.T) {
 		done <- Run(ctx, Config{
 			REST: &rest.Config{Host: server.URL}, TrustDomain: spiffeid.RequireTrustDomainFromString("example.org"),
 			Cluster: "main", Resources: true,
-			Admin: member, Federation: &fakeFederation{member: member.fakeMember}, Watch: member.watch,
+			Admin: member, Preview: fakePreview{member: member.fakeMember},
+			Federation: &fakeFederation{member: member.fakeMember}, Watch: member.watch,
 			Intentions: &fakeRules{}, ParseBundle: federation.Parse, Log: slog.New(slog.DiscardHandler),
 		})
 	}()

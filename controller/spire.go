@@ -262,7 +262,11 @@ func (r *spireResources) putNamespace(ctx context.Context, name string) error {
 	for _, resource := range r.names {
 		owners = append(owners, owner(resource))
 	}
-	refused, err := r.sync(ctx, owners, plan.entries)
+	accepted := map[string][]string{}
+	for _, s := range plan.selecting {
+		accepted[owner(s.object.GetName())] = acceptedBy(s.object)
+	}
+	refused, err := r.sync(ctx, owners, plan.entries, accepted)
 	for _, s := range plan.selecting {
 		if fault := cmp.Or(plan.faults[s], refused[owner(s.object.GetName())]); fault != nil {
 			r.say(s.object, name, corev1.EventTypeWarning, reasonRefused, "Countersign: "+importer.Reason(fault))
@@ -312,9 +316,10 @@ func (r *spireResources) planNamespace(ctx context.Context, name string) (*names
 }
 
 // sync makes want the entries of these owners. It deletes last, so that a pod whose entry is replaced by another always
-// has one. It returns the members' first refusal for each owner, and an error if trying again may help.
-func (r *spireResources) sync(ctx context.Context, owners []string,
-	want []*identity.Entry) (refused map[string]error, failure error) {
+// has one. It returns the members' first refusal for each owner, and an error if trying again may help. accepted has
+// each owner's accepted warnings.
+func (r *spireResources) sync(ctx context.Context, owners []string, want []*identity.Entry,
+	accepted map[string][]string) (refused map[string]error, failure error) {
 	if err := r.entries.fresh(ctx); err != nil {
 		return nil, err
 	}
@@ -330,6 +335,7 @@ func (r *spireResources) sync(ctx context.Context, owners []string,
 	stuck, outdated := map[string]bool{}, map[string]bool{} // by owner, and by entry ID
 	for _, e := range want {
 		var err error
+		ctx := accepting(ctx, accepted[e.ManagedBy])
 		next, old := api.EntryToWire(e), byKey[key(e)]
 		if old == nil {
 			err = r.create(ctx, next)

@@ -80,12 +80,14 @@ func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstru
 	}
 	rivals, owners := r.foreignRivals(hints), r.entries.owners(kindStatic.owner(r.cfg.Cluster, ""))
 	var want []*identity.Entry
+	accepted := map[string][]string{}
 	for i, s := range all {
+		accepted[s.owner] = acceptedBy(s.object)
 		want = append(want, r.allowedEntries(s, results[i].Entries, allowed[i].Entries, rivals[s.Hint])...)
 		owners = append(owners, s.owner)
 	}
 	slices.Sort(owners)
-	refused, err := r.sync(ctx, slices.Compact(owners), want)
+	refused, err := r.sync(ctx, slices.Compact(owners), want, accepted)
 	if err != nil {
 		return err
 	}

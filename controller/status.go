@@ -43,7 +43,7 @@ func outcome(err error) (reason string, status metav1.ConditionStatus) {
 		return reasonReady, metav1.ConditionTrue
 	case errors.Is(err, errConflict), errors.Is(err, identity.ErrExists):
 		return reasonConflict, metav1.ConditionFalse
-	case errors.Is(err, identity.ErrInvalid):
+	case errors.Is(err, identity.ErrInvalid), isSideEffect(err):
 		return reasonRefused, metav1.ConditionFalse
 	case errors.Is(err, identity.ErrDenied), errors.Is(err, identity.ErrUnauthenticated):
 		return reasonDenied, metav1.ConditionFalse

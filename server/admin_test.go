@@ -144,7 +144,8 @@ func TestKubeClustersByAdmin(t *testing.T) {
 	servertest.WantCode(t, err, codes.InvalidArgument, "same issuer")
 	// Two clusters share identities only if the operator asks for it.
 	k.NoDefaultId = false
-	if _, err := c.AddKubeCluster(ctx, k); err != nil { // a replacement does not conflict with itself
+	// A replacement does not conflict with itself.
+	if _, err := c.AddKubeCluster(accepting(ctx, "default-identity"), k); err != nil {
 		t.Fatal(err)
 	}
 	edge := func(edit func(*adminv1.KubeCluster)) error {

@@ -22,6 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/peers"
@@ -48,20 +49,20 @@ func newApplyWorld(t *testing.T) applyWorld {
 
 func pruning() *applyOptions { return &applyOptions{Owner: "git", Prune: true, AllowMassDelete: true} }
 
-func (w applyWorld) send(text string, o *applyOptions, dry bool) (*adminv1.ApplyResponse, error) {
+func (w applyWorld) send(text string, o *applyOptions, dry bool, accept ...string) (*adminv1.ApplyResponse, error) {
 	var in manifest.Input
 	if in.Read("f", []byte(strings.ReplaceAll(text, "@", secretsTD))); len(in.Faults.Lines) > 0 {
 		return nil, in.Faults.Err()
 	}
-	return manifest.Apply(w.t.Context(), w.conn, in.Records, o, dry)
+	return manifest.Apply(accepting(w.t.Context(), accept...), w.conn, in.Records, o, dry)
 }
 
 // apply returns the kinds of changes, such as "delete create". A diff must have announced them.
-func (w applyWorld) apply(text string, o *applyOptions) string {
+func (w applyWorld) apply(text string, o *applyOptions, accept ...string) string {
 	w.t.Helper()
 	var got [2][]string
 	for i, dry := range []bool{true, false} {
-		res, err := w.send(text, o, dry)
+		res, err := w.send(text, o, dry, accept...)
 		if err != nil {
 			w.t.Fatalf("%v: %q in\n%s", err, res.GetFaults(), text)
 		}
@@ -167,7 +168,7 @@ func TestApplyProperties(t *testing.T) {
 	w, jwks := newApplyWorld(t), idptest.New(t).JWKS()
 	for seed := range uint64(40) {
 		file := randomFile(rand.New(rand.NewPCG(seed, 1)), jwks)
-		w.apply(file, pruning())
+		w.apply(file, pruning(), rulefile.WarningNames()...) // a random file has side effects, but its repetition none
 		writes, export := w.state.Log.Proposed("transaction"), w.export()
 		if w.apply(file, pruning())+w.apply(export, &applyOptions{}) != "" ||
 			w.state.Log.Proposed("transaction") != writes || w.export() != export {
@@ -178,7 +179,7 @@ func TestApplyProperties(t *testing.T) {
 		}
 		t.Run(fmt.Sprint("export after seed ", seed), func(t *testing.T) {
 			empty := newApplyWorld(t)
-			empty.apply(export, &applyOptions{})
+			empty.apply(export, &applyOptions{}, "any-cluster")
 			if got, want := empty.decisions(), w.decisions(); !slices.Equal(got, want) {
 				t.Errorf("decisions %q, want %q", got, want)
 			}
@@ -399,7 +400,7 @@ func TestApplyRecordsEachChange(t *testing.T) {
 	w.audit.Set(func() {
 		w.audit.Before = func(audit.Event) { w.audit.Deaf = identity.ErrUnavailable } // after that of the call
 	})
-	_, err = w.send("entries: {spiffe_id: '@/a', selectors: k8s:ns:a}", pruning(), false)
+	_, err = w.send("entries: {spiffe_id: '@/a', selectors: k8s:ns:a}", pruning(), false, "guard-removed")
 	if servertest.WantCode(t, err, codes.Unavailable); w.state.Counts() != before {
 		t.Error("a change was made without a record")
 	}

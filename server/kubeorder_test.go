@@ -128,9 +128,11 @@ func TestClusterFromSettingsWarnsInBothOrders(t *testing.T) {
 	f.set(func() { f.down = nil })
 	servertest.Eventually(t, "the leader logs the warning about the earlier entry", func() bool {
 		text, _ := os.ReadFile(log.Name())
-		return strings.Contains(string(text), "the pods of main can also match 1 entry")
+		return strings.Contains(string(text), "the pods of main would get the IDs of 1 entry")
 	})
-	if got := warningsOf("late"); !strings.Contains(got, "every Kubernetes cluster (main, west)") {
-		t.Errorf("with two clusters, an entry warns of %q, want both clusters", got)
+	_, err = w.admin(t).CreateEntry(t.Context(),
+		&adminv1.Entry{SpiffeId: secretsTD + "/late", Selectors: []string{"k8s:ns:late"}})
+	if !strings.Contains(fmt.Sprint(err), "every Kubernetes cluster (main, west)") {
+		t.Errorf("with two clusters, creating an entry gives %v, want a refusal that names both", err)
 	}
 }

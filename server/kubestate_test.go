@@ -132,7 +132,7 @@ func TestTriedKubeCluster(t *testing.T) {
 	}
 }
 
-func TestFurtherKubeClusterWarnsOfEntriesForAnyCluster(t *testing.T) {
+func TestFurtherKubeClusterIsRefusedForEntriesOfAnyCluster(t *testing.T) {
 	w := newWorld(t).start(t)
 	c, ctx := w.admin(t), servertest.Context(t)
 	add := func(name string, replace bool) string {
@@ -142,7 +142,7 @@ func TestFurtherKubeClusterWarnsOfEntriesForAnyCluster(t *testing.T) {
 			DefaultId: "/" + name + identity.DefaultKubeID, Replace: replace,
 		})
 		if err != nil {
-			t.Fatal(err)
+			return err.Error()
 		}
 		return strings.Join(got.Warnings, "; ")
 	}
@@ -155,10 +155,16 @@ func TestFurtherKubeClusterWarnsOfEntriesForAnyCluster(t *testing.T) {
 	if got := add("east", false); got != "" {
 		t.Errorf("the first cluster warns of %q, want nothing", got)
 	}
-	want := "the pods of west can also match 1 entry without a cluster selector, such as " + shared
-	if got := add("west", false); !strings.Contains(got, want) {
-		t.Errorf("the second cluster warns of %q, want %q", got, want)
+	want := "countersign entry update " + shared + " --add-selector k8s:cluster:east"
+	if got := add("west", false); !strings.Contains(got, want) || len(w.state.KubeClusters()) != 1 {
+		t.Errorf("the second cluster gets %q, want a refusal with %q", got, want)
 	}
+	plain := ctx
+	ctx = accepting(plain, "selectors-widened")
+	if got := add("west", false); got != "" {
+		t.Errorf("the accepted second cluster gets %q, want nothing", got)
+	}
+	ctx = plain
 	if got := add("west", true); got != "" {
 		t.Errorf("a replacement warns of %q, want nothing", got)
 	}

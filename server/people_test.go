@@ -51,7 +51,8 @@ func (w *peopleWorld) addCompany(edit func(*adminv1.Provider)) error {
 
 // bind names the binding as its group.
 func (w *peopleWorld) bind(group, role string) {
-	w.state.Must(servertest.ErrOf(w.roles.PutRoleBinding(w.t.Context(), &adminv1.PutRoleBindingRequest{
+	ctx := accepting(w.t.Context(), "role-raised")
+	w.state.Must(servertest.ErrOf(w.roles.PutRoleBinding(ctx, &adminv1.PutRoleBindingRequest{
 		Binding: &adminv1.RoleBinding{Name: group, Provider: "company", Group: group, Role: role}, Replace: true,
 	})))
 }

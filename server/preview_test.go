@@ -126,7 +126,9 @@ func TestPreviewsAreAsTheChanges(t *testing.T) {
 	}{
 		{
 			"a new entry",
-			entry("create", &adminv1.Entry{Selectors: []string{"k8s:ns:c"}, SpiffeId: "spiffe://example.org/c"}),
+			entry("create", &adminv1.Entry{
+				Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:c"}, SpiffeId: "spiffe://example.org/c",
+			}),
 			"get spiffe://example.org/c",
 		},
 		{

@@ -64,7 +64,8 @@ func (w *providerWorld) add(edit func(*adminv1.Provider)) (*adminv1.Provider, er
 	if edit != nil {
 		edit(p)
 	}
-	return w.providers.AddProvider(w.t.Context(), &adminv1.AddProviderRequest{Provider: p, Replace: true})
+	ctx := accepting(w.t.Context(), "any-tenant", "name-in-use") // tests drop conditions, and add a provider again
+	return w.providers.AddProvider(ctx, &adminv1.AddProviderRequest{Provider: p, Replace: true})
 }
 
 func (w *providerWorld) delete() {

@@ -18,6 +18,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/servertest"
@@ -59,7 +60,9 @@ func (d dice) entry() *adminv1.Entry {
 
 // change makes one change of a random kind, by a single call or by apply.
 func (d dice) change(conn *grpc.ClientConn) (what string, err error) {
-	ctx, entries := d.t.Context(), d.state.EntriesByAge()[1:] // the first makes the scoped admin
+	all := rulefile.WarningNames() // accepting a side effect must not widen a scope
+	ctx := accepting(d.t.Context(), all...)
+	entries := d.state.EntriesByAge()[1:] // the first makes the scoped admin
 	admin, secrets := adminv1.NewAdminClient(conn), adminv1.NewSecretsClient(conn)
 	rules, accounts := adminv1.NewIntentionsClient(conn), adminv1.NewACMEClient(conn)
 	e, name, stored := d.entry(), fmt.Sprint("n", d.IntN(6)), "none"
@@ -106,7 +109,7 @@ func (d dice) change(conn *grpc.ClientConn) (what string, err error) {
 	case "delete account":
 		_, err = accounts.DeleteACMEAccount(ctx, &adminv1.DeleteACMEAccountRequest{Name: name})
 	case "apply":
-		_, err = applyWorld{d.secretsWorld, conn}.send(file, pruning(), false)
+		_, err = applyWorld{d.secretsWorld, conn}.send(file, pruning(), false, all...)
 	}
 	return what, err
 }

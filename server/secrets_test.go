@@ -410,7 +410,8 @@ func TestGuardedSecrets(t *testing.T) {
 			if !strings.Contains(fmt.Sprint(err), "the role security") {
 				t.Errorf("%s %v by an operator: %v", c.method, c.req, err)
 			}
-			err = security.Invoke(ctx, service+c.method, c.req, &adminv1.Empty{})
+			err = security.Invoke(accepting(ctx, "selectors-widened", "guard-removed"),
+				service+c.method, c.req, &adminv1.Empty{})
 		}
 		if err != nil {
 			t.Errorf("%s %v: %v", c.method, c.req, err)

@@ -22,8 +22,9 @@ const (
 	widenPayroll = "- {name: payroll, ids: ['@/ns/payroll/*', '@/billing/*'], selectors: k8s:ns:payroll}\n"
 )
 
-func (w *scopeWorld) applyAs(conn *grpc.ClientConn, file string, o *applyOptions) (answer string, _ error) {
-	res, err := applyWorld{w.secretsWorld, conn}.send(file, o, false)
+func (w *scopeWorld) applyAs(conn *grpc.ClientConn, file string, o *applyOptions,
+	accept ...string) (answer string, _ error) {
+	res, err := applyWorld{w.secretsWorld, conn}.send(file, o, false, accept...)
 	return fmt.Sprint(res), err
 }
 
@@ -137,7 +138,7 @@ func TestEveryEditThatStrandsWarns(t *testing.T) {
 			}
 			w.wantStranded(w.asScoped("operator@shop"), listed...)
 			w.wantStranded(w.asScoped("operator@payroll"))
-			w.ok(w.applyAs(w.root, c.before, pruning()))
+			w.ok(w.applyAs(w.root, c.before, pruning(), "guard-removed"))
 			w.wantStranded(w.root)
 
 			// An operator who means it creates the record anew.
@@ -403,7 +404,8 @@ func TestTeamGetsItsEntriesBackAfterASecondCluster(t *testing.T) {
 	w.ok(w.applyAs(shop, wide, pruning()))
 	w.ok(w.applyAs(shop, "intentions: {from: '@/ns/shop/sa/web', to: '@/ns/shop/db', action: allow}", &applyOptions{}))
 	said, err := w.applyAs(w.root, fmt.Sprintf("kube_clusters: {name: edge, issuer: https://edge.example.org, "+
-		"jwks: %q, default_id: '/edge/{k8s:ns}/{k8s:sa}'}", idptest.New(t).JWKS()), &applyOptions{})
+		"jwks: %q, default_id: '/edge/{k8s:ns}/{k8s:sa}'}", idptest.New(t).JWKS()), &applyOptions{},
+		"selectors-widened")
 	if err != nil || !strings.Contains(said, remedy) {
 		t.Fatalf("adding the cluster says %s, %v; want the remedy %s", said, err, remedy)
 	}

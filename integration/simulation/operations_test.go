@@ -23,6 +23,8 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 // operation makes a random call of one method, and tells the model what that changes.
@@ -304,13 +306,19 @@ func (a *admin) record(req any, changes facts, call func() error) error {
 func (a *admin) change(req any, changes facts) error { return a.call(req, &emptypb.Empty{}, changes) }
 
 func (a *admin) call(req, res any, changes facts) error {
-	return a.record(req, changes, func() error { return a.conn().Invoke(background, a.method, req, res) })
+	return a.record(req, changes, func() error { return a.conn().Invoke(acceptingAll(), a.method, req, res) })
+}
+
+// acceptingAll returns the context of an admin's call. Random changes often have side effects, and the model follows
+// whatever they open.
+func acceptingAll() context.Context {
+	return callmeta.Accept(background, callmeta.ByFlag, strings.Join(rulefile.WarningNames(), ","))
 }
 
 // exchange sends one request on a stream, and returns the responses.
 func exchange[Response any](w *world, conn grpc.ClientConnInterface, method string,
 	req any) (all []*Response, err error) {
-	ctx, cancel := context.WithTimeout(background, callTimeout)
+	ctx, cancel := context.WithTimeout(acceptingAll(), callTimeout)
 	defer cancel()
 	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 	if err != nil {

@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// KubeClusters returns the kind of kube clusters. Of options, only Try, KeyReplaced, JoinAccount and
-// JoinToken count.
+// KubeClusters returns the kind of kube clusters. Of options, only Try, KeyReplaced, JoinAccount,
+// JoinToken, Replace and DefaultId count.
 func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity.KubeCluster] {
 	type cluster = identity.KubeCluster
 	return &write.Kind[cluster]{
@@ -84,6 +84,7 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 		r.WarnAll(warning.Unreachable, troubles)
 	}
 	s.describeKube(r, old, &k)
+	refuseResetDefault(r, options, old, &k)
 	effects.Examine(r, old, &k, func(k *identity.KubeCluster) { s.warnOfTwins(r, k) })
 	if old != nil && !options.KeyReplaced {
 		keys = keys.Replacing(pubkeys.OfKube(old))
@@ -99,6 +100,22 @@ func (s *Service) planKube(ctx context.Context, r *effects.Report, options *admi
 	return func(ctx context.Context) (identity.KubeCluster, error) {
 		return s.cfg.State.ReplaceKubeCluster(ctx, k)
 	}, nil
+}
+
+// refuseResetDefault refuses a call that replaces a registration, and gives the cluster's pods the usual default ID
+// only because it does not mention one. They may then get IDs that policies and intentions already allow.
+func refuseResetDefault(r *effects.Report, req *adminv1.KubeCluster, old, k *identity.KubeCluster) {
+	unasked := req.Replace && req.DefaultId == "" && !identity.ByController(k.ManagedBy)
+	if !unasked || old == nil || k.DefaultID == "" || k.DefaultID == old.DefaultID {
+		return
+	}
+
+	keep := "--no-default-id"
+	if old.DefaultID != "" {
+		keep = "--default-id '" + old.DefaultID + "'"
+	}
+	r.Refuse(warning.DefaultIdentity, "the cluster's pods without an entry would get the default ID %s, because "+
+		"--replace resets what the command leaves out. To keep the present setting, add %s", k.DefaultID, keep)
 }
 
 // planJoin gives k a credential if the call has a token. A trial only reaches the API server.
@@ -181,7 +198,8 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	if k.DefaultID != "" {
 		rpc.About(ctx, rpc.ShortText(s.cfg.TrustDomain.IDString()+k.DefaultID))
 	}
-	if req.Replace && !txn.InTrial(ctx) { // the current registration decides whether agents are evicted
+	// The current registration decides whether agents are evicted, and the current entries whether pods gain IDs.
+	if !txn.InTrial(ctx) {
 		if err := s.cfg.Cluster.ReadBarrier(ctx); err != nil {
 			return nil, err
 		}
@@ -206,7 +224,11 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	}
 	var kept identity.KubeCluster
 	var warnings []string
-	if err == nil {
+	switch {
+	case err != nil:
+	case req.PinEntriesTo != "":
+		kept, warnings, err = s.registerPinning(ctx, *kind, req.PinEntriesTo, old, k)
+	default:
 		kept, warnings, err = write.Commit(ctx, s.cfg.Writes, kind, old, k)
 	}
 	if err != nil {

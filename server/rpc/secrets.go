@@ -121,6 +121,9 @@ func putSecretDetails(req any) (d audit.Details) {
 	if r.TtlSeconds != 0 {
 		d = append(d, audit.Detail{Key: "ttl_seconds", Value: strconv.FormatInt(r.TtlSeconds, 10)})
 	}
+	if r.NoExpiry {
+		d = append(d, audit.Detail{Key: "no_expiry", Value: "true"})
+	}
 	if r.IfVersion != nil {
 		d = append(d, audit.Detail{Key: "if_version", Value: strconv.FormatUint(*r.IfVersion, 10)})
 	}

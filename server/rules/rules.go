@@ -183,13 +183,14 @@ func (s *Service) PreviewIntention(ctx context.Context,
 	if err != nil {
 		return nil, err
 	}
-	r.CreatedAt, r.Revision = time.Time{}, 0
+	r.CreatedAt = time.Time{}
 	report, _, err := write.Try(ctx, func(ctx context.Context, in *meshv1.Intention) (any, error) {
 		return s.put(ctx, "", old, in)
 	}, api.IntentionToWire(r))
 	if err != nil {
 		return nil, err
 	}
+	r.Revision = 0
 	return &adminv1.PutIntentionResponse{Intention: api.IntentionToWire(r), Warnings: report.Texts()}, nil
 }
 

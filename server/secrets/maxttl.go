@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
@@ -23,8 +22,7 @@ const maxExamples = 5
 
 // checkMaxTTL enforces max_secret_ttl at the member that receives a request. The store must never do that, because
 // members with different settings would then build different states from one log.
-func (s *Service) checkMaxTTL(req *secretv1.PutRequest) error {
-	ttl := time.Duration(req.TtlSeconds) * time.Second
+func (s *Service) checkMaxTTL(name string, ttl time.Duration) error {
 	if !secretexpiry.Exceeds(ttl, s.cfg.MaxTTL) {
 		return nil
 	}
@@ -35,7 +33,7 @@ func (s *Service) checkMaxTTL(req *secretv1.PutRequest) error {
 	}
 	limit := typed.Format(s.cfg.MaxTTL)
 	return fmt.Errorf("%w: the new version of secret %s would %s, but the setting max_secret_ttl allows at most %s. "+
-		"Use --ttl %s or less", identity.ErrInvalid, req.Name, expiry, limit, limit)
+		"Use --ttl %s or less", identity.ErrInvalid, name, expiry, limit, limit)
 }
 
 // examineMaxTTL counts the stored versions that exceed max_secret_ttl, among those that the caller may see.

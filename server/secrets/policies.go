@@ -3,12 +3,18 @@ package secrets
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -43,18 +49,59 @@ func (s *Service) SetSecretPolicy(ctx context.Context,
 	if err != nil {
 		return nil, err
 	}
-	old, err := s.findPolicy(ctx, &p)
-	if err != nil {
-		return nil, err
-	} else if old != nil {
-		p.ManagedBy = old.ManagedBy
-	}
-	kept, warnings, err := write.Commit(ctx, s.cfg.Writes, write.Policies(s.cfg.State, s.cfg.Access), old, &p)
+	kept, warnings, err := s.setPolicy(ctx, p)
 	if err != nil {
 		return nil, fmt.Errorf("setting the policy: %w", err)
 	}
-	s.cfg.Log.Info("secret policy set", "policy", p.Key(), "can", p.Can, "deny", p.Deny, "guarded", p.Guarded)
+	if !slices.Equal(kept.Can, p.Can) || kept.Guarded != p.Guarded {
+		rpc.About(ctx, "", audit.Detail{Key: "added_to_existing", Value: "true"})
+	}
+	s.cfg.Log.Info("secret policy set", "policy", p.Key(), "can", kept.Can, "deny", p.Deny, "guarded", kept.Guarded)
 	return &adminv1.SecretPolicyResponse{Policy: write.PolicyToWire(&kept), Warnings: warnings}, nil
+}
+
+// setPolicy writes only over the version that it has judged, so that it cannot overwrite a deny that arrives meanwhile.
+// If one does, it starts again from that.
+func (s *Service) setPolicy(ctx context.Context, asked secret.Policy) (secret.Policy, []string, error) {
+	kind := write.Policies(s.cfg.State, s.cfg.Access)
+	for attempt := 1; ; attempt++ {
+		old, err := s.findPolicy(ctx, &asked)
+		if err != nil {
+			return asked, nil, err
+		}
+		next := successor(old, asked, callmeta.Accepted(ctx))
+		judged := kind.Change(old, next).Condition()
+
+		kept, warnings, err := write.Commit(txn.Require(ctx, []txn.Record{judged}), s.cfg.Writes, kind, old, next)
+		if !errors.Is(err, identity.ErrPrecondition) || txn.InTrial(ctx) || attempt == putAttempts {
+			return kept, warnings, err
+		}
+		if s.catchUp(ctx) != nil {
+			return kept, warnings, err
+		}
+		if now, _ := s.cfg.State.SecretPolicy(asked.Prefix, asked.ID); kind.Change(now, next).Condition() == judged {
+			return kept, warnings, err
+		}
+	}
+}
+
+// successor returns the policy that takes the place of old, which may be nil. A deny must neither be refused nor open
+// anything, so it adds to an earlier deny and keeps a guard, unless the caller accepts their end.
+func successor(old *secret.Policy, next secret.Policy, accepted []string) *secret.Policy {
+	if old == nil {
+		return &next
+	}
+
+	next.ManagedBy = old.ManagedBy
+	if next.Deny && old.Guarded && !slices.Contains(accepted, string(warning.GuardRemoved)) {
+		next.Guarded = true
+	}
+	if next.Deny && old.Deny && !slices.Contains(accepted, string(warning.DenyLifted)) {
+		both := slices.Concat(old.Can, next.Can)
+		next.Can = slices.DeleteFunc(secret.Capabilities(),
+			func(c secret.Capability) bool { return !slices.Contains(both, c) })
+	}
+	return &next
 }
 
 // DeleteSecretPolicy deletes a policy and returns it. The audit record says what the policy was.

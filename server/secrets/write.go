@@ -68,25 +68,37 @@ func (s *Service) checkPut(req *secretv1.PutRequest) error {
 		return err
 	}
 	if req.TtlSeconds < 0 || req.TtlSeconds > maxTTLSeconds {
-		return fmt.Errorf("%w: a TTL of %d seconds is out of range. Use up to 100 years, or 0 for a value that does "+
-			"not expire",
+		return fmt.Errorf("%w: a TTL of %d seconds is out of range. Use up to 100 years",
 			identity.ErrInvalid, req.TtlSeconds)
 	}
-	if err := s.checkMaxTTL(req); err != nil {
+	if req.NoExpiry && req.TtlSeconds != 0 {
+		return fmt.Errorf("%w: no_expiry and ttl_seconds cannot be used together. This is a bug in the calling program",
+			identity.ErrInvalid)
+	}
+	old, _ := s.find(req.Name) // putOnce reports an error, and repeats the check with the version that it replaces
+	if err := s.checkMaxTTL(req.Name, lifetimeOf(req, old)); err != nil {
 		return err
 	}
 	return secret.CheckValue(req.Name, len(req.Value))
 }
 
+// lifetimeOf returns how long the version that a put adds to old lasts, or 0 if it does not expire. A put that says
+// nothing about that keeps the lifetime, so that rotating an expiring secret does not make it permanent.
+func lifetimeOf(req *secretv1.PutRequest, old *secret.Secret) time.Duration {
+	if req.TtlSeconds > 0 || req.NoExpiry || old == nil || old.Newest().ExpiresAt.IsZero() {
+		return time.Duration(req.TtlSeconds) * time.Second
+	}
+	previous := old.Newest()
+	return max(previous.ExpiresAt.Sub(previous.CreatedAt).Round(time.Second), time.Second)
+}
+
 // put needs a checked request, and a member that has caught up.
 func (s *Service) put(ctx context.Context, req *secretv1.PutRequest, by string) (*secretv1.PutResponse, error) {
 	for attempt := 1; ; attempt++ {
-		w, err := s.putOnce(ctx, req, by)
+		resp, err := s.putOnce(ctx, req, by)
 		switch {
 		case err == nil:
-			return &secretv1.PutResponse{
-				Version: w.Version.Number, ExpiresAt: api.TimeToWire(w.Version.ExpiresAt), DroppedVersion: w.Dropped,
-			}, nil
+			return resp, nil
 		case !errors.Is(err, secret.ErrConflict) || errors.As(err, new(otherVersionError)) || attempt == putAttempts:
 			return nil, fmt.Errorf("putting secret %s: %w", req.Name, err)
 		case !retry.Sleep(ctx, rand.N(firstPause<<attempt)):
@@ -106,28 +118,44 @@ func (e otherVersionError) Error() string {
 
 func (otherVersionError) Unwrap() error { return secret.ErrConflict }
 
-func (s *Service) putOnce(ctx context.Context, req *secretv1.PutRequest, by string) (secret.Written, error) {
-	now, expiry := s.cfg.Now(), time.Time{}
-	if req.TtlSeconds > 0 { // every member will judge the expiry, so this one's clock must not date it alone
-		now = s.cfg.Clock.TimeOnRecord(ctx)
-		expiry = now.Add(time.Duration(req.TtlSeconds) * time.Second)
-	}
+func (s *Service) putOnce(ctx context.Context, req *secretv1.PutRequest, by string) (*secretv1.PutResponse, error) {
 	old, err := s.find(req.Name)
 	if err != nil {
-		return secret.Written{}, err
+		return nil, err
 	}
 	var newest uint64
 	if old != nil {
 		newest = old.Newest().Number
 	}
 	if req.IfVersion != nil && *req.IfVersion != newest {
-		return secret.Written{}, otherVersionError{newest: newest, expected: *req.IfVersion}
+		return nil, otherVersionError{newest: newest, expected: *req.IfVersion}
 	}
+
+	lifetime := lifetimeOf(req, old)
+	if err := s.checkMaxTTL(req.Name, lifetime); err != nil {
+		return nil, err
+	}
+	now, expiry := s.cfg.Now(), time.Time{}
+	if lifetime > 0 { // every member will judge the expiry, so this one's clock must not date it alone
+		now = s.cfg.Clock.TimeOnRecord(ctx)
+		expiry = now.Add(lifetime)
+	}
+
 	p, err := s.cfg.Envelope.Seal(old, req.Name, req.Value, now, expiry, by)
 	if err != nil {
-		return secret.Written{}, err
+		return nil, err
 	}
-	return s.cfg.State.PutSecret(ctx, p)
+	w, err := s.cfg.State.PutSecret(ctx, p)
+	if err != nil {
+		return nil, err
+	}
+	resp := &secretv1.PutResponse{
+		Version: w.Version.Number, ExpiresAt: api.TimeToWire(w.Version.ExpiresAt), DroppedVersion: w.Dropped,
+	}
+	if req.TtlSeconds == 0 {
+		resp.KeptTtlSeconds = int64(lifetime / time.Second)
+	}
+	return resp, nil
 }
 
 // find returns nil if there is no such secret.

@@ -17,6 +17,8 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/text/prose"
 )
 
@@ -144,8 +146,8 @@ func entryUpdate(a *admin) *cobra.Command {
 	cmd := a.declare(&cobra.Command{
 		Use: "update ENTRY-ID", Short: "Change the named fields of an entry", Args: cobra.ExactArgs(1),
 		Long: `Change the named fields of an entry. A flag that takes a list replaces the whole list: --selector drops every
-selector that you do not repeat, and the entry then matches more workloads. --add-selector and --remove-selector keep
-the other selectors.
+selector that you do not repeat, and the entry then matches more workloads. It is refused if it looks like an attempt to
+add a selector. --add-selector and --remove-selector keep the other selectors.
 
 An empty value, as in --dns '', removes the field. That works for --dns, --common-name, --ip, --hint, --federates-with,
 --keep-default, --admin-role and --jwt-claim.`,
@@ -172,6 +174,9 @@ An empty value, as in --dns '', removes the field. That works for --dns, --commo
 				e.AdminRole = scopedRole(cmd, "admin-scope", e.AdminRole)
 				if err := editSelectors(e, add, remove); err != nil {
 					return outcome{}, err
+				}
+				if len(remove) > 0 {
+					ctx = callmeta.AskFor(ctx, string(warning.SelectorsWidened))
 				}
 				if isDryRun(cmd) {
 					return previewed(adminv1.NewPreviewClient(conn).UpdateEntry(ctx, e))

@@ -261,8 +261,8 @@ func refuseSideEffects(cmd *cobra.Command, p rulePlan) error {
 	for _, s := range p.steps {
 		for _, w := range warningsOf(s.Effects) {
 			if w.Refuses && w.Blocks && !p.accepts(cmd, s.Place, w.Name) {
-				return fmt.Errorf("%w: %w: %s: %s. If that is intended, repeat the command with --accept %s",
-					identity.ErrPrecondition, errcode.ErrSideEffect, s.Place, w.Text, w.Name)
+				return fmt.Errorf("%w: %w: %s: %s. To make the change anyway, repeat the command with "+
+					"--accept %s", identity.ErrPrecondition, errcode.ErrSideEffect, s.Place, w.Text, w.Name)
 			}
 		}
 	}

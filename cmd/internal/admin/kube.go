@@ -40,6 +40,9 @@ With --token-review, the command first tests the API server, and refuses if no t
 if the API server is not up yet. A cluster that is verified only by signature is always registered, and the command
 reports what does not work yet.
 
+An entry without the selector k8s:cluster matches the pods of every cluster, so a further cluster is refused while such
+entries exist. --pin-entries-to limits them to the cluster that they were written for.
+
 If the cluster changes its issuer, its pods keep their identities. Members that can read the API server's keys through
 --kubeconfig learn the new issuer automatically. Otherwise repeat this command with --replace and --issuer NEW
 --issuer OLD, and keep both until the old tokens have expired.`,
@@ -60,11 +63,13 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 					return err
 				}
 			}
-			if isDryRun(cmd) {
-				return askPreview(a, cmd, adminv1.PreviewClient.AddKubeCluster, &k)
-			}
-			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-				res, err := c.AddKubeCluster(ctx, &k)
+			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+				if isDryRun(cmd) || cmd.Flags().Changed(pinFlag) {
+					if preview, err := previewPinning(ctx, cmd, conn, &k); err != nil || isDryRun(cmd) {
+						return a.printPreview(cmd, preview, err)
+					}
+				}
+				res, err := adminv1.NewAdminClient(conn).AddKubeCluster(ctx, &k)
 				if err != nil {
 					return err
 				}
@@ -75,6 +80,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 			})
 		},
 	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Registered Kubernetes cluster NAME"})
+	a.addPinFlag(add)
 	f := add.Flags()
 	f.StringArrayVar(&issuers, "issuer", nil,
 		"the exact issuer (`iss`) of its service account tokens (repeatable, for a change of issuer)")

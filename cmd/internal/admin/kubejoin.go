@@ -130,6 +130,7 @@ that you do not give again. That includes an image or its tag, so give the new o
 				})
 		},
 	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Joined Kubernetes cluster NAME"})
+	a.addPinFlag(cmd)
 	b.add(cmd)
 	f := cmd.Flags()
 	v.add(f)
@@ -178,7 +179,7 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 	}
 	one, cancel := a.oneCall(ctx)
 	defer cancel()
-	preview, err := adminv1.NewPreviewClient(conn).AddKubeCluster(one, plan.Registration)
+	preview, err := previewPinning(one, cmd, conn, plan.Registration)
 	if err != nil {
 		return err
 	}

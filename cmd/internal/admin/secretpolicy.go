@@ -41,8 +41,8 @@ func (a *admin) policySet() *cobra.Command {
 		Long: `Create or replace the policy for a prefix and an ID pattern. A prefix is shop/ for all names below shop,
 an exact name, or / for all secrets. database/NAME stands for the logins of a database, and transit/NAME for a key. A
 deny wins over any allow, and anything that no policy allows is denied. Policies apply to workloads, and roles to
-admins. There is one policy for each prefix and ID pattern: a second deny replaces the first, so name all its
-capabilities.
+admins. There is one policy for each prefix and ID pattern: a second allow replaces the first, and a second deny adds
+to the first. To deny less than before, add --accept deny-lifted.
 
 An admin with the role operator can mint or register any identity, and so read that identity's secrets. With --guarded,
 only the role security can mint or register the identities that the policy names.`,

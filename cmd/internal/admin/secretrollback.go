@@ -23,7 +23,8 @@ func (a *admin) secretRollback() *cobra.Command {
 	cmd := a.declare(a.namesSecret(&cobra.Command{
 		Use: "rollback NAME", Short: "Store the value of an earlier version as a new version",
 		Long: `Store the value of an earlier version as a new version. The command never shows the value, but its reads
-are audited. The new version keeps the earlier one's expiry, unless you give --ttl. An expired or destroyed version
+are audited. The new version keeps the earlier one's expiry, unless you give --ttl. If the earlier one has none, it keeps
+the lifetime of the newest version, like a put. An expired or destroyed version
 cannot be restored. If somebody stores another version meanwhile, the command fails and changes nothing.`,
 		Example: "  countersign secret rollback shop/db-password --version 3",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -54,7 +55,8 @@ cannot be restored. If somebody stores another version meanwhile, the command fa
 	return cmd
 }
 
-// rollBackSecret stores a version's value again. If ttl is nil, it keeps that version's expiry.
+// rollBackSecret stores a version's value again. If ttl is nil, it keeps that version's expiry. If that version
+// has none, the member keeps the lifetime of the newest one, as for a put.
 func rollBackSecret(ctx context.Context, cmd *cobra.Command, conn grpc.ClientConnInterface, to *secretv1.GetRequest,
 	ttl *time.Duration) (*secretv1.PutResponse, error) {
 	c := adminv1.NewSecretsClient(conn)
@@ -87,6 +89,7 @@ func rollBackSecret(ctx context.Context, cmd *cobra.Command, conn grpc.ClientCon
 			}
 		}
 	}
+	req.NoExpiry = ttl != nil && *ttl == 0
 	return c.PutSecret(ctx, req)
 }
 

@@ -57,6 +57,7 @@ The command warns if the value is one line that ends in a newline, or lacks a JS
 				}
 			}
 			req := &secretv1.PutRequest{Name: args[0], Value: value, TtlSeconds: int64(ttl / time.Second)}
+			req.NoExpiry = ttl == 0 && cmd.Flags().Changed("ttl")
 			if cmd.Flags().Changed("if-version") {
 				req.IfVersion = &ifVersion
 			}
@@ -96,7 +97,8 @@ The command warns if the value is one line that ends in a newline, or lacks a JS
 		return cmd.Parent().FlagErrorFunc()(cmd, err)
 	})
 	cmd.Flags().StringVarP(&file, "file", "f", "-", "the file that holds the value; - is standard input")
-	cmd.Flags().DurationVar(&ttl, "ttl", 0, "this version expires after this time (default never)")
+	cmd.Flags().DurationVar(&ttl, "ttl", 0,
+		"this version expires after this time; 0: never (default the previous version's lifetime, or never)")
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0,
 		"store only if this is the newest version; 0: only if the secret does not exist")
 	return cmd
@@ -118,7 +120,7 @@ func (a *admin) reportPut(cmd *cobra.Command, name string, res *secretv1.PutResp
 	if res.ExpiresAt != nil {
 		text += ", which expires at " + timeCell(res.ExpiresAt)
 	}
-	a.confirm("%s", text)
+	a.confirm("%s%s", text, cli.KeptLifetime(res.KeptTtlSeconds))
 	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return cli.Table{Names: []string{name}} })
 }
 

@@ -220,6 +220,7 @@ func secretPutCommand(w *workload) *cobra.Command {
   countersign-agent secret put shop/tls-key --file key.pem --if-version 0`,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			req := &secretv1.PutRequest{Name: args[0], TtlSeconds: int64(ttl / time.Second)}
+			req.NoExpiry = ttl == 0 && cmd.Flags().Changed("ttl")
 			if err := secret.CheckName(req.Name); err != nil {
 				return err
 			}
@@ -240,7 +241,8 @@ func secretPutCommand(w *workload) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				cli.Linef(cmd.ErrOrStderr(), "Wrote version %d of secret %s", resp.Version, req.Name)
+				cli.Linef(cmd.ErrOrStderr(), "Wrote version %d of secret %s%s", resp.Version, req.Name,
+					cli.KeptLifetime(resp.KeptTtlSeconds))
 				return w.out.Print(cmd.OutOrStdout(), resp, func() cli.Table {
 					return cli.Table{Rows: [][]string{{req.Name, "version " + strconv.FormatUint(resp.Version, 10)}}}
 				})
@@ -248,7 +250,8 @@ func secretPutCommand(w *workload) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringVar(&file, "file", "", "read the value from this file (default standard input)")
-	cmd.Flags().DurationVar(&ttl, "ttl", 0, "how long until the version expires (default no expiry)")
+	cmd.Flags().DurationVar(&ttl, "ttl", 0,
+		"how long until the version expires; 0: never (default the previous version's lifetime, or never)")
 	cmd.Flags().Uint64Var(&ifVersion, "if-version", 0, "write only if this is the newest version; with 0, only if "+
 		"the secret has no version")
 	return cmd

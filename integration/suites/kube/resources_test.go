@@ -602,7 +602,7 @@ func TestResourcesRefused(t *testing.T) {
 	})
 	// It wins as the older one or, within the same second, by its name.
 	becomes(w.World, k, "workloadidentities", "pinned-again", "False", "Conflict", "WorkloadIdentity pinned, which")
-	w.MustAdmin("entry", "create", "-s", "k8s:ns:ops", "--id", id("/hand/made"))
+	w.MustAdmin("entry", "create", "-s", "k8s:cluster:kube", "-s", "k8s:ns:ops", "--id", id("/hand/made"))
 	apply("hand", object{"spiffeIDTemplate": id("/hand/{k8s:ns}"), "podSelector": pods})
 	becomes(w.World, k, "workloadidentities", "hand", "False", "Conflict", "created by an admin")
 	w.MustAdmin("entry", "create", "-s", "k8s:cluster:main", "-s", "k8s:ns:ops", "-s", "k8s:sa:boss", "--id",

@@ -17,7 +17,8 @@ func meshManual(p *meshPlay) {
 	p.Apply(`{apiVersion: countersign.io/v1alpha1, kind: Intention, metadata: {name: web, namespace: manual},
   spec: {from: {serviceAccount: web}, to: {serviceAccount: web}, action: allow}}`)
 	p.Apply(`{apiVersion: countersign.io/v1alpha1, kind: WorkloadIdentity, metadata: {name: web},
-  spec: {podSelector: {matchLabels: {app: none}}, spiffeIDTemplate: "spiffe://` + harness.KubeDomain +
+  spec: {namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: manual}},
+  podSelector: {matchLabels: {app: none}}, spiffeIDTemplate: "spiffe://` + harness.KubeDomain +
 		`/apps/{k8s:ns}/web"}}`)
 	agent := p.m.OK("kubectl get pods -n countersign -o name | grep countersign-agent | tr -d '\\n'")
 	here := strings.NewReplacer(" shop", " manual", "NAMESPACE", "manual", "countersign-1", "countersign-0",

@@ -2,6 +2,7 @@ package callmeta
 
 import (
 	"context"
+	"slices"
 	"strings"
 
 	"google.golang.org/grpc/metadata"
@@ -15,6 +16,7 @@ const (
 	AcceptHeader = "countersign-accept"
 
 	acceptByHeader = "countersign-accept-by"
+	askedForHeader = "countersign-asked-for"
 )
 
 // AcceptBy says how the person behind a call can accept a warning, so that a refusal gives advice that they can follow.
@@ -54,4 +56,15 @@ func AcceptsBy(ctx context.Context) AcceptBy {
 		return AcceptBy(values[0])
 	}
 	return ""
+}
+
+// AskFor says that a flag has asked in so many words for what a warning is about, which the request alone does not
+// show. The warning is then no side effect, but unlike an accepted one it is still printed, and stops --strict.
+func AskFor(ctx context.Context, name string) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, askedForHeader, name)
+}
+
+// AskedFor reports whether the caller has used AskFor with the name.
+func AskedFor(ctx context.Context, name string) bool {
+	return slices.Contains(metadata.ValueFromIncomingContext(ctx, askedForHeader), name)
 }

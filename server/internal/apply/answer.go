@@ -69,8 +69,8 @@ func (x *run) refuseSideEffects() error {
 	if x.acceptsByFlag {
 		flag = ", or repeat the command with --accept " + list
 	}
-	return fmt.Errorf("%w: %w, as the warnings named %s explain. If that is intended, add \"accept: [%[3]s]\" to "+
-		"those records%s", identity.ErrPrecondition, errcode.ErrSideEffect, list, flag)
+	return fmt.Errorf("%w: %w, as the warnings named %s explain. To apply the files anyway, add "+
+		"\"accept: [%[3]s]\" to those records%s", identity.ErrPrecondition, errcode.ErrSideEffect, list, flag)
 }
 
 // answer returns the faults or the changes; nil if err says it all.

@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/accounts"
@@ -87,7 +86,6 @@ type ruleLister interface {
 type transactions interface {
 	EntriesByAge() []*identity.Entry
 	ReadTogether(read func()) (revision uint64)
-	CommitTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)
 }
 
 // Service serves the Manifests API.

@@ -33,6 +33,8 @@ type kind[T any] struct {
 	// similar is equal for a record and what is probably an edit of it. Only kinds with newKeys need them.
 	content, similar func(*T) string
 	perOwner         bool
+	// narrowing is set for the kinds whose records can be edited into narrower ones with another identity.
+	narrowing *narrowing[T]
 	// inherit copies to the desired record what the stored one decides.
 	inherit func(*run, *pairing[T])
 	// deleted says in the audit record what a deleted record was, if its call does. It is optional.

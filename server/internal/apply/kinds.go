@@ -55,6 +55,8 @@ func entries() *kind[identity.Entry] {
 		content: func(e *identity.Entry) string { return fmt.Sprintf("%q %q", e.SPIFFEID, e.Selectors) },
 		similar: func(e *identity.Entry) string { return e.SPIFFEID },
 		inherit: func(_ *run, p *pairing[identity.Entry]) { p.next.ID = p.old.ID },
+
+		narrowing: narrowedEntries(),
 	}
 }
 
@@ -114,6 +116,8 @@ func intentions() *kind[identity.Intention] {
 		},
 		inherit: func(_ *run, p *pairing[identity.Intention]) { p.next.ID = p.old.ID },
 		deleted: func(r *identity.Intention) audit.Details { return rpc.IntentionDetails(api.IntentionToWire(r)) },
+
+		narrowing: narrowedIntentions(),
 	}
 }
 
@@ -132,5 +136,7 @@ func secretPolicies() *kind[secret.Policy] {
 		},
 		key:     (*secret.Policy).Key,
 		deleted: func(p *secret.Policy) audit.Details { return rpc.SecretPolicyDetails(write.PolicyToWire(p)) },
+
+		narrowing: narrowedPolicies(),
 	}
 }

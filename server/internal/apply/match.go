@@ -259,7 +259,7 @@ func (m *matcher[T]) byContent() {
 // record, that is an edit, and the record is updated in place. A similar record that stays gets a warning.
 func (m *matcher[T]) leftOver() {
 	x := m.x
-	var pruned []*T
+	var pruned, left []*T
 	prunedLike, staysLike := map[string][]*T{}, map[string]*T{}
 	for _, r := range m.stored {
 		owner := *manifest.Owner(r)
@@ -276,12 +276,17 @@ func (m *matcher[T]) leftOver() {
 			pruned, prunedLike[like] = append(pruned, r), append(prunedLike[like], r)
 		} else {
 			staysLike[like] = r
+			if owner != "" {
+				left = append(left, r)
+			}
 		}
 	}
 	isNew := func(p *pairing[T]) bool { return p.old == nil && !manifest.Expired(p.next, x.now) }
+	var fresh []*pairing[T]
 	newLike := map[string]int{}
 	for _, p := range m.pairs {
 		if isNew(p) {
+			fresh = append(fresh, p)
 			newLike[m.like(p.next)]++
 		}
 	}
@@ -298,6 +303,7 @@ func (m *matcher[T]) leftOver() {
 					"both an --owner and use --prune", m.file().Noun, m.key(r), prose.Escape(m.name(r))))}}
 		}
 	}
+	m.refuseNarrowed(left, fresh)
 	for _, r := range pruned {
 		if _, claimed := m.claimed[r]; !claimed {
 			m.pairs, m.claimed[r], x.pruned = append(m.pairs, &pairing[T]{old: r}), "", append(x.pruned, r)

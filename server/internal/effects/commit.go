@@ -70,20 +70,23 @@ func (p *Planner) planFor(ctx context.Context, v *view.View, detailed bool) *pla
 func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, write func(context.Context) error) error {
 	mode, tried := modeOf(ctx), txn.InTrial(ctx)
 	strict := isStrict(ctx)
-	switch {
-	case mode == "" && !tried && managed(v.Changes[0]): // nobody reads the warnings of a controller
-		x := &plan{Planner: p, view: v}
-		x.judgeStranding(v.Changes[0])
-		return write(stranded.With(ctx, x.Stranded))
-	}
 	x := p.planFor(ctx, v, mode != "" || tried)
 	x.dryRun = tried
-	x.definers = p.newDefiners(ctx, tried || strict)
-	found := x.judge(v.Changes[0])
+	var found Report
+	if mode == "" && !tried && byController(v.Changes[0]) {
+		found = x.judgeForController(v.Changes[0])
+	} else {
+		x.definers = p.newDefiners(ctx, tried || strict)
+		found = x.judge(v.Changes[0])
+	}
 	found.Merge(report)
 	*report = found
-	if err := report.Decide(ctx); err != nil {
-		return err
+	if refusal := report.Decide(ctx); refusal != nil {
+		// A repeated creation opens nothing, and its caller may rely on learning that the record exists.
+		if err := write(txn.Trial(ctx)); errors.Is(err, identity.ErrExists) {
+			return err
+		}
+		return refusal
 	}
 	if blocking := report.Blocking(); strict && len(blocking) > 0 {
 		send(ctx, report)
@@ -124,10 +127,10 @@ func AfterVerdict(ctx context.Context) context.Context {
 	return metadata.NewIncomingContext(ctx, md)
 }
 
-func managed(c view.Change) bool {
+func byController(c view.Change) bool {
 	_, e, _ := view.As[identity.Entry](c)
 	_, r, _ := view.As[identity.Intention](c)
-	return e != nil && e.ManagedBy != "" || r != nil && r.ManagedBy != ""
+	return (e != nil && identity.ByController(e.ManagedBy)) || (r != nil && identity.ByController(r.ManagedBy))
 }
 
 func modeOf(ctx context.Context) string {

@@ -1,11 +1,11 @@
 package effects
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
@@ -19,8 +19,9 @@ import (
 
 // affectedRecords lists some records that stop applying.
 type affectedRecords struct {
-	names  []string
-	hidden bool // there are some that the caller may not see
+	names      []string
+	hidden     bool // there are some that the caller may not see
+	unsearched bool // there may be some, because a search stopped at its limit
 }
 
 func (a *affectedRecords) add(name string, visible bool) {
@@ -31,7 +32,7 @@ func (a *affectedRecords) add(name string, visible bool) {
 	}
 }
 
-func (a *affectedRecords) any() bool { return len(a.names) > 0 || a.hidden }
+func (a *affectedRecords) any() bool { return len(a.names) > 0 || a.hidden || a.unsearched }
 
 // full reports whether a warning has no room for further names. They are then not looked for, because each costs a
 // search, and files may have thousands of entries.
@@ -41,6 +42,8 @@ func (a *affectedRecords) String() string {
 	switch {
 	case a.full():
 		return Some(a.names[:maxNamed]) + " and others"
+	case len(a.names) == 0 && !a.hidden:
+		return fmt.Sprintf("possibly some of more than %d related records, which are too many to compare", maxCompared)
 	case !a.hidden:
 		return Some(a.names)
 	case len(a.names) == 0:
@@ -55,11 +58,11 @@ type defaultLoss struct {
 	ids     []identity.Pattern // the default IDs that are taken
 	entries []string           // the IDs of the entries that the pods have afterwards
 
-	allowPolicies, denyPolicies, allowRules, denyRules affectedRecords
+	allowPolicies, allowRules, liftedPolicies, liftedRules affectedRecords
 }
 
-// compareDefaultAccess warns if the replacement of old by e takes the default ID from pods, and they then lose access
-// or escape a deny. Either entry may be nil.
+// compareDefaultAccess warns if the replacement of old by e takes the default ID from pods, and they then lose access.
+// It refuses the change if they escape a deny. Either entry may be nil.
 func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 	if old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
 		slices.Equal(old.Selectors, e.Selectors) {
@@ -83,7 +86,10 @@ func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 			loss.compareRules(pods)
 		}
 	}
-	loss.report()
+	// Deleting an entry, or making it match fewer pods, must work in an emergency.
+	narrows := old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
+		identity.Subset(old.Selectors, e.Selectors) && old.ProcessesOnly() == e.ProcessesOnly()
+	loss.report(e != nil && !narrows)
 }
 
 // defaultEntries returns the default IDs that the pods of an entry have today, as entries. An entry that selects only
@@ -106,18 +112,28 @@ func (p *plan) defaultEntries(e *identity.Entry) []*identity.Entry {
 }
 
 func (l *defaultLoss) comparePolicies(pods *defaultPods) {
-	policies, _ := l.policiesOverlapping(secret.Root, scope.PatternOf(pods.entry))
+	id := scope.PatternOf(pods.entry)
+	policies, complete := l.denyPolicies(id)
+	if !complete && pods.namedBy(id).losesID {
+		l.liftedPolicies.unsearched = true
+		l.note(pods, pods.namedBy(id))
+	}
+	if !l.onlyRefusals {
+		related, _ := l.policiesOverlapping(secret.Root, id)
+		policies = append(policies, slices.DeleteFunc(related, func(x *secret.Policy) bool { return x.Deny })...)
+	}
+
 	for _, x := range policies {
 		records := &l.allowPolicies
 		if x.Deny {
-			records = &l.denyPolicies
+			records = &l.liftedPolicies
 		}
 
 		change := pods.namedBy(x.ID)
 		if !change.losesID || records.full() || l.policyFollows(x, change.ids) {
 			continue
 		}
-		records.add(x.Key(), l.scopes == nil || l.scopes.SeesPolicy(x.Prefix, string(x.ID)))
+		records.add(x.Key(), l.seesPolicy(x))
 		l.note(pods, change)
 	}
 }
@@ -149,19 +165,34 @@ func (p *plan) policyFollows(x *secret.Policy, ids []identity.Pattern) bool {
 func (l *defaultLoss) compareRules(pods *defaultPods) {
 	id := scope.PatternOf(pods.entry)
 
-	outgoing, _ := l.rulesOverlapping(id, anybody)
-	for _, r := range outgoing {
+	for _, r := range l.rulesBetween(pods, id, anybody) {
 		if change := pods.namedBy(r.From); change.presentsOther {
 			l.compareRule(pods, change, r, change.ids[0], r.To)
 		}
 	}
 
-	incoming, _ := l.rulesOverlapping(anybody, id)
-	for _, r := range incoming {
+	for _, r := range l.rulesBetween(pods, anybody, id) {
 		if change := pods.namedBy(r.To); change.presentsOther {
 			l.compareRule(pods, change, r, r.From, change.ids[0])
 		}
 	}
+}
+
+// rulesBetween returns the intentions that share a source and a destination with the patterns, one of which is the
+// pods' default ID.
+func (l *defaultLoss) rulesBetween(pods *defaultPods, from, to identity.Pattern) []*identity.Intention {
+	rules, complete := l.denyRules(from, to)
+	if id := scope.PatternOf(pods.entry); !complete && pods.namedBy(id).presentsOther {
+		l.liftedRules.unsearched = true
+		l.note(pods, pods.namedBy(id))
+	}
+	if l.onlyRefusals {
+		return rules
+	}
+
+	related, _ := l.rulesOverlapping(from, to)
+	return append(rules,
+		slices.DeleteFunc(related, func(r *identity.Intention) bool { return r.Action == identity.Deny })...)
 }
 
 // compareRule notes an intention, unless its calls get the same decision under their new names.
@@ -169,25 +200,12 @@ func (l *defaultLoss) compareRule(pods *defaultPods, change podChange, r *identi
 	from, to identity.Pattern) {
 	records := &l.allowRules
 	if r.Action == identity.Deny {
-		records = &l.denyRules
+		records = &l.liftedRules
 	}
-
-	moved := *r
-	moved.From, moved.To = from, to
-	if records.full() || intention.Covers(r, &moved) {
-		return
+	if !records.full() && !l.ruleFollows(r, from, to) {
+		records.add(ruleName(r), l.seesRule(r))
+		l.note(pods, change)
 	}
-	for _, o := range l.view.IntentionsBetween(string(from), string(to), maxCompared) {
-		if l.enforces(o, r.Action) && meets(&moved, o) && outlasts(o, &moved) {
-			if !l.view.RuleChanged(o) {
-				l.restOn(txn.Intention, o.ID, o.Revision)
-			}
-			return
-		}
-	}
-
-	records.add(ruleName(r), l.scopes == nil || l.scopes.SeesRule(string(r.From), string(r.To)))
-	l.note(pods, change)
 }
 
 func (l *defaultLoss) note(pods *defaultPods, change podChange) {
@@ -198,9 +216,9 @@ func (l *defaultLoss) note(pods *defaultPods, change podChange) {
 }
 
 // report gives every sentence the same remedy, because an entry has only one position for the default ID.
-func (l *defaultLoss) report() {
+func (l *defaultLoss) report(mayRefuse bool) {
 	position := identity.DefaultLast
-	if l.allowRules.any() || l.denyRules.any() {
+	if l.allowRules.any() || l.liftedRules.any() {
 		position = identity.DefaultFirst
 	}
 
@@ -209,16 +227,19 @@ func (l *defaultLoss) report() {
 		format, action string
 	}{
 		{&l.allowPolicies, "lose it, and with it the access that these secret policies give: %s", "allow"},
-		{&l.denyPolicies, "lose it, so these secret policies no longer deny them access: %s", "deny"},
+		{&l.liftedPolicies, "lose it, so these secret policies no longer deny them access: %s", "deny"},
 		{&l.allowRules, "stop presenting it, so these intentions no longer allow calls from or to them: %s", "allow"},
-		{&l.denyRules, "stop presenting it, so these intentions no longer deny calls from or to them: %s", "deny"},
+		{&l.liftedRules, "stop presenting it, so these intentions no longer deny calls from or to them: %s", "deny"},
 	} {
 		if !found.records.any() {
 			continue
 		}
-		l.add(Warning{Kind: Caution, Name: warning.DefaultIDLost, Concerns: l.entries, Text: sentence(
-			"matching pods with the default ID %s "+found.format+". Either %s the same for their new ID first, or "+
-				"keep the default ID by giving their entry --keep-default %s (keep_default in a file)",
-			Some(l.ids), found.records.String(), found.action, position)})
+		l.add(Warning{
+			Kind: Caution, Name: warning.DefaultIDLost, Concerns: l.entries,
+			Refuses: mayRefuse && found.action == "deny",
+			Text: sentence("matching pods with the default ID %s "+found.format+". Either %s the same for their new "+
+				"ID first, or keep the default ID by giving their entry --keep-default %s (keep_default in a file, "+
+				"keepDefaultID in a WorkloadIdentity)", Some(l.ids), found.records.String(), found.action, position),
+		})
 	}
 }

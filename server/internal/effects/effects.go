@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/idindex"
+	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/gather"
@@ -127,6 +128,7 @@ type plan struct {
 	dryRun bool // of a single change
 
 	call         func() context.Context // returns that of the call; nil in a check, which deletes nothing
+	onlyRefusals bool                   // warnings that refuse nothing need not be looked for
 	searchedLeft time.Duration          // how much of leftSearchTime is used up
 
 	definers *definers // nil: they are not judged
@@ -143,6 +145,11 @@ type plan struct {
 	sources   *idindex.Index[string]                  // of otherSources
 
 	federating map[string]*idindex.Index[*identity.Entry] // of federatingWith, by trust domain
+
+	guards          *secret.Policies                    // of staysGuarded
+	shared          *sharedEntries                      // of findSharedEntries
+	denyingRules    *overlap.Index[*identity.Intention] // of denyRules
+	denyingPolicies *overlap.Index[*secret.Policy]      // of denyPolicies
 }
 
 // newPlan returns a plan without changes, which examines the stored records.

@@ -20,7 +20,6 @@ import (
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
 )
@@ -404,16 +403,17 @@ func TestStrict(t *testing.T) {
 	}
 }
 
-// The planner here has no state, so it would panic if it looked at anything.
-func TestControllersSkipThePlanner(t *testing.T) {
-	for _, c := range []view.Change{
-		{New: &identity.Entry{ManagedBy: "controller"}}, {New: &identity.Intention{ManagedBy: "controller"}},
-	} {
-		written := false
-		err := new(Planner).Commit(t.Context(), view.New(nil, c), &Report{},
-			func(context.Context) error { written = true; return nil })
-		if err != nil || !written {
-			t.Errorf("%+v: written: %t, %v", c, written, err)
+func TestControllersGetNoWarnings(t *testing.T) {
+	w := newWorld(t, store.Level, "cluster main /ns/{k8s:ns}/sa/{k8s:sa}", "rule r allow ns/a/* db")
+	entry, rule := w.change("entry e web k8s:ns:a"), w.change("rule d deny * *")
+	for manager, warns := range map[string]bool{"workloadidentity/main/web": false, "git": true} {
+		entry.PutEntry.ManagedBy, rule.PutRule.ManagedBy = manager, manager
+		for _, c := range []Change{entry, rule} {
+			var report Report
+			err := w.Commit(t.Context(), w.view(c), &report, func(context.Context) error { return nil })
+			if err != nil || (len(report.Warnings) > 0) != warns {
+				t.Errorf("%s, %+v: error = %v, warnings = %v", manager, c, err, report.Warnings)
+			}
 		}
 	}
 }

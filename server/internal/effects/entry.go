@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/gather"
@@ -34,10 +35,18 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	if e != nil && e.Powerful() && !e.Expired(p.now) {
 		p.reserveID(e)
 	}
+	p.judgeNewID(old, e)
 	p.compareDefaults(old, e)
 	p.compareDefaultAccess(old, e)
 	Examine(&p.Report, old, e, p.examineEntry)
 	Examine(&p.Report, old, e, p.examineCrossing)
+}
+
+// judgeNewID refuses a change of an entry's ID that also lifts a deny. Either entry may be nil.
+func (p *plan) judgeNewID(old, e *identity.Entry) {
+	if old != nil && e != nil && old.SPIFFEID != e.SPIFFEID && !old.Expired(p.now) {
+		p.refuseEscape(warning.IDChanged, old, e)
+	}
 }
 
 // reserveID warns if an admin or downstream entry takes its SPIFFE ID from other entries that issue it today.
@@ -158,7 +167,11 @@ func (p *plan) updateEntry(old, e *identity.Entry) {
 		p.warn(Widens, warning.GivesAuthority,
 			"this entry now lets its workloads request a downstream CA certificate")
 	}
-	if old.Expired(p.now) || !old.ExpiresAt.IsZero() && e.ExpiresAt.IsZero() {
+	switch dropsExpiry := !old.ExpiresAt.IsZero() && e.ExpiresAt.IsZero(); {
+	case dropsExpiry && !old.Expired(p.now) && p.replacesUnseen(e.Revision):
+		p.Refuse(warning.ExpiryExtended, "this entry was set to expire at %s, and would now never expire. To keep "+
+			"the expiry, set expires_at", date(old.ExpiresAt))
+	case dropsExpiry || old.Expired(p.now):
 		p.warn(Widens, warning.ExpiryExtended, "this entry was set to expire at %s, and now issues its ID for longer",
 			date(old.ExpiresAt))
 	}
@@ -193,6 +206,10 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 		what += " and the admin role " + string(role)
 	}
 	switch {
+	case p.looksLikeAddition(e, dropped, added):
+		p.Refuse(warning.SelectorsWidened, "the new list replaces all selectors, so this entry no longer requires "+
+			"%s, and more workloads can get %s. To keep the other selectors, use --add-selector, and then "+
+			"--remove-selector for those that should go", prose.Escape(Some(dropped)), what)
 	case len(dropped) > 0 && !p.followsAgent(dropped, added):
 		p.warn(Widens, warning.SelectorsWidened, "this entry no longer requires %s, so more workloads can get %s. "+
 			"The new list replaces all selectors, so repeat those that should stay",
@@ -238,6 +255,30 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 		p.warn(LocksOut, warning.HoldersUnmatched,
 			"%s an SVID from this entry, and none has the new selectors%s", workloadsHave(c.Holders), c.Gap())
 	}
+}
+
+// looksLikeAddition reports whether an update adds a selector, and drops one without giving it another value. Its
+// author then probably took the list for the selectors to add. Files and resources always state the whole list.
+func (p *plan) looksLikeAddition(e *identity.Entry, dropped, added []identity.Selector) bool {
+	if len(added) == 0 || p.whole || identity.ByController(e.ManagedBy) ||
+		callmeta.AskedFor(p.call(), string(warning.SelectorsWidened)) {
+		return false
+	}
+
+	replaced := map[string]bool{}
+	for _, s := range added {
+		replaced[subjectOf(s)] = true
+	}
+	return slices.ContainsFunc(dropped, func(s identity.Selector) bool { return !replaced[subjectOf(s)] })
+}
+
+// subjectOf returns what a selector says something about: its name, and for a label or a claim also the key.
+func subjectOf(s identity.Selector) string {
+	if name := s.Name(); !strings.HasSuffix(name, "label") && name != identity.SelectorClaim {
+		return name
+	}
+	key, _, _ := strings.Cut(s.Value(), ":")
+	return s.Name() + ":" + key
 }
 
 // notImplied returns the selectors of want that a workload with all of have may lack.

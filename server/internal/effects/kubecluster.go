@@ -3,10 +3,8 @@ package effects
 import (
 	"context"
 	"fmt"
-	"iter"
 	"slices"
 	"strings"
-	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
@@ -28,64 +26,42 @@ const maxCrossing = 10
 func (p *plan) changeKubeCluster(old, k *identity.KubeCluster) {
 	p.compareScopeDefaults(old, k)
 	if old == nil {
-		p.warnOfSharedEntries(k)
+		p.refuseSharedEntries(k)
+	} else {
+		p.compareDefaultID(old, k)
 	}
 	Examine(&p.Report, old, k, p.examineLabelEntries)
 	Examine(&p.Report, old, k, p.examineIssuers)
 	Examine(&p.Report, old, k, p.examineAudience)
 }
 
-// examineAudience warns if the tokens that pods have for their API server would give SVIDs.
+// examineAudience refuses to let the tokens that pods have for their API server give SVIDs.
 func (p *plan) examineAudience(k *identity.KubeCluster) {
 	if vaultlogin.IsAPIServerAudience(k, k.Audience) {
-		p.Warn(warning.APIServerAudience, "%q looks like the audience of the API server. Any service that receives a "+
-			"pod's default token could get the pod's SVIDs and guarded secrets, and agents and members would receive "+
-			"credentials for Kubernetes. Use an audience such as countersign. For Vault clients, set %s instead",
-			k.Audience, vaultlogin.AudiencesSetting)
+		p.Refuse(warning.APIServerAudience, "%q looks like the audience of the API server. Any service that receives "+
+			"a pod's default token could get the pod's SVIDs and guarded secrets, and agents and members would "+
+			"receive credentials for Kubernetes. Use an audience such as countersign. For Vault clients, set %s "+
+			"instead", k.Audience, vaultlogin.AudiencesSetting)
 	}
 }
 
-// warnOfSharedEntries warns when a further Kubernetes cluster is added. Entries that were written for the only cluster
-// rarely name it, and whoever may create a namespace in the new one would get their IDs.
-func (p *plan) warnOfSharedEntries(added *identity.KubeCluster) {
-	if len(p.view.Before.KubeClusters()) == 0 && len(p.kubeClusterNames()) == 1 {
-		return
-	}
-
-	var stored []*identity.Entry
-	all, _ := p.view.Entries("", 0)
-	for _, e := range all {
-		// An entry that the same files create has a warning of its own.
-		if _, ok := p.view.Before.Entry(e.ID); ok {
-			stored = append(stored, e)
-		}
-	}
-	p.WarnOfFurtherCluster(added.Name, slices.Values(stored), p.now)
-}
-
-// WarnOfFurtherCluster warns if the pods of a new Kubernetes cluster can match entries that name no cluster.
-func (r *Report) WarnOfFurtherCluster(name string, entries iter.Seq[*identity.Entry], now time.Time) {
-	var shared []*identity.Entry
-	for e := range entries {
-		if !e.Expired(now) && selectsPodsOfAnyCluster(e) {
-			shared = append(shared, e)
-		}
-	}
-	if len(shared) > 0 {
-		r.Warn(warning.SelectorsWidened, "the pods of %s can also match %s without a cluster selector, such as %s "+
-			"for %s. If that is not intended, limit each entry to a cluster: `countersign entry update %[3]s "+
-			"--add-selector k8s:cluster:NAME`",
-			name, prose.Count(len(shared), "entry", "entries"), shared[0].ID, shared[0].SPIFFEID)
-	}
-}
-
-// examineCrossing is the counterpart of warnOfSharedEntries, for an entry that is written after the clusters.
+// examineCrossing is the counterpart of refuseSharedEntries, for an entry that is written after the clusters.
 func (p *plan) examineCrossing(e *identity.Entry) {
 	if p.crossesClusters(e) {
-		p.Warn(warning.AnyCluster, "this entry gives %s to matching pods in every Kubernetes cluster (%s). If that "+
-			"is not intended, add the selector k8s:cluster:NAME. The pods of the other clusters then do not get this "+
-			"ID from the entry", e.SPIFFEID, Some(p.kubeClusterNames()))
+		p.Refuse(warning.AnyCluster, "this entry gives %s to matching pods in every Kubernetes cluster (%s). To "+
+			"limit it to one cluster, add the selector %s", e.SPIFFEID, Some(p.kubeClusterNames()),
+			ClusterSelector(e, "NAME"))
 	}
+}
+
+// compareDefaultID refuses a new default ID by which the cluster's pods would escape a deny.
+func (p *plan) compareDefaultID(old, k *identity.KubeCluster) {
+	if old.DefaultID == "" || k.DefaultID == "" || old.DefaultID == k.DefaultID {
+		return
+	}
+	pods, td := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}, p.cfg.TrustDomain.IDString()
+	p.refuseEscape(warning.DefaultIdentity, &identity.Entry{SPIFFEID: td + old.DefaultID, Selectors: pods},
+		&identity.Entry{SPIFFEID: td + k.DefaultID, Selectors: pods})
 }
 
 // reportCrossing lists the stored entries for which crossesClusters holds. They may be intended and stay for good, so
@@ -121,7 +97,10 @@ func (p *plan) crossesClusters(e *identity.Entry) bool {
 }
 
 func selectsPodsOfAnyCluster(e *identity.Entry) bool {
-	return namesPods(e) && !slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
+	onNodes := slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
+		return s == "agent:kind:kube" || s.Name() == "agent:kube-node"
+	})
+	return (namesPods(e) || onNodes) && !slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
 		return slices.Contains([]string{"k8s:cluster", "k8s:pod-uid", "agent:kube-cluster", "agent:id"}, s.Name())
 	})
 }

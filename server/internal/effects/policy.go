@@ -114,12 +114,13 @@ func (p *plan) endAllowance(old, n *secret.Policy, dropped []secret.Capability) 
 func (p *plan) liftDenial(old, n *secret.Policy, lifted []secret.Capability) {
 	switch {
 	case n != nil && n.Deny:
-		for _, c := range lifted {
-			p.warn(Widens, warning.DenyLifted, "this replaces the deny policy for this prefix and ID, so %s is no "+
-				"longer denied. To keep denying it, add it to --can", c)
-		}
+		// An owner that shortens the list in its own file asks for that. Anybody else may not know of the first deny.
+		ownEdit := p.whole && old.ManagedBy != "" && old.ManagedBy == n.ManagedBy
+		p.WarnOrRefuse(!ownEdit, warning.DenyLifted, "this replaces the deny policy for this prefix and ID, so %s is "+
+			"no longer denied. To keep denying that, add it to the capabilities", Some(lifted))
 	case n != nil:
-		p.warn(Widens, warning.DenyLifted, "this policy replaces a deny policy")
+		p.Refuse(warning.DenyLifted, "this policy replaces a deny policy, so %s is no longer denied. If the deny "+
+			"should go, first delete it with \"countersign secret policy delete PREFIX --id PATTERN\"", Some(lifted))
 	}
 	related, complete := p.policiesOverlapping(old.Prefix, old.ID)
 	denials := slices.DeleteFunc(slices.Clone(related), func(o *secret.Policy) bool { return !o.Deny })
@@ -160,7 +161,7 @@ func (p *plan) endGuard(old, n *secret.Policy) {
 	if n != nil {
 		p.warn(Widens, warning.GuardRemoved, "this policy is not guarded, but replaces a guarded policy")
 	}
-	related, _ := p.policiesOverlapping(old.Prefix, anybody)
+	related, complete := p.policiesOverlapping(old.Prefix, anybody)
 	for _, o := range related {
 		if o.Guarded && secret.Covers(o.Prefix, old.Prefix) &&
 			(o.Prefix != secret.Root || !secret.Reserved(old.Prefix)) {
@@ -171,8 +172,40 @@ func (p *plan) endGuard(old, n *secret.Policy) {
 		}
 	}
 	p.gain("operators can access %s, and policies that are not guarded apply there", old.Prefix)
-	p.warn(Widens, warning.GuardRemoved, "no guarded policy covers %s any more, so operators can read its secrets",
-		old.Prefix)
+	const lifted = "no guarded policy covers %s any more, so operators can read its secrets"
+	if n != nil {
+		p.Refuse(warning.GuardRemoved, lifted+". To keep the guard, add --guarded (guarded: true in a file)",
+			old.Prefix)
+		return
+	}
+
+	// Deleting a guarded policy asks for the end of its guard, but not that other workloads gain access.
+	var revived affectedRecords
+	for _, o := range related {
+		if !o.Deny && !o.Guarded && (o.Prefix != secret.Root || !secret.Reserved(old.Prefix)) &&
+			!revived.full() && !p.view.PolicyChanged(o) && !p.staysGuarded(o, old) {
+			revived.add(o.Key(), p.seesPolicy(o))
+		}
+	}
+	revived.unsearched = !complete
+	if !revived.any() {
+		p.warn(Widens, warning.GuardRemoved, lifted, old.Prefix)
+		return
+	}
+	p.Refuse(warning.GuardRemoved, lifted+", and these policies that are not guarded begin to allow access there: "+
+		"%s. Delete those first. To take the access away and keep the guard, use \"countersign secret policy set "+
+		"PREFIX --id PATTERN --deny --guarded\"", old.Prefix, revived.String())
+}
+
+// staysGuarded reports whether a policy lies below a guard that ends, and under another one that stays.
+func (p *plan) staysGuarded(x, ended *secret.Policy) bool {
+	if !secret.Covers(ended.Prefix, x.Prefix) {
+		return false
+	}
+	if p.guards == nil {
+		p.guards = secret.NewPolicies(p.view.GuardedSecretPolicies()...)
+	}
+	return p.guards.Decide(nil, x.Prefix, secret.Read).Guarded
 }
 
 // examinePolicy says where a policy, as it stands, does not do what it seems to.

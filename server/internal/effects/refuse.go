@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -22,7 +23,12 @@ import (
 // Refuse adds a warning that stops the change unless the caller accepts its name. The text must say what would open,
 // and how to make the change safely.
 func (r *Report) Refuse(name warning.Name, format string, args ...any) {
-	r.add(Warning{Kind: Widens, Name: name, Text: sentence(format, args...), Refuses: true})
+	r.WarnOrRefuse(true, name, format, args...)
+}
+
+// WarnOrRefuse is Refuse if the condition holds, and otherwise adds the text as a warning of the kind Widens.
+func (r *Report) WarnOrRefuse(refuses bool, name warning.Name, format string, args ...any) {
+	r.add(Warning{Kind: Widens, Name: name, Text: sentence(format, args...), Refuses: refuses})
 }
 
 // Stops reports whether the warning stops a change that is not strict.
@@ -74,8 +80,8 @@ func (r *Report) Decide(ctx context.Context) error {
 		return nil
 	}
 
-	return fmt.Errorf("%w: %w: %s. If that is intended, %s", identity.ErrPrecondition, errcode.ErrSideEffect,
-		strings.Join(texts, ". Also, "), howToAccept(ctx, names))
+	return fmt.Errorf("%w: %w: %s. To make the change anyway, %s", identity.ErrPrecondition,
+		errcode.ErrSideEffect, strings.Join(texts, ". Also, "), howToAccept(ctx, names))
 }
 
 func howToAccept(ctx context.Context, names []string) string {
@@ -88,4 +94,22 @@ func howToAccept(ctx context.Context, names []string) string {
 	}
 	return fmt.Sprintf("write the record in a file with \"accept: [%s]\", and use \"countersign apply -f FILE\". A "+
 		"program can send the gRPC metadata \"%s: %[1]s\" instead", list, callmeta.AcceptHeader)
+}
+
+// replacesUnseen reports whether a record with this revision takes the place of the stored one without regard to what
+// that says, as one in a file does. What it leaves out is then dropped as a side effect. A command that updates single
+// fields sends the revision that it has read, so each difference is one that it asked for.
+func (p *plan) replacesUnseen(revision uint64) bool { return p.whole || revision == 0 }
+
+// judgeForController finds only the side effects of a controller's change, because nobody reads its warnings. A
+// resource states its records in full, so what it leaves out is no side effect.
+func (p *plan) judgeForController(c view.Change) Report {
+	if old, e, _ := view.As[identity.Entry](c); e != nil {
+		p.onlyRefusals = true
+		p.judgeNewID(old, e)
+		p.compareDefaultAccess(old, e)
+		Examine(&p.Report, old, e, p.examineCrossing)
+	}
+	p.judgeStranding(c)
+	return p.Report
 }

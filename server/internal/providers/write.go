@@ -125,13 +125,16 @@ func (s *Service) describeChange(r *effects.Report, old, p *identity.Provider, t
 		p.Name, verb, p.Issuer, p.Audience, t.keys)
 	listEntries(r, entries, "would get")
 	describeTrust(r, old, p)
+	refuseDroppedConditions(r, old, p)
 	if p.Login != nil {
 		if ends {
 			r.Warn(warning.CredentialsEnd, "everybody must log in again, because the provider's issuer, client ID, "+
 				"conditions or groups claim changed, or --allow-no-nonce was removed")
 		}
 		if n := s.countBindings(p.Name); n > 0 && (old.Issuer != p.Issuer || old.Login == nil) {
-			r.Warn(warning.NameInUse, "people who log in with provider %s now get roles from %s",
+			// Naming another issuer for a provider asks for this. Records that wait for the name may be left over.
+			r.WarnOrRefuse(old.Login == nil, warning.NameInUse, "people who log in with provider %s now get roles "+
+				"from %s. If those are left from another provider, delete them, or choose another name",
 				p.Name, prose.Count(n, "existing role binding", "existing role bindings"))
 		}
 		return
@@ -149,8 +152,9 @@ func (s *Service) describeChange(r *effects.Report, old, p *identity.Provider, t
 		r.Warn(warning.CredentialsEnd, "the provider no longer admits agents, so the agents on its instances lose "+
 			"their identities. To keep them, repeat this command with --agents")
 	}
-	if old.Issuer != p.Issuer && len(entries) > 0 {
-		r.Warn(warning.NameInUse, "tokens of provider %s can now match %s",
+	if (old.Issuer != p.Issuer || old.Login != nil) && len(entries) > 0 {
+		r.WarnOrRefuse(old.Issuer == "" || old.Login != nil, warning.NameInUse, "tokens of provider %s can now match "+
+			"%s. If those are left from another provider, delete them, or choose another name",
 			p.Name, prose.Count(len(entries), "existing entry", "existing entries"))
 	}
 	loose := slices.DeleteFunc(entries, func(e *identity.Entry) bool { return singlesOut(p, e) || !singlesOut(old, e) })
@@ -158,6 +162,26 @@ func (s *Service) describeChange(r *effects.Report, old, p *identity.Provider, t
 		r.Warn(warning.LooseEntries, "%s (such as %s) can no longer issue admin IDs or guarded IDs, because the "+
 			"provider now requires the selected claims of every token",
 			prose.Count(len(loose), "entry", "entries"), loose[0].ID)
+	}
+}
+
+// refuseDroppedConditions refuses a replacement that leaves out a condition, and so accepts more tokens of the same
+// issuer. Other values for a claim are what the caller asks for.
+func refuseDroppedConditions(r *effects.Report, old, p *identity.Provider) {
+	required := map[string]bool{}
+	for _, condition := range p.Require {
+		claim, _, _ := strings.Cut(condition, "=")
+		required[claim] = true
+	}
+	dropped := slices.DeleteFunc(slices.Clone(old.Require), func(condition string) bool {
+		claim, _, _ := strings.Cut(condition, "=")
+		return required[claim]
+	})
+
+	if len(dropped) > 0 && old.Issuer == p.Issuer {
+		r.Refuse(warning.AnyTenant, "the provider no longer requires %s, so the tokens of other tenants may be "+
+			"accepted. To keep a condition, repeat it with --require (require in a file)",
+			prose.Escape(effects.Some(dropped)))
 	}
 }
 

@@ -2,8 +2,9 @@
 //
 // Each kind of record has one function, Kind.Plan, which checks the replacement of an old record by a new one, and
 // returns the write with its effects and warnings. Every change takes the same steps: it is authorized (authorize.go),
-// planned, judged by package effects, and written. A handler commits one change, a preview runs that handler in a
-// txn.Trial, and diff and apply put many into a Batch.
+// planned, judged by package effects, and written. A change that would open access as a side effect is refused in
+// the third step, unless the caller accepts that by name. A handler commits one change, a preview runs that handler in
+// a txn.Trial, and diff and apply put many into a Batch.
 package write
 
 import (
@@ -97,7 +98,13 @@ type State interface {
 	view.State
 	Revocations() *revocation.Set
 	Stranded() (map[string]stranded.Note, error)
+	transactions
+}
+
+type transactions interface {
+	Revision() uint64
 	TryTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)
+	CommitTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)
 }
 
 // Path takes changes through their steps.
@@ -134,10 +141,15 @@ func Commit[T any](ctx context.Context, p *Path, k *Kind[T], old, next *T) (kept
 	if err == nil {
 		rpc.About(ctx, "", c.Replaced()...)
 	}
+	keepTried(ctx, c)
+	return kept, c.Report.Texts(), err
+}
+
+// keepTried hands the report of a change to Try.
+func keepTried(ctx context.Context, c *Change) {
 	if tried, ok := ctx.Value(triedKey{}).(*effects.Report); ok {
 		*tried = c.Report
 	}
-	return kept, c.Report.Texts(), err
 }
 
 func (p *Path) commit(ctx context.Context, c *Change) (err error) {

@@ -149,8 +149,12 @@ func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replac
 			}
 			clear(got.Value)
 		}
-		if !st.writes() {
+		switch {
+		case !st.writes():
 			st.Expires = api.TimeFromWire(old.ExpiresAt)
+		case st.Expires.IsZero() && old.GetExpiresAt() != nil: // like a put, it keeps the previous version's lifetime
+			st.ttl = old.ExpiresAt.AsTime().Sub(old.CreatedAt.AsTime()).Round(time.Second)
+			st.Expires = time.Now().Add(st.ttl).UTC().Truncate(time.Second)
 		}
 		steps = append(steps, st)
 	}

@@ -41,6 +41,7 @@ func follow(ctx context.Context, conn grpc.ClientConnInterface, c Config, rc *re
 		Subjects:       c.Subjects,
 		SPIRE:          control.SPIREConfig(spire),
 		Admin:          adminv1.NewAdminClient(conn),
+		Preview:        adminv1.NewPreviewClient(conn),
 		Federation:     adminv1.NewFederationClient(conn),
 		Intentions:     adminv1.NewIntentionsClient(conn),
 		Log:            c.Log,

@@ -1,0 +1,123 @@
+package controller
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/protocol/errcode"
+)
+
+// The members refuse a change that would open access as a side effect, unless the resource accepts that by an
+// annotation. A refused resource must gain nothing. But what its edit takes away must still go, or a refusal would keep
+// access alive that its author believes to be gone.
+
+// acceptedBy returns the names in a resource's annotation. It leaves out other words, which accept nothing, and which
+// could make a call's metadata invalid.
+func acceptedBy(o metav1.Object) (names []string) {
+	for name := range strings.SplitSeq(o.GetAnnotations()[callmeta.AcceptAnnotation], ",") {
+		name = strings.TrimSpace(name)
+		if slices.Contains(warning.Names(), warning.Name(name)) && !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// accepting returns the context for the changes of a resource with these accepted names.
+func accepting(ctx context.Context, names []string) context.Context {
+	return callmeta.Accept(ctx, callmeta.ByAnnotation, names...)
+}
+
+func isSideEffect(err error) bool { return errors.Is(err, errcode.ErrSideEffect) }
+
+// tryAll returns the members' refusal of any of the writes for a side effect, so that none of them is made. Other
+// refusals are left to the write itself. A single write needs no trial.
+func (w *entryWriter) tryAll(ctx context.Context, writes []*adminv1.Entry) error {
+	if len(writes) < 2 {
+		return nil
+	}
+	for _, e := range writes {
+		try := w.cfg.Preview.UpdateEntry
+		if e.Id == "" {
+			try = w.cfg.Preview.CreateEntry
+		}
+		_, err := try(ctx, e)
+		if err = api.FromStatus(err); isSideEffect(err) || errors.Is(err, identity.ErrUnavailable) {
+			return fmt.Errorf("checking the entries: %w", err)
+		}
+	}
+	return nil
+}
+
+// withdraw reduces the stored entries of a refused resource to what it still wants.
+func (w *entryWriter) withdraw(ctx context.Context, have []*identity.Entry, want []*adminv1.Entry) error {
+	var errs []error
+	for _, h := range have {
+		kept := stillWanted(h, want)
+		if kept != nil && same(api.EntryToWire(h), kept) {
+			continue
+		}
+		if kept != nil {
+			err := w.update(ctx, kept)
+			if err == nil || errors.Is(err, identity.ErrUnavailable) {
+				errs = append(errs, err)
+				continue
+			}
+		}
+		errs = append(errs, w.remove(ctx, h.ID))
+	}
+	return errors.Join(errs...)
+}
+
+// stillWanted returns the part of a stored entry that one of the wanted entries gives too, or nil. Its pods keep their
+// default ID as before, because losing that may be the side effect.
+func stillWanted(stored *identity.Entry, want []*adminv1.Entry) *adminv1.Entry {
+	have := api.EntryToWire(stored)
+	for _, e := range want {
+		shared := len(inBoth(have.Selectors, e.Selectors))
+		if e.SpiffeId != have.SpiffeId || (shared < len(have.Selectors) && shared < len(e.Selectors)) {
+			continue
+		}
+
+		kept := proto.CloneOf(have)
+		if shared < len(e.Selectors) {
+			kept.Selectors = e.Selectors
+		}
+		kept.DnsNames, kept.IpAddresses = inBoth(have.DnsNames, e.DnsNames), inBoth(have.IpAddresses, e.IpAddresses)
+		kept.FederatesWith = inBoth(have.FederatesWith, e.FederatesWith)
+		if have.CommonName != e.CommonName {
+			kept.CommonName = ""
+		}
+		kept.AllowChosenNames = have.AllowChosenNames && (kept.CommonName != "" || len(kept.IpAddresses) > 0)
+		return kept
+	}
+	return nil
+}
+
+// withdrawnFrom returns a stored registration without what a refused one takes away. It has the refused one's keys and
+// ways of verifying, because replacing those is how a stolen key is withdrawn.
+func withdrawnFrom(have, want *adminv1.KubeCluster) *adminv1.KubeCluster {
+	kept := proto.CloneOf(want)
+	kept.Audience, kept.AgentAccounts = have.Audience, inBoth(have.AgentAccounts, want.AgentAccounts)
+	kept.OtherIssuers = inBoth(want.OtherIssuers, append([]string{have.Issuer}, have.OtherIssuers...))
+	if !want.NoDefaultId {
+		kept.DefaultId, kept.NoDefaultId = have.DefaultId, have.NoDefaultId
+	}
+	return kept
+}
+
+// inBoth returns the elements of a that b has too.
+func inBoth(a, b []string) []string {
+	return slices.DeleteFunc(slices.Clone(a), func(x string) bool { return !slices.Contains(b, x) })
+}

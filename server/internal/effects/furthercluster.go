@@ -1,0 +1,93 @@
+package effects
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/text/prose"
+)
+
+// This file refuses to register a further Kubernetes cluster while entries would give its pods the IDs of another
+// cluster's pods. Entries that were written for the only cluster rarely name it, and whoever may create a namespace in
+// the new one would get their IDs, and so their secrets.
+
+// SharedByClusters reports whether an entry gives the same ID to the workloads of every Kubernetes cluster.
+func SharedByClusters(e *identity.Entry, now time.Time) bool {
+	return !e.Expired(now) && selectsPodsOfAnyCluster(e) && !strings.Contains(e.SPIFFEID, "{k8s:cluster}")
+}
+
+// ClusterSelector returns the selector that limits an entry to a Kubernetes cluster. An entry without a k8s selector
+// gets none, because it could then begin to match pods.
+func ClusterSelector(e *identity.Entry, cluster string) identity.Selector {
+	if namesPods(e) {
+		return identity.Selector("k8s:cluster:" + cluster)
+	}
+	return identity.Selector("agent:kube-cluster:" + cluster)
+}
+
+// sharedEntries are the stored entries for which SharedByClusters holds after the view's changes.
+type sharedEntries struct {
+	unmanaged, managed []*identity.Entry
+	owners             []string
+}
+
+// findSharedEntries reads the entries once, however many clusters are added.
+func (p *plan) findSharedEntries() *sharedEntries {
+	if p.shared != nil {
+		return p.shared
+	}
+
+	p.shared = &sharedEntries{}
+	owners := map[string]bool{}
+	all, _ := p.view.Entries("", 0)
+	for _, e := range all {
+		if !SharedByClusters(e, p.now) {
+			continue
+		}
+		switch _, stored := p.view.Before.Entry(e.ID); {
+		case !stored: // an entry that the same files create has a refusal of its own
+		case e.ManagedBy == "":
+			p.shared.unmanaged = append(p.shared.unmanaged, e)
+		default:
+			p.shared.managed, owners[e.ManagedBy] = append(p.shared.managed, e), true
+		}
+	}
+	p.shared.owners = slices.Sorted(maps.Keys(owners))
+	return p.shared
+}
+
+func (p *plan) refuseSharedEntries(added *identity.KubeCluster) {
+	before := p.view.Before.KubeClusters()
+	if len(before) == 0 && len(p.kubeClusterNames()) == 1 {
+		return
+	}
+	first := "NAME"
+	if len(before) == 1 {
+		first = before[0].Name
+	}
+
+	shared := p.findSharedEntries()
+	if entries := shared.unmanaged; len(entries) > 0 {
+		e, atOnce := entries[0], ""
+		if !p.whole && callmeta.AcceptsBy(p.call()) == callmeta.ByFlag {
+			atOnce = fmt.Sprintf(", or add --pin-entries-to %s to do that in the same change", first)
+		}
+		p.Refuse(warning.SelectorsWidened, "the pods of %s would get the IDs of %s without a cluster selector, such "+
+			"as %s from entry %s. Limit each entry to its cluster first, as in \"countersign entry update %[4]s "+
+			"--add-selector %s\"%s", added.Name, prose.Count(len(entries), "entry", "entries"), e.SPIFFEID, e.ID,
+			ClusterSelector(e, first), atOnce)
+	}
+	if entries := shared.managed; len(entries) > 0 {
+		e := entries[0]
+		p.Refuse(warning.SelectorsWidened, "the pods of %s would get the IDs of %s without a cluster selector, such "+
+			"as %s from entry %s. First add the selector %s to them in the files or resources of their owners (%s)",
+			added.Name, prose.Count(len(entries), "managed entry", "managed entries"), e.SPIFFEID, e.ID,
+			ClusterSelector(e, first), Some(shared.owners))
+	}
+}

@@ -1,0 +1,53 @@
+package operator
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/write"
+)
+
+// registerPinning registers a further Kubernetes cluster. The same transaction limits to the cluster pinTo the entries
+// that would give their IDs to the new one's pods too. Managed entries stay as they are, because their owners would
+// undo the change, so they still refuse the registration.
+func (s *Service) registerPinning(ctx context.Context, kind write.Kind[identity.KubeCluster], pinTo string,
+	old, k *identity.KubeCluster) (_ identity.KubeCluster, warnings []string, _ error) {
+	if _, ok := s.cfg.State.KubeCluster(pinTo); !ok || pinTo == k.Name {
+		return *k, nil, fmt.Errorf("%w: --pin-entries-to %.100q must name another Kubernetes cluster that is "+
+			"registered. To list the clusters, run: `countersign kube list`", identity.ErrInvalid, pinTo)
+	}
+
+	var pins []*write.Change
+	entries, now := s.alone().Entries(), s.cfg.Now()
+	all, _ := s.cfg.State.Entries("", 0)
+	for _, e := range all {
+		if e.ManagedBy != "" || !effects.SharedByClusters(e, now) {
+			continue
+		}
+		pinned := *e
+		pinned.Selectors = append(slices.Clone(e.Selectors), effects.ClusterSelector(e, pinTo))
+		slices.Sort(pinned.Selectors)
+		pins = append(pins, entries.Change(e, &pinned))
+	}
+
+	plan := kind.Plan
+	kind.Plan = func(ctx context.Context, r *effects.Report,
+		old, next *identity.KubeCluster) (write.Write[identity.KubeCluster], error) {
+		r.Summarize("%s would be limited to Kubernetes cluster %s", prose.Count(len(pins), "entry", "entries"), pinTo)
+		return plan(ctx, r, old, next)
+	}
+	warnings, err := write.CommitAfter(ctx, s.cfg.Writes, pins, &kind, old, k)
+	if err != nil {
+		return *k, nil, err
+	}
+
+	s.cfg.Log.Info("limited entries to a Kubernetes cluster", "kube_cluster", pinTo, "entries", len(pins))
+	if stored, ok := s.cfg.State.KubeCluster(k.Name); ok {
+		k = stored
+	}
+	return *k, warnings, nil
+}
