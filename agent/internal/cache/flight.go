@@ -27,8 +27,8 @@ type Flight struct {
 	// Span is that of the request, for the other waiters to link to. It is set before done is closed.
 	Span    *trace.Span
 	Renewal *trace.Span // ends with the flight
-	// Outdated says that the response was discarded because it predates a change, and that the workload still has its
-	// old SVIDs. It is set before done is closed.
+	// Outdated says that the response was discarded because it predates a change, and that a caller should ask
+	// again at once. It is set before done is closed.
 	Outdated bool
 
 	notices uint64 // Workload.notices when the flight began
@@ -88,7 +88,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 	case res.Err == nil && max(f.notices, res.Notices) != w.notices:
 		// A pod's labels change without a revision, so only the order shows that this response may restore what the
 		// notice has taken. A refusal restores nothing, and is applied in any order.
-		f.Err, f.Outdated = ErrOvertaken, len(w.svids) > 0
+		f.Err, f.Outdated = ErrOvertaken, true
 		c.schedule(w, now)
 	case res.Err == nil && res.Kept > 0 && w.fingerprints == nil: // keepNone came after the request
 		f.Err = errNotKept
