@@ -26,13 +26,15 @@ type client struct {
 	*node
 	label   string
 	attest  attestor.Func
-	process *workload // nil for a pod
-	pod     pod
+	process *workload   // nil for a pod
+	pod     *runningPod // nil for a process
+	volume  string      // of the pod
 
 	views   []*view   // the oldest first
 	holding *holding  // nil until its first SVID
 	seen    time.Time // when its agent last showed it X.509-SVIDs
 	lostID  time.Time // when they last lacked an ID that it had before
+	lacked  time.Time // when its agent last served it none
 	stepped chan struct{}
 }
 
@@ -56,10 +58,14 @@ func (w *world) startClients() {
 			add(&client{node: x.node, label: x.name, attest: x.attest, process: x}, true)
 		}
 	}
-	for _, p := range pods {
-		for _, volume := range []string{"streamed", "fetched"} {
-			label := "the pod " + p.account + "/" + volume
-			c := &client{node: w.kube.node, label: label, attest: w.kube.volume(p, volume), pod: p}
+	for _, p := range w.kube.pods {
+		volumes := []string{"streamed", "fetched"}
+		if p.at.sidecarOf != nil { // it has only one socket
+			volumes = volumes[:1]
+		}
+		for _, volume := range volumes {
+			label := "the pod " + p.name + "/" + volume
+			c := &client{node: p.at, label: label, attest: w.kube.volume(p, volume), pod: p, volume: volume}
 			add(c, volume == "streamed")
 		}
 	}
@@ -208,6 +214,9 @@ func (c *client) followSecrets() {
 		items = append(items, secrets.Item{Selector: secrets.Selector{Name: name}, Key: name})
 	}
 	u, files := c.newUse("the file of"), secrets.NewSet(items)
+	if c.sidecarOf != nil {
+		u.slack = sidecarPoll
+	}
 	var fedBy *agentRun
 	judge := func() {
 		files.Expire()
@@ -217,7 +226,7 @@ func (c *client) followSecrets() {
 			case !ok:
 				u.requireSecret(name, files.Why(name), time.Now())
 			default:
-				c.forbidSecret(name, string(value), time.Now(), atOnce, true)
+				c.forbidSecret(name, string(value), time.Now(), atOnce+u.slack, true)
 				u.holdSecret(name)
 			}
 		}
@@ -256,6 +265,7 @@ func (c *client) followSecrets() {
 func (u *use) judgeX509(update *identity.Update, err error, began time.Time, allowed time.Duration) {
 	c := u.client
 	if err != nil {
+		c.lacked = time.Now()
 		u.requireIDs(nil, err, began)
 		return
 	}

@@ -52,8 +52,9 @@ type holding struct {
 // use is one way in which a client uses its agent.
 type use struct {
 	*client
-	what string
-	held map[string]heldItem // by the SPIFFE ID, or by the secret's name
+	what  string
+	held  map[string]heldItem // by the SPIFFE ID, or by the secret's name
+	slack time.Duration       // how much later than others it may hear of a change
 }
 
 // heldItem is something that the agent has served, and the X.509-SVIDs that the client had then.
@@ -63,7 +64,9 @@ type heldItem struct {
 	restsOn         []string // of a secret: the IDs that the client must keep
 }
 
-func (c *client) newUse(what string) *use { return &use{c, what, map[string]heldItem{}} }
+func (c *client) newUse(what string) *use {
+	return &use{client: c, what: what, held: map[string]heldItem{}}
+}
 
 func (u *use) hold(item string, expires time.Time) {
 	if u.holding != nil {
@@ -117,16 +120,25 @@ func (c *client) currentView() *view {
 	}}
 
 	switch state := m.latest(nodeFact(c.name)); {
+	case c.sidecarOf != nil:
+		v.grants, v.relabelled = c.podGrants()
 	case state == evicted && (c.certificate != nil || v.troubled):
 		v.unknown = true
 	case state != present:
 	case c.process != nil:
 		v.grants = m.processGrants(c.process.subject)
 	default:
-		records := m.podRecords()
-		v.grants, v.relabelled = records.grants(c.pod), records.grants(pod{c.pod.account, !c.pod.labelled})
+		v.grants, v.relabelled = c.podGrants()
 	}
 	return v
+}
+
+func (c *client) podGrants() (grants, relabelled []grant) {
+	if c.pod.deleted || c.pod.rejected {
+		return nil, nil
+	}
+	records := c.w.model.podRecords()
+	return records.grants(c.pod.pod), records.grants(pod{c.pod.account, !c.pod.labelled})
 }
 
 // noteView makes the current view the only one from now on.
@@ -208,6 +220,9 @@ func (c *client) keeps(item heldItem) []*view {
 	if item.holding == nil || item.basis == nil {
 		return nil
 	}
+	if c.sidecarOf != nil && !item.served.After(c.started) { // a sidecar saves nothing
+		return nil
+	}
 	// An expired default withdraws the others.
 	if now := time.Now(); !now.Before(item.expires) || !now.Before(item.svids[0].NotAfter) {
 		return nil
@@ -266,10 +281,10 @@ func (u *use) require(item string, refusal error, began time.Time, granted func(
 	}
 	delete(u.held, item)
 
-	p := period{from: began.Add(-atOnce)}
+	p := period{from: began.Add(-atOnce - u.slack)}
 	views := u.viewsSince(p.from)
 	troubled := !w.trouble.none() || slices.ContainsFunc(views, func(v *view) bool { return v.troubled })
-	obstructed := u.process == nil && w.kube.obstacles.since(began.Add(-renewalTime))
+	obstructed := u.process == nil && w.kube.obstacles.since(began.Add(-renewalTime-u.slack))
 	if !troubled && !obstructed && views[0].from.Before(p.from) && u.undisturbed(views, p) && throughout(views, p) {
 		w.check(servedAlways, fmt.Errorf("%s lacks %s %s: %w", u.label, u.what, item, refusal))
 	}
@@ -299,12 +314,21 @@ func (c *client) inEffect(asked time.Time, allowed time.Duration) period {
 	if c.away.since(asked.Add(-atOnce)) {
 		from = c.away.began.Add(-allowed)
 	}
+	// Members need a TokenReview to admit a sidecar, and to answer it.
+	if obstacles := &c.w.kube.obstacles; c.sidecarOf != nil && obstacles.since(asked.Add(-renewalTime)) {
+		from = earliest(from, obstacles.began.Add(-allowed))
+	}
 	return period{from: from}
 }
+
+func earliest(all ...time.Time) time.Time { return slices.MinFunc(all, time.Time.Compare) }
 
 // forbid fails the run unless the client may have had identities during p for which granted is true.
 func (c *client) forbid(what string, p period, granted func([]grant) bool) {
 	w := c.w
+	if c.pod != nil && c.pod.deleted && w.kube.outages.since(time.Now().Add(-relistTime)) {
+		return // its agent's member may not know
+	}
 	// A member that cannot read a pod's labels must leave it whatever some labels could grant.
 	unreadable := w.kube.outages.since(time.Now().Add(-renewalTime))
 	if w.trouble.none() && !slices.ContainsFunc(c.viewsSince(p.from), func(v *view) bool {
@@ -329,18 +353,19 @@ func (c *client) forbidPartner(asked time.Time, allowed time.Duration) {
 func (c *client) forbidSecret(name, value string, asked time.Time, allowed time.Duration, isFile bool) {
 	m := c.w.model
 	p := c.inEffect(asked, allowed)
-	decided := p
-	// Only a member's answer takes a value away, and a member cannot answer a pod whose token it cannot verify.
+	read := p
+	// A pod gets no new version while no member can verify it. It still loses a secret that is refused or destroyed,
+	// unless a change has taken the SVIDs with which its agent would ask.
 	if k := c.w.kube; c.process == nil && k.obstacles.since(asked.Add(-renewalTime)) {
-		decided.from = slices.MinFunc([]time.Time{p.from, k.obstacles.began.Add(-allowed)}, time.Time.Compare)
-		if isFile {
-			p = decided
+		read.from = earliest(p.from, k.obstacles.began.Add(-allowed))
+		if isFile && c.lacked.After(read.from) {
+			p = read
 		}
 	}
 
 	c.forbid(fmt.Sprintf("%s of %s (as a file: %t)", value, name, isFile), p, func(all []grant) bool {
-		return m.hasPolicy(m.may, allow, name, idsOf(all), decided) &&
-			!m.hasPolicy(m.must, deny, name, idsOf(all), decided) && m.may(secretFact(name), decided, value)
+		allowed := m.hasPolicy(m.may, allow, name, idsOf(all), p) && !m.hasPolicy(m.must, deny, name, idsOf(all), p)
+		return allowed && m.may(secretFact(name), read, value) && !m.must(secretFact(name), p, "")
 	})
 }
 

@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -21,6 +22,7 @@ var directed = map[string]struct {
 	revokeAtASite:         {[]string{revocations}, func(w *world) { w.revokeAtHomeAndSite() }},
 	"lose-a-revocation":   {[]string{revocations}, loseRevocation},
 	loseTheAPIServer:      {nil, loseAPIServer},
+	missNoWithdrawal:      {nil, missWithdrawals},
 	editInAnOutage:        {nil, editInOutage},
 	loseInAnOutage:        {nil, loseInOutage},
 	"restart-and-change":  {nil, restartAndChange},
@@ -30,13 +32,14 @@ var directed = map[string]struct {
 
 func TestDirected(t *testing.T) {
 	skipUnlessLong(t)
+	withPods := []string{loseTheAPIServer, editInAnOutage, loseInAnOutage, missNoWithdrawal}
 	for name, d := range directed {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := simulate(t, plan{
 				Seed: 1, Latency: time.Millisecond, SnapshotAfter: 8192, Themes: d.themes, Favourite: ids[0],
 				Directed: name, Site: name == revokeAtASite, Partner: name == editInAnOutage,
-				Pods: name == loseTheAPIServer || name == editInAnOutage || name == loseInAnOutage,
+				Pods: slices.Contains(withPods, name),
 			})
 			if r.Failure != "" || r.Stalled != "" {
 				t.Errorf("schedule %s: %s: %s%s\n\n%s", name, r.Invariant, r.Failure, r.Stalled,

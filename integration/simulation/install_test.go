@@ -246,9 +246,12 @@ func (i tokenIssuer) token(more map[string]any) string {
 	return token
 }
 
-func (i tokenIssuer) podToken(name string) string {
+func (i tokenIssuer) podToken(name string) string { return i.boundToken(name, name, name, "k1") }
+
+func (i tokenIssuer) boundToken(account, pod, uid, node string) string {
 	named := func(name string) map[string]string { return map[string]string{"name": name, "uid": name} }
-	return i.token(map[string]any{"sub": "system:serviceaccount:shop:" + name, "kubernetes.io": map[string]any{
-		"namespace": "shop", "serviceaccount": named(name), "pod": named(name), "node": named("k1"),
+	return i.token(map[string]any{"sub": "system:serviceaccount:shop:" + account, "kubernetes.io": map[string]any{
+		"namespace": "shop", "serviceaccount": named(account), "pod": map[string]string{"name": pod, "uid": uid},
+		"node": named(node),
 	}})
 }

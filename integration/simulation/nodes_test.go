@@ -33,12 +33,14 @@ type node struct {
 	certificate           *tls.Certificate
 	renewed               atomic.Pointer[tls.Certificate] // replaces certificate; the agent reads it out of turn
 	token                 evidence.Token
-	pin                   string // if set, the agent has it in place of the published roots
-	id                    string // of its agent; a new token changes it
-	kubeCluster, kubeNode string // that its token names, if any
+	pin                   string      // if set, the agent has it in place of the published roots
+	id                    string      // of its agent; a new token changes it
+	kubeCluster, kubeNode string      // that its token names, if any
+	sidecarOf             *runningPod // set if this is no machine, but that pod's sidecar
 	log                   *logPipe
 	workloads             []*workload
 	run                   *agentRun // nil while it is down
+	started               time.Time // of run
 	keptDown              int
 	clock                 machineClock
 	away                  spell // in which its agent hears of no change; only podFaults note it
@@ -145,18 +147,25 @@ func (n *node) start() {
 	for _, h := range n.members {
 		c.Servers = append(c.Servers, net.JoinHostPort(h.ip, mainPort))
 	}
-	if token := n.token; n.certificate == nil {
+	published := func() (roots [][]byte, _ error) {
+		w.inside(func() { roots = n.bundle.X509Authorities })
+		return roots, nil
+	}
+	followChanges := (*secrets.Store).Run
+	switch token := n.token; {
+	case n.sidecarOf != nil:
+		podToken := n.sidecarOf.token
+		c.Pod = func() ([]byte, error) { return []byte(podToken), nil }
+		c.StateDir, c.Roots, followChanges = "", published, (*secrets.Store).RunWithoutChanges
+	case n.certificate == nil:
 		c.Credential = agent.JoinTokens(func() (evidence.Token, error) { return token, nil })
 		c.Pin, c.KeyFile = token.Pin, filepath.Join(n.dir, "agent.key")
-	} else {
+	default:
 		c.Credential = agent.X509Pop(func() ([][]byte, crypto.Signer, error) {
 			onDisk := cmp.Or(n.renewed.Load(), n.certificate)
 			return onDisk.Certificate, onDisk.PrivateKey.(crypto.Signer), nil
 		})
-		c.Roots = func() (roots [][]byte, _ error) {
-			w.inside(func() { roots = n.bundle.X509Authorities })
-			return roots, nil
-		}
+		c.Roots = published
 	}
 	if n.pin != "" {
 		c.Pin, c.Roots = n.pin, nil
@@ -166,8 +175,8 @@ func (n *node) start() {
 	w.must(err)
 	r.ctx, r.stop = context.WithCancel(hostclock.With(background, n.clock.read))
 	r.secrets = secrets.New(r.Agent, c.Log)
-	go r.secrets.Run(r.ctx)
-	n.run = r
+	go followChanges(r.secrets, r.ctx)
+	n.run, n.started = r, time.Now()
 	for _, x := range n.workloads {
 		n.follow(x, r)
 	}

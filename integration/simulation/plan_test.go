@@ -165,7 +165,9 @@ func (p *plan) makePods(r *rand.Rand) {
 	for _, method := range slices.Sorted(maps.Keys(podOperations)) {
 		podCalls = append(podCalls, slices.Repeat([]string{method}, 2*podOperations[method].weight)...)
 	}
-	restarts := slices.DeleteFunc(slices.Sorted(maps.Keys(podFaults)), func(f string) bool { return f == apiOutage })
+	restarts := slices.DeleteFunc(slices.Sorted(maps.Keys(podFaults)), func(f string) bool {
+		return slices.Contains([]string{apiOutage, reviewLimit, podDeletion, rejection}, f)
+	})
 
 	for i := range p.Rounds {
 		var round []step
@@ -174,7 +176,11 @@ func (p *plan) makePods(r *rand.Rand) {
 				step{name, at.Round(time.Millisecond), lasts.Round(time.Millisecond), r.IntN(members), r.Uint64()})
 		}
 		if i > 0 && r.IntN(4) > 0 {
-			add(apiOutage, upTo(r, roundTime/2), oneOf(r, upTo(r, roundTime), roundTime))
+			add(oneOf(r, apiOutage, apiOutage, reviewLimit), upTo(r, roundTime/2),
+				oneOf(r, upTo(r, roundTime), roundTime))
+		}
+		if r.IntN(2) == 0 { // it outlasts the time that an agent has to stop
+			add(oneOf(r, podDeletion, podDeletion, rejection), upTo(r, roundTime/4), roundTime*5/8)
 		}
 		for range oneOf(r, 3, 6, 12) {
 			add(oneOf(r, oneOf(r, podCalls...), oneOf(r, podCalls...), oneOf(r, calls...)), upTo(r, roundTime), 0)

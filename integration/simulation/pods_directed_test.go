@@ -10,6 +10,7 @@ import (
 // The written schedules with pods.
 const (
 	loseTheAPIServer = "lose-the-api-server"
+	missNoWithdrawal = "miss-no-withdrawal"
 	editInAnOutage   = "edit-in-an-outage"
 	loseInAnOutage   = "lose-an-id-in-an-outage"
 )
@@ -109,4 +110,51 @@ func editInOutage(w *world) {
 		a.method = adminv1.Federation_DeleteFederation_FullMethodName
 		return a.change(&adminv1.DeleteFederationRequest{TrustDomain: partnerDomain}, facts{federationFact: ""})
 	}, editCluster(func(r *podRecords) { r.DefaultPath = "" }))
+}
+
+// missWithdrawals takes access away in each of the ways that an agent or a sidecar hears of only by asking.
+func missWithdrawals(w *world) {
+	k, a := w.kube, w.newAdmin(w.home.intact(), 0)
+	w.must(a.createPodEntry(podEntry{Path: "/web", TTL: time.Hour})) // so that no renewal hides a fault
+	w.sleep(atOnce)
+	hold := func(undo func()) {
+		w.sleep(2 * atOnce)
+		undo()
+		w.sleep(renewalTime)
+	}
+
+	// A pod is deleted while its agent is away, and its sidecar's token is rejected.
+	hold(all(k.deletePod(k.pods[0], true), k.rejectSidecar()))
+
+	// No member's watch has ever seen the pods that are deleted.
+	w.trouble.begin().outage = true
+	for _, h := range w.home.members {
+		h.crash(false)
+	}
+	undo := all(k.deletePod(k.pods[1], false), k.deletePod(k.sidecar(), false))
+	for _, h := range w.home.members {
+		h.start()
+	}
+	w.recover()
+	hold(undo)
+
+	// A policy denies a secret while TokenReviews hang, and while they are turned away.
+	for _, obstruct := range []func() func(){
+		func() func() { return k.loseAPIServer(members, true) }, func() func() { return k.limitReviews(0) },
+	} {
+		setPolicy := func(action string) {
+			a.method = adminv1.Secrets_SetSecretPolicy_FullMethodName
+			policy := &adminv1.SecretPolicy{
+				Prefix: prefixes[0], Id: patterns[0], Can: []string{"read"}, Deny: action == deny,
+			}
+			w.must(a.change(policy, facts{policyFact(policy.Prefix, policy.Id): action}))
+		}
+		restore := obstruct()
+		w.sleep(time.Second)
+		setPolicy(deny)
+		hold(func() {
+			setPolicy(allow)
+			restore()
+		})
+	}
 }

@@ -2,7 +2,6 @@ package simulation
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -11,11 +10,10 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/time/rate"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/attestor"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/simnet"
 )
 
@@ -33,9 +31,10 @@ var pods = []pod{{"web", true}, {"api", false}}
 type kubeNode struct {
 	*node
 	api       *apiServer
-	outages   spell // of the API server, for any member
-	obstacles spell // that keep all members from issuing
-	tokenless int   // how many faults keep the pods' tokens from the agent
+	pods      []*runningPod // those of the node, and then one with a sidecar
+	outages   spell         // of the API server, for any member
+	obstacles spell         // that keep all members from issuing
+	tokenless int           // how many faults keep the pods' tokens from the agent
 }
 
 // installPods registers the cluster with a default ID, and lets its pods read the secrets.
@@ -45,9 +44,13 @@ func (w *world) installPods(a *admin) {
 		kubeCluster: reviewedCluster, kubeNode: "k1",
 	}}
 	w.kube, w.nodes = k, append(w.nodes, k.node)
+	for _, p := range pods {
+		k.addPod(podObject{pod: p, name: p.account, node: k.name}, k.node)
+	}
 	w.must(k.register())
 	w.must(k.reinstall())
 	w.must(w.await(time.Minute, k.checkAdmitted))
+	k.addSidecar()
 
 	a.method = adminv1.Secrets_SetSecretPolicy_FullMethodName
 	w.must(a.change(&adminv1.SecretPolicy{Prefix: prefixes[0], Id: patterns[0], Can: []string{"read"}},
@@ -62,31 +65,26 @@ func (k *kubeNode) register() error {
 	return k.w.newAdmin(k.intact(), 0).putPodCluster(func(r *podRecords) { r.DefaultPath = accountPath })
 }
 
-// volume stands in for the CSI driver.
-func (k *kubeNode) volume(p pod, name string) attestor.Func {
-	return func(context.Context) (*attestor.Workload, error) {
-		x := &attestor.Workload{
-			Key:      attestor.VolumeKey(p.account, name),
-			Evidence: identity.Evidence{Pod: "shop/" + p.account + "/" + p.account},
-		}
-		k.w.inside(func() {
-			if k.tokenless == 0 {
-				x.Evidence.Token = []byte(k.api.tokens[p.account])
-			}
-		})
-		return x, nil
-	}
-}
-
-const apiOutage = "lose the API server"
+// The faults that take a part of a round.
+const (
+	apiOutage   = "lose the API server"
+	reviewLimit = "limit TokenReviews"
+	podDeletion = "delete a pod"
+	rejection   = "reject a sidecar's token"
+)
 
 // podFaults are the steps of a plan with pods that are no calls. None of them is trouble, so every promise holds.
 var podFaults = map[string]fault{
 	apiOutage: func(w *world, _ *host, r *rand.Rand) func() {
 		return w.kube.loseAPIServer(oneOf(r, 1, 2, members, members, members, members), oneOf(r, false, true))
 	},
+	reviewLimit: func(w *world, _ *host, r *rand.Rand) func() { return w.kube.limitReviews(oneOf(r, 0, 0.5, 2)) },
+	podDeletion: func(w *world, _ *host, r *rand.Rand) func() {
+		return w.kube.deletePod(oneOf(r, w.kube.pods...), oneOf(r, false, true))
+	},
+	rejection: func(w *world, _ *host, _ *rand.Rand) func() { return w.kube.rejectSidecar() },
 	"restart an agent": func(w *world, _ *host, r *rand.Rand) func() {
-		return oneOf(r, w.kube.node, oneOf(r, w.nodes...)).restart()
+		return oneOf(r, w.kube.node, w.kube.node, w.kube.sidecar().at, oneOf(r, w.nodes...)).restart()
 	},
 	"restart an agent that has saved no token": func(w *world, _ *host, _ *rand.Rand) func() {
 		return w.kube.restartWithoutTokens()
@@ -110,6 +108,14 @@ func (k *kubeNode) loseAPIServer(count int, drop bool) (undo func()) {
 		return all(undo, k.obstacles.begin())
 	}
 	return undo
+}
+
+// limitReviews has the API server turn away the TokenReviews beyond so many per second. The members' watches go on.
+func (k *kubeNode) limitReviews(perSecond float64) (undo func()) {
+	k.w.notef("the API server allows %v TokenReviews per second", perSecond)
+	set := func(limit *rate.Limiter) { k.api.locked(func() { k.api.limit = limit }) }
+	set(rate.NewLimiter(rate.Limit(perSecond), 1))
+	return all(func() { set(nil) }, k.obstacles.begin())
 }
 
 func (n *node) restart() (start func()) {
