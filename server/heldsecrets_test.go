@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -44,6 +45,13 @@ func TestCheckHeld(t *testing.T) {
 		w.state.Must(servertest.ErrOf(w.local.DestroySecret(w.t.Context(),
 			&adminv1.DestroySecretRequest{Name: "shop/a", Version: version})))
 	}
+	revoke := func(block *durationpb.Duration) func(*secretsWorld, *request) {
+		return func(w *secretsWorld, _ *request) {
+			client := adminv1.NewRevocationsClient(dialWith(w.t, w.socket, insecure.NewCredentials()))
+			w.state.Must(servertest.ErrOf(client.CreateRevocation(w.t.Context(),
+				&adminv1.CreateRevocationRequest{Id: secretsTD + "/uid/1", Block: block})))
+		}
+	}
 
 	for name, c := range map[string]struct {
 		change         func(*secretsWorld, *request)
@@ -53,6 +61,8 @@ func TestCheckHeld(t *testing.T) {
 		"there is a new version": {change: func(w *secretsWorld, _ *request) { w.put("shop/a", 0) }},
 		"another ID is denied":   {change: func(w *secretsWorld, _ *request) { w.policy("shop/ /uid/2 read deny") }},
 		"its ID is denied":       {change: deny, refused: codes.PermissionDenied},
+		"its SVID is revoked":    {change: revoke(nil)},
+		"its ID is blocked":      {change: revoke(durationpb.New(time.Hour)), refused: codes.PermissionDenied},
 		"the secret is destroyed": {refused: codes.NotFound, change: func(w *secretsWorld, _ *request) {
 			destroy(w, 0)
 		}},

@@ -135,11 +135,11 @@ var doors = [doorCount]door{
 	}},
 	HeldSecret: {name: "an agent's proof of the IDs with which a pod holds a secret", waived: [conditionCount]string{
 		contact: checksReady, taint: onlyRefusals, power: needsNoPower, provider: onlyRefusals, account: onlyRefusals,
-		node: onlyRefusals, cluster: onlyRefusals, entry: onlyRefusals, pod: onlyRefusals,
+		node: onlyRefusals, cluster: onlyRefusals, entry: onlyRefusals, revoked: onlyRefusals, pod: onlyRefusals,
 	}},
 	WithdrawnSVID: {name: "whether such an ID counts after its SVID was withdrawn", waived: [conditionCount]string{
 		contact: checksReady, taint: onlyRefusals, power: needsNoPower, provider: onlyRefusals, account: onlyRefusals,
-		node: onlyRefusals, cluster: onlyRefusals, pod: onlyRefusals,
+		node: onlyRefusals, cluster: onlyRefusals, revoked: onlyRefusals, pod: onlyRefusals,
 	}},
 	ACME: {name: "an ACME client's request for a certificate", waived: [conditionCount]string{
 		lifetime: accountKey, contact: checksReady, authority: accountKey, taint: accountKey, revoked: accountKey,
