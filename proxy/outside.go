@@ -51,7 +51,7 @@ func (o *outside) setAnswer(answer *Destination, now time.Time) bool {
 // isDraining reports whether the connection may still finish its requests, although its Service has joined the mesh.
 //
 // The answer must name the Service with its current intentions, because a new deny could not close the connection
-// otherwise. Members leave the Service out if its namespace is strict.
+// otherwise. Members leave the Service out if its namespace is strict and all of its pods have a proxy.
 func (o *outside) isDraining(answer *Destination, now time.Time) bool {
 	end := o.drainEnd.Load()
 	return answer.Kind == KindMesh && len(answer.Services) > 0 && end != nil && now.Before(*end)

@@ -76,7 +76,7 @@ func (v *view) dialled(to netip.AddrPort) *meshv1.Destination {
 		return v.dialledPod(p, to)
 	}
 	if s := v.clusterIPs[to.Addr()]; s != nil {
-		return v.dialledService(s, to.Port())
+		return v.dialledService(s, to)
 	}
 	// Anyone can list this address in a slice, so it belongs to no Service.
 	return &meshv1.Destination{
@@ -273,6 +273,8 @@ func (v *view) podAt(s *service, e endpoint) (p *pod, unsure bool) {
 type tally struct {
 	captured, plain, undecided, unsure int
 	plainServing                       int // those of plain that may get connections
+	capturedServing                    int // and those of captured
+	plainReady, capturedReady          int // see backend.isReady
 	ids                                []string
 }
 
@@ -286,9 +288,18 @@ func tallyOf(backends []backend) (t tally) {
 			if t.plain++; !b.idle {
 				t.plainServing++
 			}
+			if b.isReady() {
+				t.plainReady++
+			}
 		default:
 			if t.captured++; !b.pod.decided {
 				t.undecided++
+			}
+			if !b.idle {
+				t.capturedServing++
+			}
+			if b.isReady() {
+				t.capturedReady++
 			}
 			for _, id := range b.pod.ids {
 				ids[id] = struct{}{}
@@ -311,8 +322,8 @@ func (s *service) port(number uint16) (servicePort, bool) {
 	return s.ports[i], true
 }
 
-func (v *view) dialledService(s *service, number uint16) *meshv1.Destination {
-	name := s.String()
+func (v *view) dialledService(s *service, dialled netip.AddrPort) *meshv1.Destination {
+	name, number := s.String(), dialled.Port()
 	port, ok := s.port(number)
 	switch {
 	case s.imports != nil && s.fault != "":
@@ -327,14 +338,26 @@ func (v *view) dialledService(s *service, number uint16) *meshv1.Destination {
 			ServerName: s.imports.remote.GatewayName(number),
 		}
 	}
-	t := tallyOf(v.backends(s, port))
+	backends := v.backends(s, port)
+	t := tallyOf(backends)
+	var via []string
+	if t.plainServing > 0 && !s.pinsCallers {
+		via = proxiesBehind(dialled.Addr(), backends)
+	}
+
 	// Plaintext passes a permissive proxy without its rules, so it takes a backend that needs it now. If one becomes
 	// ready before the caller's proxy hears of it, the handshake fails, and it tries again with the newer answer.
+	// A strict proxy refuses plaintext, so there it also takes that no proxy gets the Service's connections.
 	strict := v.namespaces[s.Namespace].strict()
-	if !t.needsPlaintext() || (t.captured > 0 && strict) {
+	if !t.needsPlaintext() || (t.reachesProxy() && strict) {
 		to := t.mutual(name, number)
-		if to.GetKind() == meshv1.Destination_KIND_MESH && !strict {
+		if to.GetKind() != meshv1.Destination_KIND_MESH {
+			return to
+		}
+		to.Via = via
+		if !strict || t.plain > 0 {
 			// Callers may let their plaintext connections from the rollout finish, unless one of these rules denies.
+			// In a strict namespace, only a pod without a proxy can be at their other end.
 			to.Services = v.withRules([]mesh.Service{s.Service})
 		}
 		return to
@@ -343,7 +366,7 @@ func (v *view) dialledService(s *service, number uint16) *meshv1.Destination {
 		Kind: meshv1.Destination_KIND_OUTSIDE, Name: name, Services: v.withRules([]mesh.Service{s.Service}),
 	}
 	if t.captured > 0 {
-		to.Kind, to.Ids = meshv1.Destination_KIND_MIXED, t.mutual(name, number).GetIds()
+		to.Kind, to.Ids, to.Via = meshv1.Destination_KIND_MIXED, t.mutual(name, number).GetIds(), via
 	}
 	return to
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -61,7 +62,7 @@ func (v *view) NoteCall(key mesh.Key, outcome uint32) {
 	if s == nil || s.imports == nil || o != imports.Worked && o.Fault() == nil {
 		return
 	}
-	to, kind := v.dialledService(s, port), meshv1.Destination_KIND_MESH
+	to, kind := v.dialledService(s, key.Dialled), meshv1.Destination_KIND_MESH
 	if o == imports.NoSuchPort {
 		kind = meshv1.Destination_KIND_REFUSED
 	}
@@ -104,7 +105,8 @@ func (v *view) recentCalls(s *service) (out []*memberv1.ImportState_Calls) {
 		c := &memberv1.ImportState_Calls{
 			Port: uint32(port), Worked: age(last.worked), Failed: age(last.failed), Outcome: uint32(last.outcome),
 		}
-		if c.Worked == nil && c.Failed == nil || !proto.Equal(last.to, v.dialledService(s, port)) {
+		current := v.dialledService(s, netip.AddrPortFrom(netip.Addr{}, port)) // the same for each address of an import
+		if (c.Worked == nil && c.Failed == nil) || !proto.Equal(last.to, current) {
 			delete(s.calls.ports, port)
 		} else if len(out) < maxExceptions {
 			out = append(out, c)

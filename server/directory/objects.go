@@ -219,6 +219,8 @@ type serviceSpec struct {
 	ports    []servicePort
 	alias    bool // of type ExternalName
 	created  int64
+	// pinsCallers: it chooses a pod by the caller's address or node, so callers must not go around its cluster IP.
+	pinsCallers bool
 
 	imports     *imported
 	exports     string   // the name of the Service that this one exports
@@ -246,6 +248,9 @@ func trimService(s *corev1.Service) serviceSpec {
 			out.addrs = appendAddr(out.addrs, ip)
 		}
 	}
+	policy := s.Spec.InternalTrafficPolicy
+	out.pinsCallers = s.Spec.SessionAffinity == corev1.ServiceAffinityClientIP ||
+		(policy != nil && *policy == corev1.ServiceInternalTrafficPolicyLocal)
 	for _, p := range s.Spec.Ports {
 		if isTCP(p.Protocol) {
 			out.ports = append(out.ports, servicePort{namedPort{p.Name, uint16(p.Port)}, p.TargetPort})

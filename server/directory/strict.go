@@ -68,6 +68,7 @@ func (v *view) examineStrict(x *checkup.Report) {
 		if !mesh.IsStrict(ns.label) || slices.Contains(exempt, name) {
 			continue
 		}
+		v.examineMixed(x, ns)
 		var pods []string
 		for _, p := range ns.pods {
 			if p.lacksProxy {

@@ -137,10 +137,8 @@ func (v *view) wakePod(p *pod) {
 	for _, a := range p.hostAddrs {
 		v.wake(topic{addr: a})
 	}
-	// A slice without a selector behind it can refer to such a pod, and no address leads from the pod to that slice.
+	// A slice can refer to such a pod although no selector matches it, and no address leads from the pod to that slice.
 	for _, s := range v.namespaces[p.namespace].services {
-		if len(s.selector) == 0 {
-			v.wakeService(s.Service)
-		}
+		v.wakeService(s.Service)
 	}
 }

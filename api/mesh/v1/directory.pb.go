@@ -27,7 +27,7 @@ const (
 	Destination_KIND_UNSPECIFIED Destination_Kind = 0 // refuse, as for any kind that is unknown
 	Destination_KIND_OUTSIDE     Destination_Kind = 1 // no proxy answers there, or the port is skipped
 	Destination_KIND_MESH        Destination_Kind = 2 // mutual TLS, never plain
-	Destination_KIND_MIXED       Destination_Kind = 3 // a Service of a permissive namespace with pods of both kinds: plain if that is allowed
+	Destination_KIND_MIXED       Destination_Kind = 3 // a Service with pods of both kinds: plain if that is allowed
 	Destination_KIND_REFUSED     Destination_Kind = 4 // such as a Service without pods, or one that is not exported
 )
 
@@ -373,11 +373,11 @@ type Destination struct {
 	Name   string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`     // for logs and records: SERVICE.NAMESPACE or NAMESPACE/WORKLOAD; empty: unknown
 	Reason string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"` // of REFUSED: what is wrong and what to do
 	// Of an imported Service: dial one of these gateways (host:port) with this TLS server name.
-	// Of export/ with MESH: the gateway dials one of these addresses, and server_name is empty.
+	// Of export/, or of a Service with pods of both kinds: mutual TLS goes to one of these, and server_name is empty.
 	Via        []string `protobuf:"bytes,5,rep,name=via,proto3" json:"via,omitempty"`
 	ServerName string   `protobuf:"bytes,6,opt,name=server_name,json=serverName,proto3" json:"server_name,omitempty"`
 	// Of OUTSIDE and MIXED: the Services that the address belongs to. Of MESH: the Service with this cluster IP, unless
-	// its namespace is strict. Open plaintext connections may then drain.
+	// its namespace is strict and all of its pods have a proxy. Open plaintext connections may then drain.
 	Services []*OutsideService `protobuf:"bytes,7,rep,name=services,proto3" json:"services,omitempty"`
 	// Of export/ with REFUSED: the export stands, but its pods cannot be called just now. Open connections stay.
 	Paused bool `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`

@@ -118,7 +118,8 @@ var Kinds = []Kind{
 			"cannot read"},
 	{"mesh", "countersign mesh status",
 		"Kubernetes clusters that the mesh's service discovery cannot read, missing kernel features on nodes, " +
-			"failing imports, and running pods without a proxy in a strict namespace"},
+			"failing imports, and in a strict namespace, running pods without a proxy and Services that mix them " +
+			"with pods that have one"},
 	{"mesh-off", "countersign mesh status",
 		"namespaces in the members' Kubernetes cluster that have the mesh label, although `mesh.enabled` is off"},
 	{"revocations", "countersign revocation list",
