@@ -14,6 +14,7 @@
 //	pod load URL, pod publish ADDRESS WORD, pod probed KIND ADDRESS     programs that know no mesh (see apps.go)
 //	pod pool ADDRESS                      an HTTP client with a connection pool (see pool.go)
 //	pod grpc-serve ADDRESS, pod grpc-call TARGET     a gRPC server, and a client that balances (see balance.go)
+//	pod mutual-serve socket|files ADDRESS, pod mutual-call ADDRESS     mutual TLS with a volume's SVID (see mutual.go)
 //	pod handover SOCKET FILE              hands a namespace to the mesh's socket, and prints the answer
 //	pod kernel                            says which kernel it sees
 //	pod resolve NAME ...                  prints the addresses of each name in a line
@@ -79,6 +80,10 @@ func main() {
 		err = serveGRPC(arg(2))
 	case "grpc-call":
 		err = callGRPC(arg(2))
+	case "mutual-serve":
+		err = serveMutual(arg(2), arg(3))
+	case "mutual-call":
+		err = callMutual(arg(2))
 	case "review":
 		err = review(arg(2), arg(3))
 	case "handover":

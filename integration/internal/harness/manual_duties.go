@@ -98,6 +98,7 @@ func ManualDuties() []Duty {
 		of("TestMesh/manual", "docs/fix/locked-out.md", "", "kubectl "),
 		of("TestMesh/manual", "docs/operate/backup-kubernetes.md", "", "#In a bucket, from Kubernetes"),
 		of("TestMesh/manual", "docs/identities/kubernetes-resources.md", "", "kubectl annotate"),
+		of("TestRollouts/new_id", "docs/identities/kubernetes-resources.md", "", "#Give pods a new ID"),
 		of("TestGuideToStrict", "docs/access/mesh.md", "", "#Step 1: Require mutual TLS",
 			"countersign intention generate", "countersign intention create -f",
 			"countersign intention create --from spiffe://example.org/ns/shop/sa/report"),
