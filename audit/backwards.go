@@ -98,6 +98,7 @@ func (r *reader) tail(n int, f func([]byte) error) error {
 	var end uint64 // the sequence number of the last record
 	var stopped error
 	err := r.backwards(0, func(lines []byte) (more bool) {
+		r.noteReached(lines)
 		for len(lines) > 0 && len(newest) < n {
 			var line []byte
 			if lines, line = cutLastLine(lines); end == 0 {
@@ -158,8 +159,7 @@ func (r *reader) beginsTooLate(first uint64) bool {
 	if r.filter.Until.IsZero() {
 		return false
 	}
-	t, ok := r.firstRecordTime(first)
-	return ok && t.After(r.filter.Until.Add(slack))
+	return r.firstRecordTime(first).After(r.filter.Until.Add(slack))
 }
 
 func (r *reader) fileBackwards(first, before uint64, buf []byte, f func([]byte) bool) (more bool, err error) {

@@ -30,13 +30,13 @@ type Filter struct {
 
 // empty reports whether the filter matches every line, so that lines need not be parsed.
 func (f *Filter) empty() bool {
-	return f.Since.IsZero() && f.Until.IsZero() && len(f.Actions) == 0 && f.Outcome == "" &&
+	return !f.hasPeriod() && len(f.Actions) == 0 && f.Outcome == "" &&
 		f.Who == "" && f.Subject == "" && f.Identity == ""
 }
 
 // Match reports whether the filter selects a record.
 func (f *Filter) Match(r *Record) bool {
-	if !f.Since.IsZero() && r.Time.Before(f.Since) || !f.Until.IsZero() && !r.Time.Before(f.Until) {
+	if !f.inPeriod(r.Time) {
 		return false
 	}
 	if len(f.Actions) > 0 && !slices.ContainsFunc(f.Actions, func(a Action) bool {

@@ -41,7 +41,7 @@ func (r *reader) noteGapBefore(files []uint64, i int) error {
 		return nil
 	}
 	if !r.filter.Since.IsZero() {
-		if t, ok := r.firstRecordTime(files[i]); ok && t.Add(slack).Before(r.filter.Since) {
+		if t := r.firstRecordTime(files[i]); !t.IsZero() && t.Add(slack).Before(r.filter.Since) {
 			return nil
 		}
 	}

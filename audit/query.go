@@ -27,6 +27,8 @@ type Query struct {
 	// whenever all durable records have been passed on, and every half second while none comes. Its error ends the
 	// query.
 	Progress func(atEnd bool) error
+	// Reached, if set, is kept at the time of the record that was read last, for Progress to report.
+	Reached *time.Time
 }
 
 // Cursor lets one query continue another that was interrupted.
@@ -45,9 +47,6 @@ const MaxTail = 10000
 // idleInterval is how often Query.Progress is called while no record is written.
 const idleInterval = 500 * time.Millisecond
 
-// slack is how much older a record may be than the first record of its file, because clocks get adjusted.
-const slack = time.Hour
-
 // Query calls f with each matching line of this member's files, in order and without the newline. With Follow it
 // continues until ctx ends. It reads only durable records, and a slow f does not block the writer. It skips files that
 // retention deletes meanwhile. Damaged lines are passed to f only if the filter is empty.
@@ -63,7 +62,7 @@ func (l *Log) Query(ctx context.Context, q Query, f func(line []byte) error) err
 			identity.ErrInvalid, q.Tail, MaxTail)
 	}
 	r := l.newReader(ctx, &q.Filter)
-	r.cursor, r.onProgress = q.Cursor, q.Progress
+	r.cursor, r.onProgress, r.reached = q.Cursor, q.Progress, q.Reached
 	if q.Cursor != nil {
 		r.after = q.Cursor.Sequence
 	}
@@ -98,6 +97,7 @@ type reader struct {
 	mayMatch   func(lines []byte) bool // the filter's prefilter
 	mayHold    func(summary) bool      // its blockFilter
 	onProgress func(atEnd bool) error  // nil: nobody asked
+	reached    *time.Time              // the same
 
 	summaryBytes int   // how many were searched
 	damage       error // the first that was skipped, if there is no cursor
@@ -115,7 +115,11 @@ func (l *Log) newReader(ctx context.Context, f *Filter) *reader {
 // extents returns the parts of a range in which a record may match. They include a file's first record, by which the
 // caller can tell how far it has come.
 func (r *reader) extents(file *logFile, from, to int64) ([]extent, error) {
-	all, a := file.extents(from, to), file.archive
+	var all []extent
+	for _, part := range r.filter.narrow(file, extent{from, to}) {
+		all = append(all, file.extents(part.from, part.to)...)
+	}
+	a := file.archive
 	if a == nil || r.mayHold == nil {
 		return all, nil
 	}
@@ -168,18 +172,20 @@ func (r *reader) all(f func([]byte) error) error {
 	if err != nil {
 		return err
 	}
+	excluded := r.excludedFiles(files)
 	for i, first := range files {
 		if i+1 < len(files) && files[i+1] <= r.after {
 			continue
 		}
-		if !r.filter.Since.IsZero() && i+1 < len(files) {
-			if t, ok := r.firstRecordTime(files[i+1]); ok && t.Add(slack).Before(r.filter.Since) {
-				clear(r.previous[:])
-				continue
+		// Missing files may have held the period, although the file after them is too late for it.
+		if i == 0 || !excluded[i-1] {
+			if err := r.noteGapBefore(files, i); err != nil {
+				return err
 			}
 		}
-		if err := r.noteGapBefore(files, i); err != nil {
-			return err
+		if excluded[i] {
+			clear(r.previous[:])
+			continue
 		}
 		if err := r.read(first, f); err != nil {
 			return err
@@ -187,28 +193,6 @@ func (r *reader) all(f func([]byte) error) error {
 	}
 	r.at, r.offset = r.current, r.size
 	return nil
-}
-
-// firstRecordTime returns the time of a file's first record.
-func (r *reader) firstRecordTime(first uint64) (t time.Time, ok bool) {
-	file, err := openLogFile(r.l.files.path(first))
-	if err != nil {
-		return t, false
-	}
-	defer file.Close()
-	start := file.extents(0, MaxLine)
-	if len(start) == 0 {
-		return t, false
-	}
-	line, err := file.lines(start[0]).ReadSlice('\n')
-	if err != nil {
-		return t, false
-	}
-	rec, err := Parse(line)
-	if err != nil {
-		return t, false
-	}
-	return rec.Time, true
 }
 
 // read reads one file: to its end, or the current one as far as it is durable.
@@ -342,7 +326,14 @@ func errLongLine(file *logFile) error {
 		file.name())
 }
 
+func (r *reader) noteReached(line []byte) {
+	if r.reached != nil {
+		*r.reached = timeOfLine(line)
+	}
+}
+
 func (r *reader) pass(line []byte, f func([]byte) error) error {
+	r.noteReached(line)
 	if r.cursor != nil && !r.advance(line) || !r.selects(line) {
 		return nil
 	}
@@ -354,6 +345,9 @@ func (r *reader) selects(line []byte) bool {
 		return true
 	}
 	if !r.mayMatch(line) {
+		return false
+	}
+	if t := timeOfLine(line); !t.IsZero() && !r.filter.inPeriod(t) {
 		return false
 	}
 	rec, err := Parse(line)

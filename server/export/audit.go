@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
@@ -72,10 +73,10 @@ func (s *Service) QueryAudit(req *adminv1.AuditQuery, stream grpc.ServerStreamin
 	s.cfg.Logs.Aliases(stream.Context(), q.Who, q.Subject).AddTo(&q.Filter)
 	labels := s.labels(stream.Context())
 	return s.readOwn(stream.Context(), q, func(part *logPart) error {
-		if len(part.Lines) == 0 {
+		if len(part.Lines) == 0 && part.Reached == nil {
 			return nil
 		}
-		m := &adminv1.AuditRecords{Lines: part.Lines}
+		m := &adminv1.AuditRecords{Lines: part.Lines, Reached: part.Reached}
 		m.TrustDomain, m.NodeNames = labels(m.Lines)
 		return stream.Send(m)
 	})
@@ -132,10 +133,16 @@ func (s *Service) readOwn(ctx context.Context, q audit.Query, send func(*logPart
 		next, size, sent = &logPart{Live: part.Live}, 0, time.Now()
 		return send(part)
 	}
+	var reached time.Time
+	reported := sent
+	q.Reached = &reached
 	q.Progress = func(atEnd bool) error {
-		if atEnd && !next.Live {
+		switch {
+		case atEnd && !next.Live:
 			next.Live = true
-		} else if time.Since(sent) < heartbeat {
+		case !next.Live && time.Since(reported) >= heartbeat:
+			next.Reached, reported = api.TimeToWire(reached), time.Now()
+		case !next.Live || time.Since(sent) < heartbeat:
 			return nil
 		}
 		return flush()

@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 )
@@ -38,8 +39,9 @@ type source struct {
 	damaged bool // the caller has been told so
 
 	// merge.run owns these.
-	state sourceState
-	queue []queuedLine
+	state   sourceState
+	queue   []queuedLine
+	reached time.Time // zero until its search has taken long enough to report progress
 }
 
 type queuedLine struct {
@@ -57,6 +59,7 @@ type update struct {
 	lines   []queuedLine
 	state   *sourceState // nil: unchanged
 	warning string
+	reached time.Time // zero: unchanged
 }
 
 func (s *source) post(ctx context.Context, u update) {
@@ -74,7 +77,7 @@ func (s *source) deliver(ctx context.Context, part *logPart) error {
 		s.warn(ctx, "its audit log is damaged, so records may be missing. On that member, run: `countersign audit "+
 			"verify`")
 	}
-	u, cost := update{state: new(reading)}, int64(0)
+	u, cost := update{state: new(reading), reached: api.TimeFromWire(part.Reached)}, int64(0)
 	if part.Live {
 		u.state = new(live)
 	}
@@ -168,6 +171,24 @@ func (m *merge) apply(u update) {
 	if u.warning != "" {
 		m.out.Warnings = append(m.out.Warnings, "member "+u.from.member+": "+u.warning)
 	}
+	if !u.reached.IsZero() {
+		u.from.reached = u.reached
+		m.out.Reached = api.TimeToWire(m.reached())
+	}
+}
+
+// reached returns the time up to which the slowest member has searched. The search for a tail goes back in time.
+func (m *merge) reached() (slowest time.Time) {
+	for _, s := range m.sources {
+		isBehind := s.reached.Before(slowest)
+		if m.tail > 0 {
+			isBehind = s.reached.After(slowest)
+		}
+		if s.state == reading && !s.reached.IsZero() && (slowest.IsZero() || isBehind) {
+			slowest = s.reached
+		}
+	}
+	return slowest
 }
 
 // drain emits the lines whose turn has come. due fires when the next one has waited for its reorder window.
@@ -231,7 +252,7 @@ func (m *merge) emit(lines ...string) error {
 
 func (m *merge) flush() error {
 	out := m.out
-	if len(out.Lines)+len(out.Warnings) == 0 {
+	if len(out.Lines)+len(out.Warnings) == 0 && out.Reached == nil {
 		return nil
 	}
 	m.out, m.outBytes = &adminv1.ClusterRecords{}, 0

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/text/auditwords"
@@ -153,7 +154,8 @@ func (a *admin) auditQuery() *cobra.Command {
 
 // printRecords prints the records of the cluster, or of one member.
 func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *auditFilter) error {
-	p := &recordPrinter{to: cmd.OutOrStdout(), json: a.out.JSON(), withMember: !f.local}
+	progress := cli.NewStatusLine(cmd.ErrOrStderr())
+	p := &recordPrinter{to: cmd.OutOrStdout(), progress: progress, json: a.out.JSON(), withMember: !f.local}
 	own := func(m *adminv1.AuditRecords) error { return p.print(m) }
 	var incomplete error // with --require-all
 	missing := func(warnings ...string) {
@@ -171,6 +173,7 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 				warn(cmd, machineSearch{conn, f.local}.doubts(ctx, q, p.printed)...)
 			}
 		}()
+		defer progress.Clear()
 		if q.Follow {
 			warn(cmd, machineSearch{conn, f.local}.doubtsBeforeFollowing(ctx, q)...)
 		}
@@ -180,6 +183,7 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 		stream, err := adminv1.NewAuditClient(conn).QueryCluster(ctx, q)
 		if err == nil {
 			err = eachMessage(stream, func(m *adminv1.ClusterRecords) error {
+				progress.Clear()
 				missing(m.Warnings...)
 				if err := p.print(m); err != nil || !q.Follow {
 					return err

@@ -5,6 +5,9 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/cmd/internal/cli"
@@ -15,6 +18,7 @@ import (
 // recordPrinter prints the lines of one stream unchanged, or as sentences.
 type recordPrinter struct {
 	to               io.Writer
+	progress         *cli.StatusLine
 	json, withMember bool
 	names            auditwords.Names
 	printed          bool
@@ -25,15 +29,24 @@ type records interface {
 	GetLines() []string
 	GetTrustDomain() string
 	GetNodeNames() map[string]string
+	GetReached() *timestamppb.Timestamp
 }
 
 func (p *recordPrinter) print(m records) error {
 	p.names = auditwords.Names{TrustDomain: cmp.Or(p.names.TrustDomain, m.GetTrustDomain()), Nodes: m.GetNodeNames()}
+	p.progress.Clear()
+
+	var text strings.Builder
 	for _, line := range m.GetLines() {
 		p.printed = true
-		if _, err := fmt.Fprintln(p.to, p.format(line)); err != nil {
-			return err
-		}
+		text.WriteString(p.format(line) + "\n")
+	}
+	if _, err := io.WriteString(p.to, text.String()); err != nil {
+		return err
+	}
+
+	if reached := m.GetReached(); reached != nil {
+		p.progress.Show("Searching the audit log: reached " + reached.AsTime().Format(time.RFC3339))
 	}
 	return nil
 }

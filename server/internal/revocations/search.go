@@ -62,25 +62,24 @@ func (s *Service) history(ctx context.Context, r *revocation.Record) *history {
 		life = identity.MaxACMETTL
 	}
 	since := r.CreatedAt.Add(-life)
-	h.gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) { h.consider(r, e) }, historyQueries(r, since)...)
+	h.gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) { h.consider(r, e) }, historyQuery(r, since))
 	if h.from.IsZero() {
 		h.from = since
 	}
 	return h
 }
 
-func historyQueries(r *revocation.Record, since time.Time) []*adminv1.AuditQuery {
+func historyQuery(r *revocation.Record, since time.Time) *adminv1.AuditQuery {
 	if kindOf(r) == ofPerson {
-		return []*adminv1.AuditQuery{query(since, "", []audit.Action{audit.IssuePerson})}
+		return query(since, "", []audit.Action{audit.IssuePerson})
 	}
-	queries := []*adminv1.AuditQuery{query(since, r.ID, issuances)}
 	if kindOf(r) == ofID { // a workload needs no SVID to read a secret
-		queries = append(queries, query(since, r.ID, []audit.Action{audit.ReadSecret}))
+		return query(since, r.ID, append(slices.Clone(issuances), audit.ReadSecret))
 	}
-	return queries
+	return query(since, r.ID, issuances)
 }
 
-// consider takes a result of historyQueries, if it concerns the revocation and came before it.
+// consider takes a result of historyQuery, if it concerns the revocation and came before it.
 func (h *history) consider(r *revocation.Record, e *audit.Record) {
 	earlier := r.Revision == 0 || e.Revision < r.LogIndex() // a dry run has no revision
 	if !earlier || !concerns(r, e) {

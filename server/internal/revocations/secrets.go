@@ -142,31 +142,33 @@ func (s *Service) agentsOf(r *revocation.Record) (ids, gaps []string) {
 	return ids, gaps
 }
 
+// exposureQueries splits the log at the last day. A search begins with the oldest records, so that day has its own
+// in case time runs out.
 func exposureQueries(r *revocation.Record, h *history, agents []string) (all []*adminv1.AuditQuery) {
-	add := func(since time.Time, subject, who string, actions []audit.Action) {
+	add := func(since, until time.Time, subject, who string, actions []audit.Action) {
 		q := query(since, subject, actions)
-		q.Who, q.Until = who, api.TimeToWire(r.CreatedAt.Add(reportLag))
+		q.Who, q.Until = who, api.TimeToWire(until)
 		all = append(all, q)
 	}
-	recent := r.CreatedAt.Add(-identity.MaxX509TTL)
-	// A search begins with the oldest records, so the last day has its own in case time runs out.
+	recent, end := r.CreatedAt.Add(-identity.MaxX509TTL), r.CreatedAt.Add(reportLag)
 	if identity.IsPerson(idOf(r)) {
 		const anyPerson = "/" + identity.ReservedPath + "/person/"
-		add(recent, "", anyPerson, deliveries)
-		add(ever(), "", anyPerson, deliveries)
+		add(recent, end, "", anyPerson, deliveries)
+		add(ever(), recent, "", anyPerson, deliveries)
 		return all
 	}
-	add(recent, r.ID, "", deliveries)
+
+	add(recent, end, r.ID, "", deliveries)
 	if len(agents) == 0 {
-		add(ever(), r.ID, "", deliveries)
+		add(ever(), recent, r.ID, "", deliveries)
 	}
 	actors := agents
 	if len(agents) == 0 && len(h.workloads.keys) > 0 {
 		actors = []string{h.workloads.filter()}
 	}
 	for _, who := range actors {
-		add(ever(), "", who, deliveries)
-		add(recent, "", who, issuances)
+		add(recent, end, "", who, slices.Concat(deliveries, issuances))
+		add(ever(), recent, "", who, deliveries)
 	}
 	return all
 }

@@ -1,0 +1,150 @@
+package audit
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+var periodStart = time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
+
+const periodRecords = 3000
+
+// hourly returns the time of a record in a log that gets one each hour.
+func hourly(i int) time.Time { return periodStart.Add(time.Duration(i) * time.Hour) }
+
+// logWithTimes writes about 11 MiB into four files. The clock gives the time of each record.
+func logWithTimes(t *testing.T, compress bool, clock func(i int) time.Time) *Log {
+	t.Helper()
+	l := start(t, privateDir(t), func(c *Config) {
+		c.MaxSize, c.Compress, c.Sign = 12*block, compress, nil
+		c.Now = func() time.Time { return periodStart }
+	})
+	var padding Details
+	for i := range 7 {
+		padding = append(padding, Detail{fmt.Sprint("d", i), strings.Repeat("x", 500)})
+	}
+
+	var events []Event
+	for i := range periodRecords {
+		events = append(events, Event{
+			Action: IssueX509, Outcome: OK, Subjects: []string{"spiffe://td/w"}, Count: uint64(i + 1),
+			Details: padding, Time: clock(i),
+		})
+	}
+	for batch := range slices.Chunk(events, 100) {
+		if err := l.Record(t.Context(), batch...); err != nil {
+			t.Fatal(err)
+		}
+	}
+	eventually(t, "the full files are compressed", func() bool {
+		plain, _ := filepath.Glob(filepath.Join(l.dir, "*.jsonl"))
+		return !compress || len(plain) == 1
+	})
+	return l.Log
+}
+
+// searchPeriod returns the numbers of the records that a query finds, and how many lines it has read for that.
+func searchPeriod(t *testing.T, l *Log, f Filter) (found []int, read int) {
+	t.Helper()
+	f.Actions = []Action{IssueX509}
+	q := Query{Filter: f, Cursor: &Cursor{}, Progress: func(bool) error {
+		read++
+		return nil
+	}}
+	err := l.Query(t.Context(), q, func(line []byte) error {
+		r, err := Parse(line)
+		if err == nil {
+			found = append(found, int(r.Count)-1)
+		}
+		return err
+	})
+	if err != nil || q.Cursor.Damaged {
+		t.Fatalf("searching from %v to %v: error %v, damage %t; want neither", f.Since, f.Until, err, q.Cursor.Damaged)
+	}
+	return found, read
+}
+
+func numbers(from, to int) (out []int) {
+	for i := from; i < to; i++ {
+		out = append(out, i)
+	}
+	return out
+}
+
+func TestSearchReadsOnlyItsPeriod(t *testing.T) {
+	for _, compress := range []bool{false, true} {
+		l := logWithTimes(t, compress, hourly)
+		random := rand.New(rand.NewPCG(1, 2))
+		for range 25 {
+			from := random.IntN(periodRecords - 100)
+			to := from + 1 + random.IntN(100)
+			f := Filter{Since: hourly(from), Until: hourly(to)}
+
+			// A block has about 70 records. A search reads one too many at each end of the period and of a file.
+			const overhead = 6 * 70
+			found, read := searchPeriod(t, l, f)
+			if !slices.Equal(found, numbers(from, to)) || read > to-from+overhead {
+				t.Errorf("compress %t, records %d to %d: found %v by reading %d lines", compress, from, to, found, read)
+			}
+
+			f.Subject = "spiffe://td/w" // this search uses the indexes of compressed files
+			if found, _ := searchPeriod(t, l, f); !slices.Equal(found, numbers(from, to)) {
+				t.Errorf("compress %t, records %d to %d of an ID: found %v", compress, from, to, found)
+			}
+			newest, err := l.Newest(t.Context(), Back{Filter: f, Limit: periodRecords, Effort: 1 << 30})
+			if err != nil || len(newest.Records) != to-from {
+				t.Errorf("compress %t, records %d to %d backwards: found %d, %v", compress, from, to,
+					len(newest.Records), err)
+			}
+		}
+
+		if found, read := searchPeriod(t, l, Filter{}); len(found) != periodRecords || read < periodRecords {
+			t.Errorf("compress %t, no period: found %d records in %d lines, want all", compress, len(found), read)
+		}
+	}
+}
+
+// The records before and after a time with a wrong clock have true times, and a search must find them.
+func TestSearchSurvivesAWrongClock(t *testing.T) {
+	for _, years := range []int{-5, 5} {
+		const wrongFrom, wrongTo = 700, 1700
+		l := logWithTimes(t, false, func(i int) time.Time {
+			if wrongFrom <= i && i < wrongTo {
+				return hourly(i).AddDate(years, 0, 0)
+			}
+			return hourly(i)
+		})
+		for from := 0; from < periodRecords; from += 50 {
+			want := numbers(from, from+50)
+			if wrongFrom <= from && from < wrongTo {
+				want = nil
+			}
+			found, _ := searchPeriod(t, l, Filter{Since: hourly(from), Until: hourly(from + 50)})
+			if !slices.Equal(found, want) {
+				t.Errorf("clock off by %d years: found %v, want %v", years, found, want)
+			}
+		}
+	}
+}
+
+func TestSearchSurvivesAClockThatIsSetBackALittle(t *testing.T) {
+	const step = 1500
+	clock := func(i int) time.Time {
+		at := periodStart.Add(time.Duration(i) * time.Minute)
+		if i >= step {
+			return at.Add(-50 * time.Minute)
+		}
+		return at
+	}
+	l := logWithTimes(t, false, clock)
+
+	found, _ := searchPeriod(t, l, Filter{Since: clock(step - 2), Until: clock(step - 1)})
+	if want := []int{step - 2, step + 48}; !slices.Equal(found, want) {
+		t.Errorf("found %v, want %v", found, want)
+	}
+}
