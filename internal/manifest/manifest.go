@@ -9,7 +9,6 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
-	"maps"
 	"reflect"
 	"regexp"
 	"strings"
@@ -81,27 +80,46 @@ func jsonName(f reflect.StructField) string {
 	return name
 }
 
-// fieldsOf returns the fields of a pointer to a struct, by their names in JSON.
-func fieldsOf(value any) map[string]reflect.Value {
-	v := reflect.ValueOf(value).Elem()
-	out := make(map[string]reflect.Value, v.NumField())
-	for f, value := range v.Fields() {
-		if f.Anonymous {
-			maps.Copy(out, fieldsOf(value.Addr().Interface()))
-		} else {
-			out[jsonName(f)] = value
+// fieldIndexes has the fields of each type of record and of its sections, by their names in JSON. Finding them anew for
+// each record would cost as much as all else that is done with it.
+var fieldIndexes = indexKinds()
+
+func indexKinds() map[reflect.Type]map[string][]int {
+	all := map[reflect.Type]map[string][]int{}
+	var add func(pointer reflect.Type, fields []field)
+	add = func(pointer reflect.Type, fields []field) {
+		all[pointer] = map[string][]int{}
+		for _, f := range reflect.VisibleFields(pointer.Elem()) {
+			if !f.Anonymous {
+				all[pointer][jsonName(f)] = f.Index
+			}
+		}
+		for _, f := range fields {
+			if f.fields != nil {
+				add(pointer.Elem().FieldByIndex(all[pointer][f.name]).Type, f.fields)
+			}
 		}
 	}
-	return out
+
+	for _, k := range Kinds() {
+		add(reflect.TypeOf(k.defaults), k.fields)
+	}
+	return all
+}
+
+// fieldOf returns a field of a pointer to a record or a section, by its name in JSON.
+func fieldOf(value any, name string) reflect.Value {
+	v := reflect.ValueOf(value)
+	return v.Elem().FieldByIndex(fieldIndexes[v.Type()][name])
 }
 
 // Owner points to a record's managed_by, which every kind has.
 func Owner(value any) *string {
-	return reflect.ValueOf(value).Elem().FieldByName("ManagedBy").Addr().Interface().(*string)
+	return fieldOf(value, managedBy.name).Addr().Interface().(*string)
 }
 
 // Revision returns a record's revision, which every kind has. In a file only an intention can have one.
-func Revision(value any) uint64 { return reflect.ValueOf(value).Elem().FieldByName("Revision").Uint() }
+func Revision(value any) uint64 { return fieldOf(value, "revision").Uint() }
 
 // Expired reports whether a record is of a kind that can end, and has.
 func Expired(value any, now time.Time) bool {
@@ -125,9 +143,8 @@ func CheckOwner(name string) error {
 func (k *Kind) ForExport(value any) any {
 	out := k.newValue()
 	out.Elem().Set(reflect.ValueOf(value).Elem())
-	fields := fieldsOf(out.Interface())
 	for _, name := range k.unsent {
-		fields[name].SetZero()
+		fieldOf(out.Interface(), name).SetZero()
 	}
 	return out.Interface()
 }

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -74,13 +75,13 @@ func TestEveryFieldHasItsPlace(t *testing.T) {
 			if listed = append(listed, f.name); !shown[k.Name+"."+f.name] || f.doc == "" {
 				t.Errorf("%s.%s needs a description, and an example in testdata/all.yaml", k.Name, f.name)
 			}
-			inner := fieldsOf(k.defaults)[f.name].Type()
+			inner := fieldOf(k.defaults, f.name).Type()
 			if f.fields != nil && inner.Elem().NumField() != len(f.fields) {
 				t.Errorf("kinds.go lacks a field of %v", inner)
 			}
 		}
 		slices.Sort(listed)
-		if has := slices.Sorted(maps.Keys(fieldsOf(k.defaults))); !slices.Equal(has, listed) {
+		if has := slices.Sorted(maps.Keys(fieldIndexes[reflect.TypeOf(k.defaults)])); !slices.Equal(has, listed) {
 			t.Errorf("%T has the fields %v, and kinds.go lists %v", k.defaults, has, listed)
 		}
 		if *Owner(k.defaults) != "" || Revision(k.defaults) != 0 {

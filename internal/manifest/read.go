@@ -2,6 +2,7 @@ package manifest
 
 import (
 	"bytes"
+	"maps"
 	"reflect"
 	"slices"
 	"strings"
@@ -157,17 +158,18 @@ func (p *parser) record(k *Kind, n *yaml.Node) {
 	}
 }
 
-// fields reads a mapping into value. known has the readers of its other fields.
-func (p *parser) fields(fields []field, n *yaml.Node, value any, known yamlfile.Fields) {
-	given := map[string]*yaml.Node{}
-	for _, f := range fields {
-		known[f.name] = func(n *yaml.Node) { given[f.name] = n }
+// fields reads a mapping into value. others has the readers of its other fields.
+func (p *parser) fields(fields []field, n *yaml.Node, value any, others yamlfile.Fields) {
+	given, known := make([]*yaml.Node, len(fields)), make(yamlfile.Fields, len(fields)+len(others))
+	maps.Copy(known, others)
+	for i := range fields {
+		known[fields[i].name] = func(n *yaml.Node) { given[i] = n }
 	}
 	p.Mapping(n, known)
-	to := fieldsOf(value)
-	for _, f := range fields { // in this order, because a bundle needs its trust domain
-		if n := given[f.name]; n != nil {
-			p.value(f, n, to[f.name], value)
+
+	for i, f := range fields { // in this order, because a bundle needs its trust domain
+		if given[i] != nil {
+			p.value(f, given[i], fieldOf(value, f.name), value)
 		}
 	}
 }
@@ -199,7 +201,7 @@ func (p *parser) byKind(f field, n *yaml.Node, to reflect.Value) {
 	case f.fields != nil:
 		to.Set(reflect.New(t.Elem()))
 		if !yamlfile.IsNull(n) { // an empty section is the same as {}
-			p.fields(f.fields, n, to.Interface(), yamlfile.Fields{})
+			p.fields(f.fields, n, to.Interface(), nil)
 		}
 	case to.CanInt(), to.CanUint():
 		to.Set(reflect.ValueOf(p.Number(n, min(t.Bits(), 31), "a whole number")).Convert(t))

@@ -46,9 +46,9 @@ func (k *Kind) schema() object {
 }
 
 func schemaOf(fields []field, record any) object {
-	properties, values, required := object{}, fieldsOf(record), []string{}
+	properties, required := object{}, []string{}
 	for _, f := range fields {
-		if properties[f.name] = described(f.schema(values[f.name].Type()), f.doc); f.required {
+		if properties[f.name] = described(f.schema(fieldOf(record, f.name).Type()), f.doc); f.required {
 			required = append(required, f.name)
 		}
 	}

@@ -78,9 +78,8 @@ func eachRecord(values []any, write func(k *Kind, first bool, r mapping) error) 
 		byKind[k] = append(byKind[k], v)
 	}
 	for _, k := range Kinds() {
-		defaults := fieldsOf(k.defaults)
 		for i, v := range byKind[k] {
-			r, err := k.form(v, defaults)
+			r, err := k.form(v)
 			if err == nil {
 				err = write(k, i == 0, r)
 			}
@@ -119,11 +118,10 @@ func (m mapping) MarshalJSON() ([]byte, error) {
 }
 
 // form returns the fields of a record that differ from the defaults.
-func (k *Kind) form(record any, defaults map[string]reflect.Value) (m mapping, err error) {
-	values := fieldsOf(record)
+func (k *Kind) form(record any) (m mapping, err error) {
 	for _, f := range k.fields {
-		v := values[f.name]
-		if !f.required && equal(v, defaults[f.name]) {
+		v := fieldOf(record, f.name)
+		if !f.required && equal(v, fieldOf(k.defaults, f.name)) {
 			continue
 		}
 		var value any
@@ -238,15 +236,14 @@ type Difference struct{ Field, Old, New string }
 
 // Compare returns the differences between the file forms of two records of the kind. Either may be nil.
 func (k *Kind) Compare(old, next any) (out []Difference) {
-	var sides [2]map[string]reflect.Value
-	for i, record := range []any{old, next} {
+	sides := [2]any{old, next}
+	for i, record := range sides {
 		if record == nil || reflect.ValueOf(record).IsNil() {
-			record = k.defaults
+			sides[i] = k.defaults
 		}
-		sides[i] = fieldsOf(record)
 	}
 	for _, f := range k.fields {
-		if a, b := sides[0][f.name], sides[1][f.name]; !equal(a, b) {
+		if a, b := fieldOf(sides[0], f.name), fieldOf(sides[1], f.name); !equal(a, b) {
 			out = append(out, Difference{f.name, describe(a), describe(b)})
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"unicode"
+	"unicode/utf8"
 
 	"go.yaml.in/yaml/v3"
 
@@ -30,17 +31,27 @@ func Decode(data []byte) ([]byte, error) {
 // jsonEscape finds an escaped backslash, slash or surrogate pair.
 var jsonEscape = regexp.MustCompile(`\\[\\/]|\\u[dD][89abAB]..\\u[dD][c-fC-F]..`)
 
-// notInYAML finds a character that the YAML parser refuses, or takes for a line break.
-var notInYAML = regexp.MustCompile(`[\x{7f}-\x{9f}\x{2028}\x{2029}\x{fffe}\x{ffff}]`)
+// notInYAML reports whether the YAML parser refuses a character, or takes it for a line break.
+func notInYAML(c rune) bool {
+	return (0x7f <= c && c <= 0x9f) || c == 0x2028 || c == 0x2029 || c == 0xfffe || c == 0xffff
+}
 
 // fromJSON rewrites the parts of JSON that the YAML parser refuses or changes. The lines stay.
 func fromJSON(data []byte) []byte {
 	if !json.Valid(data) {
 		return data
 	}
-	plain := notInYAML.ReplaceAllFunc(bytes.ReplaceAll(data, []byte("\t"), []byte(" ")), func(c []byte) []byte {
-		return fmt.Appendf(nil, `\u%04x`, bytes.Runes(c)[0])
-	})
+	plain := make([]byte, 0, len(data))
+	for _, c := range string(data) {
+		switch {
+		case c == '\t':
+			plain = append(plain, ' ')
+		case notInYAML(c):
+			plain = fmt.Appendf(plain, `\u%04x`, c)
+		default:
+			plain = utf8.AppendRune(plain, c)
+		}
+	}
 	return jsonEscape.ReplaceAllFunc(plain, func(escape []byte) []byte {
 		var text string
 		if json.Unmarshal(fmt.Appendf(nil, `"%s"`, escape), &text) != nil || text == `\` {
