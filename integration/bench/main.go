@@ -7,6 +7,7 @@
 //	go run ./integration/bench -only jwt -update  the same, and replaces these rows in the page
 //	go run ./integration/bench -quick             fewer and shorter samples
 //	go run ./integration/bench page               measures nothing, and writes the page from published.json
+//	go run ./integration/bench breadth            every command, console page and route at two sizes
 //	go run ./integration/bench scale              distant members and the worst day, for the page and the sizing guide
 //
 // If SPIRE_SERVER and SPIRE_AGENT name SPIRE's programs, the rows that compare with SPIRE measure it too. Those that
@@ -31,6 +32,7 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/integration/bench/breadth"
 	"countersign.io/countersign/integration/bench/gauge"
 	"countersign.io/countersign/integration/cluster"
 )
@@ -46,6 +48,7 @@ func main() {
 type bench struct {
 	root, dir, bin string
 	quick          bool
+	writesPage     bool
 	withoutPGO     bool // the programs were not optimized by a CPU profile, as those of a release are
 	nice           int  // see yieldToAgents
 	only           *regexp.Regexp
@@ -79,6 +82,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if len(args) > 0 && args[0] == "scale" {
 		return b.scale(ctx, args[1:])
 	}
+	if len(args) > 0 && args[0] == breadthPart {
+		return b.breadthCommand(ctx, args[1:])
+	}
 	if len(args) == 1 && args[0] == "page" {
 		var err error
 		if b.root, err = moduleRoot(); err == nil {
@@ -109,13 +115,14 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		fmt.Fprintln(stderr, err)
 		return 2
 	}
+	b.writesPage = (*only == "" || *update) && !b.quick
 	failed, err := b.measure(ctx)
 	if err != nil {
 		return exit(stderr, err)
 	}
 	m := b.describe(ctx)
 	b.print(stdout, m)
-	if (*only == "" || *update) && !b.quick {
+	if b.writesPage {
 		if err := b.publish(m); err != nil {
 			return exit(stderr, err)
 		}
@@ -203,6 +210,13 @@ func (b *bench) measure(ctx context.Context) (failed bool, err error) {
 	if b.only.MatchString(fleetPeakKey) {
 		if err := b.fleetPeak(ctx); err != nil {
 			b.fail([]group{{keys: []string{fleetPeakKey}}}, err)
+			failed = true
+		}
+	}
+	if b.only.MatchString(breadthPart) && !b.quick {
+		everyRow := breadth.Config{Entries: breadthEntries, Rows: regexp.MustCompile("")}
+		if err := b.measureBreadth(ctx, everyRow, b.writesPage); err != nil {
+			b.say("FAILED %s: %v", breadthPart, err)
 			failed = true
 		}
 	}

@@ -85,11 +85,11 @@ func (b *bench) publish(m machine) error {
 	return os.WriteFile(filepath.Join(b.root, pageFile), []byte(page), 0o644)
 }
 
-// render returns the new page. It copies the parts that make scale wrote from the current page.
+// render returns the new page. It copies each pagePart from the current page.
 func (p published) render(root string, rows []*row) (string, error) {
 	t, err := template.New(pageFile).Funcs(template.FuncMap{
 		"table": func(keys ...string) (string, error) { return p.table(rows, keys) },
-		"scale": func(name string) (string, error) {
+		"part": func(name string) (string, error) {
 			_, part, _, err := cutPage(filepath.Join(root, pageFile), name)
 			return part, err
 		},

@@ -7,13 +7,13 @@ import (
 	"strings"
 )
 
-// pagePart is a text that make scale writes between two marks in a page of the manual.
+// pagePart is a text that make scale or the section breadth writes between two marks in a page of the manual.
 type pagePart struct{ file, name, text string }
 
-const generatedEnd = "<!-- End of what make scale writes. -->\n"
+const generatedEnd = "<!-- End of the generated part. -->\n"
 
 func generatedBegin(name string) string {
-	return "<!-- Written by make scale (" + name + "); do not edit from here to the end mark. -->\n"
+	return "<!-- Written by integration/bench (" + name + "); do not edit from here to the end mark. -->\n"
 }
 
 // cutPage reads a page, and splits it around the named part. The part includes its marks.
