@@ -88,12 +88,13 @@ func hasSerial(serial, text string) bool {
 	return part != "" && strings.Contains(serial, part)
 }
 
-// withSerial adds to a text's other spellings the one that it has as a part of a serial number.
-func withSerial(others []string, text string) []string {
+// spellings returns a text, the one that it has as a part of a serial number, and its other spellings.
+func spellings(text string, others []string) []string {
+	all := append([]string{text}, others...)
 	if part := serialPart(text); part != "" && part != text {
-		return append(slices.Clone(others), part)
+		return append(all, part)
 	}
-	return others
+	return all
 }
 
 // actors returns all that names who acted. The caller of many actions is an agent that speaks for a workload, or a
@@ -134,17 +135,27 @@ func (f *Filter) prefilter() func(lines []byte) bool { return f.prefilterFor(f.w
 
 // prefilterFor is prefilter. Without patterns, it is only for lines among which no admin's record names one.
 func (f *Filter) prefilterFor(patterns bool) func(lines []byte) bool {
-	id, subject, who, outcome := needle(f.Identity), needle(f.Subject), needle(f.Who), needle(string(f.Outcome))
-	whoAlso, subjectAlso := withSerial(f.WhoAlso, f.Who), withSerial(f.SubjectAlso, f.Subject)
-	hasAny := func(b []byte, texts []string) bool {
-		return slices.ContainsFunc(texts, func(s string) bool { return bytes.Contains(b, needle(s)) })
-	}
+	id, outcome := needle(f.Identity), needle(string(f.Outcome))
+	who, subject := needles(spellings(f.Who, f.WhoAlso)), needles(spellings(f.Subject, f.SubjectAlso))
+	actions := needles(f.Actions)
+
+	// Names come first, because they rule out the most.
 	return func(b []byte) bool {
-		ofAction := func(a Action) bool { return bytes.Contains(b, []byte(a)) }
-		return (len(f.Actions) == 0 || slices.ContainsFunc(f.Actions, ofAction)) &&
-			bytes.Contains(b, id) && (bytes.Contains(b, who) || hasAny(b, whoAlso)) && bytes.Contains(b, outcome) &&
-			(bytes.Contains(b, subject) || hasAny(b, subjectAlso) || patterns && namesPattern(b))
+		return bytes.Contains(b, id) && containsAny(b, who) &&
+			(containsAny(b, subject) || (patterns && namesPattern(b))) &&
+			bytes.Contains(b, outcome) && (len(actions) == 0 || containsAny(b, actions))
 	}
+}
+
+func containsAny(b []byte, needles [][]byte) bool {
+	return slices.ContainsFunc(needles, func(n []byte) bool { return bytes.Contains(b, n) })
+}
+
+func needles[T ~string](texts []T) (all [][]byte) {
+	for _, s := range texts {
+		all = append(all, needle(string(s)))
+	}
+	return all
 }
 
 // needle returns a text that every line with s contains. It is short, which is what bytes.Index is fast at.

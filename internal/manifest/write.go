@@ -222,6 +222,9 @@ func isEmpty(v reflect.Value) bool {
 }
 
 func equal(a, b reflect.Value) bool {
+	if a.Kind() == reflect.String { // the most common kind, which the rest would copy to the heap
+		return a.String() == b.String()
+	}
 	if emptyA, emptyB := isEmpty(a), isEmpty(b); emptyA || emptyB {
 		return emptyA == emptyB
 	}
