@@ -52,7 +52,9 @@ func entries() *kind[identity.Entry] {
 		name: func(e *identity.Entry) string {
 			return e.SPIFFEID + " for " + strings.Join(api.SelectorsToWire(e.Selectors), " ")
 		},
-		content: func(e *identity.Entry) string { return fmt.Sprintf("%q %q", e.SPIFFEID, e.Selectors) },
+		content: func(e *identity.Entry) string { // a selector is never empty, and has no line break
+			return strings.Join(api.SelectorsToWire(e.Selectors), "\n") + "\n\n" + e.SPIFFEID
+		},
 		similar: func(e *identity.Entry) string { return e.SPIFFEID },
 		inherit: func(_ *run, p *pairing[identity.Entry]) { p.next.ID = p.old.ID },
 
