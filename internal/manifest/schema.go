@@ -48,7 +48,8 @@ func (k *Kind) schema() object {
 func schemaOf(fields []field, record any) object {
 	properties, required := object{}, []string{}
 	for _, f := range fields {
-		if properties[f.name] = described(f.schema(fieldOf(record, f.name).Type()), f.doc); f.required {
+		properties[f.name] = described(f.schema(fieldOf(record, f.name).Type()), f.doc)
+		if f.required {
 			required = append(required, f.name)
 		}
 	}

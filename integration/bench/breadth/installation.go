@@ -140,7 +140,8 @@ func (in *installation) addTrust(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if tokens.URL = "https://" + name + ".invalid"; name == "main" {
+		if name == "main" {
+			tokens.URL = "https://main.invalid"
 			if in.variables["TOKEN"], err = tokens.Token("t7", "a1", "node-1"); err != nil {
 				return err
 			}
