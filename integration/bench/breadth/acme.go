@@ -69,7 +69,8 @@ func orderCertificate(ctx context.Context, in *installation) error {
 	if err != nil {
 		return err
 	}
-	csr, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{DNSNames: []string{"fleet.test"}}, key)
+	request := &x509.CertificateRequest{DNSNames: []string{"fleet.test"}}
+	csr, err := x509.CreateCertificateRequest(rand.Reader, request, key)
 	if err != nil {
 		return err
 	}

@@ -34,7 +34,8 @@ func entryChanges() []sequence {
 			one("entry delete $NS/new").as("entry delete"),
 		},
 		{
-			one("entry create -s k8s:cluster:main --id " + everyPod).as("entry create: for a whole cluster"),
+			one("entry create -s k8s:cluster:main --accept default-id-lost --id " + everyPod).
+				as("entry create: for a whole cluster"),
 			one("entry delete " + everyPod).as("entry delete: for a whole cluster"),
 		},
 		{
@@ -104,7 +105,7 @@ func accessChanges() []sequence {
 				"--default-id /third/{k8s:ns}/{k8s:sa}").as("kube add"),
 			one("kube delete third").as("kube delete: without entries"),
 		},
-		{one("kube update edge --default-id /e/{k8s:ns}/{k8s:sa}").as("kube update")},
+		{one("kube update edge --default-id /e/{k8s:ns}/{k8s:sa} --accept default-identity").as("kube update")},
 		{one("idp add ci --issuer https://ci.invalid --jwks-file ci/jwks.json " +
 			"--require repository_owner_id=4712 --replace").as("idp add --replace")},
 		{

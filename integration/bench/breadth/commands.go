@@ -129,7 +129,7 @@ func diffs() []sequence {
 
 func agentCommands() []sequence {
 	agent := func(line string) row { return one(agentProgram + " " + line) }
-	return append(each(
+	return each(
 		agent("fetch x509"), agent("fetch jwt --audience y"), agent("fetch bundles"), agent("explain"),
 		agent("fetch x509 --direct --server $MEMBER --ca-pin $PIN --token-path token").
 			as(agentProgram+" fetch x509 --direct"),
@@ -137,6 +137,7 @@ func agentCommands() []sequence {
 		agent("secret put live/new --file value"), agent("envoy rbac --port 8080"),
 		agent("transit encrypt shared --file value"), agent("transit hmac shared --file value"),
 		agent("transit sign releases --file value"), agent("transit random --bytes 16"),
-	), sequence{agent("transit decrypt shared --file ciphertext.txt").as(agentProgram + " transit decrypt $CIPHERTEXT")},
-		sequence{agent("transit verify releases --file value --proof $SIGNATURE")})
+		agent("transit decrypt shared --file ciphertext.txt").as(agentProgram+" transit decrypt $CIPHERTEXT"),
+		agent("transit verify releases --file value --proof $SIGNATURE"),
+	)
 }

@@ -41,7 +41,8 @@ func newManifest(teams int) manifest {
 		m.addIntentions(t, func() string { return fmt.Sprint(td, "/ns/t", random.IntN(teams)) })
 
 		policy := func(directory, id string) object {
-			return m.add("secret_policies", object{"prefix": t + "/" + directory + "/", "id": id, "can": []string{"read"}})
+			prefix := t + "/" + directory + "/"
+			return m.add("secret_policies", object{"prefix": prefix, "id": id, "can": []string{"read"}})
 		}
 		for j := range 4 {
 			policy(fmt.Sprint("a", j), fmt.Sprint(ns, "/sa/a", j))

@@ -25,7 +25,8 @@ var lookUps = map[string]struct{ line, expression string }{
 	"SIGNATURE":  {agentProgram + " transit sign releases --file value", `(\S+)`},
 }
 
-// lookUp sets the variables of lookUps that a row uses. It runs before the measurement.
+// lookUp sets the variables of lookUps that a row's name or line has, and writes each to a file such as pin.txt. It
+// runs before the measurement.
 func (in *installation) lookUp(ctx context.Context, r row) error {
 	for name, source := range lookUps {
 		if !strings.Contains(r.name+r.line, "$"+name) {
