@@ -61,6 +61,19 @@ type Lease struct {
 	// ExtendedAt is when ExpiresAt was last moved, and ExtendedBy the Serial of the SVID used. They need level 6.
 	ExtendedAt time.Time `json:"extended_at,omitzero"`
 	ExtendedBy string    `json:"extended_by,omitempty"`
+
+	// The remaining fields need level 10.
+
+	// RenewOnly says that the holder is a Vault client, which may be unable to switch to a new login.
+	RenewOnly bool `json:"renew_only,omitempty"`
+	// Refusal says why such a lease will not be extended. Failure is the error of a renewal that may succeed later. An
+	// extension clears both.
+	Refusal string `json:"refusal,omitempty"`
+	Failure string `json:"failure,omitempty"`
+	// Dropped says that the login is gone, and the lease only stays to report that its holder has lost it.
+	Dropped bool `json:"dropped,omitempty"`
+	// RoleOID is the OID that the login's PostgreSQL role had when it was first seen.
+	RoleOID string `json:"role_oid,omitempty"`
 }
 
 // LoginTime is how long a member may take to make a login. An agent must wait longer.

@@ -98,6 +98,9 @@ func (l *randomLog) lease() secret.Lease {
 	if l.uses(level6) {
 		r.ExtendedAt = l.clock
 	}
+	if l.uses(level10) {
+		r.RenewOnly = true
+	}
 	return r
 }
 

@@ -34,4 +34,6 @@ const (
 const (
 	// BackupKey adds the cluster's backup key to the state, and its fingerprint to the join tokens of members.
 	BackupKey = 10
+	// LeaseDetails adds to a lease whether a Vault client holds it, why it is not extended, and its role's OID.
+	LeaseDetails = 10
 )
