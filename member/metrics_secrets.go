@@ -85,16 +85,20 @@ func collectDatabases(set metrics.Sink, all []secret.Database, leases []*secret.
 	for _, state := range []string{"ready", "failing", "restored"} {
 		set("countersign_databases", float64(count[state]), state)
 	}
-	live, stuck := 0, 0
+	live, ending, stuck := 0, 0, 0
 	for _, l := range leases {
-		if l.Ending == "" {
+		switch {
+		case l.Dropped: // it has no login any more
+		case l.Ending == "":
 			live++
-		} else if !l.Waits() && (l.Trouble != "" || held[l.Database]) {
+		case !l.Waits() && (l.Trouble != "" || held[l.Database]):
 			stuck++
+		default:
+			ending++
 		}
 	}
 	set("countersign_database_leases", float64(live), "live")
-	set("countersign_database_leases", float64(len(leases)-live-stuck), "ending")
+	set("countersign_database_leases", float64(ending), "ending")
 	set("countersign_database_leases", float64(stuck), "stuck")
 	set("countersign_database_leases_limit", databases.MaxLeases)
 }

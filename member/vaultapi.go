@@ -135,6 +135,7 @@ func (v vaultSecrets) Read(ctx context.Context, c vaultapi.Caller, name string,
 	}
 	return vaultapi.Secret{ID: s.Id, Value: s.Value, Version: vaultapi.Version{
 		Number: s.Version, Created: api.TimeFromWire(s.CreatedAt), Expires: api.TimeFromWire(s.ExpiresAt),
+		RenewBy: api.TimeFromWire(s.RefreshAt),
 	}}, nil
 }
 
@@ -287,8 +288,6 @@ func (v vaultRenewals) RenewToken(ctx context.Context, c vaultapi.Caller, id str
 	return err
 }
 
-// RenewLease answers for a lease that this member knows even without a leader, because clients give up a lease at the
-// first error.
 func (v vaultRenewals) RenewLease(ctx context.Context, c vaultapi.Caller, database,
 	id string) (vaultapi.Version, error) {
 	ctx, p, err := v.principal(ctx, c)
@@ -298,11 +297,11 @@ func (v vaultRenewals) RenewLease(ctx context.Context, c vaultapi.Caller, databa
 	briefly, cancel := context.WithTimeout(ctx, renewalCatchUp)
 	defer cancel()
 	behind := v.catchUp(briefly)
-	var l *secret.Lease
+
+	var l *databases.Renewal
 	g, err := v.secrets.Authorize(p, secret.DatabasePrefix+database, secret.Read)
 	if err == nil && behind != nil {
-		l, _ = v.databases.Held(p, database, id)
-		err = fmt.Errorf("%w: catching up with the leader: %v", identity.ErrUnavailable, behind)
+		return vaultapi.Version{}, fmt.Errorf("%w: catching up with the leader: %v", identity.ErrUnavailable, behind)
 	} else if err == nil {
 		l, err = v.databases.Extend(ctx, g, id)
 	}
@@ -310,10 +309,15 @@ func (v vaultRenewals) RenewLease(ctx context.Context, c vaultapi.Caller, databa
 		v.note(c, p, "database.lookup", database, id, err) // the released action of a refused renewal
 		return vaultapi.Version{}, err
 	}
+	return vaultapi.Version{Created: l.CreatedAt, Expires: l.ExpiresAt, RenewBy: l.RenewBy, Warnings: l.Warnings}, err
+}
 
-	lease := vaultapi.Version{Created: l.CreatedAt, Expires: l.ExpiresAt}
-	if err == nil { // a refusal must not repeat what the last extension said
-		lease.Warning = v.databases.Renewals().Warning(l)
+func (v vaultRenewals) PostponeLease(ctx context.Context, login vaultapi.Login, database, id string,
+	cause error) (vaultapi.Version, error) {
+	l, err := v.databases.Postpone(ctx, databases.Unverified(login), database, id, cause)
+	if err != nil {
+		v.count(err)
+		return vaultapi.Version{}, err
 	}
-	return lease, err
+	return vaultapi.Version{Created: l.CreatedAt, Expires: l.ExpiresAt}, nil
 }

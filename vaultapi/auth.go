@@ -154,6 +154,11 @@ func (h *Handler) granted(token string, c credential) *envelope {
 func (h *Handler) token(r *request, call string) (any, error) {
 	c := r.shown
 	if _, err := h.cfg.Service.Identify(r.Context(), r.caller); err != nil {
+		if call == "renew-self" && r.verb == http.MethodPost && isUndecided(err) {
+			answer := h.granted(r.bearer(), c)
+			answer.Warnings = []string{"the token was not extended: " + undecidedText}
+			return answer, nil
+		}
 		return nil, err
 	}
 	switch call {

@@ -2,6 +2,7 @@ package vaultapi
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -11,6 +12,13 @@ import (
 
 // renewTime leaves the rest of requestTime for answering with the time that is left.
 const renewTime = 3 * time.Second
+
+// minAnnounced is the least to which a lease's duration is shortened. Spring Cloud Vault renews a lease of that length
+// every ten seconds anyway, and gives up a much shorter one.
+const minAnnounced = time.Minute
+
+// undecidedText leaves out the cause, because the caller has not been verified.
+const undecidedText = "this member cannot reach the leader or verify the client now. Try again before the expiry"
 
 // Renewals extends tokens and leases for all members. Most clients keep their token's text after a renewal, so its new
 // expiry cannot be sealed into it. id is the SPIFFE ID of a token's login.
@@ -22,6 +30,30 @@ type Renewals interface {
 	// RenewLease extends a lease, to c.Until at the most, and returns its times. The rules of Leases.Lease apply. If
 	// the lease stands but cannot be extended now, it must return the times together with the error.
 	RenewLease(ctx context.Context, c Caller, database, id string) (Version, error)
+	// PostponeLease returns the times of a lease whose renewal cannot be decided, for the reason in cause. It must
+	// extend nothing. It must wrap identity.ErrDenied if the lease is not that of the login, or is no longer allowed.
+	PostponeLease(ctx context.Context, l Login, database, id string, cause error) (Version, error)
+}
+
+// Login is what a caller proved when it logged in.
+type Login struct {
+	ID     string         // its first identity at that time
+	Basis  identity.Basis // of an SVID
+	PodUID string         // of a pod's token
+}
+
+// isUndecided tells an outage, such as that of a Kubernetes API server, from a denial. A renewal then answers with the
+// time that is left and extends nothing, because Spring Cloud Vault gives up for good at the first error.
+func isUndecided(err error) bool {
+	return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrExhausted)
+}
+
+// leaseSeconds returns the duration to announce for a lease.
+func (h *Handler) leaseSeconds(l Version) int64 {
+	if l.RenewBy.IsZero() || h.cfg.Renewals == nil {
+		return h.secondsUntil(l.Expires)
+	}
+	return min(h.secondsUntil(l.Expires), max(h.secondsUntil(l.RenewBy), int64(minAnnounced/time.Second)))
 }
 
 // limitLife sets the expiry of a new token, and the limit of its renewals. Neither exceeds the life of the SVID or the
@@ -72,16 +104,32 @@ func (h *Handler) renewToken(r *request) (warnings []string) {
 func (h *Handler) renewLease(r *request, database, id string) (_ Version, warnings []string, _ error) {
 	if r.shown.Limit > r.shown.Until {
 		if _, err := h.cfg.Service.Identify(r.Context(), r.caller); err != nil {
-			return Version{}, nil, err
+			return h.postponeLease(r, database, id, err)
 		}
 		warnings = h.renewToken(r)
 	}
 	l, err := h.cfg.Renewals.RenewLease(r.Context(), r.caller, database, id)
-	if l.Warning != "" {
-		warnings = append(warnings, l.Warning)
+	warnings = append(warnings, l.Warnings...)
+	switch {
+	case err == nil:
+		return l, warnings, nil
+	case l.Expires.IsZero():
+		return h.postponeLease(r, database, id, err)
 	}
-	if err != nil && !l.Expires.IsZero() {
-		return l, append(warnings, "the lease was not extended: "+identity.Printable(err.Error())), nil
+	return l, append(warnings, "the lease was not extended: "+identity.Printable(err.Error())), nil
+}
+
+// postponeLease answers a renewal that has failed before its lease was found.
+func (h *Handler) postponeLease(r *request, database, id string, cause error) (_ Version, warnings []string, _ error) {
+	if !isUndecided(cause) {
+		return Version{}, nil, cause
 	}
-	return l, warnings, err
+
+	// The pod's token was verified at the login, and has been sealed since.
+	login := Login{ID: r.shown.ID, Basis: r.shown.Basis, PodUID: peek(r.shown.PodToken).podUID}
+	l, err := h.cfg.Renewals.PostponeLease(r.Context(), login, database, id, cause)
+	if errors.Is(err, identity.ErrNotFound) { // this member may be behind, and a client never retries a lost lease
+		err = cause
+	}
+	return l, []string{"the lease was not extended: " + undecidedText}, err
 }

@@ -5,6 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secret"
 )
@@ -16,11 +19,16 @@ const (
 
 // sharedRenewals stands for the replicated state. Its lease ends with the caller's token.
 type sharedRenewals struct {
-	warning string
+	warnings []string
 	Leases
 	until  map[string]int64
 	writes int
 	fault  error
+
+	reserve   time.Duration // by which RenewBy precedes the expiry
+	postponed Version
+	refusal   error // of PostponeLease
+	login     Login // that it was last given
 }
 
 func (s *sharedRenewals) RenewToken(_ context.Context, _ Caller, _ string, t secret.Token) error {
@@ -36,7 +44,12 @@ func (s *sharedRenewals) RenewedUntil(_ string, t secret.Token) (int64, error) {
 }
 
 func (s *sharedRenewals) RenewLease(_ context.Context, c Caller, _, _ string) (Version, error) {
-	return Version{Expires: c.Until, Warning: s.warning}, s.fault
+	return Version{Expires: c.Until, RenewBy: c.Until.Add(-s.reserve), Warnings: s.warnings}, s.fault
+}
+
+func (s *sharedRenewals) PostponeLease(_ context.Context, l Login, _, _ string, _ error) (Version, error) {
+	s.login = l
+	return s.postponed, s.refusal
 }
 
 func newRenewingWorld(t *testing.T, maxTTL time.Duration) (*world, *sharedRenewals) {
@@ -83,7 +96,7 @@ func TestRenewalPassesOnAWarning(t *testing.T) {
 	token := w.login("jwt", w.goodJWT())
 	w.expect(200, `"warnings":null`, renewLease, token)
 
-	shared.warning = "open sessions keep the old settings"
+	shared.warnings = []string{"open sessions keep the old settings"}
 	w.expect(200, `"warnings":["open sessions keep the old settings"]`, renewLease, token)
 }
 
@@ -98,4 +111,63 @@ func TestRevocationLastsForTheRenewableLife(t *testing.T) {
 	if revocations.of.Until != end.Unix() {
 		t.Errorf("the revocation is kept until %d, want %d", revocations.of.Until, end.Unix())
 	}
+}
+
+func TestRenewalAnnouncesAnEarlierExpiry(t *testing.T) {
+	for reserve, want := range map[time.Duration]string{
+		0: `"lease_duration":900,`, 5 * time.Minute: `"lease_duration":600,`, 890 * time.Second: `"lease_duration":60,`,
+	} {
+		w, shared := newRenewingWorld(t, time.Hour)
+		shared.reserve = reserve
+		w.expect(200, want, renewLease, w.login("jwt", w.goodJWT()))
+	}
+
+	w, shared := newRenewingWorld(t, 0)
+	token := w.login("jwt", w.goodJWT())
+	w.now, shared.reserve = w.now.Add(870*time.Second), 10*time.Second
+	w.expect(200, `"lease_duration":30,`, renewLease, token)
+}
+
+// unverifying is a Service that rejects every caller.
+type unverifying struct {
+	Service
+	err error
+}
+
+func (u unverifying) Identify(context.Context, Caller) ([]string, error) { return nil, u.err }
+
+func TestUnverifiedRenewalExtendsNothing(t *testing.T) {
+	w, shared := newRenewingWorld(t, time.Hour)
+	signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: newKey()}, nil))
+	w.pod = must(jwt.Signed(signer).Claims(object{
+		"sub": "system:serviceaccount:shop:web", "exp": w.now.Add(time.Hour).Unix(),
+		"kubernetes.io": object{"pod": object{"uid": "p1"}},
+	}).Serialize())
+	token := w.login("kubernetes", w.pod)
+	w.now = w.now.Add(10 * time.Minute)
+	shared.postponed.Expires = w.now.Add(4 * time.Minute)
+
+	for _, outage := range []error{identity.ErrUnavailable, identity.ErrExhausted} {
+		w.cfg.Service = unverifying{w, outage}
+		w.expect(200, `"lease_duration":300,`, renewSelf, token)
+		w.expect(200, `"lease_duration":240,`, renewLease, token)
+		w.expect(200, "was not extended", renewLease, token)
+	}
+	if want := (Login{ID: web, PodUID: "p1"}); shared.writes != 0 || shared.login != want {
+		t.Errorf("got %d writes for the login %+v, want none for %+v", shared.writes, shared.login, want)
+	}
+
+	w.cfg.Service = unverifying{w, identity.ErrUnavailable}
+	w.expect(503, "unavailable", "GET auth/token/lookup-self", token)
+	shared.refusal = identity.ErrDenied
+	w.expect(403, "permission denied", renewLease, token)
+	shared.refusal = identity.ErrNotFound
+	w.expect(503, "unavailable", renewLease, token)
+
+	w.cfg.Service, shared.refusal = unverifying{w, identity.ErrUnauthenticated}, nil
+	w.expect(403, "invalid token", renewSelf, token)
+	w.expect(403, "invalid token", renewLease, token)
+
+	w.cfg.Service, w.now = unverifying{w, identity.ErrUnavailable}, w.now.Add(5*time.Minute)
+	w.expect(403, "invalid token", renewSelf, token)
 }

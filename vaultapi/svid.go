@@ -170,7 +170,8 @@ func (h *Handler) verifyJWT(token string) (credential, error) {
 // unverified is what a JWT says about itself. Before it is verified, that may only select the verifier.
 type unverified struct {
 	jwt.Claims
-	keyID string
+	keyID  string
+	podUID string
 }
 
 // peek returns the zero value for a malformed token.
@@ -183,5 +184,14 @@ func peek(token string) unverified {
 	if err != nil || parsed.UnsafeClaimsWithoutVerification(&claims) != nil {
 		return unverified{}
 	}
-	return unverified{claims, parsed.Headers[0].KeyID}
+
+	var private struct {
+		Kubernetes struct {
+			Pod struct {
+				UID string `json:"uid"`
+			} `json:"pod"`
+		} `json:"kubernetes.io"`
+	}
+	_ = parsed.UnsafeClaimsWithoutVerification(&private) // another issuer may give the claim another form
+	return unverified{claims, parsed.Headers[0].KeyID, private.Kubernetes.Pod.UID}
 }

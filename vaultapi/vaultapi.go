@@ -62,7 +62,9 @@ type Caller struct {
 type Version struct {
 	Number           uint64
 	Created, Expires time.Time // a zero Expires means never
-	Warning          string    // for the client; only Renewals.RenewLease sets it
+	// RenewBy is the earlier expiry to announce for a lease that can be extended. If it is zero, Expires is announced.
+	RenewBy  time.Time
+	Warnings []string // for the client; only Renewals.RenewLease sets them
 }
 
 // Secret is one value of a secret, or a database login.

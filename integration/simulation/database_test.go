@@ -300,17 +300,17 @@ func (w *world) checkLogins(p period) error {
 
 // The model has no rights, settings or objects, so the remaining methods find nothing.
 
-func (*session) CanCreate(context.Context) error                              { return nil }
-func (*session) Definers(context.Context) (map[string]string, error)          { return nil, nil }
-func (*session) ActAsGroup() error                                            { return errors.ErrUnsupported }
-func (*session) Extend(context.Context, string, time.Duration) error          { return errors.ErrUnsupported }
-func (*session) TimeLeft(context.Context) (map[string]time.Duration, error)   { return nil, nil }
-func (*session) HandOver(context.Context) (bool, error)                       { return false, nil }
-func (*session) OldestSessions(context.Context) (map[string]time.Time, error) { return nil, nil }
-func (*session) Owners(context.Context) ([]string, error)                     { return nil, nil }
-func (*session) Missing(context.Context, []string) ([]string, error)          { return nil, nil }
-func (*session) EndOrphanedSessions(context.Context) (bool, error)            { return false, nil }
-func (*session) Inspect(context.Context) (dblogin.Setup, error)               { return dblogin.Setup{}, nil }
+func (*session) CanCreate(context.Context) error                            { return nil }
+func (*session) Definers(context.Context) (map[string]string, error)        { return nil, nil }
+func (*session) ActAsGroup() error                                          { return errors.ErrUnsupported }
+func (*session) Extend(context.Context, string, time.Duration) error        { return errors.ErrUnsupported }
+func (*session) TimeLeft(context.Context) (map[string]time.Duration, error) { return nil, nil }
+func (*session) HandOver(context.Context) (bool, error)                     { return false, nil }
+func (*session) LimitConnections(context.Context, string, int) error        { return nil }
+func (*session) Owners(context.Context) ([]string, error)                   { return nil, nil }
+func (*session) Missing(context.Context, []string) ([]string, error)        { return nil, nil }
+func (*session) EndOrphanedSessions(context.Context) (bool, error)          { return false, nil }
+func (*session) Inspect(context.Context) (dblogin.Setup, error)             { return dblogin.Setup{}, nil }
 
 func (s *session) LockOut(ctx context.Context, id string) error { return s.Disable(ctx, id) }
 
@@ -322,6 +322,10 @@ func (*session) Compare(context.Context, string) (dblogin.Difference, error) {
 	return dblogin.NoDifference, nil
 }
 
-func (*session) CopySettings(context.Context, string) (dblogin.Difference, time.Time, error) {
-	return dblogin.OtherSettings, time.Time{}, errors.ErrUnsupported
+func (*session) CopySettings(context.Context, string) (dblogin.Difference, error) {
+	return dblogin.OtherSettings, errors.ErrUnsupported
+}
+
+func (*session) Accounts(context.Context, []string) (map[string]dblogin.Account, error) {
+	return nil, nil
 }

@@ -78,6 +78,10 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	}
 	blocking := slices.Clone(warnings)
 	for _, f := range s.inspect(ctx, session, name, c, s.findAliases(ctx, session, name, c)) {
+		if f.Wrong && !c.keepsGroup(old, req.Moved) {
+			return nil, fmt.Errorf("%w: database %s was not stored, because %s", identity.ErrPrecondition, name,
+				f.Text())
+		}
 		if !slices.Contains(warnings, f.Text()) { // the test login may have shown it already
 			warnings = append(warnings, f.Text())
 		}
@@ -91,10 +95,9 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 	if err := s.checkMove(name, old, c, req.Moved); err != nil { // the test took time
 		return nil, err
 	}
-	if old != nil {
-		c.Changed = old.Changed || old.stamp() != c.stamp()
-	} else { // the leases of an abandoned database with this name may still be there
-		c.Changed = len(s.cfg.State.Leases(name)) > 0
+	cutOff, err := s.judgeChange(ctx, name, old, c, req.Moved)
+	if err != nil {
+		return nil, err
 	}
 	if d == nil {
 		if _, err := s.cfg.State.PutDatabase(ctx, secret.Database{Name: name}); err != nil {
@@ -105,7 +108,7 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		return nil, err
 	}
 	out := s.describe(name)
-	out.Warnings = append(out.Warnings, warnings...)
+	out.Warnings = slices.Concat(out.Warnings, warnings, cutOff)
 	return out, nil
 }
 
@@ -199,7 +202,7 @@ func (s *Service) test(ctx context.Context, session Session, req *adminv1.AddDat
 		return warnings, nil
 	}
 	var ids []string
-	for _, l := range s.cfg.State.Leases(req.Database.Name) {
+	for _, l := range s.logins(req.Database.Name) {
 		ids = append(ids, l.ID)
 	}
 	return warnings, session.CanEnd(ctx, ids)
@@ -208,7 +211,7 @@ func (s *Service) test(ctx context.Context, session Session, req *adminv1.AddDat
 // checkMove refuses settings under which the sweep would look for existing logins in the wrong place, and take them
 // for gone.
 func (s *Service) checkMove(name string, old, c *settings, moved bool) error {
-	n := len(s.cfg.State.Leases(name))
+	n := len(s.logins(name))
 	switch {
 	case old == nil || n == 0:
 	case c.Engine != old.Engine || c.Database != old.Database || c.Group != old.Group:

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
+	"countersign.io/countersign/server/internal/renewals"
 )
 
 const leasePage = 1000
@@ -65,7 +66,7 @@ func (s *Service) change(ctx context.Context, name string, edit func(*secret.Dat
 
 // describe returns everything about a database but its passwords.
 func (s *Service) describe(name string) *adminv1.Database {
-	out := &adminv1.Database{Name: name, State: "deleted", Leases: int32(len(s.cfg.State.Leases(name)))}
+	out := &adminv1.Database{Name: name, State: "deleted", Leases: int32(len(s.logins(name)))}
 	d, ok := s.cfg.State.Database(name)
 	if !ok {
 		return out
@@ -119,6 +120,7 @@ func (s *Service) ListLeases(ctx context.Context, req *adminv1.ListLeasesRequest
 	if err != nil {
 		return nil, err
 	}
+	unextended := s.unextendedByID(req.Name)
 	for _, l := range s.cfg.State.Leases(req.Name) {
 		if l.Key() <= req.After {
 			continue
@@ -129,6 +131,8 @@ func (s *Service) ListLeases(ctx context.Context, req *adminv1.ListLeasesRequest
 			Reason: l.Ending, Trouble: s.trouble(l), Dependents: dependents[l.ID],
 		}
 		switch {
+		case l.Dropped:
+			one.State = "lost"
 		case l.Waits():
 			one.State, one.Trouble = "waiting", l.Trouble
 		case one.Trouble != "":
@@ -137,6 +141,9 @@ func (s *Service) ListLeases(ctx context.Context, req *adminv1.ListLeasesRequest
 			one.State = "ending"
 		case l.Made:
 			one.State = "active"
+		}
+		if noted := unextended[l.ID]; noted != nil && one.Trouble == "" {
+			one.Trouble = "not extended because " + renewals.Reason(noted)
 		}
 		if out.Leases = append(out.Leases, one); len(out.Leases) == leasePage {
 			out.Next = l.Key()
@@ -149,7 +156,7 @@ func (s *Service) ListLeases(ctx context.Context, req *adminv1.ListLeasesRequest
 // trouble says why a lease that must end is still there; empty: nothing has failed.
 func (s *Service) trouble(l *secret.Lease) string {
 	switch d, ok := s.cfg.State.Database(l.Database); {
-	case !ok || l.Ending == "" || l.Waits():
+	case !ok || l.Ending == "" || l.Waits() || l.Dropped:
 		return ""
 	case d.Restored:
 		return restoredText(d.Name)
@@ -160,6 +167,7 @@ func (s *Service) trouble(l *secret.Lease) string {
 
 // Examine reports databases that wait for an operator, logins that cannot be renewed or ended, and risky set-ups.
 func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+	s.renewals.ExamineStored(ctx, x)
 	s.renewals.Examine(ctx, x)
 	s.examineRecords(ctx, x)
 	s.examineSetups(ctx, x)

@@ -1,10 +1,10 @@
 // Package databases gives workloads logins in databases, and ends them.
 //
-// Any member makes a login (logins.go) and extends it (extend.go). The leader marks the leases that must end (judge.go,
-// endings.go). For each database it ends the marked ones (sweep.go), and hands over what the others create
-// (handover.go). It also recovers extensions that the cluster has lost (lost.go), and finds logins that the database
-// has lost (missing.go). The operators' calls are in add.go, rotate.go, resume.go and admin.go, and the advice on a
-// database's set-up is in inspect.go.
+// Any member makes a login (logins.go) and extends it (extend.go), also for Vault clients (clients.go, changes.go).
+// The leader marks the leases that must end (judge.go, endings.go). For each database it ends the marked ones
+// (sweep.go), and hands over what the others create (handover.go). It also recovers extensions that the cluster has
+// lost (lost.go), and finds logins that the database has lost (missing.go). The operators' calls are in add.go,
+// rotate.go, resume.go and admin.go, and the advice on a database's set-up is in inspect.go.
 package databases
 
 import (
@@ -62,6 +62,7 @@ type State interface {
 	DeleteDatabase(ctx context.Context, name string) error
 	DeleteLease(ctx context.Context, key string) error
 	History() epoch.History
+	Level() uint32
 	Revocations() *revocation.Set
 }
 
@@ -107,8 +108,9 @@ type Session interface {
 	HandOver(ctx context.Context) (bool, error)
 	ActAsGroup() error
 	Compare(ctx context.Context, id string) (dblogin.Difference, error)
-	CopySettings(ctx context.Context, id string) (remains dblogin.Difference, copiedAt time.Time, err error)
-	OldestSessions(ctx context.Context) (map[string]time.Time, error)
+	CopySettings(ctx context.Context, id string) (remains dblogin.Difference, err error)
+	LimitConnections(ctx context.Context, id string, n int) error
+	Accounts(ctx context.Context, ids []string) (map[string]dblogin.Account, error)
 	Owners(ctx context.Context) ([]string, error)
 	Missing(ctx context.Context, ids []string) ([]string, error)
 	EndOrphanedSessions(ctx context.Context) (busy bool, err error)
@@ -146,7 +148,7 @@ func New(cfg Config) *Service {
 		cfg: cfg, wake: make(chan struct{}, 1), creating: map[string]chan struct{}{},
 		nextPhase: map[string]int{},
 	}
-	s.renewals = renewals.New(cfg.State, cfg.Now, s.oldestSessions)
+	s.renewals = renewals.New(cfg.State, cfg.Now, func() []*secret.Lease { return s.unextended("") })
 	return s
 }
 
@@ -181,6 +183,9 @@ type settings struct {
 	// Changed says that leases without a stamp may have been made with other settings: see outdates. A 0.5.0 member
 	// ignores it, and drops it when it writes the settings.
 	Changed bool `json:"changed,omitempty"`
+	// Harmless lists the changes after which Vault clients keep their logins. A 0.10.0 member ignores it, and drops it
+	// when it writes the settings. Those logins are then out of date, as they would be under that release.
+	Harmless []harmlessChange `json:"harmless,omitempty"`
 
 	version string // of the secret
 }
@@ -193,6 +198,9 @@ func (c *settings) fillDefaults() {
 
 // maxAge is the age up to which a login is extended.
 func (c *settings) maxAge() time.Duration { return cmp.Or(c.MaxTTL, c.TTL) }
+
+// hasAgeLeft reports whether the maximum age leaves room for an extension of the lease.
+func (c *settings) hasAgeLeft(l *secret.Lease) bool { return l.Life() < c.maxAge() }
 
 func (c *settings) check() error {
 	errs := []error{c.Target.Check()}

@@ -46,14 +46,22 @@ func refuseOutdated(difference dblogin.Difference) error {
 	return fmt.Errorf("%w: %w", identity.ErrPrecondition, outdatedError{difference})
 }
 
-// settingsPolicy says what happens to a login that differs from a new one only in its role's settings.
-type settingsPolicy int
+// holderKind says what happens to a login that differs from a new one in a way that can be corrected or tolerated.
+type holderKind int
 
 const (
-	// replaceLogin is for agents, because only a new login makes all of a program's sessions get the new settings.
-	replaceLogin settingsPolicy = iota
-	// copySettings is for Vault clients, because many of them cannot switch logins, and would lose the database.
-	copySettings
+	// agent gets a new login, because only that makes all of a program's sessions follow the change.
+	agent holderKind = iota
+	// vaultClient keeps its login, because many such clients cannot switch logins, and would lose the database.
+	vaultClient
+)
+
+// The warnings for a Vault client whose login is extended.
+const (
+	warnCopied = "this login's settings differed from those of its database group, and were replaced with the " +
+		"group's. Open sessions keep the old settings until they reconnect"
+	warnRecreated = "this login's role was created again, for example from a dump, and may have lost its password. " +
+		"Request a new login if it cannot connect"
 )
 
 // newID returns the ID for a database's next lease: its phase, 70 random bits, and the stamp of the settings.
@@ -140,40 +148,20 @@ func (s *Service) keep(ctx context.Context, g secrets.Grant, l *secret.Lease) (*
 	if !extend {
 		return nil, nil
 	}
-	extended, err := s.extend(ctx, g, l, replaceLogin)
+	extended, err := s.extend(ctx, g, l, agent)
 	if errors.Is(err, errOutdated) && g.OneOff {
 		return nil, nil
 	}
 	if err != nil && !now.Before(spread(l, termStart(l), l.ExpiresAt)) {
 		return nil, nil // somebody may have dropped the login
 	}
-	return extended, err
-}
-
-// Extend gives a lease of the workload another TTL, within the database's maximum age and the workload's credential.
-// It refuses as Held does. A lease that stands but cannot be extended is returned together with the reason. If only the
-// settings of a PostgreSQL login differ from the group's, the login gets the group's.
-func (s *Service) Extend(ctx context.Context, g secrets.Grant, id string) (*secret.Lease, error) {
-	if _, err := s.Held(g.Principal, databaseOf(g), id); err != nil {
+	if err != nil {
 		return nil, err
 	}
-	l := s.current(g, id)
-	if l == nil {
-		return nil, fmt.Errorf("%w: the lease has expired", identity.ErrNotFound)
-	}
-	extended, err := s.extend(ctx, g, l, copySettings)
-	s.recordOutcome(l.Database, l, err)
-	if outdated, ok := errors.AsType[outdatedError](err); ok {
-		s.renewals.RecordRefusal(l, string(outdated.difference))
-	}
-	if err == nil || errors.Is(err, identity.ErrDenied) || errors.Is(err, identity.ErrUnauthenticated) {
-		return extended, err
-	}
-	return s.current(g, id), err
+	return extended.Lease, nil
 }
 
-func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
-	policy settingsPolicy) (*secret.Lease, error) {
+func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease, holder holderKind) (*Renewal, error) {
 	_, c, err := s.usable(l.Database)
 	if err != nil {
 		return nil, err
@@ -185,10 +173,10 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
 	switch {
 	case gain <= 0: // this comes first, because check must not blame a change for an expiry that was due anyway
 		return nil, fmt.Errorf("%w: %w", identity.ErrPrecondition, errAtLimit)
-	case c.outdates(l):
+	case holder == agent && c.outdates(l), !c.extendsClient()(l):
 		return nil, refuseOutdated(otherTarget)
 	case gain < term/10 && now.Before(l.RefreshAt()): // a client in a loop must not cause a write each time
-		return l, nil
+		return &Renewal{Lease: l, RenewBy: renewBy(l, c)}, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, extendTime)
 	defer cancel()
@@ -203,8 +191,12 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
 	}
 	defer session.Close()
 
+	warnings, err := s.checkAccount(ctx, session, &next, holder)
+	if err != nil {
+		return nil, err
+	}
 	difference, compareErr := session.Compare(ctx, l.ID)
-	copies := difference == dblogin.OtherSettings && policy == copySettings
+	copies := difference == dblogin.OtherSettings && holder == vaultClient
 	switch {
 	case errors.Is(compareErr, dblogin.ErrPartlyCompared): // that is no reason to stop a program
 		session.Close()
@@ -224,10 +216,16 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
 		audit.Detail{Key: "until", Value: next.ExpiresAt.Format(time.RFC3339)}); err != nil {
 		return nil, err
 	}
-	// 2. Copy the settings. After a crash here, the next renewal finds no difference, and extends the login.
+	// 2. Bring the login up to date. After a crash here, the next renewal does the rest.
 	if copies {
 		if err := s.copyGroupSettings(ctx, session, l); err != nil {
 			return nil, err
+		}
+		warnings = append(warnings, warnCopied)
+	}
+	if c.mayHaveOtherLimit(l) {
+		if err := session.LimitConnections(ctx, l.ID, c.Connections); err != nil {
+			return nil, failed(l.Database, err)
 		}
 	}
 	// 3. Extend the login. After a crash here, the leader still ends it at the old expiry.
@@ -235,25 +233,50 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease,
 		return nil, failed(l.Database, err)
 	}
 	// 4. Commit the lease. That fails if the leader has marked it meanwhile.
+	next.RenewOnly = holder == vaultClient && s.storesLeaseDetails()
+	next.Refusal, next.Failure = "", ""
 	if next, err = s.cfg.State.PutLease(ctx, next); err != nil {
 		return nil, failed(l.Database, fmt.Errorf("extending the lease: %w", err))
 	}
 	s.renewals.RecordComparison(&next, compareErr)
-	return &next, nil
+	return &Renewal{Lease: &next, RenewBy: renewBy(&next, c), Warnings: warnings}, nil
+}
+
+// checkAccount refuses a login that cannot connect. It gives l its role's OID, if it has none yet.
+func (s *Service) checkAccount(ctx context.Context, session Session, l *secret.Lease,
+	holder holderKind) (warnings []string, _ error) {
+	accounts, err := session.Accounts(ctx, []string{l.ID})
+	if err != nil {
+		return nil, failed(l.Database, err)
+	}
+
+	account := accounts[l.ID]
+	switch {
+	case account.Locked:
+		return nil, refuseOutdated(dblogin.Locked)
+	case isRecreated(l, account) && holder == agent:
+		return nil, refuseOutdated(dblogin.Recreated)
+	case isRecreated(l, account): // the dump may have had the password, and the client has no other login
+		return []string{warnRecreated}, nil
+	case l.RoleOID == "" && s.storesLeaseDetails():
+		l.RoleOID = account.OID
+	}
+	return nil, nil
+}
+
+func isRecreated(l *secret.Lease, account dblogin.Account) bool {
+	return l.RoleOID != "" && account.OID != "" && l.RoleOID != account.OID
 }
 
 func (s *Service) copyGroupSettings(ctx context.Context, session Session, l *secret.Lease) error {
-	remains, copiedAt, err := session.CopySettings(ctx, l.ID)
+	remains, err := session.CopySettings(ctx, l.ID)
 	switch {
 	case err != nil:
 		return failed(l.Database, err)
 	case remains != dblogin.NoDifference:
 		return refuseOutdated(remains)
-	case copiedAt.IsZero(): // another member has just copied them
-		return nil
 	}
 
-	s.renewals.RecordCopy(l, copiedAt)
 	s.cfg.Log.Warn("copied the group's settings to a Vault client's database login; open sessions keep the old ones",
 		"database", l.Database, "username", dblogin.Username(l.ID), "id", l.Identity)
 	return nil

@@ -146,10 +146,67 @@ func (s *Service) inspect(ctx context.Context, session Session, name string, c *
 	// A management account that may not list the logins can still see their objects.
 	definers, definersErr := session.Definers(ctx)
 	found = append(found, adviseOnDefiners(definers, s.cfg.State.Leases(name), unknown)...)
-	if err := cmp.Or(setupErr, definersErr); err != nil {
+	unusable, accountsErr := s.adviseOnAccounts(ctx, session, name)
+	found = append(found, unusable...)
+	if err := cmp.Or(setupErr, definersErr, accountsErr); err != nil {
 		found = append(found, notInspected(err))
 	}
 	return found
+}
+
+// adviseOnAccounts names the logins in use that cannot connect, or may be unable to.
+func (s *Service) adviseOnAccounts(ctx context.Context, session Session, name string) (found []setupFinding, _ error) {
+	var ids []string
+	for _, l := range s.inUse(name) {
+		ids = append(ids, l.ID)
+	}
+	if len(ids) == 0 {
+		return nil, nil
+	}
+	accounts, err := session.Accounts(ctx, ids)
+	if err != nil {
+		return nil, err
+	}
+
+	var locked, recreated []*secret.Lease
+	for _, l := range s.inUse(name) { // again, because the leader locks the logins that have ended meanwhile
+		if accounts[l.ID].Locked {
+			locked = append(locked, l)
+		} else if isRecreated(l, accounts[l.ID]) {
+			recreated = append(recreated, l)
+		}
+	}
+
+	if len(locked) > 0 {
+		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
+			Problem: fmt.Sprintf("%s connect and will not be extended, including %s of %s, because %s",
+				prose.Count(len(locked), "login cannot", "logins cannot"), dblogin.Username(locked[0].ID),
+				locked[0].Identity, dblogin.Locked),
+			Remedy: "unlock those accounts in the database, or restart the programs so that they get new logins. " +
+				"Locking an account does not keep a workload from getting another. To do that, deny the workload in " +
+				"the secret policy of " + secret.DatabasePrefix + name,
+		}})
+	}
+	if len(recreated) > 0 {
+		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
+			Problem: fmt.Sprintf("the roles of %s were created again, including %s of %s. If they come from a dump "+
+				"without passwords, as in some major upgrades, those logins cannot connect",
+				prose.Count(len(recreated), "login", "logins"), dblogin.Username(recreated[0].ID),
+				recreated[0].Identity),
+			Remedy: "restart the Vault clients and the runs of exec that use those logins. Agents replace the other " +
+				"logins shortly before they expire. This warning ends when the old logins expire or are revoked",
+		}})
+	}
+	return found, nil
+}
+
+// inUse returns a database's live leases, without those that have been replaced.
+func (s *Service) inUse(name string) []*secret.Lease {
+	leases, replaced := s.cfg.State.Leases(name), map[string]bool{}
+	for _, l := range leases {
+		replaced[l.Replaces] = replaced[l.Replaces] || l.Made
+	}
+	return slices.DeleteFunc(leases, func(l *secret.Lease) bool { return !l.Made || l.Ending != "" || replaced[l.ID] })
 }
 
 // adviseOnLostGroup names the logins in use that have lost their group. From PostgreSQL 16 on, a membership depends on

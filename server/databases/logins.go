@@ -111,6 +111,12 @@ func (s *Service) Login(ctx context.Context, g secrets.Grant, have string) (*sec
 	if outdated { // all logins of the group are, and their workloads must not restart together
 		refreshAt = spread(l, termStart(l), l.ExpiresAt)
 	}
+	if g.Capped {
+		refreshAt = l.ExpiresAt
+		if c, err := s.load(l.Database); err == nil {
+			refreshAt = renewBy(l, c)
+		}
+	}
 	return &secretv1.Secret{
 		Name: g.Name, Version: l.Revision, Id: l.ID, Value: value, CreatedAt: timestamppb.New(l.CreatedAt),
 		ExpiresAt: timestamppb.New(l.ExpiresAt), RefreshAt: timestamppb.New(refreshAt),
@@ -123,6 +129,7 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 	l := &secret.Lease{
 		Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
 		Basis: g.Basis, Serial: g.Serial, Mark: g.Mark,
+		RenewOnly: g.Capped && s.storesLeaseDetails(), // only the port for Vault's clients sets Capped
 	}
 	if len(g.Selectors) > 0 {
 		l.Mark = uint64(s.cfg.State.Revocations().MarkAt(g.Revision))
@@ -229,6 +236,10 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	if err == nil {
 		made := stored
 		made.Made = true
+		if s.storesLeaseDetails() {
+			accounts, _ := session.Accounts(ctx, []string{l.ID}) // after an error, the first extension asks again
+			made.RoleOID = accounts[l.ID].OID
+		}
 		if *l, err = s.cfg.State.PutLease(ctx, made); err == nil {
 			return c, nil
 		}
@@ -267,7 +278,7 @@ func (s *Service) admit(l *secret.Lease, replacement bool) (*settings, error) {
 		}
 		all++
 		switch {
-		case other.Database != l.Database:
+		case other.Database != l.Database, other.Dropped:
 		case other.Ending == endMissing: // all holders ask for replacements at once, before the sweep has made room
 		case other.Waits() && waiting < maxWaiting:
 			waiting++

@@ -1,12 +1,9 @@
 package databases
 
 import (
-	"context"
 	"errors"
-	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/renewals"
 )
@@ -25,21 +22,4 @@ func (s *Service) recordOutcome(database string, held *secret.Lease, err error) 
 	default:
 		s.renewals.Record(database, held, err)
 	}
-}
-
-// oldestSessions is the renewals.Sessions.
-func (s *Service) oldestSessions(ctx context.Context, name string) (oldest map[string]time.Time, _ error) {
-	_, c, err := s.usable(name)
-	if err != nil {
-		return nil, err
-	}
-	if s.passwordRejected(name) {
-		return nil, dblogin.ErrPassword
-	}
-
-	err = s.ask(ctx, name, c, func(session Session) (err error) {
-		oldest, err = session.OldestSessions(ctx)
-		return err
-	})
-	return oldest, err
 }

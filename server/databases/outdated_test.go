@@ -1,7 +1,7 @@
 package databases
 
 import (
-	"errors"
+	"slices"
 	"testing"
 	"time"
 
@@ -11,21 +11,16 @@ import (
 )
 
 const (
-	oldSessionsWarning = "open sessions keep the old ones"
-	refusalWarning     = "out of date and cannot be extended"
+	refusalWarning = "out of date and cannot be extended"
+	lossWarning    = "lost its login"
 )
 
-// connectedClient returns the ID of a renewable login that has had a session for 20 minutes.
+// connectedClient returns the ID of a Vault client's renewable login that is 20 minutes old.
 func (w *world) connectedClient() string {
 	w.must(w.setMaxTTL(24 * time.Hour))
-	id := w.login("shop", "").Id
-	w.setOldestSessions(map[string]time.Time{id: time.Now()})
+	id := w.clientLogin().Id
 	w.pass(20 * time.Minute)
 	return id
-}
-
-func (w *world) setOldestSessions(byID map[string]time.Time) {
-	w.set(func() { w.servers["a:1"].oldestSessions = byID })
 }
 
 func (w *world) setDifference(d dblogin.Difference) {
@@ -50,28 +45,22 @@ func TestVaultClientGetsTheGroupsSettings(t *testing.T) {
 			if left := time.Until(l.ExpiresAt); left != time.Hour {
 				t.Errorf("the lease has %v left, want an hour", left)
 			}
-			if got := w.Renewals().Warning(l); (got != "") != wantWarning {
-				t.Errorf("the client is told %q, want a warning: %v", got, wantWarning)
+			if got := slices.Contains(l.Warnings, warnCopied); got != wantWarning {
+				t.Errorf("the client is told %q, want a warning: %v", l.Warnings, wantWarning)
 			}
-			w.wantFinding(true, oldSessionsWarning)
 			w.wantFailing(0)
 			w.pass(20 * time.Minute)
 		}
-
-		w.setOldestSessions(map[string]time.Time{id: time.Now()})
-		w.failStep("open", errors.New("connection refused"))
-		w.wantFinding(true, oldSessionsWarning)
-		w.failStep("open", nil)
-		w.wantFinding(false, oldSessionsWarning)
 	})
 }
 
 func TestAgentReplacesALoginWithOtherSettings(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		id, g := w.connectedClient(), grant("shop")
+		w.must(w.setMaxTTL(24 * time.Hour))
+		id, g := w.login("shop", "").Id, grant("shop")
 		g.Extend = true
 		w.setDifference(dblogin.OtherSettings)
-		w.pass(20 * time.Minute)
+		w.pass(40 * time.Minute)
 		w.must(w.agentAsks(id)())
 		w.wantFinding(false, "Vault client")
 
@@ -129,9 +118,10 @@ func TestRefusedRenewalIsReportedAtOnce(t *testing.T) {
 			w.setDifference(dblogin.OtherSettings)
 			w.servers["a:1"].uncopyable = true
 		},
-		otherTarget: func(w *world) { w.replaceShop("a:1", func(d *adminv1.Database) { d.Connections = 3 }) },
+		dblogin.Locked: func(w *world) { w.setAccount(dblogin.Account{Locked: true}) },
+		otherTarget:    func(w *world) { w.replaceShop("a:1", func(d *adminv1.Database) { d.NoTls = true }) },
 	} {
-		inWorld(t, func(t *testing.T, w *world) {
+		atBothLevels(t, func(t *testing.T, w *world) {
 			w.lead()
 			id := w.connectedClient()
 			change(w)
@@ -148,9 +138,13 @@ func TestRefusedRenewalIsReportedAtOnce(t *testing.T) {
 			w.wantFailing(1)
 			w.pass(20 * time.Minute)
 			w.wantFinding(true, "has already expired")
-			w.pass(10 * time.Minute)
-			w.wantFinding(false, refusalWarning)
+			w.pass(58 * time.Minute)
+			w.wantFinding(true, string(reason))
+			w.wantFailing(1)
+			w.pass(2 * time.Minute)
+			w.wantFinding(false, "Vault client")
 			w.wantFailing(0)
+			w.expect(0)
 		})
 	}
 }
@@ -169,29 +163,18 @@ func TestRefusalIsReportedUntilItsCauseEnds(t *testing.T) {
 		"the client revokes its lease": {func(w *world, id string) {
 			w.must(w.Release(w.t.Context(), grant("shop").Principal, "shop", id))
 		}, true},
-		"the client switches to a new login": {func(w *world, _ string) {
-			w.login("shop", "")
-			w.setOldestSessions(nil)
-		}, true},
 
-		"the client only disconnects":         {func(w *world, _ string) { w.setOldestSessions(nil) }, false},
-		"another instance with its ID starts": {func(w *world, _ string) { w.login("shop", "") }, false},
-		"the client goes on renewing": {func(w *world, id string) {
-			w.login("shop", "")
-			w.setOldestSessions(nil)
-			w.pass(time.Second)
-			w.refused(w.clientRenews(id)(), identity.ErrPrecondition, "out of date")
-		}, false},
+		// Spring reads a new login after a refusal, but its pool keeps the old one. A second replica looks the same.
+		"the client reads a new login": {func(w *world, _ string) { w.clientLogin() }, false},
 		"another workload gets a login": {func(w *world, _ string) {
 			g := grant("shop")
 			g.ID, g.IDs = other, []string{other}
 			_, _, err := w.Login(w.t.Context(), g, "")
 			w.must(err)
-			w.setOldestSessions(nil)
 		}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, func(_ *testing.T, w *world) {
+			atBothLevels(t, func(_ *testing.T, w *world) {
 				id := w.connectedClient()
 				w.setDifference(dblogin.OtherRights)
 				w.refused(w.clientRenews(id)(), identity.ErrPrecondition, "out of date")
@@ -201,55 +184,6 @@ func TestRefusalIsReportedUntilItsCauseEnds(t *testing.T) {
 			})
 		})
 	}
-}
-
-// Spring reads a new login after a refusal, but its pool keeps the old one. A second replica looks the same.
-func TestNewLoginDoesNotSilenceAClientThatKeepsTheOldOne(t *testing.T) {
-	for _, switches := range []bool{false, true} {
-		inWorld(t, func(_ *testing.T, w *world) {
-			w.lead()
-			renew := w.clientRenews(w.connectedClient())
-			w.setDifference(dblogin.OtherRights)
-			w.refused(renew(), identity.ErrPrecondition, "out of date")
-			w.pass(time.Minute)
-			w.login("shop", "")
-			w.wantFailing(0)
-			w.pass(20 * time.Minute)
-			w.wantFailing(1)
-
-			failing := 1
-			if switches {
-				w.setOldestSessions(nil)
-				failing = 0
-			}
-			w.wantFailing(failing)
-
-			w.pass(20 * time.Minute)
-			w.setOldestSessions(nil) // the expiry ends them
-			w.wantFinding(!switches, "has already expired")
-			w.wantFailing(failing)
-
-			w.pass(10 * time.Minute)
-			w.wantFinding(false, refusalWarning)
-			w.wantFailing(0)
-		})
-	}
-}
-
-func TestOneNewLoginEndsOneRefusal(t *testing.T) {
-	inWorld(t, func(_ *testing.T, w *world) {
-		ids := []string{w.connectedClient(), w.connectedClient()}
-		w.setOldestSessions(nil)
-		w.setDifference(dblogin.OtherRights)
-		for _, id := range ids {
-			w.refused(w.clientRenews(id)(), identity.ErrPrecondition, "out of date")
-		}
-		w.wantFinding(true, "2 logins of Vault clients")
-
-		w.pass(time.Minute)
-		w.login("shop", "")
-		w.wantFinding(true, "1 login of a Vault client")
-	})
 }
 
 func TestChangeIsNotBlamedForTheMaxTTL(t *testing.T) {

@@ -20,7 +20,7 @@ func (s *Service) Dependencies() (all []probe.Dependency) {
 		}
 		all = append(all, probe.Dependency{
 			ID: dependencyID(d.Name), Version: c.version,
-			OnDemand: len(s.cfg.State.Leases(d.Name)) == 0, // so that a serverless database can pause
+			OnDemand: len(s.logins(d.Name)) == 0, // so that a serverless database can pause
 			Try:      func(ctx context.Context) error { return s.tryDatabase(ctx, d.Name, c.Address) },
 		})
 	}

@@ -64,16 +64,18 @@ func (s *Service) findAliases(ctx context.Context, session Session, name string,
 }
 
 // adviseOnSharedGroup takes another database to be on the same server if it has the same address, is one of aliases, or
-// has a lease for one of the logins that were found in the group.
+// has a lease for one of the logins that were found in the group. The last sign is no reason to refuse a database,
+// because a copy of a server has the original's logins too.
 func (s *Service) adviseOnSharedGroup(ctx context.Context, name string, c *settings,
-	aliases, logins []string) []setupFinding {
+	aliases, logins []string) (found []setupFinding) {
 	others := s.sameGroupName(name, c)
 	for _, other := range slices.Sorted(maps.Keys(others)) {
 		hasLoginHere := slices.ContainsFunc(logins, func(id string) bool {
 			_, ok := s.cfg.State.Lease(other, id)
 			return ok
 		})
-		if !strings.EqualFold(others[other].Address, c.Address) && !slices.Contains(aliases, other) && !hasLoginHere {
+		sameServer := strings.EqualFold(others[other].Address, c.Address) || slices.Contains(aliases, other)
+		if !sameServer && (!hasLoginHere || found != nil) {
 			continue
 		}
 
@@ -81,12 +83,15 @@ func (s *Service) adviseOnSharedGroup(ctx context.Context, name string, c *setti
 		if set, limited := scope.From(ctx); limited && !set.HasSecret(secret.DatabasePrefix+other) {
 			which = "a database outside your scopes"
 		}
-		return []setupFinding{{severity: checkup.Warning, Advice: dblogin.Advice{
-			Risk: true,
+		found = []setupFinding{{severity: checkup.Warning, Advice: dblogin.Advice{
+			Risk: true, Wrong: sameServer,
 			Problem: fmt.Sprintf("%s uses the same group %q on the same server, so a login for either database also "+
 				"opens the other", which, c.Group),
 			Remedy: "give each database its own group, and revoke that group's privileges in the other database",
 		}}}
+		if sameServer {
+			break
+		}
 	}
-	return nil
+	return found
 }

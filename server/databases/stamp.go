@@ -11,7 +11,8 @@ import (
 )
 
 // A login is a copy of its database's settings: its value has the address and the CA, and its role has the limit of
-// connections. An extension changes none of that, so a login is extended only while those settings are still current.
+// connections. An agent's login is therefore extended only while those settings are still current. changes.go has the
+// exceptions for Vault clients.
 //
 // The end of a lease's ID is a stamp, which is a hash of the settings that the login was made with. The ID is the one
 // place that needs no new feature level, and that survives when a 0.5.0 member rewrites the lease or the settings. The
@@ -30,7 +31,7 @@ func (c *settings) stamp() string {
 	login := *c
 	login.User, login.Password, login.Next, login.RotatedAt = "", "", "", time.Time{} // the management account
 	login.TTL, login.MaxTTL = 0, 0                                                    // each extension applies these
-	login.MaxLogins, login.PerIdentity, login.Changed = 0, 0, false
+	login.MaxLogins, login.PerIdentity, login.Changed, login.Harmless = 0, 0, false, nil
 	login.CA = certificatesOf(c.CA) // earlier releases stored other text too, which any update drops
 	raw, _ := json.Marshal(login)   // only a time could fail, and that is zero
 	sum := sha256.Sum256(raw)
@@ -42,9 +43,16 @@ func (c *settings) stamp() string {
 // The leases of 0.5.0 have no stamp. They count as current until this release changes the settings, because otherwise
 // an upgrade would take the login from every application that cannot read a new one.
 func (c *settings) outdates(l *secret.Lease) bool {
-	stamp := l.ID[len(l.ID)-stampLength:]
-	if !strings.HasPrefix(stamp, stampMark) {
+	if stampOf(l) == "" {
 		return c.Changed
 	}
-	return stamp != c.stamp()
+	return stampOf(l) != c.stamp()
+}
+
+// stampOf returns "" for a lease without a stamp.
+func stampOf(l *secret.Lease) string {
+	if stamp := l.ID[len(l.ID)-stampLength:]; strings.HasPrefix(stamp, stampMark) {
+		return stamp
+	}
+	return ""
 }

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/internal/renewals"
 )
 
 const (
@@ -96,9 +97,14 @@ func (w *sweeper) sweep(ctx context.Context) (next time.Duration, _ error) {
 	if len(all) == 0 && known && d.Deleting {
 		return never, w.forget(ctx, w.name)
 	}
+	keptFor, err := w.deleteDropped(ctx, all)
+	if err != nil {
+		return 0, err
+	}
+	all = slices.DeleteFunc(all, func(l *secret.Lease) bool { return l.Dropped })
 	due, next := w.choose(all)
 	if len(due) == 0 {
-		return next, nil
+		return min(next, keptFor), nil
 	}
 	if !known { // it was abandoned, or deleted before these logins could be made
 		for _, l := range due {
@@ -137,6 +143,39 @@ func (w *sweeper) sweep(ctx context.Context) (next time.Duration, _ error) {
 	return 0, w.dropAll(ctx, session, due, c.Engine)
 }
 
+// deleteDropped deletes the leases that were kept for a warning which is now over, and returns when the next one is.
+func (w *sweeper) deleteDropped(ctx context.Context, all []*secret.Lease) (next time.Duration, _ error) {
+	next, now := never, w.cfg.Now()
+	for _, l := range all {
+		switch {
+		case !l.Dropped:
+		case isWorthKeeping(l, now):
+			next = min(next, l.ExpiresAt.Add(renewals.LossTime).Sub(now))
+		default:
+			if err := w.cfg.State.DeleteLease(ctx, l.Key()); unlessGone(err) != nil {
+				return 0, err
+			}
+			next = 0 // the database itself may now be ready to be forgotten
+		}
+	}
+	return next, nil
+}
+
+// closeLease deletes the lease of a login that has been dropped. lost is the same lease from unextended, or nil. If
+// there is one, it is stored instead.
+func (w *sweeper) closeLease(ctx context.Context, l, lost *secret.Lease) error {
+	if lost == nil {
+		return unlessGone(w.cfg.State.DeleteLease(ctx, l.Key()))
+	}
+
+	lost.Dropped, lost.Trouble = true, ""
+	_, err := w.cfg.State.PutLease(ctx, *lost)
+	if errors.Is(err, identity.ErrPrecondition) { // it has changed meanwhile, so the next sweep has it again
+		return nil
+	}
+	return unlessGone(err)
+}
+
 // shutFromOutside shuts the marked logins of a database that turns the management account away. Those logins may be the
 // cause, by using all of its connections or by changing its settings. Only their drop needs the database itself, so the
 // sweep still counts as failed, and reports and repeats whatever fails here.
@@ -171,6 +210,7 @@ func (w *sweeper) dropAll(ctx context.Context, session Session, due []*secret.Le
 	if engine == dblogin.PostgreSQL {
 		longestPause = retryMost
 	}
+	lost := w.unextendedByID(w.name)
 	for _, l := range due {
 		var waitsFor string
 		var err error
@@ -184,7 +224,7 @@ func (w *sweeper) dropAll(ctx context.Context, session Session, due []*secret.Le
 			return nil
 		}
 		if waitsFor == "" {
-			if err := w.cfg.State.DeleteLease(ctx, l.Key()); unlessGone(err) != nil {
+			if err := w.closeLease(ctx, l, lost[l.ID]); err != nil {
 				return err
 			}
 			w.noteEnd(l)

@@ -71,9 +71,10 @@ type server struct {
 	compareErr     error
 	advice         []dblogin.Advice
 
-	difference     dblogin.Difference // of every login
-	uncopyable     bool
-	oldestSessions map[string]time.Time
+	difference  dblogin.Difference // of every login
+	uncopyable  bool
+	account     dblogin.Account // of every login
+	connections int             // the last limit that was set
 }
 
 type decider struct {
@@ -94,10 +95,12 @@ func (w *world) lock() func() { w.mu.Lock(); return w.mu.Unlock }
 
 func (w *world) set(edit func()) { defer w.lock()(); edit() }
 
-func inWorld(t *testing.T, test func(*testing.T, *world)) {
+func inWorld(t *testing.T, test func(*testing.T, *world)) { inWorldAt(t, store.Level, test) }
+
+func inWorldAt(t *testing.T, level uint32, test func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{
-			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level),
+			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), level),
 			values: map[string]stored{}, servers: map[string]*server{}, ids: []string{web}, began: time.Now(),
 		}
 		w.Service = New(Config{
@@ -258,10 +261,12 @@ func (s *session) do(step string, f func()) error {
 func (*session) TryLogin(context.Context) error                      { return nil }
 func (*session) CanCreate(context.Context) error                     { return nil }
 func (*session) CanEnd(context.Context, []string) error              { return nil }
-func (*session) SeesClaim(context.Context, string) (bool, error)     { return true, nil }
 func (*session) Warnings() []string                                  { return nil }
 func (*session) Definers(context.Context) (map[string]string, error) { return nil, nil }
 func (*session) Logins(context.Context) ([]string, error)            { return nil, errors.ErrUnsupported }
+
+// SeesClaim takes each address for a server of its own.
+func (*session) SeesClaim(context.Context, string) (bool, error) { return false, nil }
 
 func (s *session) Close()                      {}
 func (s *session) Lock(context.Context) error  { return s.do("lock", func() {}) }
@@ -330,20 +335,28 @@ func (s *session) Compare(context.Context, string) (dblogin.Difference, error) {
 	return s.difference, s.compareErr
 }
 
-func (s *session) CopySettings(context.Context, string) (remains dblogin.Difference, copiedAt time.Time, err error) {
+func (s *session) CopySettings(context.Context, string) (remains dblogin.Difference, err error) {
 	err = s.do("copy settings", func() {
 		if s.uncopyable {
 			remains = dblogin.OtherProtectedSetting("log_statement")
 		} else {
-			s.difference, copiedAt = dblogin.NoDifference, time.Now()
+			s.difference = dblogin.NoDifference
 		}
 	})
-	return remains, copiedAt, err
+	return remains, err
 }
 
-func (s *session) OldestSessions(context.Context) (map[string]time.Time, error) {
+func (s *session) LimitConnections(_ context.Context, _ string, n int) error {
+	return s.do("limit connections", func() { s.connections = n })
+}
+
+func (s *session) Accounts(_ context.Context, ids []string) (map[string]dblogin.Account, error) {
 	defer s.w.lock()()
-	return maps.Clone(s.oldestSessions), nil
+	all := map[string]dblogin.Account{}
+	for _, id := range ids {
+		all[id] = s.account
+	}
+	return all, nil
 }
 
 func (s *session) Owners(context.Context) ([]string, error) {

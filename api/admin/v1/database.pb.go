@@ -605,9 +605,9 @@ type Lease struct {
 	SpiffeId  string                 `protobuf:"bytes,4,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	State     string                 `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`     // creating, active, ending, waiting or stuck
+	State     string                 `protobuf:"bytes,7,opt,name=state,proto3" json:"state,omitempty"`     // creating, active, ending, waiting, stuck or lost
 	Reason    string                 `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`   // why it ends
-	Trouble   string                 `protobuf:"bytes,9,opt,name=trouble,proto3" json:"trouble,omitempty"` // why it waits or is stuck
+	Trouble   string                 `protobuf:"bytes,9,opt,name=trouble,proto3" json:"trouble,omitempty"` // why it waits, is stuck or is not extended
 	// Describes the objects in MariaDB or MySQL that will fail if the login loses its privileges. It is set only if the
 	// request names a database.
 	Dependents    string `protobuf:"bytes,10,opt,name=dependents,proto3" json:"dependents,omitempty"`

@@ -91,7 +91,7 @@ func TestDatabaseSecondDay(t *testing.T) {
 			w.Entry("1")
 			w.MustAdmin(w.Db.Add("shop", "--max-ttl", "720h", "--connections", "60")...)
 			replacesOnlyThePassword(w)
-			warnsOfASharedGroup(w)
+			refusesASharedGroup(w)
 			extendsNoExtraRights(w)
 
 			silent := openAsMember(w)
@@ -138,7 +138,7 @@ func replacesOnlyThePassword(w *harness.DBWorld) {
 	w.Login("shop", "1")
 }
 
-func warnsOfASharedGroup(w *harness.DBWorld) {
+func refusesASharedGroup(w *harness.DBWorld) {
 	const warning = "uses the same group"
 	w.Db.Root("CREATE DATABASE staging")
 	if w.Db.Engine != dblogin.PostgreSQL {
@@ -149,9 +149,7 @@ func warnsOfASharedGroup(w *harness.DBWorld) {
 	for _, host := range []string{"127.0.0.1", "localhost"} {
 		add := w.Db.AddWithoutCA("staging", "--replace", "--database", "staging", "--no-tls",
 			"--address", net.JoinHostPort(host, w.Db.Port()))
-		w.Refuses(warning, append(add, "--strict")...)
-		w.MustAdmin(add...)
-		w.Finds(warning)
+		w.Refuses(warning, add...)
 	}
 	w.MustAdmin("database", "delete", "staging", "--confirm", "staging")
 	w.Shows(false, "staging", "database", "list")

@@ -26,6 +26,8 @@ func TestDatabaseOutdatedLogins(t *testing.T) {
 		t.Run(engine, func(t *testing.T) {
 			t.Parallel()
 			c := newRenewingClient(t, engine)
+			c.getsAnotherLimit()
+			c.isLockedOut()
 			if c.Db.Engine != dblogin.PostgreSQL {
 				c.losesItsGroup()
 				return
@@ -96,8 +98,39 @@ func (c *renewingClient) renew(wantExtended bool, wantWarning string) {
 	}
 }
 
+func (c *renewingClient) getsAnotherLimit() {
+	_, closeFirst, err := c.Db.Open(c.user, c.password, "shop")
+	c.Must(err)
+	defer closeFirst()
+
+	for _, limit := range []string{"1", "20"} {
+		c.MustAdmin("database", "update", "shop", "--connections", limit)
+		c.renew(true, "")
+		_, closeSecond, err := c.Db.Open(c.user, c.password, "shop")
+		closeSecond()
+		if (err == nil) != (limit == "20") {
+			c.T.Errorf("with --connections %s, a second connection gets the error %v", limit, err)
+		}
+	}
+}
+
+func (c *renewingClient) isLockedOut() {
+	const warning = "cannot connect and will not be extended"
+	lock, unlock := " ACCOUNT LOCK", " ACCOUNT UNLOCK"
+	if c.Db.Engine == dblogin.PostgreSQL {
+		lock, unlock = " NOLOGIN", " LOGIN"
+	}
+
+	c.Db.Root("ALTER USER " + c.user + lock)
+	awaitFinding(c.DBWorld, true, warning)
+	c.renew(false, string(dblogin.Locked))
+	c.Db.Root("ALTER USER " + c.user + unlock)
+	awaitFinding(c.DBWorld, false, warning)
+	c.renew(true, "")
+	awaitFinding(c.DBWorld, false, refusalWarning)
+}
+
 func (c *renewingClient) getsNewSettings() {
-	const warning = "open sessions keep the old ones"
 	old, closeOld, err := c.Db.Open(c.user, c.password, "shop")
 	c.Must(err)
 	c.Db.Root("ALTER ROLE " + c.Db.Group() + " SET statement_timeout = '30s'")
@@ -108,9 +141,7 @@ func (c *renewingClient) getsNewSettings() {
 	if got != "0 30s" {
 		c.T.Errorf("the old session and a new one have the timeouts %s, want 0 30s", got)
 	}
-	awaitFinding(c.DBWorld, true, warning)
 	closeOld()
-	awaitFinding(c.DBWorld, false, warning)
 }
 
 const refusalWarning = "out of date and cannot be extended"
@@ -159,18 +190,14 @@ func (c *renewingClient) losesItsGroup() {
 	c.Db.Root("SET DEFAULT ROLE " + group + preposition + c.user)
 	c.renew(true, "")
 
-	// The old session shows that this client has not switched, although another with its ID has got a login.
-	_, closeOld, err := c.Db.Open(c.user, c.password, "shop")
-	c.Must(err)
 	c.Db.Root("REVOKE " + group + " FROM " + c.user)
 	c.renew(false, string(dblogin.OtherRights))
 	lease, user := c.lease, c.user
 	c.logIn()
 	awaitFinding(c.DBWorld, true, refusalWarning)
-	closeOld()
-	awaitFinding(c.DBWorld, false, refusalWarning)
 
 	c.port.call(204, "", "sys/leases/revoke/"+lease, "{}")
+	awaitFinding(c.DBWorld, false, refusalWarning)
 	c.Shows(false, user, "database", "leases")
 	if c.Db.Has(user) {
 		c.T.Error("a login without its group has outlasted its lease")
@@ -254,9 +281,9 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 		got, err := s.Compare(w.Ctx, id)
 		w.Must(err)
 		if got == copied {
-			remains, copiedAt, err := s.CopySettings(w.Ctx, id)
+			remains, err := s.CopySettings(w.Ctx, id)
 			w.Must(err)
-			if copiedAt.IsZero() {
+			if remains != none {
 				got = remains
 			}
 		}
@@ -283,11 +310,23 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 		w.Must(errors.Join(s.Drop(w.Ctx, id), s.Drop(w.Ctx, newID)))
 	}
 
+	// Release 0.10.0 copied a setting for the database in that form, and its logins must still count as current.
+	w.Db.Ask(root, "ALTER ROLE app RESET ALL; ALTER ROLE app SET work_mem = '5MB'; "+
+		"ALTER ROLE app IN DATABASE shop SET work_mem = '6MB'")
+	earlier := create()
+	w.Db.Ask(root, strings.ReplaceAll("ALTER ROLE $login SET work_mem = '5MB'; COMMENT ON ROLE $login IS NULL; "+
+		"ALTER ROLE $login IN DATABASE shop SET work_mem = '6MB'", "$login", dblogin.Username(earlier)))
+	if got, err := s.Compare(w.Ctx, earlier); err != nil || got != none {
+		w.T.Errorf("a login of 0.10.0 has the difference %q (%v), want none", got, err)
+	}
+	w.Must(s.Drop(w.Ctx, earlier))
+	w.Db.Ask(root, "ALTER ROLE app IN DATABASE shop RESET ALL")
+
 	// The group gets a login's own changes when the login is dropped. A copy must not count as one.
 	w.Db.Ask(root, "ALTER ROLE app RESET ALL")
 	id := create()
 	w.Db.Ask(root, "ALTER ROLE app SET work_mem = '5MB'")
-	_, _, err = s.CopySettings(w.Ctx, id)
+	_, err = s.CopySettings(w.Ctx, id)
 	w.Must(err)
 	w.Db.Ask(root, "ALTER ROLE app RESET ALL")
 	w.Must(s.Drop(w.Ctx, id))

@@ -176,7 +176,11 @@ func testUninheritedRights(w *harness.DBWorld) {
 		return db.Root("SELECT current_setting('server_version_num')::int >= "+version+"0000") == "t"
 	}
 	db.Root("ALTER ROLE " + db.Group() + " CREATEDB BYPASSRLS")
+	w.Refuses("fewer rows", db.Add("shop")...)
+	db.Root("ALTER ROLE " + db.Group() + " NOBYPASSRLS")
 	w.Shows(true, "CREATEDB", db.Add("shop", "-o", "json")...)
+	db.Root("ALTER ROLE " + db.Group() + " BYPASSRLS")
+	w.Shows(true, "fewer rows", "database", "update", "shop", "--max-logins", "500", "-o", "json")
 	entry := w.Entry("1")
 	_, peer := w.Login("shop", "1")
 	denied(w, peer, "CREATE DATABASE scratch")

@@ -28,6 +28,9 @@ const (
 	OtherSettings          Difference = "its settings differ from the group's"
 	OtherDefaultPrivileges Difference = "its default privileges differ from the group's"
 	OtherRights            Difference = "its roles, attributes or grants differ from those of a new login"
+	// Locked and Recreated follow from a login's Account, and are not returned by Compare.
+	Locked    Difference = "its account is locked (NOLOGIN, CONNECTION LIMIT 0 or ACCOUNT LOCK)"
+	Recreated Difference = "its role was created again, and may have lost its password"
 )
 
 // OtherProtectedSetting is a difference in a setting that cannot be corrected. It leaves out the value, which may be
@@ -138,12 +141,18 @@ func (p *postgres) digestOf(ctx context.Context, role string) (digest, error) {
 		return digest{}, fmt.Errorf("the role %s does not exist", pgQuote(role))
 	}
 
+	// A setting for this database counts as one for all databases, as in forAllDatabases. Release 0.10.0 copied it in
+	// its original form, and the upgrade must not outdate those logins.
 	rows, err := p.column(ctx, `SELECT
-			encode(sha256(convert_to(jsonb_agg(DISTINCT jsonb_build_array(setdatabase, c))::text, 'UTF8')), 'hex')
+			encode(sha256(convert_to(jsonb_agg(DISTINCT jsonb_build_array(scope, c))::text, 'UTF8')), 'hex')
 			|| ' ' || name
-		FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole, unnest(setconfig) c,
-			lower(split_part(c, '=', 1)) name
-		WHERE rolname = $1 GROUP BY name`, role)
+		FROM (SELECT DISTINCT ON (name, scope) name, scope, c
+			FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
+				unnest(setconfig) c, lower(split_part(c, '=', 1)) name,
+				LATERAL (SELECT CASE WHEN datname = current_database() AND name <> ALL (string_to_array($2, ','))
+					THEN 0::oid ELSE setdatabase END) applies(scope)
+			WHERE rolname = $1 ORDER BY name, scope, setdatabase DESC) effective
+		GROUP BY name`, role, strings.Join(privilegeSettings, ","))
 	d := digest{defaultPrivileges: hashes[0], settings: map[string]string{}}
 	for _, row := range rows {
 		hash, name, _ := strings.Cut(row, " ")

@@ -191,6 +191,11 @@ type creator interface {
 	setPassword(ctx context.Context, password string) error
 }
 
+// limiter changes a login that exists.
+type limiter interface {
+	limitConnections(ctx context.Context, user string, n int) error
+}
+
 // The methods of ender MUST succeed for a login that does not exist.
 type ender interface {
 	// endClaim MUST return only when no other session has the claim.
@@ -222,6 +227,7 @@ type Session struct {
 		creator
 		ender
 		keeper
+		limiter
 		inspector
 		advisor
 	}

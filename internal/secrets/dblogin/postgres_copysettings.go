@@ -4,57 +4,50 @@ import (
 	"context"
 	"errors"
 	"strings"
-	"time"
 )
 
 // CopySettings gives a PostgreSQL login the settings of a new one, if nothing else in its defaults differs. Call it
-// only after Compare has returned OtherSettings. If a difference remains, it has changed nothing.
-//
-// The sessions that began before copiedAt, by the database's clock, keep the old settings. The time is zero if nothing
-// was copied.
-func (s *Session) CopySettings(ctx context.Context, id string) (remains Difference, copiedAt time.Time, err error) {
+// only after Compare has returned OtherSettings. If a difference remains, it has changed nothing. Open sessions
+// keep the old settings.
+func (s *Session) CopySettings(ctx context.Context, id string) (remains Difference, err error) {
 	p, ok := s.engine.(*postgres)
 	if !ok {
-		return OtherSettings, time.Time{}, errors.ErrUnsupported
+		return OtherSettings, errors.ErrUnsupported
 	}
 
 	err = s.stepOn(ctx, "copying the group's settings to", id, func(ctx context.Context, user string) (err error) {
-		remains, copiedAt, err = p.copySettings(ctx, user)
+		remains, err = p.copySettings(ctx, user)
 		return err
 	})
-	return remains, copiedAt, err
+	return remains, err
 }
 
-func (p *postgres) copySettings(ctx context.Context, user string) (Difference, time.Time, error) {
+func (p *postgres) copySettings(ctx context.Context, user string) (Difference, error) {
 	difference, want, err := p.compareDefaults(ctx, user)
 	if err != nil || difference != OtherSettings {
-		return difference, time.Time{}, err
+		return difference, err
 	}
 	settings, err := p.groupSettings(ctx)
 	if err != nil {
-		return difference, time.Time{}, err
+		return difference, err
 	}
 
 	// One transaction does it all, so no session begins with a part of the settings, and a crash leaves the old ones.
 	var have digest
-	var copiedAt time.Time
 	err = p.beginReplacingSettings(ctx, user, settings)
 	if err == nil {
 		have, err = p.digestOf(ctx, user)
 	}
 	if err == nil {
 		if differing := have.differingSettings(want); len(differing) > 0 {
-			return OtherProtectedSetting(differing[0]), time.Time{}, p.exec(ctx, "ROLLBACK")
+			return OtherProtectedSetting(differing[0]), p.exec(ctx, "ROLLBACK")
 		}
 		err = p.recordSettings(ctx, user)
 	}
-	if err == nil {
-		copiedAt, err = p.clock(ctx)
-	}
 	if err != nil {
-		return difference, time.Time{}, errors.Join(blameTransaction(err), p.exec(ctx, "ROLLBACK"))
+		return difference, errors.Join(blameTransaction(err), p.exec(ctx, "ROLLBACK"))
 	}
-	return NoDifference, copiedAt, p.exec(ctx, "COMMIT")
+	return NoDifference, p.exec(ctx, "COMMIT")
 }
 
 // beginReplacingSettings starts a transaction that the caller must end. RESET ALL silently keeps the settings that the
@@ -88,12 +81,4 @@ func (p *postgres) recordSettings(ctx context.Context, user string) error {
 		return err
 	}
 	return p.exec(ctx, commenting(user, withSettingsOf(was[0], strings.Join(now, ""))))
-}
-
-func (p *postgres) clock(ctx context.Context) (time.Time, error) {
-	now, err := p.column(ctx, "SELECT "+pgMicroseconds("clock_timestamp()"))
-	if err != nil {
-		return time.Time{}, err
-	}
-	return parseMicroseconds(strings.Join(now, " "))
 }

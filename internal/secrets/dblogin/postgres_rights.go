@@ -91,11 +91,14 @@ func (p *postgres) attributes(ctx context.Context) (options string, err error) {
 			advice := "to let the management account grant it, run this SQL: `ALTER ROLE " + pgQuote(p.target.User) +
 				" " + name + "`"
 			if name == "BYPASSRLS" && !p.hasGrantOptions() {
-				advice = "give the group a row security policy that allows all rows instead"
+				advice = "give the group a row security policy that allows all rows instead, and then run this SQL: " +
+					"`ALTER ROLE " + pgQuote(p.target.Group) + " NOBYPASSRLS`"
 			}
-			p.warnings = append(p.warnings, Advice{
-				Problem: "logins do not get the group's " + name + " attribute", Remedy: advice,
-			})
+			problem, losesRows := "logins do not get the group's "+name+" attribute", name == "BYPASSRLS"
+			if losesRows {
+				problem += ", so their queries can silently return fewer rows"
+			}
+			p.warnings = append(p.warnings, Advice{Problem: problem, Remedy: advice, Wrong: losesRows})
 		}
 	}
 	return options, err

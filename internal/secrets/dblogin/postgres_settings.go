@@ -115,16 +115,37 @@ func (p *postgres) groupSettings(ctx context.Context) ([]setting, error) {
 		}
 	}
 	if hasPath {
-		return all, nil
+		return forAllDatabases(all, p.target.Database), nil
 	}
 	if has, err := p.finds(ctx, "SELECT 1 FROM pg_namespace WHERE nspname = $1", p.target.Group); !has {
-		return all, err
+		return forAllDatabases(all, p.target.Database), err
 	}
 	path, err := p.databaseSearchPath(ctx)
 	if named := p.namingGroup(path); named != path {
 		all = append(all, setting{p.target.Database, "search_path", named})
 	}
-	return all, err
+	return forAllDatabases(all, p.target.Database), err
+}
+
+// forAllDatabases turns the settings for one database into settings for all, which have the same effect there. A dump
+// names every role that has a setting for the dumped database, and its restore fails once such a login is gone. The
+// privilegeSettings stay as they are, because they must not reach other databases.
+func forAllDatabases(settings []setting, database string) (out []setting) {
+	widens := func(s setting) bool {
+		return s.Database == database && !slices.Contains(privilegeSettings, strings.ToLower(s.Name))
+	}
+	for _, s := range settings {
+		overridden := s.Database == "" && slices.ContainsFunc(settings, func(other setting) bool {
+			return widens(other) && strings.EqualFold(other.Name, s.Name)
+		})
+		if widens(s) {
+			s.Database = ""
+		}
+		if !overridden {
+			out = append(out, s)
+		}
+	}
+	return out
 }
 
 // namingGroup returns a search_path with the group's name in place of "$user".
@@ -208,11 +229,9 @@ func (p *postgres) warnOfSettings(ctx context.Context, user string, wanted []set
 	return err
 }
 
-// adviseOnInheritance names the group's attributes and settings that a new login would not get.
-func (p *postgres) adviseOnInheritance(ctx context.Context) ([]Advice, error) {
-	if _, err := p.attributes(ctx); err != nil {
-		return nil, err
-	}
+// adviseOnSettings names the group's settings that a new login would not get.
+func (p *postgres) adviseOnSettings(ctx context.Context) ([]Advice, error) {
+	p.warnings = nil
 	settings, err := p.settingsOf(ctx, p.target.Group)
 	if err != nil || len(settings) == 0 {
 		return p.warnings, err

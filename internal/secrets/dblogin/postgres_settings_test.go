@@ -1,6 +1,9 @@
 package dblogin
 
-import "testing"
+import (
+	"slices"
+	"testing"
+)
 
 func TestSettingIsQuoted(t *testing.T) {
 	for want, s := range map[string]setting{
@@ -39,5 +42,19 @@ func TestChangedDefaults(t *testing.T) {
 		if got := names.statement("g", changes[0], true); got != want {
 			t.Errorf("%s: got %q, want %q", line, got, want)
 		}
+	}
+}
+
+func TestSettingsForTheDatabaseApplyToAll(t *testing.T) {
+	got := forAllDatabases([]setting{
+		{"", "TimeZone", "UTC"}, {"", "work_mem", "1MB"}, {"shop", "timezone", "CET"}, {"other", "work_mem", "2MB"},
+		{"", "session_replication_role", "origin"}, {"shop", "session_replication_role", "replica"},
+	}, "shop")
+	want := []setting{
+		{"", "work_mem", "1MB"}, {"", "timezone", "CET"}, {"other", "work_mem", "2MB"},
+		{"", "session_replication_role", "origin"}, {"shop", "session_replication_role", "replica"},
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("got the settings %v, want %v", got, want)
 	}
 }

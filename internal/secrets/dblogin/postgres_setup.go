@@ -3,6 +3,7 @@ package dblogin
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -11,6 +12,12 @@ import (
 const MaintenanceDatabase = "postgres"
 
 func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
+	// The attributes come first, so that no other failure can hide a reason to refuse the database.
+	if _, err := p.attributes(ctx); err != nil {
+		return found, err
+	}
+	found.Advice = slices.Clone(p.warnings)
+
 	for _, advise := range []func(context.Context) (*Advice, error){
 		p.adviseOnPasswordExpiry, p.adviseOnConnectPrivilege, p.adviseOnTables,
 		p.adviseOnConnections, p.adviseOnDatabaseLimit, p.adviseOnOwner, p.adviseOnAdminOption, p.adviseOnMigrations,
@@ -37,7 +44,7 @@ func (p *postgres) inspect(ctx context.Context) (found Setup, _ error) {
 	}
 	found.WithoutGroup = idsOf(users)
 
-	withheld, err := p.adviseOnInheritance(ctx)
+	withheld, err := p.adviseOnSettings(ctx)
 	found.Advice = append(found.Advice, withheld...)
 	return found, err
 }

@@ -3,7 +3,6 @@ package dblogin
 import (
 	"context"
 	"strings"
-	"time"
 )
 
 // Advice is something that the operator should know about how a database is set up.
@@ -15,6 +14,8 @@ type Advice struct {
 	// Fault says that the application is probably failing already or will fail under load, or that a login has kept
 	// access that it should have lost.
 	Fault bool
+	// Wrong says that logins would silently get other data than they should, so a new database must be refused.
+	Wrong bool
 }
 
 // Text joins the problem and its remedy.
@@ -40,8 +41,8 @@ type advisor interface {
 	dependents(ctx context.Context) (map[string]string, error)
 	// missing is Session.Missing. It MUST NOT take an incomplete answer for the absence of a login.
 	missing(ctx context.Context, users []string) ([]string, error)
-	// oldestSessions is Session.OldestSessions, by user.
-	oldestSessions(ctx context.Context) (map[string]time.Time, error)
+	// accounts is Session.Accounts, by user. It may describe further users.
+	accounts(ctx context.Context, users []string) (map[string]Account, error)
 }
 
 // Inspect looks for a set-up in which logins cannot be ended, or in which migrations will fail.

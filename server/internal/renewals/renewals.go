@@ -2,7 +2,8 @@
 // probe can only try what is known to go wrong, whereas the outcome of real requests covers every cause.
 //
 // Failures are kept in the memory of the member that saw them, because the cause may be that it cannot write. A success
-// at any member shows in the replicated leases, and ends the report here too.
+// at any member shows in the replicated leases, and ends the report here too. The leases of Vault
+// clients also store why they are not extended (clients.go).
 package renewals
 
 import (
@@ -37,15 +38,14 @@ type State interface {
 
 // Tracker is safe for concurrent use.
 type Tracker struct {
-	state    State
-	now      func() time.Time
-	sessions Sessions
+	state  State
+	now    func() time.Time
+	stored func() []*secret.Lease
 
 	mu         sync.Mutex                    // guards what follows
 	failures   map[string]map[string]failure // by database and lease ID; requests without a lease share the empty ID
 	uncompared map[string]uncompared         // by database
-	refusals   map[string]refusal            // by the lease's key
-	copies     map[string]settingsCopy       // by the lease's key
+	unstored   map[string]*secret.Lease      // by the lease's key
 	prunedAt   time.Time
 }
 
@@ -54,6 +54,7 @@ type failure struct {
 	first, last time.Time
 	expiresAt   time.Time // of the lease, if there is one
 	reason      string
+	renewOnly   bool // of the lease
 }
 
 // uncompared is the last extension in a database, if it was granted without a complete comparison.
@@ -62,12 +63,13 @@ type uncompared struct {
 	reason string
 }
 
-// New starts nothing.
-func New(state State, now func() time.Time, sessions Sessions) *Tracker {
+// New starts nothing. stored returns the Vault clients' leases that are not extended, or whose logins were lost for
+// that reason within LossTime. Each MUST have a Refusal or a Failure.
+func New(state State, now func() time.Time, stored func() []*secret.Lease) *Tracker {
 	return &Tracker{
-		state: state, now: now, sessions: sessions,
+		state: state, now: now, stored: stored,
 		failures: map[string]map[string]failure{}, uncompared: map[string]uncompared{},
-		refusals: map[string]refusal{}, copies: map[string]settingsCopy{},
+		unstored: map[string]*secret.Lease{},
 	}
 }
 
@@ -99,6 +101,7 @@ func (t *Tracker) Record(database string, held *secret.Lease, err error) {
 		f.first = now
 	}
 	f.last, f.expiresAt, f.reason = now, held.ExpiresAt, checkup.Reason(err)
+	f.renewOnly = held.RenewOnly
 	t.failures[database][held.ID] = f
 }
 
@@ -126,7 +129,7 @@ func (t *Tracker) prune(now time.Time) {
 		l, ok := t.state.Lease(database, u.lease.ID)
 		return !ok || l.Revision > u.lease.Revision
 	})
-	t.pruneOutdated(now)
+	t.pruneUnstored(now)
 }
 
 func (t *Tracker) pruneFailures(database string, now time.Time) {
@@ -151,6 +154,8 @@ func (t *Tracker) pruneFailures(database string, now time.Time) {
 			return true
 		case now.Before(f.expiresAt):
 			return !ok || l.Ending != "" // it was revoked
+		case f.renewOnly: // examineClients reports the loss
+			return true
 		}
 		// The workload has no login now. The report must not fall silent just when the harm is done.
 		return lastCreated.After(f.last) || min(now.Sub(f.last), now.Sub(f.expiresAt)) > quietTime
@@ -205,10 +210,10 @@ func earliest(a, b time.Time) time.Time {
 	return a
 }
 
-// CountFailing returns the number of databases in which requests keep failing, or in which a Vault client is about to
-// lose a login that is out of date. It may have to ask a database, and waits at most sessionsTime for that.
+// CountFailing returns the number of databases in which requests keep failing, or in which a Vault client has lost its
+// login or is about to.
 func (t *Tracker) CountFailing() int {
-	t.examineReplaced()
+	clients := append(t.stored(), t.unstoredLeases()...)
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -221,19 +226,19 @@ func (t *Tracker) CountFailing() int {
 			databases[database] = true
 		}
 	}
-	for _, r := range t.standingRefusals() {
-		if r.harms() && r.isOverdue(now) {
-			databases[r.lease.Database] = true
+	for _, l := range clients {
+		if isUrgent(l, now) {
+			databases[l.Database] = true
 		}
 	}
 	return len(databases)
 }
 
-// Examine warns of those databases, of logins that were extended without a complete comparison, and of sessions that
-// lack their group's settings.
+// Examine reports what only this member knows: failing requests, logins that were extended without a complete
+// comparison, and the Vault clients whose leases could not be written.
 func (t *Tracker) Examine(ctx context.Context, x *checkup.Report) {
 	t.examineFailures(ctx, x)
-	t.examineOutdated(ctx, x)
+	t.examineClients(ctx, x, t.unstoredLeases())
 }
 
 func subject(database string) any { return checks.Secret(secret.DatabasePrefix + database) }
