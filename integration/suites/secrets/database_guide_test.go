@@ -123,7 +123,8 @@ func testGuide(b *harness.Broker, w *harness.DBWorld) {
 	// All logins from the time of the dump are gone.
 	w.CreateEntry(append(harness.UIDSelectors(), "--id", harness.ShopID)...)
 	g.job(`psql -Xq "$URL" -c "DROP SCHEMA public CASCADE; CREATE SCHEMA public"`)
-	g.job(`psql -Xq "$URL" -c "` + strings.ReplaceAll(guideBlock(w, "REVOKE ALL ON TABLES"), "shop", "${NAME}") + `"`)
+	b.Sh("cat >before-restore.sql <<'END'\n%sEND", guideSQL(w, "before-restore.sql"))
+	g.job(`sed s/shop/$NAME/g before-restore.sql | psql -Xq -v ON_ERROR_STOP=1 "$URL"`)
 	g.job(`pg_restore --single-transaction -d "$URL" $NAME.dump`)
 	g.job(`psql -Xq "$URL" -c "ALTER TABLE orders ADD note text"`)
 	g.compare()

@@ -272,14 +272,43 @@ func TestDatabaseRestoreKeepsPrivileges(t *testing.T) {
 		w.Db.Ask(owner, `CREATE TABLE orders (id serial); CREATE TABLE log (); CREATE SCHEMA private;
 			CREATE SEQUENCE invoices; REVOKE UPDATE, DELETE ON log FROM shop_app;
 			REVOKE ALL ON SCHEMA private FROM shop_app; REVOKE ALL ON invoices FROM shop_app`)
-		b.Sh("%s", p.job("shop-owner", "pg_dump -Fc -f dump"))
-		restore := func() { b.Sh("%s", p.job("shop-owner", "pg_restore --clean --single-transaction dump")) }
-		p.compare("the restore", func() {
-			w.Db.Ask(owner, guideBlock(w, "REVOKE ALL ON TABLES"))
-			restore()
+		w.Db.Ask(owner, `ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT TRUNCATE ON TABLES TO shop_app;
+			ALTER DEFAULT PRIVILEGES GRANT TRIGGER ON TABLES TO PUBLIC`)
+		w.Db.Ask(p.root, `ALTER ROLE shop_app IN DATABASE shop SET work_mem = '6MB';
+			REVOKE TEMP ON DATABASE shop FROM PUBLIC, shop_app`)
+		live, _ := newLogin(b, w, "shop")
+		b.Sh("%s", p.job("shop-owner", "pg_dump -Fc -f shop.dump"))
+
+		tools := fmt.Sprintf("export PATH=%s:$PATH PGHOST=127.0.0.1 PGPORT=%s; ", w.Db.File("bin"), w.Db.Port())
+		if dump := b.Sh("%s pg_restore --create -f - shop.dump", tools); strings.Contains(dump, live.Username) {
+			w.T.Errorf("the dump names the login %s, want only the groups", live.Username)
+		}
+		b.Sh("cat >before-restore.sql <<'END'\n%sEND", guideSQL(w, "before-restore.sql"))
+		asJob := func() {
+			b.Sh("%s countersign-agent exec --secret 'database/shop-owner#url=DATABASE_URL' --on-change none -- "+
+				"sh -ec '%s'", tools, guideBlock(w, "-f before-restore.sql"))
+		}
+		dropDatabase := func() { w.Db.Root("DROP DATABASE shop WITH (FORCE)") }
+
+		p.compare("the restore in place", asJob)
+		p.compare("the restore by a superuser", func() {
+			dropDatabase()
+			b.Sh("%s PGUSER=root %s", tools, guideBlock(w, "pg_restore --create"))
 		})
-		// This also shows that the first restore has brought the default privileges back.
-		p.compare("a restore without the guide's SQL", restore, `\+.* log`, `\+.* private`, `\+.* invoices`)
+		if got := w.Db.Ask(p.session("shop"), "SHOW work_mem"); got != "6MB" {
+			w.T.Errorf("after the restore, a login has the work_mem %s, want 6MB", got)
+		}
+		p.compare("the restore into an empty database", func() {
+			dropDatabase()
+			w.Db.Root("CREATE ROLE admin LOGIN CREATEROLE PASSWORD 'p'; GRANT shop_owner TO admin WITH ADMIN OPTION")
+			w.Db.Root("CREATE DATABASE shop OWNER admin")
+			runGuidePsql(b, w, "admin", "-f empty-database.sql")
+			asJob()
+		})
+		// This also shows that the restores have brought the default privileges back.
+		p.compare("a restore without the guide's SQL",
+			func() { b.Sh("%s", p.job("shop-owner", "pg_restore --clean --single-transaction shop.dump")) },
+			`\+.* log`, `\+.* private`, `\+.* invoices`, `\+(TRUNCATE|TRIGGER) on orders`)
 	})
 }
 
