@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/big"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -16,6 +17,9 @@ import (
 )
 
 const blockTime = 40 * time.Second
+
+// sameKeyReason begins the reason of a record that a member has added for a certificate with a revoked key.
+const sameKeyReason = "it has a key that was revoked"
 
 // targetOf returns the model's name for the holder of an ID.
 func targetOf(id string) string {
@@ -88,6 +92,13 @@ func (w *world) readRevocations(h *host, state facts) error {
 	now := period{from: time.Now().Add(1)}
 	for _, r := range res.Revocations {
 		fact := factOfRevocation(r)
+		if strings.HasPrefix(r.Reason, sameKeyReason) {
+			// The model knows no keys. If an admin has revoked this certificate too, this record stands for that.
+			if w.model.written(fact) {
+				state[fact] = slices.Max(w.model.values(fact, now))
+			}
+			continue
+		}
 		state[fact] = r.Reason
 		if (r.Kind == "ban" || r.Kind == "kube-cluster") && r.Reason == "" {
 			state[fact] = byBan
@@ -145,7 +156,9 @@ func (w *world) probeRevocations(x *workload, p period) (tooMuch, tooLittle erro
 	for _, peer := range w.peers(p) {
 		for _, s := range peer.svids() {
 			r := set.Covers(new(revocation.OfCertificate(s.ID, w.certificate(nil, s.Chain...).Leaf)), time.Now())
-			if r != nil && w.model.mustHave(peer.subject, s.ID.String(), p) {
+			// Until its agent has replaced it, an SVID may be revoked for the key that it shares with another ID's.
+			forItsKey := r != nil && !r.Serial.IsZero() && w.model.changed(revocationFact(""), p)
+			if r != nil && !forItsKey && w.model.mustHave(peer.subject, s.ID.String(), p) {
 				tooLittle = fmt.Errorf("the proxy of %s refuses the SVID of %s: %s", x.name, peer.name, r.Key())
 			}
 		}
