@@ -55,6 +55,9 @@ func (a *affectedRecords) String() string {
 // defaultLoss collects what one change of an entry takes from pods.
 type defaultLoss struct {
 	*plan
+	// mayRefuse is unset for a change that only takes access away. That must not wait for a complete search either.
+	mayRefuse bool
+
 	ids     []identity.Pattern // the default IDs that are taken
 	entries []string           // the IDs of the entries that the pods have afterwards
 
@@ -78,7 +81,10 @@ func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 		affected = append(append(affected, old), p.narrower(old)...)
 	}
 
-	loss := &defaultLoss{plan: p}
+	// Deleting an entry, or making it match fewer pods, must work in an emergency.
+	narrows := old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
+		identity.Subset(old.Selectors, e.Selectors) && old.ProcessesOnly() == e.ProcessesOnly()
+	loss := &defaultLoss{plan: p, mayRefuse: e != nil && !narrows}
 	for _, x := range affected {
 		for _, d := range p.defaultEntries(x) {
 			pods := &defaultPods{plan: p, entry: d, known: map[identity.Pattern]podChange{}}
@@ -86,10 +92,7 @@ func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 			loss.compareRules(pods)
 		}
 	}
-	// Deleting an entry, or making it match fewer pods, must work in an emergency.
-	narrows := old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
-		identity.Subset(old.Selectors, e.Selectors) && old.ProcessesOnly() == e.ProcessesOnly()
-	loss.report(e != nil && !narrows)
+	loss.report()
 }
 
 // defaultEntries returns the default IDs that the pods of an entry have today, as entries. An entry that selects only
@@ -111,19 +114,27 @@ func (p *plan) defaultEntries(e *identity.Entry) []*identity.Entry {
 	return scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: clusters}.Entries(e)
 }
 
-func (l *defaultLoss) comparePolicies(pods *defaultPods) {
+// policiesOf returns the policies that share an ID with the pods' default ID.
+func (l *defaultLoss) policiesOf(pods *defaultPods) []*secret.Policy {
 	id := scope.PatternOf(pods.entry)
-	policies, complete := l.denyPolicies(id)
+	var related []*secret.Policy
+	if !l.onlyRefusals {
+		related, _ = l.policiesOverlapping(secret.Root, id)
+	}
+	if !l.mayRefuse {
+		return related
+	}
+
+	denies, complete := l.denyPolicies(id)
 	if !complete && pods.namedBy(id).losesID {
 		l.liftedPolicies.unsearched = true
 		l.note(pods, pods.namedBy(id))
 	}
-	if !l.onlyRefusals {
-		related, _ := l.policiesOverlapping(secret.Root, id)
-		policies = append(policies, slices.DeleteFunc(related, func(x *secret.Policy) bool { return x.Deny })...)
-	}
+	return append(denies, slices.DeleteFunc(related, func(x *secret.Policy) bool { return x.Deny })...)
+}
 
-	for _, x := range policies {
+func (l *defaultLoss) comparePolicies(pods *defaultPods) {
+	for _, x := range l.policiesOf(pods) {
 		records := &l.allowPolicies
 		if x.Deny {
 			records = &l.liftedPolicies
@@ -181,17 +192,20 @@ func (l *defaultLoss) compareRules(pods *defaultPods) {
 // rulesBetween returns the intentions that share a source and a destination with the patterns, one of which is the
 // pods' default ID.
 func (l *defaultLoss) rulesBetween(pods *defaultPods, from, to identity.Pattern) []*identity.Intention {
-	rules, complete := l.denyRules(from, to)
+	var related []*identity.Intention
+	if !l.onlyRefusals {
+		related, _ = l.rulesOverlapping(from, to)
+	}
+	if !l.mayRefuse {
+		return related
+	}
+
+	denies, complete := l.denyRules(from, to)
 	if id := scope.PatternOf(pods.entry); !complete && pods.namedBy(id).presentsOther {
 		l.liftedRules.unsearched = true
 		l.note(pods, pods.namedBy(id))
 	}
-	if l.onlyRefusals {
-		return rules
-	}
-
-	related, _ := l.rulesOverlapping(from, to)
-	return append(rules,
+	return append(denies,
 		slices.DeleteFunc(related, func(r *identity.Intention) bool { return r.Action == identity.Deny })...)
 }
 
@@ -216,7 +230,7 @@ func (l *defaultLoss) note(pods *defaultPods, change podChange) {
 }
 
 // report gives every sentence the same remedy, because an entry has only one position for the default ID.
-func (l *defaultLoss) report(mayRefuse bool) {
+func (l *defaultLoss) report() {
 	position := identity.DefaultLast
 	if l.allowRules.any() || l.liftedRules.any() {
 		position = identity.DefaultFirst
@@ -236,7 +250,7 @@ func (l *defaultLoss) report(mayRefuse bool) {
 		}
 		l.add(Warning{
 			Kind: Caution, Name: warning.DefaultIDLost, Concerns: l.entries,
-			Refuses: mayRefuse && found.action == "deny",
+			Refuses: l.mayRefuse && found.action == "deny",
 			Text: sentence("matching pods with the default ID %s "+found.format+". Either %s the same for their new "+
 				"ID first, or keep the default ID by giving their entry --keep-default %s (keep_default in a file, "+
 				"keepDefaultID in a WorkloadIdentity)", Some(l.ids), found.records.String(), found.action, position),

@@ -49,8 +49,8 @@ func (p *plan) examineAudience(k *identity.KubeCluster) {
 func (p *plan) examineCrossing(e *identity.Entry) {
 	if p.crossesClusters(e) {
 		p.Refuse(warning.AnyCluster, "this entry gives %s to matching pods in every Kubernetes cluster (%s). To "+
-			"limit it to one cluster, add the selector %s", e.SPIFFEID, Some(p.kubeClusterNames()),
-			ClusterSelector(e, "NAME"))
+			"limit it to one cluster, add the selector k8s:cluster:NAME, or agent:kube-cluster:NAME for the "+
+			"processes of its nodes", e.SPIFFEID, Some(p.kubeClusterNames()))
 	}
 }
 

@@ -106,6 +106,7 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		{"cluster main; cluster west", web, warning.AnyCluster},
 		{"cluster main; cluster west", "entry e web agent:kind:kube", warning.AnyCluster},
 		{"cluster main; cluster west;" + web, web + " 1h", ""},
+		{"cluster main; cluster west; entry e web agent:kind:kube", web + ",agent:kind:kube", ""},
 
 		{"policy pay/ web deny read,write", "policy pay/ web allow list", warning.DenyLifted},
 		{"policy pay/ web deny read,write", "policy pay/ web deny read", warning.DenyLifted},
