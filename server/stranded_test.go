@@ -144,7 +144,7 @@ func TestEveryEditThatStrandsWarns(t *testing.T) {
 			// An operator who means it creates the record anew.
 			w.ok(w.applyAs(w.root, c.after, pruning()))
 			w.wantStranded(w.root, listed...)
-			w.ok(w.applyAs(w.root, "scopes: {name: mail, secrets: mail/}", pruning()))
+			w.ok(w.applyAs(w.root, "scopes: {name: mail, secrets: mail/}", pruning(), "guard-removed"))
 			w.ok(w.applyAs(w.root, c.after, &applyOptions{}))
 			w.wantStranded(w.root)
 		})
