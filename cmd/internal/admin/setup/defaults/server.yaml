@@ -12,7 +12,7 @@ listen: 127.0.0.1:8443
 
 # The unit countersign.service may write only to these two folders.
 #data_dir: /var/lib/countersign
-#admin_socket: /run/countersign-member/admin.sock
+#admin_socket: /run/countersign/admin.sock
 
 # /live, /ready and /metrics, in plain HTTP.
 #health: 127.0.0.1:8080
