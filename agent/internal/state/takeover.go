@@ -26,8 +26,11 @@ func (d *Dir) TakeOver(path string, log *slog.Logger) error {
 		}
 	}
 
-	if err := os.RemoveAll(retired); err != nil {
-		return fmt.Errorf("deleting the agent's earlier state: %w", err)
+	// On a read-only file system, even the removal of a missing directory fails.
+	if _, err := os.Lstat(retired); err == nil {
+		if err := os.RemoveAll(retired); err != nil {
+			return fmt.Errorf("deleting the agent's earlier state: %w", err)
+		}
 	}
 	return nil
 }
