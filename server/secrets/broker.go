@@ -102,8 +102,9 @@ func (s *Service) ReadSecret(ctx context.Context,
 	if err == nil {
 		if len(p.IDs) > 1 {
 			resp.Reader = s.decide(p.IDs, req.Get.GetName(), secret.Read).ID
-			resp.Readers = s.readersAmong(p.IDs, req.Get.GetName())
 		}
+		// A single ID is named too, because the agent may not have its SVID yet, and would assume an earlier one.
+		resp.Readers = s.readersAmong(p.IDs, req.Get.GetName())
 		return resp, nil
 	}
 	switch api.Code(err) {

@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"cmp"
+	"errors"
 	"slices"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
@@ -21,8 +22,8 @@ type grant struct {
 	recorded bool     // a member has recorded a delivery of the secret that is still to be made
 }
 
-// readersOf returns the ID that an answer names for the audit log, and all that it is known to allow. A member lists
-// none for a workload with one ID. One of release 0.10.0 never does.
+// readersOf returns the ID that an answer names for the audit log, and all that it is known to allow. A member of
+// release 0.10.0 lists none.
 func readersOf(c caller, a *secretv1.ReadSecretResponse) (reader string, all []string) {
 	reader = cmp.Or(a.Reader, c.ids[0])
 	if len(a.Readers) == 0 {
@@ -75,6 +76,11 @@ func (e *entry) noteLoss(c caller, ids []string) bool {
 		e.grant.lost = true
 	}
 	return e.secret == nil || e.grant.lost
+}
+
+// predatesLoss reports whether a read that has ended with err began before a loss that concerns the entry.
+func (e *entry) predatesLoss(err error) bool {
+	return errors.Is(err, errOvertaken) || (e.grant.lost && len(e.reads.lostIDs) > 0)
 }
 
 // overtaken reports whether an answer allows the read only for IDs that the workload has lost since the read began.

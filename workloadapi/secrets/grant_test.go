@@ -116,14 +116,17 @@ func TestLoginEndsWithTheIDThatItWasMadeFor(t *testing.T) {
 	})
 }
 
-func TestAnswerDoesNotUndoTheLossOfItsReader(t *testing.T) {
+func TestReadThatBeganBeforeALoss(t *testing.T) {
+	away := status.Error(codes.Unavailable, "away")
 	for name, c := range map[string]struct {
-		reader string
-		value  string
-		err    error
+		reader       string
+		down         error
+		first, later string // the value after that read, and after the next one; empty: withdrawn
 	}{
-		"the reader is lost": {reader: secondID, err: identity.ErrDenied},
-		"the reader stays":   {reader: thirdID, value: "two"},
+		"the reader stays":               {reader: thirdID, first: "two", later: "two"},
+		"the next read is refused":       {reader: secondID, first: "one"},
+		"the next read is allowed":       {reader: secondID, first: "one", later: "two"},
+		"it fails, and the next is fine": {reader: secondID, down: away, first: "one", later: "two"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(r *rig) {
@@ -131,16 +134,22 @@ func TestAnswerDoesNotUndoTheLossOfItsReader(t *testing.T) {
 				r.put("a", "one", 0)
 				w, keep := r.followWithThreeIDs("a")
 
-				r.with(func() { r.slow = time.Second })
+				r.with(func() { r.slow, r.down = time.Second, c.down })
 				r.put("a", "two", 0)
 				r.tell("a")
 				synctest.Wait()
 				keep(firstID, thirdID)
 				time.Sleep(time.Second)
-				w.want(c.value, c.err)
+				w.want(c.first, nil)
 
-				r.with(func() { r.slow = 0 })
-				time.Sleep(time.Minute)
+				r.with(func() { r.slow, r.down, r.readers = 0, nil, []string{thirdID} })
+				r.put("a", c.later, 0)
+				time.Sleep(time.Second)
+				if c.later == "" {
+					w.want("", identity.ErrDenied)
+				} else {
+					w.want(c.later, nil)
+				}
 			})
 		})
 	}

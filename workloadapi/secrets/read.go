@@ -143,7 +143,9 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 		troubled = e.takeStates(ids, copies, a.Copies)
 		err = s.apply(e, c, a, had)
 	}
-	if err != nil && ctx.Err() == context.Canceled { // the caller left: another follower asks at once
+	// If the caller left, another follower asks at once. So it does after a read that began before the workload lost
+	// its reader, because only a later read shows whether its present IDs get an answer.
+	if err != nil && (ctx.Err() == context.Canceled || e.predatesLoss(err)) {
 		e.reads.request()
 		return err
 	}
