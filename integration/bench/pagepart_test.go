@@ -62,11 +62,11 @@ func TestScaleAndBenchKeepEachOthersParts(t *testing.T) {
 }
 
 func TestAPageWithoutAMarkIsNotWritten(t *testing.T) {
-	for _, mark := range []string{generatedBegin(dayPart), generatedEnd} {
+	for _, mark := range []string{generatedBegin(breadthPart), generatedEnd} {
 		page := strings.Replace(readPage(t, "../..", pageFile), mark, "", 1)
 		root := folderOf(t, map[string]string{pageFile: page, publishedFile: "{}"})
 
-		scaleErr, benchErr := pagePart{pageFile, dayPart, "new"}.write(root), publishRow(root, "new")
+		scaleErr, benchErr := pagePart{pageFile, breadthPart, "new"}.write(root), publishRow(root, "new")
 		if scaleErr == nil || benchErr == nil || readPage(t, root, pageFile) != page {
 			t.Errorf("without %q: got %v and %v, want two errors and an unchanged page", mark, scaleErr, benchErr)
 		}

@@ -2,9 +2,6 @@ package breadth
 
 import "slices"
 
-// wholeLog is a search that reads every record and finds none.
-const wholeLog = "audit query --who nobody"
-
 // differs is the exit code of diff if the file would change something.
 const differs = 7
 
@@ -59,6 +56,7 @@ func reads() []sequence {
 
 // searches are the commands that read the audit log.
 func searches() []sequence {
+	byOutcome, byName := all("audit query --outcome failed"), all("audit query --who nobody")
 	return append(each(
 		one("audit tail"), all("audit tail -n 10000"), all("audit tail --action ban"),
 		all("audit query --action ban"), all("audit query --outcome refused"), all("audit query --on t8/a0/key"),
@@ -66,11 +64,12 @@ func searches() []sequence {
 		all("secret uses t7/a0/key"), all("mesh status"), all("intention traffic"),
 		all("intention traffic --to $NS/sa/a1"), all("intention generate --to $NS/sa/a1").exits(0, 1, 3),
 		all("intention simulate -f notes.json").exits(0, 1, differs),
-	), sequence{
-		all(wholeLog),
-		command(oneDay, wholeLog+" --until 9d").as("audit query: the first of ten days"),
-		command(oneDay, wholeLog+" --since 5d --until 4d").as("audit query: the sixth of ten days"),
-	})
+	),
+		sequence{byOutcome, byOutcome.day("--until 9d"), byOutcome.day("--since 5d --until 4d")},
+		sequence{
+			byName, byName.day("--until 9d").as("audit query: the first of ten days, by a name"),
+			byName.day("--since 5d --until 4d").as("audit query: the sixth of ten days, by a name"),
+		})
 }
 
 func teamReads() []sequence {

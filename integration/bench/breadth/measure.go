@@ -35,10 +35,11 @@ type cost struct{ member, client time.Duration }
 func Measure(ctx context.Context, c Config) (*Report, error) {
 	report := &Report{entries: c.Entries}
 	for _, s := range sequences() {
+		if !c.selects(s) {
+			continue
+		}
 		for _, r := range s {
-			if c.Rows.MatchString(r.name) || (r.name == wholeLog && c.selects(s)) {
-				report.results = append(report.results, &result{row: r})
-			}
+			report.results = append(report.results, &result{row: r})
 		}
 	}
 	if len(report.results) == 0 {
@@ -103,9 +104,8 @@ func (c Config) measureSize(ctx context.Context, report *Report, size, entries i
 			if err != nil {
 				c.Say("FAILED %s: %v", r.name, err)
 			}
-			if res := report.find(r.name); res != nil {
-				res.costs[size], res.failed = took, res.failed || err != nil
-			}
+			res := report.find(r.name)
+			res.costs[size], res.failed = took, res.failed || err != nil
 		}
 	}
 	return nil

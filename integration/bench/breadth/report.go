@@ -62,7 +62,7 @@ func (r *Report) miss(res *result) string {
 		return fmt.Sprintf("more than %v at the member", oneRecordLimit)
 	case res.bound == fewChanges && took.total() > fewChangesLimit:
 		return fmt.Sprintf("more than %v", fewChangesLimit)
-	case res.bound == oneDay && took.member.Seconds() > oneDayShare*r.find(wholeLog).costs[large].member.Seconds():
+	case res.bound == oneDay && took.member.Seconds() > oneDayShare*r.find(res.whole).costs[large].member.Seconds():
 		return fmt.Sprintf("more than %.0f %% of the whole log's cost", 100*oneDayShare)
 	}
 	return ""
@@ -78,9 +78,9 @@ func (r *Report) Table() string { return r.table(func(*result, int) bool { retur
 
 // Summary is Table with only the rows that miss a bound, and the most expensive rows under each bound.
 func (r *Report) Summary() string {
-	shown := map[bound]int{growthOnly: 8, oneRecord: 5, fewChanges: 5, oneDay: 2}
+	shown := map[bound]int{growthOnly: 8, oneRecord: 5, fewChanges: 5, oneDay: 4}
 	return r.table(func(res *result, rank int) bool {
-		return rank < shown[res.bound] || res.name == wholeLog || r.miss(res) != ""
+		return rank < shown[res.bound] || r.miss(res) != ""
 	})
 }
 

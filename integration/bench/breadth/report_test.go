@@ -25,7 +25,8 @@ func TestBounds(t *testing.T) {
 		"more than a day":        {oneDay, cost{50 * ms, 30 * ms}, cost{260 * ms, 30 * ms}, "more than 25 %"},
 	} {
 		res := &result{row: command(c.bound, "status"), costs: [2]cost{c.usual, c.large}}
-		whole := &result{row: all(wholeLog), costs: [2]cost{{member: 100 * ms}, {member: time.Second}}}
+		res.whole = "audit query"
+		whole := &result{row: all(res.whole), costs: [2]cost{{member: 100 * ms}, {member: time.Second}}}
 		r := &Report{start: [2]time.Duration{30 * ms, 30 * ms}, results: []*result{res, whole}}
 
 		if got := r.miss(res); !strings.HasPrefix(got, c.want) || (got == "") != (c.want == "") {

@@ -18,7 +18,7 @@ const (
 	oneRecord
 	// fewChanges limits the CPU time of the member and the command together.
 	fewChanges
-	// oneDay limits the member's CPU time to a share of that of the row wholeLog.
+	// oneDay limits the member's CPU time to a share of that of the row which searches the whole log.
 	oneDay
 )
 
@@ -39,6 +39,7 @@ const (
 type row struct {
 	name  string
 	bound bound
+	whole string // with oneDay: the name of the same search without a period
 
 	// line is a command, with the program's name only if that is countersign-agent. It is split at spaces, and its
 	// variables are then replaced by installation.variable.
@@ -61,6 +62,13 @@ func command(b bound, line string) row { return row{name: line, bound: b, line: 
 func one(line string) row { return command(oneRecord, line) }
 func few(line string) row { return command(fewChanges, line) }
 func all(line string) row { return command(growthOnly, line) }
+
+// day limits a search to one day, which flags selects.
+func (r row) day(flags string) row {
+	day := command(oneDay, r.line+" "+flags)
+	day.whole = r.name
+	return day
+}
 
 func (r row) as(name string) row {
 	r.name = name
