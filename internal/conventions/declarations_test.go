@@ -93,7 +93,8 @@ func allowedValue(e ast.Expr) bool {
 		return false
 	}
 	switch fmt.Sprint(name(call.Fun)) {
-	case "errors.New", "fmt.Errorf", "regexp.MustCompile", "base64.RawURLEncoding.Strict", "sync.OnceValues":
+	case "errors.New", "fmt.Errorf", "regexp.MustCompile", "base64.RawURLEncoding.Strict",
+		"sync.OnceValue", "sync.OnceValues":
 		return true
 	}
 	return false
