@@ -12,6 +12,7 @@ import (
 	"reflect"
 	"regexp"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -82,7 +83,7 @@ func jsonName(f reflect.StructField) string {
 
 // fieldIndexes has the fields of each type of record and of its sections, by their names in JSON. Finding them anew for
 // each record would cost as much as all else that is done with it.
-var fieldIndexes = indexKinds()
+var fieldIndexes = sync.OnceValue(indexKinds)
 
 func indexKinds() map[reflect.Type]map[string][]int {
 	all := map[reflect.Type]map[string][]int{}
@@ -110,7 +111,7 @@ func indexKinds() map[reflect.Type]map[string][]int {
 // fieldOf returns a field of a pointer to a record or a section, by its name in JSON.
 func fieldOf(value any, name string) reflect.Value {
 	v := reflect.ValueOf(value)
-	return v.Elem().FieldByIndex(fieldIndexes[v.Type()][name])
+	return v.Elem().FieldByIndex(fieldIndexes()[v.Type()][name])
 }
 
 // Owner points to a record's managed_by, which every kind has.

@@ -81,7 +81,7 @@ func TestEveryFieldHasItsPlace(t *testing.T) {
 			}
 		}
 		slices.Sort(listed)
-		if has := slices.Sorted(maps.Keys(fieldIndexes[reflect.TypeOf(k.defaults)])); !slices.Equal(has, listed) {
+		if has := slices.Sorted(maps.Keys(fieldIndexes()[reflect.TypeOf(k.defaults)])); !slices.Equal(has, listed) {
 			t.Errorf("%T has the fields %v, and kinds.go lists %v", k.defaults, has, listed)
 		}
 		if *Owner(k.defaults) != "" || Revision(k.defaults) != 0 {
