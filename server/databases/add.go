@@ -1,6 +1,7 @@
 package databases
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -65,7 +66,8 @@ func (s *Service) AddDatabase(ctx context.Context, req *adminv1.AddDatabaseReque
 		return nil, err
 	}
 	if txn.InTrial(ctx) { // the test below would create a login
-		return nil, txn.ErrTried
+		_, err := s.judgeChange(ctx, name, old, c, req.Moved)
+		return nil, cmp.Or(err, txn.ErrTried)
 	}
 	var warnings []string
 	session, err := s.open(ctx, c)

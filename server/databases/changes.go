@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"slices"
 
+	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/effects"
 )
 
 // This file judges what a change of a database's settings does to the logins of Vault clients.
@@ -122,8 +124,10 @@ func (s *Service) countCutShort(name string, old, c *settings) (n int) {
 	return n
 }
 
-// judgeChange completes the settings c, which replace old, or nil. It warns if they cut Vault clients off.
-func (s *Service) judgeChange(_ context.Context, name string, old, c *settings, _ bool) (warnings []string, _ error) {
+// judgeChange completes the settings c, which replace old, or nil. If they cut Vault clients off, it refuses them
+// unless that is accepted. It only warns of a move or a restriction, because those must work during an incident.
+func (s *Service) judgeChange(ctx context.Context, name string, old, c *settings,
+	moved bool) (warnings []string, _ error) {
 	if old == nil { // the leases of an abandoned database with this name may still be there
 		c.Changed = len(s.logins(name)) > 0
 		return nil, nil
@@ -136,6 +140,14 @@ func (s *Service) judgeChange(_ context.Context, name string, old, c *settings, 
 
 	harm := fmt.Sprintf("%s no longer be extended, and a client that cannot switch logins, such as Spring Cloud "+
 		"Vault, will lose the database", prose.Count(n, "login of a Vault client will", "logins of Vault clients will"))
+	if !moved && !c.onlyRestricts(old) {
+		var r effects.Report
+		r.Refuse(warning.VaultLoginsExpire, "%s. To avoid that, add the database with the new settings under another "+
+			"name, and move those clients to it", harm)
+		if err := r.Decide(ctx); err != nil {
+			return nil, err
+		}
+	}
 	return []string{harm + ". Restart those clients before their logins expire. To list them, run: `countersign " +
 		"database leases " + name + "`"}, nil
 }

@@ -10,8 +10,12 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 func newCA(t *testing.T) string {
@@ -30,6 +34,10 @@ func (w *world) changeShop(ctx context.Context, edit func(*adminv1.AddDatabaseRe
 	edit(req)
 	d, err := w.AddDatabase(ctx, req)
 	return strings.Join(d.GetWarnings(), "\n"), err
+}
+
+func accepting(ctx context.Context) context.Context {
+	return metadata.NewIncomingContext(ctx, metadata.Pairs(callmeta.AcceptHeader, string(warning.VaultLoginsExpire)))
 }
 
 type change = func(*adminv1.AddDatabaseRequest)
@@ -125,6 +133,12 @@ func TestChangeThatCutsClientsOff(t *testing.T) {
 				w.login("shop", "") // an agent's
 
 				ctx := t.Context()
+				if c.refused {
+					_, err := w.changeShop(ctx, c.change)
+					w.refused(err, identity.ErrPrecondition, harm)
+					w.wantFinding(false, refusalWarning)
+					ctx = accepting(ctx)
+				}
 				if warnings, err := w.changeShop(ctx, c.change); err != nil || !strings.Contains(warnings, harm) {
 					t.Fatalf("the change gives the warnings %q and the error %v, want %q", warnings, err, harm)
 				}

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/dblogin"
 )
@@ -119,7 +118,10 @@ func TestRefusedRenewalIsReportedAtOnce(t *testing.T) {
 			w.servers["a:1"].uncopyable = true
 		},
 		dblogin.Locked: func(w *world) { w.setAccount(dblogin.Account{Locked: true}) },
-		otherTarget:    func(w *world) { w.replaceShop("a:1", func(d *adminv1.Database) { d.NoTls = true }) },
+		otherTarget: func(w *world) {
+			w.set(func() { w.servers["b:1"] = w.servers["a:1"] })
+			w.replaceShop("b:1", nil)
+		},
 	} {
 		atBothLevels(t, func(t *testing.T, w *world) {
 			w.lead()

@@ -91,7 +91,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 				return added, err
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Saved the settings of database NAME"})
+	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Saved the settings of database NAME"})
 	f := cmd.Flags()
 	f.StringVar(&d.Engine, "engine", dblogin.PostgreSQL, "postgresql, mariadb or mysql")
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
@@ -147,6 +147,10 @@ existing logins keep their expiry and limits. --ttl and --max-ttl apply to their
 --address, --ca-file, --no-tls, --connections or --act-as-group, they are replaced within --ttl instead of being
 extended.
 
+A Vault client may be unable to switch logins, so it keeps its login after a change of --connections, or if --ca-file
+only gains certificates. While Vault clients have logins, the other changes need --accept vault-logins-expire, unless
+you give --moved or the change only takes access away.
+
 If the management account's password was changed in the database, give only --password-file.
 
 A change of --address, --ca-file or --no-tls needs --password-file, because the stored password is used only with the
@@ -195,7 +199,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				return c.AddDatabase(ctx, req)
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated database NAME"})
+	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Updated database NAME"})
 	f := cmd.Flags()
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")

@@ -21,6 +21,8 @@ const (
 	RoleRaised      Name = "role-raised"
 	KubernetesKey   Name = "kubernetes-key"
 	DatabaseDefiner Name = "database-definer"
+
+	VaultLoginsExpire Name = "vault-logins-expire"
 )
 
 // Entries.
@@ -110,7 +112,7 @@ const (
 func Names() []Name {
 	return []Name{
 		Managed, Expired, ExpiryExtended, AccessRemains, Redundant, SimilarStays, ListReplaced, NoFederation,
-		BlockedID, Misspelled, OwnRoleLost, RoleRaised, KubernetesKey, DatabaseDefiner,
+		BlockedID, Misspelled, OwnRoleLost, RoleRaised, KubernetesKey, DatabaseDefiner, VaultLoginsExpire,
 		DefaultIdentity, DefaultIDLost, IDChanged, SelectorsWidened, EveryProcess, AnyCluster, HoldersUnmatched,
 		GivesAuthority, ChosenNames, LastSecurityEntry, ReservedID, NeverMatches, MatchesNobody, BadPlaceholder,
 		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,
