@@ -196,6 +196,20 @@ func (d *wanted) missingFor(to identity.Pattern) *wish {
 	return nil
 }
 
+// heirOf returns a missing deny that may be meant to replace a stored one, or nil. A destination that does not belong
+// to the namespace may be a mistyped ID, so such a deny counts for every deny of the same callers.
+func (d *wanted) heirOf(r *identity.Intention) *wish {
+	if w := d.missingFor(r.To); w != nil {
+		return w
+	}
+	for _, w := range d.missing {
+		if !d.verdicts[w.to].permitsAllows() && (w.want == nil || intention.Overlap(w.want.From, r.From)) {
+			return w
+		}
+	}
+	return nil
+}
+
 // keepOwn lets each rejected resource keep its denies, and the allows that it still covers. The denies of an unseen
 // resource stay too.
 func (d *wanted) keepOwn() {
@@ -216,15 +230,15 @@ func (d *wanted) isCovered(r *identity.Intention) bool {
 	return slices.ContainsFunc(d.all, func(other *identity.Intention) bool { return supersedes(other, r) })
 }
 
-// carryOnDenies keeps the denies for the destination of a missing deny, which may be their replacement. They pass to
-// the missing deny's resource. Their own may be gone, and after a restart nothing would say when they can be deleted.
+// carryOnDenies keeps the denies that a missing deny may be meant to replace. They pass to the missing deny's resource.
+// Their own may be gone, and after a restart nothing would say when they can be deleted.
 func (d *wanted) carryOnDenies() {
 	for _, w := range d.wishes {
 		for _, r := range w.have {
 			if !denies(r) || r.Expired(d.now) || !d.mayStay(r) {
 				continue
 			}
-			if heir := d.missingFor(r.To); heir != nil && !d.isCovered(r) && !d.carryOn(heir, r) {
+			if heir := d.heirOf(r); heir != nil && !d.isCovered(r) && !d.carryOn(heir, r) {
 				d.add(w, r)
 			}
 		}

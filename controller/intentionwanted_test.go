@@ -99,6 +99,8 @@ func TestDenyRenamedWithASlipStays(t *testing.T) {
 	for name, slip := range map[string]string{
 		"in its requests":    calls("deny", "eve", "db") + ambiguous,
 		"in its destination": calls("deny", "eve", "DB"),
+		"in its namespace":   "action: deny, from: {serviceAccount: eve}, to: {namespace: shpo, serviceAccount: db}",
+		"in its SPIFFE ID":   "action: deny, from: {serviceAccount: eve}, to: {spiffeID: ~/ns/shop/db}",
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newRuleWorld(t)
@@ -116,6 +118,17 @@ func TestDenyRenamedWithASlipStays(t *testing.T) {
 			w.holds("allow * db", "deny bob db")
 		})
 	}
+}
+
+func TestDenyForAForeignDestinationLeavesOtherCallersAlone(t *testing.T) {
+	w := newRuleWorld(t)
+	w.apply("foreign", "action: deny, from: {serviceAccount: eve}, to: {namespace: bank}")
+	w.apply("d", calls("deny", "bob", "db"))
+	w.shows("foreign", "None Refused")
+
+	w.remove("d")
+	w.apply("a", calls("allow", "*", "db"))
+	w.holds("allow * db")
 }
 
 func TestRejectedDenyHoldsAnEarlierExpiry(t *testing.T) {
