@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"net/netip"
+	"slices"
 	"time"
 
 	"countersign.io/countersign/identity"
@@ -149,6 +150,21 @@ func (c *conn) chooseTransport(to netip.AddrPort, answer *Destination) bool {
 	return true
 }
 
+// via returns the addresses to dial instead of the one that the program has dialled.
+//
+// If they are a Service's pods, it leaves out this one. A connection to the pod's own address is not redirected, so the
+// program would get the handshake. A pod reaches its own proxy only through the cluster IP.
+func (c *conn) via(answer *Destination) []string {
+	if len(answer.Via) == 0 || answer.ServerName != "" {
+		return answer.Via
+	}
+	own := addrPort(c.client.RemoteAddr()).Addr()
+	return slices.DeleteFunc(slices.Clone(answer.Via), func(target string) bool {
+		to, err := netip.ParseAddrPort(target)
+		return err == nil && to.Addr() == own
+	})
+}
+
 // reach serves the connection by one answer. It returns true if a handshake has failed and the client still waits.
 func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}, early *predial) (again bool) {
 	if c.predial = early; !c.chooseTransport(to, answer) {
@@ -164,9 +180,9 @@ func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}
 		return false
 	}
 	c.record(identity.TrafficConnection, nil, d, shadow)
-	targets := []string{to.String()}
-	if len(answer.Via) > 0 {
-		targets = c.p.gateways.order(answer.Via)
+	targets, via := []string{to.String()}, c.via(answer)
+	if len(via) > 0 {
+		targets = c.p.gateways.order(via)
 	}
 	call := c.p.importCall(to, answer)
 	for _, target := range targets {
@@ -174,7 +190,7 @@ func (c *conn) reach(to netip.AddrPort, answer *Destination, slots chan struct{}
 			target: target, ids: answer.IDs, serverName: cmp.Or(answer.ServerName, mesh.ServerName), call: call,
 		}
 		server, reached := c.connect(way, slots)
-		if len(answer.Via) > 0 {
+		if len(via) > 0 {
 			c.p.gateways.note(target, server != nil)
 		}
 		if server != nil {

@@ -64,6 +64,24 @@ func TestSelfTestNeedsNoIdentity(t *testing.T) {
 	w.wantRefusal(nil)
 }
 
+// While a Service has pods of both kinds, the answer lists those with a proxy, which may include the caller.
+func TestDialledServiceWithPodsOfBothKinds(t *testing.T) {
+	t.Parallel()
+	pod, podCluster := newPod(t, "", Limits{})
+	podCluster.edit(func() { podCluster.inMesh = true })
+	w, k := newSource(t, pod.ca, "")
+	dead := listen(t)
+	dead.Close()
+
+	// Another pod's call goes around the cluster IP.
+	k.set(dead.Addr().String(), &Destination{Kind: KindMesh, IDs: []string{db}, Via: []string{pod.address}})
+	pod.through(w.dialFrom("127.0.0.2"))
+
+	// The listed pod's own call goes through it.
+	k.set(pod.address, &Destination{Kind: KindMesh, IDs: []string{db}, Via: []string{dead.Addr().String()}})
+	pod.through(w.dialFrom("127.0.0.1"))
+}
+
 func TestDialledInTheMesh(t *testing.T) {
 	t.Parallel()
 	pod, podCluster := newPod(t, "", Limits{})

@@ -69,7 +69,7 @@ type Destination struct {
 	Kind         Kind
 	IDs          []string // the handshake must show one of them
 	Name, Reason string   // Reason explains KindRefused
-	Via          []string // gateways to dial instead of the address
+	Via          []string // gateways, or without a ServerName pods, to dial instead of the address
 	ServerName   string   // empty: mesh.ServerName
 	Services     []OutsideService
 	// EndpointOf has, by their own port, the Services whose cluster IP leads to the address. The program may have
