@@ -102,7 +102,7 @@ func (a *springApp) wantLoginAfter(firstExpiry time.Time) {
 	if log := a.log.Tail(30); !strings.Contains(log, "result: connected") {
 		a.T.Fatalf("the application has lost its login: %s", log)
 	}
-	awaitFinding(a.DBWorld, false, "Vault client")
+	awaitFinding(a.DBWorld, false, "not extended because")
 }
 
 func TestVaultAPISpringOutages(t *testing.T) {
