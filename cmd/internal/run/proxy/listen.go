@@ -163,10 +163,14 @@ func socketOwner(from, to *net.TCPAddr) (uint32, error) {
 		return 0, fmt.Errorf("cannot look up the caller's user in the kernel (%w). Let the proxy use AF_NETLINK, "+
 			"listen on unix:/PATH instead of TCP, or admit every user with --same-user=false", err)
 	}
-	// Without an exact match the kernel answers with a listener on that port. It gives a closed socket to root.
-	if answer.Socket.ToPort != req.Socket.ToPort || answer.Inode == 0 {
-		return 0, errors.New("the caller closed its socket before the proxy could look up its user. To avoid this, " +
-			"listen on unix:/PATH instead of TCP")
+	// Without an exact match the kernel answers with a listener on that port. A closed socket has no inode, and the
+	// kernel gives it to root once it has forgotten the user. Since Linux 6.17 that happens only when our side has
+	// acknowledged the close, about 40 ms later, so a program that sends and closes at once can still be admitted.
+	forgotten := answer.Inode == 0 && answer.UID == 0
+	if answer.Socket.ToPort != req.Socket.ToPort || forgotten {
+		return 0, errors.New("the caller closed its socket before the proxy could look up its user, so anything " +
+			"that it sent is lost. If a program sends without waiting for an answer, listen on unix:/PATH instead " +
+			"of TCP, or admit every user with --same-user=false")
 	}
 	return answer.UID, nil
 }

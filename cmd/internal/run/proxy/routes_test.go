@@ -134,8 +134,8 @@ func TestSameUser(t *testing.T) {
 			t.Fatalf("%s: uid %d, %v", a, uid, err)
 		}
 		caller.Close()
-		if uid, err := callerUID(accepted); err == nil && a.path == "" {
-			t.Errorf("%s: a closed socket has uid %d", a, uid)
+		if uid, err := callerUID(accepted); err == nil && uid == 0 && a.path == "" {
+			t.Errorf("%s: a closed socket counts as root's", a)
 		}
 		defer dial().Close()
 		if err := tryUserLookup(l); err != nil {
