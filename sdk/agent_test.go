@@ -1,6 +1,7 @@
 package sdk_test
 
 import (
+	"cmp"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -58,28 +59,31 @@ type agent struct {
 	workload.UnimplementedSpiffeWorkloadAPIServer
 	socket string
 	stop   func()
+	svids  *workload.X509SVIDResponse
 }
 
 func startAgent(mesh ...*meshService) *agent {
 	dir, s := must(os.MkdirTemp("", "sdk")), grpc.NewServer()
-	a := &agent{socket: "unix://" + dir + "/s", stop: func() { s.Stop(); os.RemoveAll(dir) }}
+	a := &agent{socket: "unix://" + dir + "/s", stop: func() { s.Stop(); os.RemoveAll(dir) }, svids: svids()}
 	workload.RegisterSpiffeWorkloadAPIServer(s, a)
 	for _, m := range mesh {
 		meshv1.RegisterMeshServer(s, m)
+		a.svids = cmp.Or(m.svids, a.svids)
 	}
 	go s.Serve(must(net.Listen("unix", dir+"/s")))
 	return a
 }
 
-func (*agent) FetchX509SVID(_ *workload.X509SVIDRequest, s workload.SpiffeWorkloadAPI_FetchX509SVIDServer) error {
-	err := s.Send(svids())
+func (a *agent) FetchX509SVID(_ *workload.X509SVIDRequest, s workload.SpiffeWorkloadAPI_FetchX509SVIDServer) error {
+	err := s.Send(a.svids)
 	<-s.Context().Done()
 	return err
 }
 
 type meshService struct {
 	meshv1.UnimplementedMeshServer
-	sets chan *meshv1.RuleSet
+	sets  chan *meshv1.RuleSet
+	svids *workload.X509SVIDResponse // replaces the agent's usual ones; may be nil
 }
 
 func (m *meshService) WatchRules(req *meshv1.WatchRulesRequest, s meshv1.Mesh_WatchRulesServer) error {
