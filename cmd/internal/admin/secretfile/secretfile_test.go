@@ -11,6 +11,7 @@ import (
 	"golang.org/x/text/encoding/unicode"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secret"
 )
 
@@ -78,6 +79,18 @@ func TestOptions(t *testing.T) {
 		if got := summary(c.text, c.opts); !strings.Contains(got, c.want) {
 			t.Errorf("%+v: %s", c.opts, got)
 		}
+	}
+}
+
+// The path of a deleted secret is the only one that is shown without having been checked.
+func TestSkippedPathIsNoCommand(t *testing.T) {
+	deleted := strings.Replace(answer, `{"k": "s3cret"}`, "null", 1)
+	f, err := Parse("f", []byte("{\"a, run: `id` now\": "+deleted+`, "b": {"k": "v"}}`), Options{})
+	if err != nil || len(f.Skipped) != 1 {
+		t.Fatalf("got %+v and the error %v, want one skipped secret", f, err)
+	}
+	if lines := prose.Lines(f.Skipped[0]); len(lines) != 1 || !strings.Contains(lines[0], "skipped a, run:") {
+		t.Errorf("got the lines %q, want one that names the path", lines)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // export reads one answer of Vault, or an object that maps paths to answers or to their data.
@@ -57,7 +58,7 @@ func (p *parser) path(at *yaml.Node, path string, n *yaml.Node) {
 		return
 	}
 	if isNull(data) { // before the name is checked, because Vault still lists a secret that was deleted for its name
-		p.skip(at, identity.Printable(p.Prefix+path), "its version is deleted or destroyed in Vault")
+		p.skip(at, prose.Escape(identity.Printable(p.Prefix+path)), "its version is deleted or destroyed in Vault")
 		return
 	}
 	name, ok := p.name(at, path)
