@@ -124,9 +124,14 @@ func (s *Service) spared(r *identity.Rotation, old *identity.Authority) (all []h
 		all = append(all, holders.Status{
 			Holder: holders.Holder{Kind: holders.Earlier, Name: a.ID}, State: holders.NotYet, FollowUp: true,
 			Why: "this rotation does not revoke that authority, so its SVIDs stay valid until they expire",
-			Todo: "if one of those SVIDs was stolen, revoke all earlier authorities in an emergency rotation: " +
-				"`countersign authority taint --now --kind " + string(a.Kind) + " -- " + a.ID + "`",
 		})
+	}
+
+	// One command revokes them all, and a second would then fail.
+	if len(all) > 0 {
+		last := &all[len(all)-1]
+		last.Todo = "if an SVID of an earlier authority was stolen, revoke all those authorities in an emergency " +
+			"rotation: `countersign authority taint --now --kind " + string(r.Kind) + " -- " + last.Name + "`"
 	}
 	return all
 }

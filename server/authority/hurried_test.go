@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"encoding/hex"
 	"errors"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -234,40 +235,53 @@ func TestDownstreamClusterFollowsAHurriedTaintWithoutADeadline(t *testing.T) {
 	}
 }
 
-func TestTaintedRotationNamesTheAuthorityThatItSpares(t *testing.T) {
+func TestTaintedRotationNamesTheAuthoritiesThatItSpares(t *testing.T) {
 	s, _ := newCompany(t)
 	ctx, trust := s.operator()
-	advice := func(req *adminv1.RotateRequest) (texts string) {
-		r, err := trust.Rotate(ctx, req)
+	report := func(dry bool) (text string) {
+		r, err := trust.Rotate(ctx, &adminv1.RotateRequest{Kind: "x509", Taint: true, DryRun: dry})
 		s.State.Must(err)
 		for _, h := range r.Holders {
-			texts += h.Why + " " + h.Todo
+			text += h.Name + ": " + h.Why + " " + h.Todo + "\n"
 		}
-		return texts
+		return text
 	}
-	earlier := s.Active(x509Kind)
-	cure := "countersign authority taint --now --kind x509 -- " + earlier.ID
-	if got := advice(&adminv1.RotateRequest{Kind: "x509", Taint: true, DryRun: true}); strings.Contains(got, cure) {
+	cure := regexp.MustCompile(`countersign authority taint --now --kind x509 -- (\w+)`)
+	if got := report(true); cure.MatchString(got) {
 		t.Errorf("got the report %q before any renewal, want no earlier authority in it", got)
 	}
 
-	s.State.Must(s.loop.renew(t.Context(), &earlier, false))
-	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
-	for _, dry := range []bool{true, false} {
-		if got := advice(&adminv1.RotateRequest{Kind: "x509", Taint: true, DryRun: dry}); !strings.Contains(got, cure) {
-			t.Errorf("dry run = %t: got the report %q, want it to advise %q", dry, got, cure)
+	var earlier []string
+	for range 2 {
+		active := s.Active(x509Kind)
+		earlier = append(earlier, active.ID)
+		s.State.Must(s.loop.renew(t.Context(), &active, false))
+		s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
+	}
+	wantState := func(want identity.AuthorityState) {
+		t.Helper()
+		for _, id := range earlier {
+			if got := s.authorityNow(x509Kind, id).State; got != want {
+				t.Errorf("the earlier authority %s is %s, want it to be %s", id, got, want)
+			}
 		}
+	}
+
+	var advised string
+	for _, dry := range []bool{true, false} {
+		got := report(dry)
+		cures := cure.FindAllStringSubmatch(got, -1)
+		if len(cures) != 1 || !strings.Contains(got, earlier[0]) || !strings.Contains(got, earlier[1]) {
+			t.Fatalf("dry run = %t: got the report %q, want one command and the authorities %q", dry, got, earlier)
+		}
+		advised = cures[0][1]
 	}
 	s.run(time.Minute)
 	s.at(x509Kind, identity.RotationDone)
-	if got := s.authorityNow(x509Kind, earlier.ID).State; got != identity.AuthorityRetiring {
-		t.Errorf("the earlier authority is %s, want it to be retiring as the report says", got)
-	}
+	wantState(identity.AuthorityRetiring)
 
-	req := &adminv1.AuthorityRequest{Kind: "x509", Id: earlier.ID, Compromised: earlier.ID}
+	req := &adminv1.AuthorityRequest{Kind: "x509", Id: advised, Compromised: advised}
 	s.State.Must(servertest.ErrOf(trust.TaintAuthority(ctx, req)))
 	s.run(time.Minute)
-	if got := s.authorityNow(x509Kind, earlier.ID).State; got != identity.AuthorityRevoked {
-		t.Errorf("after the advised command, the earlier authority is %s, want it revoked", got)
-	}
+	wantState(identity.AuthorityRevoked)
 }
