@@ -72,7 +72,18 @@ func (d *drill) taintJWTKey() {
 	d.saveBackup(d.member())
 }
 
-var endEarlier = regexp.MustCompile(`countersign authority taint --now --kind x509 -- \w+`)
+// endEarlierAuthorities follows the advice of a rotation that leaves earlier authorities trusted. That advice is for
+// somebody whose SVID was stolen, so followAdvice would pass over it.
+func (d *drill) endEarlierAuthorities() {
+	const cure = "countersign authority taint --now --kind x509 -- "
+	for i, a := range d.advice {
+		if len(a.commands) == 1 && strings.HasPrefix(a.commands[0], cure) {
+			d.advice[i].commands = nil
+			flags := d.manual.command("operate/rotation: --use-deadline 5m", "5m", "30s")
+			a.at.run(strings.Replace(a.commands[0], "--now", "--now --watch "+flags, 1))
+		}
+	}
+}
 
 // dropRoot runs a command that ends all trust in the root, and helps those whom it says to help.
 func (d *drill) dropRoot(command string) {
@@ -81,12 +92,8 @@ func (d *drill) dropRoot(command string) {
 		d.renewMain() // the first key is now of an earlier authority
 		keys = append(keys, d.forgeKey())
 	}
-	output := d.member().run(command)
-	// An emergency rotation ends the earlier authorities too. Any other must print the command that does.
-	if cure := endEarlier.FindString(output); cure != "" {
-		flags := d.manual.command("operate/rotation: --use-deadline 5m", "5m", "30s")
-		d.member().run(strings.Replace(cure, "--now", "--now --watch "+flags, 1))
-	}
+	d.member().run(command)
+	d.endEarlierAuthorities() // an emergency rotation has done so itself
 	d.pins = []string{d.pin()}
 	if d.plan.has("partner") && !d.plan.has("company") {
 		d.checkReports("partner.org")
