@@ -45,6 +45,10 @@ func TestRemoved(t *testing.T) {
 			if m.Superseded() {
 				t.Error("it was its own cluster that removed it")
 			}
+			_, err := m.Propose(within(t), []byte("late"))
+			if !errors.Is(err, ErrNoLeader) || !errors.Is(err, errRemoved) {
+				t.Errorf("a write at the removed member: got %v, want no leader because of the removal", err)
+			}
 			c.members = rest
 			c.voting(2)
 			m.Close()

@@ -125,6 +125,10 @@ func (n *Node) ask(ctx context.Context, req request) (answer, error) {
 		if n.closing.Load() {
 			return answer{}, ErrClosed
 		}
+		if n.removal.happened() { // waiting for a leader would only delay the caller's move to another member
+			return answer{}, fmt.Errorf("%w takes requests from here, because %w. Use another member",
+				ErrNoLeader, errRemoved)
+		}
 		seen := n.lead.elected.Changed() // before looking, so that no change is missed
 		id, _ := n.Leader()
 		a, err := n.askOnce(ctx, wait, req)
