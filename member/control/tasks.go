@@ -108,6 +108,7 @@ func (c Config) runAsAdmin(ctx context.Context, cfg controller.Config) error {
 	defer conn.Close()
 	cfg.ParseBundle = federation.Parse
 	cfg.Admin = localAdmin{adminv1.NewAdminClient(conn), c.State, c.KubeStates}
+	cfg.Preview = adminv1.NewPreviewClient(conn)
 	cfg.Federation = localFederations{adminv1.NewFederationClient(conn), c.Federations}
 	cfg.Intentions = localIntentions{adminv1.NewIntentionsClient(conn), c.Rules}
 	return c.runUnlessMoved(ctx, cfg.Report, func(ctx context.Context) error { return controller.Run(ctx, cfg) })
