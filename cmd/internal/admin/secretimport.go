@@ -37,7 +37,8 @@ export, in which folders are objects, is rejected, because it cannot be told fro
 
 The whole file is checked before anything is written. Secrets that exist are kept, so an import that was interrupted
 can be repeated. --overwrite reads them, which is audited, and adds a version to those that differ. --ttl never extends
-the life of an unchanged secret. Notes name the secrets that expire sooner.`,
+the life of an unchanged secret. Notes name the secrets that expire sooner. If neither the file nor --ttl gives an expiry,
+a new version keeps the previous version's lifetime. With --ttl 0, it does not expire.`,
 		Example: `  kubectl get secrets -n shop -o yaml | countersign secret import -f - --prefix prod/ --dry-run
   vault kv get -format=json secret/shop/db | countersign secret import -f - --name shop/db
   countersign secret import -f export.json --overwrite --ttl 720h`,
@@ -58,6 +59,7 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 			return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				im := secretimport.Importer{
 					Client: adminv1.NewSecretsClient(conn), Limit: a.oneCall, Progress: importProgress(cmd), TTL: ttl,
+					NoExpiry: ttl == 0 && cmd.Flags().Changed("ttl"),
 				}
 				steps, err := im.Plan(ctx, file.Secrets, replace)
 				lostAlerts := lostAlertWarnings(steps)
@@ -84,7 +86,7 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 				}
 
 				// These notes do not count for --strict, or it would stop every repetition of an import.
-				for _, note := range earlyExpiryNotes(steps, ttl) {
+				for _, note := range slices.Concat(keptLifetimeNotes(steps), earlyExpiryNotes(steps, ttl)) {
 					cli.Messagef(cmd.ErrOrStderr(), "note: %s", note)
 					file.Notes = append(file.Notes, note)
 				}
@@ -97,7 +99,8 @@ the life of an unchanged secret. Notes name the secrets that expire sooner.`,
 	f.StringVar(&opts.Prefix, "prefix", "", "put all names below this prefix, such as prod/")
 	f.StringVar(&opts.Namespace, "namespace", "", "the namespace of manifests that name none")
 	f.StringVar(&opts.Name, "name", "", "the name for a single output of vault kv get, which holds no path")
-	f.DurationVar(&ttl, "ttl", 0, "the new versions expire after this time at the latest (default no limit)")
+	f.DurationVar(&ttl, "ttl", 0,
+		"the new versions expire after this time at the latest; 0: only as the file says")
 	f.BoolVar(&replace, "overwrite", false, "add a version to secrets that exist with another value")
 	return cmd
 }
@@ -115,6 +118,16 @@ func lostAlertWarnings(steps []secretimport.Step) (warnings []string) {
 		}
 	}
 	return warnings
+}
+
+func keptLifetimeNotes(steps []secretimport.Step) (notes []string) {
+	for _, s := range steps {
+		if kept := s.KeptLifetime(); kept > 0 {
+			notes = append(notes, fmt.Sprintf("the new version of %s expires at %s%s",
+				s.Name, s.Expires.UTC().Format(time.RFC3339), cli.KeptLifetime(int64(kept/time.Second))))
+		}
+	}
+	return notes
 }
 
 func earlyExpiryNotes(steps []secretimport.Step, ttl time.Duration) (notes []string) {

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
-// shopSecrets accepts writes below shop/ only.
+// shopSecrets accepts writes below shop/ only. The previous version of shop/expiring has a lifetime of two hours.
 type shopSecrets struct {
 	secretv1.UnimplementedSecretsServer
 }
@@ -25,7 +25,11 @@ func (shopSecrets) Put(_ context.Context, req *secretv1.PutRequest) (*secretv1.P
 	if !strings.HasPrefix(req.Name, "shop/") {
 		return nil, status.Error(codes.PermissionDenied, "not yours")
 	}
-	return &secretv1.PutResponse{Version: 3}, nil
+	resp := &secretv1.PutResponse{Version: 3}
+	if req.Name == "shop/expiring" && req.TtlSeconds == 0 && !req.NoExpiry {
+		resp.KeptTtlSeconds = 7200
+	}
+	return resp, nil
 }
 
 func TestSecretPutConfirmsByName(t *testing.T) {
@@ -50,5 +54,13 @@ func TestSecretPutConfirmsByName(t *testing.T) {
 	code, _, errOut = command("secret", "put", "bank/key", "--file", file)
 	if code != cli.ExitDenied || strings.Contains(errOut, "Wrote") {
 		t.Errorf("got exit code %d and %q, want a denial without a confirmation", code, errOut)
+	}
+
+	for flags, keeps := range map[string]bool{"": true, "--ttl 0": false, "--ttl 1h": false} {
+		code, _, errOut = command(append([]string{"secret", "put", "shop/expiring", "--file", file},
+			strings.Fields(flags)...)...)
+		if code != 0 || strings.Contains(errOut, "keeps the previous version's lifetime of 2h") != keeps {
+			t.Errorf("flags %q: got exit code %d and %q, want the lifetime kept = %t", flags, code, errOut, keeps)
+		}
 	}
 }

@@ -51,7 +51,16 @@ type Step struct {
 
 	value []byte
 	after uint64        // the newest version when the plan was made
-	ttl   time.Duration // the importer's TTL, if Expires comes from it
+	ttl   time.Duration // the importer's TTL or the previous version's lifetime, if Expires comes from that
+	kept  bool          // ttl is the previous version's lifetime
+}
+
+// KeptLifetime returns the lifetime that the new version takes from the previous one, or zero.
+func (s Step) KeptLifetime() time.Duration {
+	if !s.kept {
+		return 0
+	}
+	return s.ttl
 }
 
 func (s Step) writes() bool { return s.Action == Create || s.Action == Overwrite }
@@ -95,6 +104,9 @@ type Importer struct {
 	Client adminv1.SecretsClient
 	// TTL is the longest lifetime of the new versions, or zero for no limit.
 	TTL time.Duration
+	// NoExpiry makes a new version permanent if the file gives it no expiry. Otherwise it keeps the previous version's
+	// lifetime, like a put.
+	NoExpiry bool
 	// Limit sets the deadline of each call.
 	Limit client.Limit
 	// Progress begins a stage of so many steps. at counts those that are done, and end ends the stage.
@@ -152,8 +164,8 @@ func (im Importer) Plan(ctx context.Context, secrets []secretfile.Secret, replac
 		switch {
 		case !st.writes():
 			st.Expires = api.TimeFromWire(old.ExpiresAt)
-		case st.Expires.IsZero() && old.GetExpiresAt() != nil: // like a put, it keeps the previous version's lifetime
-			st.ttl = old.ExpiresAt.AsTime().Sub(old.CreatedAt.AsTime()).Round(time.Second)
+		case st.Expires.IsZero() && old.GetExpiresAt() != nil && !im.NoExpiry:
+			st.ttl, st.kept = old.ExpiresAt.AsTime().Sub(old.CreatedAt.AsTime()).Round(time.Second), true
 			st.Expires = time.Now().Add(st.ttl).UTC().Truncate(time.Second)
 		}
 		steps = append(steps, st)
@@ -211,6 +223,7 @@ func (im Importer) each(ctx context.Context, stage string, steps []Step,
 	write := func(s Step) error {
 		ttl := int64(s.lifetime() / time.Second)
 		req := &secretv1.PutRequest{Name: s.Name, Value: s.value, IfVersion: &s.after, TtlSeconds: ttl}
+		req.NoExpiry = s.Expires.IsZero()
 		if err := put(req); err != nil {
 			return within(err, stage+" "+s.Name)
 		}
