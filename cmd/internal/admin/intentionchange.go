@@ -246,7 +246,8 @@ func intentionUpdate(a *admin) *cobra.Command {
 			})
 		},
 	}, behaviour{
-		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, done: "Updated intention NAME",
+		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, accept: true,
+		done: "Updated intention NAME",
 	})
 	f.add(a, cmd)
 	cli.AllowClearing(cmd, "note")

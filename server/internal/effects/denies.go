@@ -84,38 +84,44 @@ func (p *plan) seesPolicy(x *secret.Policy) bool {
 // refuseEscape refuses to give the workloads of old the ID of next instead, if a deny would stop applying to them.
 // Only the selectors and IDs of the two entries count.
 func (p *plan) refuseEscape(name warning.Name, old, next *identity.Entry) {
-	id := scope.PatternOf(old)
-	// renamed returns the new IDs of the workloads that a deny names, or false if it names none of them.
-	renamed := func(denied identity.Pattern) (identity.Pattern, bool) {
-		if !identity.MayGive(old.SPIFFEID, old.Selectors, denied) {
-			return "", false
-		}
-		return idFor(next, selectorsFor(old, denied)), true
-	}
-
-	var escaped affectedRecords
-	policies, allPolicies := p.denyPolicies(id)
+	escaped := p.escapedRules(old, next)
+	policies, complete := p.denyPolicies(scope.PatternOf(old))
 	for _, x := range policies {
-		if to, ok := renamed(x.ID); ok && !escaped.full() && !p.policyFollows(x, []identity.Pattern{to}) {
+		if to, ok := renamed(x.ID, old, next); ok && !escaped.full() && !p.policyFollows(x, []identity.Pattern{to}) {
 			escaped.add(x.Key(), p.seesPolicy(x))
 		}
 	}
-	outgoing, allOutgoing := p.denyRules(id, anybody)
-	for _, r := range outgoing {
-		if from, ok := renamed(r.From); ok && !escaped.full() && !p.ruleFollows(r, from, r.To) {
-			escaped.add(ruleName(r), p.seesRule(r))
-		}
-	}
-	incoming, allIncoming := p.denyRules(anybody, id)
-	for _, r := range incoming {
-		if to, ok := renamed(r.To); ok && !escaped.full() && !p.ruleFollows(r, r.From, to) {
-			escaped.add(ruleName(r), p.seesRule(r))
-		}
-	}
-	escaped.unsearched = !allPolicies || !allOutgoing || !allIncoming
+	escaped.unsearched = escaped.unsearched || !complete
 
 	if escaped.any() {
 		p.Refuse(name, "workloads would get %s in place of %s, so these deny intentions and policies would no longer "+
 			"apply to them: %s. Deny the same for the new ID first", next.SPIFFEID, old.SPIFFEID, escaped.String())
 	}
+}
+
+// escapedRules returns the deny intentions that stop applying if the workloads of old present the ID of next instead.
+func (p *plan) escapedRules(old, next *identity.Entry) (escaped affectedRecords) {
+	id := scope.PatternOf(old)
+	outgoing, allOutgoing := p.denyRules(id, anybody)
+	for _, r := range outgoing {
+		if from, ok := renamed(r.From, old, next); ok && !escaped.full() && !p.ruleFollows(r, from, r.To) {
+			escaped.add(ruleName(r), p.seesRule(r))
+		}
+	}
+	incoming, allIncoming := p.denyRules(anybody, id)
+	for _, r := range incoming {
+		if to, ok := renamed(r.To, old, next); ok && !escaped.full() && !p.ruleFollows(r, r.From, to) {
+			escaped.add(ruleName(r), p.seesRule(r))
+		}
+	}
+	escaped.unsearched = !allOutgoing || !allIncoming
+	return escaped
+}
+
+// renamed returns the IDs that next gives to those workloads of old which a deny names, or false if it names none.
+func renamed(denied identity.Pattern, old, next *identity.Entry) (identity.Pattern, bool) {
+	if !identity.MayGive(old.SPIFFEID, old.Selectors, denied) {
+		return "", false
+	}
+	return idFor(next, selectorsFor(old, denied)), true
 }

@@ -75,7 +75,8 @@ func (p *plan) refuseSharedEntries(added *identity.KubeCluster) {
 	shared := p.findSharedEntries()
 	if entries := shared.unmanaged; len(entries) > 0 {
 		e, atOnce := entries[0], ""
-		if !p.whole && callmeta.AcceptsBy(p.call()) == callmeta.ByFlag {
+		// With several clusters, pinning all entries to one would take their IDs from the pods of the others.
+		if len(before) == 1 && !p.whole && callmeta.AcceptsBy(p.call()) == callmeta.ByFlag {
 			atOnce = fmt.Sprintf(", or add --pin-entries-to %s to do that in the same change", first)
 		}
 		p.Refuse(warning.SelectorsWidened, "the pods of %s would get the IDs of %s without a cluster selector, such "+

@@ -92,8 +92,7 @@ func (f *findings) reportCrossing(ctx context.Context, entries []*identity.Entry
 
 // crossesClusters reports whether pods of different registered clusters can get the same ID from an entry.
 func (p *plan) crossesClusters(e *identity.Entry) bool {
-	return selectsPodsOfAnyCluster(e) && !strings.Contains(e.SPIFFEID, "{k8s:cluster}") &&
-		len(p.kubeClusterNames()) > 1
+	return SharedByClusters(e, p.now) && len(p.kubeClusterNames()) > 1
 }
 
 func selectsPodsOfAnyCluster(e *identity.Entry) bool {

@@ -183,7 +183,7 @@ func (p *plan) endGuard(old, n *secret.Policy) {
 	var revived affectedRecords
 	for _, o := range related {
 		if !o.Deny && !o.Guarded && (o.Prefix != secret.Root || !secret.Reserved(old.Prefix)) &&
-			!revived.full() && !p.view.PolicyChanged(o) && !p.staysGuarded(o, old) {
+			!revived.full() && !p.view.PolicyChanged(o) && !allowsNoMore(o, old) && !p.staysGuarded(o, old) {
 			revived.add(o.Key(), p.seesPolicy(o))
 		}
 	}
@@ -195,6 +195,11 @@ func (p *plan) endGuard(old, n *secret.Policy) {
 	p.Refuse(warning.GuardRemoved, lifted+", and these policies that are not guarded begin to allow access there: "+
 		"%s. Delete those first. To take the access away and keep the guard, use \"countersign secret policy set "+
 		"PREFIX --id PATTERN --deny --guarded\"", old.Prefix, revived.String())
+}
+
+// allowsNoMore reports whether a policy gives only what a guarded one gave already, for the names that they share.
+func allowsNoMore(x, guarded *secret.Policy) bool {
+	return !guarded.Deny && guarded.ID.Matches(string(x.ID)) && len(without(x.Can, guarded.Can)) == 0
 }
 
 // staysGuarded reports whether a policy lies below a guard that ends, and under another one that stays.

@@ -98,8 +98,11 @@ func howToAccept(ctx context.Context, names []string) string {
 
 // replacesUnseen reports whether a record with this revision takes the place of the stored one without regard to what
 // that says, as one in a file does. What it leaves out is then dropped as a side effect. A command that updates single
-// fields sends the revision that it has read, so each difference is one that it asked for.
-func (p *plan) replacesUnseen(revision uint64) bool { return p.whole || revision == 0 }
+// fields sends the revision that it has read, so each difference is one that it asked for. A controller
+// restores what its resource says.
+func (p *plan) replacesUnseen(revision uint64, managedBy string) bool {
+	return (p.whole || revision == 0) && !identity.ByController(managedBy)
+}
 
 // judgeForController finds only the side effects of a controller's change, because nobody reads its warnings. A
 // resource states its records in full, so what it leaves out is no side effect.
@@ -107,6 +110,7 @@ func (p *plan) judgeForController(c view.Change) Report {
 	if old, e, _ := view.As[identity.Entry](c); e != nil {
 		p.onlyRefusals = true
 		p.judgeNewID(old, e)
+		p.compareDefaults(old, e)
 		p.compareDefaultAccess(old, e)
 		Examine(&p.Report, old, e, p.examineCrossing)
 	}

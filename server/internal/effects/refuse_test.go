@@ -92,6 +92,17 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		{web + "; policy pay/ web deny read", "entry e api k8s:ns:a,k8s:sa:b", warning.IDChanged},
 		{web + "; rule d deny * db; rule r allow web lab", "entry e api k8s:ns:a,k8s:sa:b", ""},
 
+		{withDefault + web + "; rule d deny web db", web + " first", warning.DefaultIdentity},
+		{withDefault + web + "; rule d deny web db", "entry f api k8s:ns:a,k8s:sa:b first", warning.DefaultIdentity},
+		{denied + web + "; rule f deny web db", web + " first", ""},
+		{withDefault + web + "; policy pay/ web deny read", web + " first", ""},
+		{
+			"entry a api k8s:ns:a,k8s:sa:c;" + web + "; rule d deny web db",
+			"entry a api k8s:ns:a,k8s:sa:b", warning.DefaultIdentity,
+		},
+		{web + "; entry f api k8s:ns:a,k8s:sa:b; rule d deny web db", "-entry e", ""},
+		{web + "; entry f api k8s:ns:a,k8s:sa:b; rule d deny web db", web + ",k8s:node-name:n", ""},
+
 		{web, "entry e web k8s:cluster:main", warning.SelectorsWidened},
 		{web, "entry e web k8s:sa:c", warning.SelectorsWidened},
 		{web, "entry e web k8s:ns:a,k8s:sa:c", ""},
@@ -116,10 +127,24 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		{guarded + "policy pay/ api allow read guarded", "policy pay/ web allow read", ""},
 		{guarded, "-policy pay/ web", ""},
 		{guarded + "policy / lab allow read", "-policy pay/ web", warning.GuardRemoved},
+		{guarded + "policy / web allow read", "-policy pay/ web", ""},
+		{guarded + "policy / web allow read,write", "-policy pay/ web", warning.GuardRemoved},
+		{guarded + "policy / * allow read", "-policy pay/ web", warning.GuardRemoved},
+		{"policy pay/ web deny read guarded; policy / web allow read", "-policy pay/ web", warning.GuardRemoved},
 		{guarded + "policy pay/x lab allow read; policy pay/x api allow read guarded", "-policy pay/ web", ""},
 	} {
 		w := newWorld(t, store.Level, records(row.stored)...)
 		w.wantRefusal(row, w.view(w.change(row.change)), row.refusal)
+	}
+}
+
+// A controller tries several writes before it makes them, so a trial must not refuse what the write would allow.
+func TestControllerUndoesAnExpiry(t *testing.T) {
+	w := newWorld(t, store.Level, "entry e web k8s:ns:a 1h")
+	c := w.change("entry e web k8s:ns:a")
+	c.PutEntry.ManagedBy = "workloadidentity/main/web"
+	if _, err := w.commit(txn.Trial(t.Context()), w.view(c)); errors.Is(err, errcode.ErrSideEffect) {
+		t.Errorf("the trial is refused: %v", err)
 	}
 }
 

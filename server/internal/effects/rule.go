@@ -123,7 +123,7 @@ func (p *plan) compareExpiry(old, r *identity.Intention) {
 	const dropped = "this intention was set to expire at %s, and now never expires"
 	switch {
 	case old.ExpiresAt.IsZero() || !r.ExpiresAt.IsZero():
-	case p.replacesUnseen(r.Revision) && !identity.ByController(r.ManagedBy):
+	case p.replacesUnseen(r.Revision, r.ManagedBy):
 		p.Refuse(warning.ExpiryExtended, dropped+". To keep the expiry, set expires_at", date(old.ExpiresAt))
 	default:
 		p.warn(Widens, warning.ExpiryExtended, dropped, date(old.ExpiresAt))
@@ -195,6 +195,13 @@ func (p *plan) liftDeny(old, r *identity.Intention) {
 			p.gain("%s may be allowed by %s%s", traffic(held), ruleName(allow), when)
 		}
 	}
+	if p.meantToDenyMore(old, r) && (len(opened) > 0 || !complete) {
+		allows := affectedRecords{names: opened, unsearched: !complete}
+		p.Refuse(warning.DenyLifted, "the new list replaces the old one, so %s are no longer all denied, and may be "+
+			"allowed by %s. To deny more, repeat the old values, or create a second deny",
+			traffic(old), allows.String())
+		return
+	}
 	p.warnOf(Widens, warning.DenyLifted, "this change lifts a deny"+when+", so calls that were denied may be "+
 		"allowed by %s",
 		opened)
@@ -204,6 +211,16 @@ func (p *plan) liftDeny(old, r *identity.Intention) {
 				"were denied", when,
 			maxCompared)
 	}
+}
+
+// meantToDenyMore reports whether an update gives a deny further ports or requests, and drops others. Its author then
+// probably took the list for the values to add. Files and resources always state the whole list.
+func (p *plan) meantToDenyMore(old, r *identity.Intention) bool {
+	if r == nil || r.From != old.From || r.To != old.To {
+		return false
+	}
+	byCommand := !p.whole && r.Revision != 0 && !identity.ByController(r.ManagedBy)
+	return byCommand && p.exceeds(r, old, identity.Deny) && p.exceeds(old, r, identity.Deny)
 }
 
 // intersection returns a rule that matches at least what two overlapping rules both match, while both last.
