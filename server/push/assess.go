@@ -74,7 +74,21 @@ func (w *watch) against(sel []identity.Selector, entries []*identity.Entry) *com
 			x.digest = entrydigest.Of(own)
 		}
 	}
-	return &comparison{sel: sel, held: w.held, entries: entries}
+
+	c := &comparison{sel: sel, held: w.held, entries: entries}
+	w.noteIDs(c)
+	return c
+}
+
+// noteIDs remembers which SPIFFE IDs the SVIDs have, because a digest does not show that once the entry is gone. The
+// first SVID needs none, because its loss is always strict.
+func (w *watch) noteIDs(c *comparison) {
+	for i := 1; i < len(w.held); i++ {
+		x := &w.held[i]
+		if own := entryByID(c.entries, x.id); x.idSum == 0 && own != nil && c.gives(own, x) {
+			x.idSum = c.sumOfID(own)
+		}
+	}
 }
 
 // againstStored is the last resort if the issuer cannot say what it might grant. It shows only that a held entry was

@@ -1,6 +1,7 @@
 package push
 
 import (
+	"hash/crc32"
 	"slices"
 
 	"countersign.io/countersign/identity"
@@ -14,7 +15,7 @@ import (
 // SVIDs of the workload until a member confirms them, which no member can do during an outage.
 //
 // The verdict depends only on the agent's report and the present state. So every member reaches the same one, also
-// after a restart.
+// after a restart. The one exception is in mayRegain, and errs towards a strict verdict.
 
 // maxPolicies bounds the secret policies that are read for one added ID. With more, the ID counts as denied.
 const maxPolicies = 1000
@@ -37,7 +38,7 @@ func compare(c *comparison, policiesOf func(id string) ([]*secret.Policy, bool))
 		return verdict{priority: pressing, strict: true}
 	case v.strict, !gains && v.priority != immediate:
 		return v
-	case !c.keepsChoices(), c.gainsDenial(policiesOf):
+	case !c.keepsChoices(), c.gainsDenial(policiesOf), c.mayRegain(v.ended):
 		return v.and(verdict{priority: routine, strict: true})
 	}
 	return v.and(verdict{priority: prompt})
@@ -148,6 +149,24 @@ func (c *comparison) isNew(e *identity.Entry) bool {
 		}
 	}
 	return true
+}
+
+// mayRegain reports whether an added entry may give the SPIFFE ID of an ended SVID, with other names or rights. That is
+// as strict as an edit, because programs would lack the ID between the drop and the renewal. A member that has never
+// seen the ended SVID's entry cannot rule it out.
+func (c *comparison) mayRegain(ended []string) bool {
+	for _, x := range c.held {
+		mayGiveID := func(e *identity.Entry) bool { return c.isNew(e) && (x.idSum == 0 || x.idSum == c.sumOfID(e)) }
+		if slices.Contains(ended, x.id) && slices.ContainsFunc(c.entries, mayGiveID) {
+			return true
+		}
+	}
+	return false
+}
+
+// sumOfID returns a checksum of the SPIFFE ID that an entry gives. A collision only makes a verdict strict.
+func (c *comparison) sumOfID(e *identity.Entry) uint32 {
+	return crc32.ChecksumIEEE([]byte(entrydigest.RenderID(e, c.sel)))
 }
 
 // usedEntries returns the entries that are held, or stand in for a held one. An entry may be among them twice.

@@ -286,7 +286,6 @@ func TestPodKeepsWhatItWouldStillGet(t *testing.T) {
 		"both are deleted":            {hasTwo, steps(removes("b"), removes("a")), strict, strict},
 		"a loss and a lifetime":       {hasTwo, steps(removes("b"), updates("a", shorter)), loses("b"), loses("b")},
 		"a loss and another name":     {hasTwo, steps(removes("b"), updates("a", naming("web"))), strict, strict},
-		"a loss and an added ID":      {hasTwo, steps(removes("b"), creates("c", "/c")), loses("b"), loses("b")},
 		"the second is replaced":      {hasTwo, steps(creates("c", "/b", bySA), removes("b")), harmless, harmless},
 		"the entry after the default": {creates("a", "/web", first), removes("a"), loses("a"), loses("a")},
 		"the second kept the default": {
@@ -328,6 +327,36 @@ func TestPodKeepsWhatItWouldStillGet(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+func TestLossWithAnAddedEntry(t *testing.T) {
+	hasTwo := steps(creates("a", "/web"), creates("b", "/b", naming("old")))
+	twin := creates("c", "/b", selecting("k8s:sa:web"))
+	keepsDefault := creates("a", "/web", keeping(identity.DefaultLast))
+	for name, c := range map[string]struct {
+		before, change sceneStep
+		unreadable     bool // the pod's labels
+		want, unseen   string
+	}{
+		"another ID":                 {hasTwo, steps(removes("b"), creates("c", "/c")), false, loses("b"), strict},
+		"another ID, without labels": {hasTwo, steps(removes("b"), creates("c", "/c")), true, loses("b"), loses("b")},
+		"the same ID, another name":  {hasTwo, steps(twin, removes("b")), false, strict, strict},
+		"the default ID with a hint": {
+			keepsDefault, creates("c", identity.DefaultKubeID, hinting("h")), false, strict, strict,
+		},
+		"back to the default ID": {
+			steps(keepsDefault, creates("c", identity.DefaultKubeID, naming("old"))), removes("c"),
+			false, strict, strict,
+		},
+	} {
+		withPodScene(t, c.before, func(p *podScene) {
+			p.unreadable = c.unreadable
+			c.change(p)
+			p.expect(name, c.want)
+			p.restartMember()
+			p.expect(name+", at a member that has not seen the entry", c.unseen)
+		})
 	}
 }
 

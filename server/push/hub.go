@@ -87,6 +87,7 @@ type held struct {
 	revision uint64
 	digest   entrydigest.Digest // unknown unless the agent has reported it, or the hub has seen that revision
 	expired  bool               // the SVID has expired, and the agent serves only the others
+	idSum    uint32             // see sumOfID; zero unless the hub has seen the entry, and for the first SVID
 }
 
 func (x held) isDefault() bool { return (&identity.Entry{ID: x.id}).IsDefault() }
