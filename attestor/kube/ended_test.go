@@ -33,9 +33,11 @@ func TestEnded(t *testing.T) {
 			t.Errorf("pod %s/%s: got %t and %v, want it to be invalid", bad.Namespace, bad.PodName, ended, err)
 		}
 	}
-	api.setRefuse("get pods", 403)
-	if ended, err := r.Ended(t.Context(), claims); ended || err == nil {
-		t.Errorf("while nobody can be asked: %v, %v", ended, err)
+	for _, status := range []int{403, 404} {
+		api.setRefuse("get pods", status)
+		if ended, err := r.Ended(t.Context(), claims); ended || err == nil {
+			t.Errorf("while the request fails with %d: %v, %v", status, ended, err)
+		}
 	}
 }
 

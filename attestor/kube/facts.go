@@ -14,6 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // Facts are the properties of a pod that its token does not carry: its labels, its namespace's labels, and its owner.
@@ -405,7 +406,10 @@ func (a *apiServer) getObject(ctx context.Context, client *apiClient,
 			}
 			return len(page) > 0, nil
 		})
-		if err == nil && found == nil {
+		switch {
+		case apierrors.IsNotFound(err): // an API server sends an empty list, so this comes from a proxy in front of it
+			err = errcode.Flatten(err)
+		case err == nil && found == nil:
 			err = apierrors.NewNotFound(of.GroupResource(), name)
 		}
 		return found, err

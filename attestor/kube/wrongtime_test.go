@@ -75,3 +75,23 @@ func TestWrongTimeOfAReview(t *testing.T) {
 		}
 	}
 }
+
+// One of several API servers has a slow clock, and rejects the tokens that the others have just made.
+func TestAPIServerWithASlowClock(t *testing.T) {
+	c := newClock()
+	i := newIssuer(t, "key-1", c.now)
+	for says, want := range map[string]bool{
+		"[invalid bearer token, service account token is not valid yet]":     true,
+		"[invalid bearer token, service account token has been invalidated]": false,
+	} {
+		api := newFakeAPI(t)
+		api.setReview(func(r *authv1.TokenReview) { r.Status = authv1.TokenReviewStatus{Error: says} })
+		r := newRig(t, c.now)
+		r.set(t, api.cluster(t, jwksOf(t, i)))
+
+		_, err := r.Verify(t.Context(), i.token(t), Shown{})
+		if !errors.Is(err, identity.ErrUnauthenticated) || errors.Is(err, identity.ErrWrongTime) != want {
+			t.Errorf("after %s: got %v, want a rejection that is only about the time: %t", says, err, want)
+		}
+	}
+}
