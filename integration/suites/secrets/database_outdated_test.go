@@ -322,6 +322,25 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 	w.Must(s.Drop(w.Ctx, earlier))
 	w.Db.Ask(root, "ALTER ROLE app IN DATABASE shop RESET ALL")
 
+	// Only a setting that the login could give itself may reach other databases.
+	w.Db.Ask(root, `ALTER ROLE app RESET ALL; ALTER ROLE app SET log_lock_waits = on;
+		ALTER ROLE app IN DATABASE shop SET log_lock_waits = off; ALTER ROLE app IN DATABASE shop SET TimeZone = 'CET'`)
+	scoped := create()
+	everywhere := w.Db.Ask(root, `SELECT string_agg(c, ' ' ORDER BY lower(c)) FROM pg_db_role_setting,
+		unnest(setconfig) c WHERE setrole = '`+dblogin.Username(scoped)+`'::regrole AND setdatabase = 0 AND c !~ '^role='`)
+	if want := "log_lock_waits=on TimeZone=CET"; everywhere != want {
+		w.T.Errorf("in other databases, the login has the settings %s, want %s", everywhere, want)
+	}
+	if got, err := s.Compare(w.Ctx, scoped); err != nil || got != none {
+		w.T.Errorf("that login has the difference %q (%v), want none", got, err)
+	}
+	w.Db.Ask(root, "ALTER ROLE app RESET log_lock_waits")
+	if got, err := s.Compare(w.Ctx, scoped); err != nil || got != copied {
+		w.T.Errorf("after a change for other databases, the difference is %q (%v), want %q", got, err, copied)
+	}
+	w.Must(s.Drop(w.Ctx, scoped))
+	w.Db.Ask(root, "ALTER ROLE app IN DATABASE shop RESET ALL")
+
 	// The group gets a login's own changes when the login is dropped. A copy must not count as one.
 	w.Db.Ask(root, "ALTER ROLE app RESET ALL")
 	id := create()

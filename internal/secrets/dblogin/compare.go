@@ -141,18 +141,18 @@ func (p *postgres) digestOf(ctx context.Context, role string) (digest, error) {
 		return digest{}, fmt.Errorf("the role %s does not exist", pgQuote(role))
 	}
 
-	// A setting for this database counts as one for all databases, as in forAllDatabases. Release 0.10.0 copied it in
-	// its original form, and the upgrade must not outdate those logins.
+	// A user setting for this database counts as one for all databases, as in forAllDatabases. Release 0.10.0 copied it
+	// in its original form, and the upgrade must not outdate those logins.
 	rows, err := p.column(ctx, `SELECT
 			encode(sha256(convert_to(jsonb_agg(DISTINCT jsonb_build_array(scope, c))::text, 'UTF8')), 'hex')
 			|| ' ' || name
 		FROM (SELECT DISTINCT ON (name, scope) name, scope, c
 			FROM pg_db_role_setting JOIN pg_roles r ON r.oid = setrole LEFT JOIN pg_database d ON d.oid = setdatabase,
 				unnest(setconfig) c, lower(split_part(c, '=', 1)) name,
-				LATERAL (SELECT CASE WHEN datname = current_database() AND name <> ALL (string_to_array($2, ','))
+				LATERAL (SELECT CASE WHEN datname = current_database() AND `+isUserSetting+`
 					THEN 0::oid ELSE setdatabase END) applies(scope)
 			WHERE rolname = $1 ORDER BY name, scope, setdatabase DESC) effective
-		GROUP BY name`, role, strings.Join(privilegeSettings, ","))
+		GROUP BY name`, role)
 	d := digest{defaultPrivileges: hashes[0], settings: map[string]string{}}
 	for _, row := range rows {
 		hash, name, _ := strings.Cut(row, " ")

@@ -227,7 +227,7 @@ func (p *postgres) defaults(ctx context.Context, user string) ([]string, []setti
 	if err != nil {
 		return nil, nil, err
 	}
-	settings, err := p.groupSettings(ctx)
+	settings, err := p.loginSettings(ctx)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -27,7 +27,7 @@ func (p *postgres) copySettings(ctx context.Context, user string) (Difference, e
 	if err != nil || difference != OtherSettings {
 		return difference, err
 	}
-	settings, err := p.groupSettings(ctx)
+	settings, err := p.loginSettings(ctx)
 	if err != nil {
 		return difference, err
 	}

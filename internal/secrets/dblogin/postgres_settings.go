@@ -115,24 +115,52 @@ func (p *postgres) groupSettings(ctx context.Context) ([]setting, error) {
 		}
 	}
 	if hasPath {
-		return forAllDatabases(all, p.target.Database), nil
+		return all, nil
 	}
 	if has, err := p.finds(ctx, "SELECT 1 FROM pg_namespace WHERE nspname = $1", p.target.Group); !has {
-		return forAllDatabases(all, p.target.Database), err
+		return all, err
 	}
 	path, err := p.databaseSearchPath(ctx)
 	if named := p.namingGroup(path); named != path {
 		all = append(all, setting{p.target.Database, "search_path", named})
 	}
-	return forAllDatabases(all, p.target.Database), err
+	return all, err
+}
+
+// isUserSetting is the SQL condition that any session may change the setting whose name, in lower case, is in the
+// column "name". pg_settings lists neither an application's own settings, whose names have a dot, nor those that only a
+// superuser may read.
+const isUserSetting = `coalesce((SELECT context = 'user' FROM pg_settings known(listed) WHERE lower(listed) = name),
+	strpos(name, '.') > 0)`
+
+// loginSettings returns the settings that a new login gets.
+func (p *postgres) loginSettings(ctx context.Context) ([]setting, error) {
+	all, err := p.groupSettings(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	var names []string
+	for _, s := range all {
+		if s.Database == p.target.Database {
+			names = append(names, strings.ToLower(s.Name))
+		}
+	}
+	if len(names) == 0 {
+		return all, nil
+	}
+	userSettings, err := p.column(ctx, "SELECT name FROM unnest(string_to_array($1, ',')) name WHERE "+isUserSetting,
+		strings.Join(names, ","))
+	return forAllDatabases(all, p.target.Database, userSettings), err
 }
 
 // forAllDatabases turns the settings for one database into settings for all, which have the same effect there. A dump
-// names every role that has a setting for the dumped database, and its restore fails once such a login is gone. The
-// privilegeSettings stay as they are, because they must not reach other databases.
-func forAllDatabases(settings []setting, database string) (out []setting) {
+// names every role that has a setting for the dumped database, and its restore fails once such a login is gone. That is
+// safe only for the userSettings, which a login could give itself anywhere. Any other, such as one that turns logging
+// off, must not reach other databases.
+func forAllDatabases(settings []setting, database string, userSettings []string) (out []setting) {
 	widens := func(s setting) bool {
-		return s.Database == database && !slices.Contains(privilegeSettings, strings.ToLower(s.Name))
+		return s.Database == database && slices.Contains(userSettings, strings.ToLower(s.Name))
 	}
 	for _, s := range settings {
 		overridden := s.Database == "" && slices.ContainsFunc(settings, func(other setting) bool {

@@ -49,7 +49,7 @@ func TestSettingsForTheDatabaseApplyToAll(t *testing.T) {
 	got := forAllDatabases([]setting{
 		{"", "TimeZone", "UTC"}, {"", "work_mem", "1MB"}, {"shop", "timezone", "CET"}, {"other", "work_mem", "2MB"},
 		{"", "session_replication_role", "origin"}, {"shop", "session_replication_role", "replica"},
-	}, "shop")
+	}, "shop", []string{"timezone", "work_mem"})
 	want := []setting{
 		{"", "work_mem", "1MB"}, {"", "timezone", "CET"}, {"other", "work_mem", "2MB"},
 		{"", "session_replication_role", "origin"}, {"shop", "session_replication_role", "replica"},
