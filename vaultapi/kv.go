@@ -202,7 +202,7 @@ func (h *Handler) database(r *request, path string) (*envelope, error) {
 		return nil, fmt.Errorf("the login for database %q has no expiry time. This is a bug in Countersign", name)
 	}
 	return &envelope{
-		LeaseID: h.leasePrefix() + name + "/" + s.ID, LeaseDuration: h.leaseSeconds(s.Version), Data: dataOf(s.Value),
-		Renewable: h.cfg.Renewals != nil,
+		LeaseID: h.leasePrefix() + name + "/" + s.ID, LeaseDuration: h.leaseSeconds(r, s.Version),
+		Data: dataOf(s.Value), Renewable: h.cfg.Renewals != nil,
 	}, nil
 }

@@ -65,6 +65,6 @@ func (h *Handler) lease(r *request, call, inPath string) (any, error) {
 		}}, nil
 	}
 	return &envelope{
-		LeaseID: full, LeaseDuration: h.leaseSeconds(l), Renewable: renewable, Warnings: warnings,
+		LeaseID: full, LeaseDuration: h.leaseSeconds(r, l), Renewable: renewable, Warnings: warnings,
 	}, nil
 }

@@ -40,6 +40,7 @@ type Login struct {
 	ID     string         // its first identity at that time
 	Basis  identity.Basis // of an SVID
 	PodUID string         // of a pod's token
+	Limit  time.Time      // beyond which its credential can extend no lease
 }
 
 // isUndecided tells an outage, such as that of a Kubernetes API server, from a denial. A renewal then answers with the
@@ -48,9 +49,13 @@ func isUndecided(err error) bool {
 	return errors.Is(err, identity.ErrUnavailable) || errors.Is(err, identity.ErrExhausted)
 }
 
-// leaseSeconds returns the duration to announce for a lease.
-func (h *Handler) leaseSeconds(l Version) int64 {
-	if l.RenewBy.IsZero() || h.cfg.Renewals == nil {
+// lastExpiry returns when the credential expires after all the renewals that it may get.
+func (c credential) lastExpiry() time.Time { return time.Unix(max(c.Until, c.Limit), 0) }
+
+// leaseSeconds returns the duration to announce for a lease. It keeps no reserve if the caller's credential cannot
+// extend the lease, because the client would only replace its login sooner.
+func (h *Handler) leaseSeconds(r *request, l Version) int64 {
+	if l.RenewBy.IsZero() || h.cfg.Renewals == nil || !l.Expires.Before(r.shown.lastExpiry()) {
 		return h.secondsUntil(l.Expires)
 	}
 	return min(h.secondsUntil(l.Expires), max(h.secondsUntil(l.RenewBy), int64(minAnnounced/time.Second)))
@@ -126,7 +131,9 @@ func (h *Handler) postponeLease(r *request, database, id string, cause error) (_
 	}
 
 	// The pod's token was verified at the login, and has been sealed since.
-	login := Login{ID: r.shown.ID, Basis: r.shown.Basis, PodUID: peek(r.shown.PodToken).podUID}
+	login := Login{
+		ID: r.shown.ID, Basis: r.shown.Basis, PodUID: peek(r.shown.PodToken).podUID, Limit: r.shown.lastExpiry(),
+	}
 	l, err := h.cfg.Renewals.PostponeLease(r.Context(), login, database, id, cause)
 	if errors.Is(err, identity.ErrNotFound) { // this member may be behind, and a client never retries a lost lease
 		err = cause

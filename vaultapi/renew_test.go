@@ -128,6 +128,17 @@ func TestRenewalAnnouncesAnEarlierExpiry(t *testing.T) {
 	w.expect(200, `"lease_duration":30,`, renewLease, token)
 }
 
+func TestLeaseThatEndsWithItsTokenHasNoReserve(t *testing.T) {
+	w, shared := newRenewingWorld(t, 0)
+	shared.reserve = 5 * time.Minute
+	w.expect(200, `"lease_duration":900,`, renewLease, w.login("jwt", w.goodJWT()))
+
+	w, shared = newRenewingWorld(t, 20*time.Minute)
+	token := w.login("jwt", w.goodJWT())
+	w.now, shared.reserve = w.now.Add(10*time.Minute), 3*time.Minute
+	w.expect(200, `"lease_duration":600,`, renewLease, token)
+}
+
 // unverifying is a Service that rejects every caller.
 type unverifying struct {
 	Service
@@ -144,6 +155,7 @@ func TestUnverifiedRenewalExtendsNothing(t *testing.T) {
 		"kubernetes.io": object{"pod": object{"uid": "p1"}},
 	}).Serialize())
 	token := w.login("kubernetes", w.pod)
+	want := Login{ID: web, PodUID: "p1", Limit: time.Unix(w.now.Add(time.Hour).Unix(), 0)}
 	w.now = w.now.Add(10 * time.Minute)
 	shared.postponed.Expires = w.now.Add(4 * time.Minute)
 
@@ -153,7 +165,7 @@ func TestUnverifiedRenewalExtendsNothing(t *testing.T) {
 		w.expect(200, `"lease_duration":240,`, renewLease, token)
 		w.expect(200, "was not extended", renewLease, token)
 	}
-	if want := (Login{ID: web, PodUID: "p1"}); shared.writes != 0 || shared.login != want {
+	if shared.writes != 0 || shared.login != want {
 		t.Errorf("got %d writes for the login %+v, want none for %+v", shared.writes, shared.login, want)
 	}
 

@@ -80,6 +80,7 @@ type Unverified struct {
 	ID     string
 	Basis  identity.Basis // of an SVID
 	PodUID string         // of a pod's token
+	Limit  time.Time      // beyond which its credential can extend no lease
 }
 
 // Postpone records that a renewal could not be decided, and returns the lease as it stands. It extends nothing, and it
@@ -108,6 +109,9 @@ func (s *Service) Postpone(ctx context.Context, who Unverified, database, id str
 		return nil, fmt.Errorf("%w: the workload may no longer have this login", identity.ErrDenied)
 	}
 
+	if c, err := s.load(database); !l.ExpiresAt.Before(who.Limit) || (err == nil && !c.hasAgeLeft(l)) {
+		cause = errAtLimit // the renewal would have extended nothing anyway
+	}
 	s.recordOutcome(database, l, cause)
 	s.noteOutcome(ctx, l, cause)
 	return l, nil

@@ -203,7 +203,7 @@ func TestPostponedRenewal(t *testing.T) {
 			}
 			return err
 		}
-		holder := Unverified{ID: web, PodUID: "p"}
+		holder := Unverified{ID: web, PodUID: "p", Limit: time.Now().Add(24 * time.Hour)}
 		w.refused(postpone(Unverified{ID: web, PodUID: "q"}), identity.ErrDenied, "another workload")
 		w.refused(postpone(Unverified{ID: web}), identity.ErrDenied, "another workload")
 		w.must(postpone(holder))
@@ -217,6 +217,28 @@ func TestPostponedRenewal(t *testing.T) {
 		w.refused(postpone(holder), identity.ErrNotFound, "no such lease")
 		w.wantAfterRestart(true, outage.Error())
 	})
+}
+
+func TestOutageIsNotBlamedForALimit(t *testing.T) {
+	for name, c := range map[string]struct{ maxTTL, tokenLife time.Duration }{
+		"the maximum age": {0, 24 * time.Hour}, "the token": {24 * time.Hour, time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			atBothLevels(t, func(t *testing.T, w *world) {
+				w.must(w.setMaxTTL(c.maxTTL))
+				w.lead()
+				id, holder := w.clientLogin().Id, Unverified{ID: web, PodUID: "p", Limit: time.Now().Add(c.tokenLife)}
+				w.pass(50 * time.Minute)
+				_, err := w.Postpone(t.Context(), holder, "shop", id, errors.New("there is no leader"))
+				w.must(err)
+
+				w.pass(11 * time.Minute)
+				w.wantFinding(false, lossWarning)
+				w.wantFailing(0)
+				w.expect(0)
+			})
+		})
+	}
 }
 
 func TestRecreatedRole(t *testing.T) {
