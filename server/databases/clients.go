@@ -72,7 +72,16 @@ func (s *Service) Extend(ctx context.Context, g secrets.Grant, id string) (*Rene
 	if latest.ExpiresAt.Equal(l.ExpiresAt) { // otherwise another request has extended it meanwhile
 		s.noteOutcome(ctx, latest, err)
 	}
-	return &Renewal{Lease: latest, RenewBy: latest.ExpiresAt}, err
+
+	renewal = &Renewal{Lease: latest, RenewBy: latest.ExpiresAt}
+	// Vault Agent renews at once, which is too soon for its token to be extended. If it were then told a longer
+	// duration than the next extension gives, it would take that one for the last, and replace its login.
+	if errors.Is(err, errAtLimit) && s.cfg.Now().Before(latest.RefreshAt()) {
+		if c, err := s.load(latest.Database); err == nil {
+			renewal.RenewBy = renewBy(latest, c)
+		}
+	}
+	return renewal, err
 }
 
 // Unverified is a Vault client whose credential cannot be checked now. It has what its login had proved.

@@ -85,6 +85,26 @@ func TestLoginThatCannotBeExtendedHasNoReserve(t *testing.T) {
 	})
 }
 
+func TestEarlyRenewalKeepsTheReserve(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.must(w.setMaxTTL(24 * time.Hour))
+		g := grant("shop")
+		g.Capped, g.Until = true, time.Now().Add(15*time.Minute)
+		s, _, err := w.Login(t.Context(), g, "")
+		w.must(err)
+
+		// The token is not extended, so the reserve is released only when it is needed.
+		for _, want := range []time.Duration{10 * time.Minute, 4 * time.Minute} {
+			renewal, err := w.Extend(t.Context(), g, s.Id)
+			w.refused(err, identity.ErrPrecondition, "cannot be extended further")
+			if got := time.Until(renewal.RenewBy); got != want {
+				t.Errorf("the client is told %v, want %v", got, want)
+			}
+			w.pass(11 * time.Minute)
+		}
+	})
+}
+
 // loseLoginInOutage returns the ID of a login that has expired while the database was down.
 func (w *world) loseLoginInOutage() string {
 	w.must(w.setMaxTTL(24 * time.Hour))
