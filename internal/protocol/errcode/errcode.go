@@ -24,8 +24,8 @@ var (
 	ErrKubeUnreachable = errors.New("the member cannot reach the Kubernetes API server")
 	// ErrKubeOverloaded means that a request to the API server was throttled. Asking other members would add load.
 	ErrKubeOverloaded = errors.New("there are too many requests for the Kubernetes API server")
-	// ErrSideEffect refuses a change that would give access as a side effect, until the caller accepts that by name.
-	ErrSideEffect = errors.New("nothing was changed, because the change would open access as a side effect")
+	// ErrSideEffect refuses a change with a side effect such as opening access, until the caller accepts it by name.
+	ErrSideEffect = errors.New("nothing was changed, because the change would have a harmful side effect")
 )
 
 // table gives each error its code, which must never change.
