@@ -70,11 +70,7 @@ func (l *Log) Newest(ctx context.Context, q Back) (found Found, err error) {
 			}
 		}
 		oldest, err := Parse(lines[:bytes.IndexByte(lines, '\n')])
-		switch {
-		case err != nil: // no place to continue from
-		case !q.Since.IsZero() && oldest.Time.Add(slack).Before(q.Since):
-			return false
-		case q.Effort <= 0:
+		if err == nil && q.Effort <= 0 { // a damaged line is no place to continue from
 			found.Next, found.Reached = oldest.Seq, oldest.Time
 			return false
 		}
@@ -136,13 +132,19 @@ func (r *reader) backwards(before uint64, f func(lines []byte) (more bool)) erro
 	}
 	buf := make([]byte, block)
 	for i, first := range slices.Backward(files) {
-		if (before != 0 && first >= before) || r.beginsTooLate(first) {
+		if before != 0 && first >= before {
 			continue
 		}
 		if i+1 < len(files) && (before == 0 || files[i+1] <= before) {
 			if err := r.noteGapBefore(files, i+1); err != nil {
 				return err
 			}
+		}
+		if r.excludesFile(first) {
+			if err := cmp.Or(r.ctx.Err(), r.progress(false)); err != nil {
+				return err
+			}
+			continue
 		}
 		if more, err := r.fileBackwards(first, before, buf, f); err != nil || !more {
 			return err
@@ -152,14 +154,6 @@ func (r *reader) backwards(before uint64, f func(lines []byte) (more bool)) erro
 		return nil
 	}
 	return r.noteGapBefore(files, 0)
-}
-
-// beginsTooLate reports whether all records of a file are newer than the filter allows.
-func (r *reader) beginsTooLate(first uint64) bool {
-	if r.filter.Until.IsZero() {
-		return false
-	}
-	return r.firstRecordTime(first).After(r.filter.Until.Add(slack))
 }
 
 func (r *reader) fileBackwards(first, before uint64, buf []byte, f func([]byte) bool) (more bool, err error) {

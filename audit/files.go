@@ -74,6 +74,7 @@ type files struct {
 	ahead     int       // how many zeros were written last
 	wrote     time.Time // when they were written
 	lost      error     // if set, the file must be reopened
+	times     timeRange // of its records
 
 	mu    sync.Mutex
 	first uint64 // number of the current file's first record, and so its name
@@ -86,7 +87,8 @@ type recovery struct {
 	cut     int64 // bytes of an incomplete last line
 	cutHash string
 	cutFile string
-	damage  string // location of damage that was left in place
+	damage  string    // location of damage that was left in place
+	times   timeRange // of the newest file's records
 }
 
 func openFiles(c *Config) (*files, recovery, error) {
@@ -172,7 +174,7 @@ func (s *files) recover() (recovery, error) {
 			return recovery{}, err
 		}
 		if last && at.damage == "" && whole >= 0 {
-			s.first, s.size = all[i], whole
+			s.first, s.size, s.times = all[i], whole, at.times
 		}
 		if h.seq > 0 {
 			at.head = h
@@ -254,6 +256,7 @@ func scanLines(f *logFile, first uint64, last bool, at *recovery) (h head, whole
 		}
 		h.seq, h.hash = seq, sha256.Sum256(line[:len(line)-1])
 		whole += int64(len(line))
+		at.times.add(timeOfLine(line))
 	}
 }
 
@@ -401,7 +404,7 @@ func (s *files) create(next uint64) error {
 	if s.f != nil {
 		s.f.Close() // its content is durable
 	}
-	s.f, s.allocated, s.lost = f, 0, nil
+	s.f, s.allocated, s.lost, s.times = f, 0, nil, timeRange{}
 	s.mu.Lock()
 	s.first, s.size = next, 0
 	s.mu.Unlock()

@@ -266,7 +266,11 @@ func (l *Log) newCall(events []Event) *call {
 		c.meta = make([]meta, 0, len(events))
 	}
 	var r redactor
+	now := l.cfg.Now() // only once, because the records of a call go into one file even if the clock is set meanwhile
 	for i := range events {
+		if events[i].Time.IsZero() {
+			events[i].Time = now
+		}
 		c.addWith(l, &events[i], nil, &r)
 	}
 	return c

@@ -8,13 +8,9 @@ import (
 
 // This file finds the parts of the log that hold a period, so that a search costs in proportion to its period.
 //
-// Records are in the order of their writing, which is that of their times unless the clock was set back. So this is a
-// binary search that does not take the order for granted. It skips a range only if the records at both of its ends are
-// in order, and more than slack away on the same side of the period. A clock that was wrong by years, and was then
-// corrected, therefore hides none of the records before or after.
-
-// slack is how far the clock may be set back without a trace in the records that a search samples.
-const slack = time.Hour
+// Records are in the order of their writing, which is that of their times unless the clock was set back. The writer
+// then begins a new file (order.go), so a binary search works within a file, but no file says anything about the next.
+// Release 0.10.0 did not do that. A range is therefore skipped only if the records at both of its ends are in order.
 
 // sample is a record's place in a file, and its time. A zero time is unknown.
 type sample struct {
@@ -102,28 +98,50 @@ func (r *reader) firstRecordTime(first uint64) time.Time {
 		return time.Time{}
 	}
 	defer file.Close()
-	start := file.extents(0, MaxLine)
+	return file.firstTime()
+}
+
+// excludesFile reports whether the period leaves out all records of a full file.
+func (r *reader) excludesFile(first uint64) bool {
+	if !r.filter.hasPeriod() || first == r.current {
+		return false
+	}
+	file, err := openLogFile(r.l.files.path(first))
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+	return r.filter.excludes(file.firstTime(), file.lastTime())
+}
+
+// firstTime returns the time of the first record, or zero if that cannot be read.
+func (f *logFile) firstTime() time.Time {
+	start := f.extents(0, MaxLine)
 	if len(start) == 0 {
 		return time.Time{}
 	}
-	return sampleAt(file, 0, make([]byte, start[0].size())).time
+	return sampleAt(f, 0, make([]byte, start[0].size())).time
 }
 
-// excludedFiles reports for each file whether the period leaves out all of its records.
-func (r *reader) excludedFiles(files []uint64) []bool {
-	excluded := make([]bool, len(files))
-	if !r.filter.hasPeriod() {
-		return excluded
+// lastTime is like firstTime for the last record.
+func (f *logFile) lastTime() time.Time {
+	end, err := f.end()
+	if err != nil || end == 0 {
+		return time.Time{}
 	}
-	var previous time.Time
-	for i, first := range files {
-		begins := r.firstRecordTime(first)
-		if i > 0 {
-			excluded[i-1] = r.filter.excludes(previous, begins)
-		}
-		previous = begins
+	parts := f.extents(max(0, end-MaxLine), end)
+	last := parts[len(parts)-1]
+	lines := make([]byte, last.size())
+	if _, err := f.ReadAt(lines, last.from); err != nil {
+		return time.Time{}
 	}
-	return excluded
+
+	_, line := cutLastLine(lines)
+	record, err := Parse(line)
+	if err != nil {
+		return time.Time{}
+	}
+	return record.Time
 }
 
 // timeOfLine is TimeOf for bytes.

@@ -3,6 +3,7 @@ package audit
 import (
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -18,7 +19,7 @@ const periodRecords = 3000
 func hourly(i int) time.Time { return periodStart.Add(time.Duration(i) * time.Hour) }
 
 // logWithTimes writes about 11 MiB into four files. The clock gives the time of each record.
-func logWithTimes(t *testing.T, compress bool, clock func(i int) time.Time) *Log {
+func logWithTimes(t *testing.T, compress bool, clock func(i int) time.Time) *running {
 	t.Helper()
 	l := start(t, privateDir(t), func(c *Config) {
 		c.MaxSize, c.Compress, c.Sign = 12*block, compress, nil
@@ -45,11 +46,11 @@ func logWithTimes(t *testing.T, compress bool, clock func(i int) time.Time) *Log
 		plain, _ := filepath.Glob(filepath.Join(l.dir, "*.jsonl"))
 		return !compress || len(plain) == 1
 	})
-	return l.Log
+	return l
 }
 
 // searchPeriod returns the numbers of the records that a query finds, and how many lines it has read for that.
-func searchPeriod(t *testing.T, l *Log, f Filter) (found []int, read int) {
+func searchPeriod(t *testing.T, l *running, f Filter) (found []int, read int) {
 	t.Helper()
 	f.Actions = []Action{IssueX509}
 	q := Query{Filter: f, Cursor: &Cursor{}, Progress: func(bool) error {
@@ -109,8 +110,96 @@ func TestSearchReadsOnlyItsPeriod(t *testing.T) {
 	}
 }
 
+func TestSearchSaysHowFarItHasCome(t *testing.T) {
+	l := logWithTimes(t, true, hourly)
+	for _, f := range []Filter{{}, {Subject: "spiffe://td/w"}} {
+		var reached time.Time
+		err := l.Query(t.Context(), Query{Filter: f, Reached: &reached}, func(line []byte) error {
+			const twoBlocks = 150 * time.Hour
+			if behind := timeOfLine(line).Sub(reached); behind < 0 || behind > twoBlocks {
+				return fmt.Errorf("the search is at %v, and says that it has reached %v", timeOfLine(line), reached)
+			}
+			return nil
+		})
+		if err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// inOneFile joins the plain files of a log, as a release would have written them that kept no order in a file.
+func inOneFile(t *testing.T, l *running) *running {
+	t.Helper()
+	if err := l.stop(); err != nil {
+		t.Fatal(err)
+	}
+	var all []byte
+	for _, path := range must(filepath.Glob(filepath.Join(l.dir, "*.jsonl")))(t) {
+		all = append(all, must(os.ReadFile(path))(t)...)
+		if err := os.Remove(path); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := os.WriteFile(filepath.Join(l.dir, fileName(1)), all, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return start(t, l.dir)
+}
+
+// A clock that is wrong by hours leaves no trace in the few records that a search samples.
+func TestSearchFindsEveryRecordWhateverTheClockDid(t *testing.T) {
+	random := rand.New(rand.NewPCG(3, 4))
+	offsets := make([]time.Duration, periodRecords/100) // the clock is set between two calls
+	for i := range offsets {
+		offsets[i] = time.Duration(random.IntN(3)-1) * time.Duration(random.IntN(150)) * time.Hour
+	}
+	clock := func(i int) time.Time { return hourly(i).Add(offsets[i/100]) }
+
+	for _, compress := range []bool{false, true} {
+		l := logWithTimes(t, compress, clock)
+		for from := 0; from < periodRecords; from += 50 {
+			f := Filter{Since: hourly(from), Until: hourly(from + 50), Actions: []Action{IssueX509}}
+			want := slices.DeleteFunc(numbers(0, periodRecords), func(i int) bool { return !f.inPeriod(clock(i)) })
+			if found, _ := searchPeriod(t, l, f); !slices.Equal(found, want) {
+				t.Errorf("compress %t, from hour %d: found %v, want %v", compress, from, found, want)
+			}
+			newest, err := l.Newest(t.Context(), Back{Filter: f, Limit: periodRecords, Effort: 1 << 30})
+			if err != nil || len(newest.Records) != len(want) {
+				t.Errorf("compress %t, from hour %d backwards: found %d records, %v; want %d", compress, from,
+					len(newest.Records), err, len(want))
+			}
+		}
+	}
+}
+
+func TestClockThatIsSetBackBeginsAFile(t *testing.T) {
+	for back, want := range map[time.Duration]int{slack: 1, slack + time.Second: 2} {
+		dir := privateDir(t)
+		for _, now := range []time.Time{periodStart, periodStart.Add(-back)} {
+			l := start(t, dir, func(c *Config) { c.Now = func() time.Time { return now } })
+			record(t, l.Log, 1)
+			if err := l.stop(); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if files := must(listFiles(dir))(t); len(files) != want {
+			t.Errorf("after a restart with a clock that is %v earlier, the files are %v, want %d", back, files, want)
+		}
+	}
+}
+
+func TestGroupEndsWhereTheClockWasSetBack(t *testing.T) {
+	var calls []*call
+	for _, hour := range []int{0, 8, 7, 6, 9} {
+		calls = append(calls, &call{meta: []meta{{time: hourly(hour)}}})
+	}
+	if n := orderedCalls(calls); n != 3 {
+		t.Errorf("the group has %d calls, want 3", n)
+	}
+}
+
 // The records before and after a time with a wrong clock have true times, and a search must find them.
-func TestSearchSurvivesAWrongClock(t *testing.T) {
+func TestSearchSurvivesAWrongClockWithinAnOldFile(t *testing.T) {
 	for _, years := range []int{-5, 5} {
 		const wrongFrom, wrongTo = 700, 1700
 		l := logWithTimes(t, false, func(i int) time.Time {
@@ -119,6 +208,7 @@ func TestSearchSurvivesAWrongClock(t *testing.T) {
 			}
 			return hourly(i)
 		})
+		l = inOneFile(t, l)
 		for from := 0; from < periodRecords; from += 50 {
 			want := numbers(from, from+50)
 			if wrongFrom <= from && from < wrongTo {

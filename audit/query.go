@@ -27,7 +27,7 @@ type Query struct {
 	// whenever all durable records have been passed on, and every half second while none comes. Its error ends the
 	// query.
 	Progress func(atEnd bool) error
-	// Reached, if set, is kept at the time of the record that was read last, for Progress to report.
+	// Reached, if set, is kept at the time of one of the last records read, for Progress to report.
 	Reached *time.Time
 }
 
@@ -172,22 +172,20 @@ func (r *reader) all(f func([]byte) error) error {
 	if err != nil {
 		return err
 	}
-	excluded := r.excludedFiles(files)
 	for i, first := range files {
 		if i+1 < len(files) && files[i+1] <= r.after {
 			continue
 		}
-		// Missing files may have held the period, although the file after them is too late for it.
-		if i == 0 || !excluded[i-1] {
-			if err := r.noteGapBefore(files, i); err != nil {
-				return err
-			}
+		if err := r.noteGapBefore(files, i); err != nil {
+			return err
 		}
-		if excluded[i] {
+		if r.excludesFile(first) {
 			clear(r.previous[:])
-			continue
+			err = cmp.Or(r.ctx.Err(), r.progress(false))
+		} else {
+			err = r.read(first, f)
 		}
-		if err := r.read(first, f); err != nil {
+		if err != nil {
 			return err
 		}
 	}
@@ -269,6 +267,9 @@ func (r *reader) readExtent(file *logFile, e extent, f func([]byte) error) (int6
 		case err != nil:
 			return offset, readError(file.name(), err)
 		}
+		if (offset-e.from)%block < int64(len(line)) { // parsing every time would take a tenth of a search
+			r.noteReached(line)
+		}
 		offset += int64(len(line))
 		if err := r.pass(line[:len(line)-1], f); err != nil {
 			return offset, err
@@ -293,6 +294,7 @@ func (r *reader) searchBlock(file *logFile, e extent, f func([]byte) error) (int
 	if err != nil {
 		return e.from, readError(file.name(), err)
 	}
+	r.noteReached(text)
 	mayMatch := r.mayMatch
 	if !s.mayNamePattern() {
 		mayMatch = r.filter.prefilterFor(false)
@@ -333,7 +335,6 @@ func (r *reader) noteReached(line []byte) {
 }
 
 func (r *reader) pass(line []byte, f func([]byte) error) error {
-	r.noteReached(line)
 	if r.cursor != nil && !r.advance(line) || !r.selects(line) {
 		return nil
 	}

@@ -165,14 +165,19 @@ func (l *Log) takeGroup() ([]*call, []span) {
 			return nil, nil
 		}
 	}
-	n, size := 0, 0
-	for n < len(l.queue) && (n == 0 || size+len(l.queue[n].buf) <= maxGroup) {
+	n := 0
+	for size := 0; n < len(l.queue) && (n == 0 || size+len(l.queue[n].buf) <= maxGroup); n++ {
 		size += len(l.queue[n].buf)
-		n++
+	}
+	n = orderedCalls(l.queue[:n])
+	if len(l.withdrawn) > 0 && !timesOf(l.queue[:n]...).mayFollow(l.cfg.Now()) {
+		n = 0 // the withdrawal would be in front of much older records, as after the disk has hung
 	}
 	calls := slices.Clone(l.queue[:n])
 	l.queue = slices.Delete(l.queue, 0, n)
-	l.bytes -= size
+	for _, c := range calls {
+		l.bytes -= len(c.buf)
+	}
 	spans := l.withdrawn
 	l.withdrawn = nil
 	return calls, spans
@@ -215,8 +220,10 @@ func (l *Log) writeGroup(calls []*call) error {
 	l.rotate(int64(size))
 	var signed *call
 	if l.unsigned >= l.cfg.CheckpointRecords {
-		if signed = l.newCheckpoint(); signed != nil {
-			calls = append([]*call{signed}, calls...)
+		c := l.newCheckpoint()
+		// If the clock has just jumped ahead, the checkpoint goes in front of the next group instead.
+		if all := append([]*call{c}, calls...); c != nil && orderedCalls(all) == len(all) {
+			signed, calls = c, all
 		}
 	}
 	before := l.head.seq
@@ -265,7 +272,7 @@ func (l *Log) writeRecords(calls []*call) error {
 		}
 	}
 	if l.files != nil {
-		if err := l.append(buf); err != nil {
+		if err := l.append(buf, timesOf(calls...)); err != nil {
 			return err
 		}
 	}
@@ -281,13 +288,17 @@ func (l *Log) writeRecords(calls []*call) error {
 	return nil
 }
 
-func (l *Log) append(buf []byte) error {
+func (l *Log) append(buf []byte, times *timeRange) error {
 	start := time.Now()
 	l.setWriting(start)
 	defer l.setWriting(time.Time{})
 	err := l.leaveDisplacedFile()
 	if err == nil {
+		l.leaveLaterFile(times)
 		err = l.files.append(buf)
+	}
+	if err == nil {
+		l.files.times.add(times.newest)
 	}
 	if l.cfg.Synced != nil {
 		l.cfg.Synced(time.Since(start))
