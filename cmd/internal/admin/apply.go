@@ -25,6 +25,9 @@ import (
 // recordTime is what each record adds to --timeout, which is meant for one change.
 const recordTime = 10 * time.Millisecond
 
+// massDeleteTime is the default --timeout of a mass deletion, because the files do not show how large that is.
+const massDeleteTime = 5 * time.Minute
+
 const manifestHelp = `The files are YAML or JSON, as "countersign export" prints them. A file of intentions is valid
 too. A directory is searched recursively for files that end in .yaml, .yml or .json.
 
@@ -223,6 +226,9 @@ func readFiles(cmd *cobra.Command, paths []string, allowEmpty bool) (*manifest.I
 func (a *admin) sendManifests(cmd *cobra.Command, records []manifest.Record, o *adminv1.ApplyOptions,
 	dry bool) (answer *adminv1.ApplyResponse, err error) {
 	timeout := a.timeout
+	if o.Prune && o.AllowMassDelete && !cmd.Flags().Changed("timeout") {
+		timeout = massDeleteTime
+	}
 	if timeout > 0 {
 		timeout += time.Duration(len(records)) * recordTime
 	}

@@ -2,10 +2,12 @@ package admin
 
 import (
 	"bytes"
+	"context"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
 	"google.golang.org/protobuf/proto"
@@ -42,6 +44,30 @@ func TestApplyWithoutAnAnswer(t *testing.T) {
 		code, _, text := runAlone(t, []string{verb, "-f", file, "--timeout", "50ms"})
 		if code != cli.ExitUnavailable || !strings.Contains(text, "--timeout") {
 			t.Errorf("%s: exit code %d, want %d: %s", verb, code, cli.ExitUnavailable, text)
+		}
+	}
+}
+
+func TestMassDeletionHasMoreTime(t *testing.T) {
+	left := make(chan time.Duration, 1)
+	serveMember(t, func(ctx context.Context, method string, _, _ proto.Message) error {
+		if strings.HasSuffix(method, "/Apply") {
+			deadline, _ := ctx.Deadline()
+			left <- time.Until(deadline)
+		}
+		return nil
+	})
+
+	for flags, want := range map[string]bool{
+		"": false, "--allow-mass-delete": true, "--allow-mass-delete --timeout 50s": false,
+	} {
+		args := "apply -f " + t.TempDir() + " --allow-empty --owner git --prune " + flags
+		code, _, text := runAlone(t, strings.Fields(args))
+		if len(left) == 0 {
+			t.Fatalf("%s made no call, and exited with %d: %s", args, code, text)
+		}
+		if got := <-left; (got > time.Minute) != want {
+			t.Errorf("%s gives the member %v; want more than a minute: %t", args, got, want)
 		}
 	}
 }

@@ -157,7 +157,6 @@ func removals() []sequence {
 		row{name: "server run: a second member joins", call: addMember},
 		one("cluster transfer-leader ca-2"), one("cluster transfer-leader ca-1"), one("cluster remove ca-2"),
 	}, sequence{
-		// The time for an apply grows with its files, which here are empty.
-		all("apply -f nothing.json --allow-empty --timeout 5m" + prune).as("apply: prune everything"),
+		all("apply -f nothing.json --allow-empty" + prune).as("apply: prune everything"),
 	})
 }
