@@ -26,6 +26,8 @@ func TestDefaultFiles(t *testing.T) {
 		defaultAgent:  func(b []byte) (any, error) { return config.ParseAgent("agent.yaml", b) },
 	} {
 		open := commented.ReplaceAllString(text, "$1")
+		// The file shows the former path, because any change to it would make dpkg stop an upgrade with a question.
+		open = strings.Replace(open, config.FormerAdminSocket, config.DefaultAdminSocket, 1)
 		plain, err := parse([]byte(text))
 		full, fullErr := parse([]byte(open))
 		if err != nil || fullErr != nil || open == text || !reflect.DeepEqual(plain, full) {
