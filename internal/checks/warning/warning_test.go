@@ -1,6 +1,7 @@
 package warning
 
 import (
+	"bytes"
 	"os"
 	"regexp"
 	"slices"
@@ -14,6 +15,10 @@ func TestNamesAreListedAndExplained(t *testing.T) {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
+		}
+		// The page's earlier tables repeat some of the names.
+		if _, names, ok := bytes.Cut(text, []byte("\n## The names\n")); ok {
+			text = names
 		}
 		var found []Name
 		for _, m := range regexp.MustCompile(pattern).FindAllSubmatch(text, -1) {
