@@ -148,7 +148,13 @@ func TestCompressedFilesReadAsPlainOnes(t *testing.T) {
 	wantClean(t, dir, nil)
 
 	// Retention goes by the age of the records, and also works with the setting off.
-	l = start(t, dir, func(c *Config) { c.Keep, c.MaxSize = 24*time.Hour, MaxLine })
+	later := time.Now().Add(25 * time.Hour)
+	if err := os.Chtimes(l.files.path(files[1])+archiveSuffix, later, later); err != nil {
+		t.Fatal(err)
+	}
+	l = start(t, dir, func(c *Config) {
+		c.Keep, c.MaxSize, c.Now = 24*time.Hour, MaxLine, func() time.Time { return later }
+	})
 	record(t, l.Log, 200) // a new file makes retention run
 	eventually(t, "the old archive goes", func() bool { _, compressed := forms(dir); return compressed == 1 })
 	l.stop()

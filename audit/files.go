@@ -461,7 +461,7 @@ func (s *files) spendReserve(next uint64) error {
 		return err
 	}
 	s.f.Close() // its content is durable
-	s.f, s.allocated = f, s.reserve
+	s.f, s.allocated, s.times = f, s.reserve, timeRange{}
 	s.mu.Lock()
 	s.first, s.size = next, 0
 	s.mu.Unlock()
@@ -492,7 +492,8 @@ func (s *files) expired(now time.Time, keep time.Duration,
 	}
 	most := bound(total)
 	for i, info := range infos {
-		if now.Sub(info.ModTime()) <= keep && (most == 0 || total <= most || i == len(infos)-1) {
+		fits := most == 0 || total <= most || i == len(infos)-1
+		if fits && (now.Sub(info.ModTime()) <= keep || s.endsRecently(all[i], now, keep)) {
 			break
 		}
 		total -= info.Size()
@@ -503,6 +504,20 @@ func (s *files) expired(now time.Time, keep time.Duration,
 		}
 	}
 	return names, upTo
+}
+
+// endsRecently reports whether a file's last record is too young to be deleted. The modification time does not settle
+// that, because a file is closed just after the clock was set back, perhaps by years. If the record's time is in the
+// future, the clock was wrong before it was set, and the modification time is true.
+func (s *files) endsRecently(first uint64, now time.Time, keep time.Duration) bool {
+	f, err := openLogFile(s.path(first))
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+
+	age := now.Sub(f.lastTime())
+	return -slack <= age && age <= keep
 }
 
 func (s *files) close() error {

@@ -212,16 +212,19 @@ func TestRetention(t *testing.T) {
 func TestRetentionByAge(t *testing.T) {
 	dir := privateDir(t)
 	var doubt, asked atomic.Bool
+	var years atomic.Int64
 	doubt.Store(true)
 	l := start(t, dir, func(c *Config) {
 		c.MaxSize, c.Keep = MaxLine, 24*time.Hour
-		c.Now = func() time.Time { return time.Now().AddDate(1, 0, 0) }
+		c.Now = func() time.Time { return time.Now().AddDate(int(years.Load()), 0, 0) }
 		c.Doubt = func() bool { asked.Store(true); return doubt.Load() }
 	})
 	for range 10 {
 		record(t, l.Log, 120)
 	}
-	eventually(t, "the retention looks", asked.Load)
+	years.Store(1)
+	asked.Store(false)
+	eventually(t, "the retention looks", func() bool { record(t, l.Log, 120); return asked.Load() })
 	if got := l.durable(t, LogRemoved); len(got) > 0 {
 		t.Errorf("went by a clock in doubt: %+v", got)
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"io"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -71,6 +72,58 @@ func TestRotationThatHangsIsReported(t *testing.T) {
 			t.Errorf("afterwards: %v", err)
 		}
 	})
+}
+
+// A file is closed when the clock is set back, and so gets a modification time by the new clock. Either may be wrong.
+func TestRetentionAfterTheClockWasSetBack(t *testing.T) {
+	const keep = 24 * time.Hour
+	now := time.Now()
+	for name, c := range map[string]struct {
+		records, closed time.Time
+		want            int
+	}{
+		"back to a wrong time":            {now.Add(-keep / 2), now.AddDate(-20, 0, 0), 0},
+		"back to a wrong time, long ago":  {now.Add(-2 * keep), now.AddDate(-20, 0, 0), 1},
+		"back to the true time":           {now.AddDate(20, 0, 0), now.Add(-keep / 2), 0},
+		"back to the true time, long ago": {now.AddDate(20, 0, 0), now.Add(-2 * keep), 1},
+	} {
+		dir := privateDir(t)
+		var l *running
+		for _, clock := range []time.Time{c.records, c.closed} {
+			l = start(t, dir, func(cfg *Config) {
+				cfg.Now, cfg.Doubt = func() time.Time { return clock }, func() bool { return true }
+			})
+			if err := l.stop(); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := os.Chtimes(filepath.Join(dir, fileName(1)), c.closed, c.closed); err != nil {
+			t.Fatal(err)
+		}
+
+		if names, _ := l.files.expired(now, keep, func(int64) int64 { return 0 }); len(names) != c.want {
+			t.Errorf("%s: retention deletes %v, want %d files", name, names, c.want)
+		}
+	}
+}
+
+// The zeros of the reserve are all the room that a full disk has, and beginning another file would give them up.
+func TestReserveTakesRecordsOfAnyTime(t *testing.T) {
+	s, _, err := openFiles(&Config{Dir: privateDir(t), MaxSize: MaxLine, Reserve: MaxLine})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.close()
+	s.times.add(periodStart)
+	if err := errors.Join(s.allocateReserve(), s.spendReserve(2)); err != nil {
+		t.Fatal(err)
+	}
+
+	l := &Log{files: s, head: head{seq: 1}, cfg: Config{Log: slog.New(slog.DiscardHandler)}}
+	l.leaveLaterFile(&timeRange{hourly(-2), hourly(-2)})
+	if size := must(os.Stat(s.path(2)))(t).Size(); size != MaxLine {
+		t.Errorf("the file has %d bytes, want the reserve's %d", size, MaxLine)
+	}
 }
 
 // A gap cuts the records before it off from the next checkpoint. If retention excused it, they could be forged.
