@@ -353,11 +353,14 @@ func (c *cluster) askForReview(ctx context.Context, t *token) error {
 // checkReview requires the API server to confirm every claim. If a cluster relies on TokenReview alone, nothing else
 // verifies a claim that the review omits.
 func (c *cluster) checkReview(t *token, s *authv1.TokenReviewStatus) error {
-	// This member has accepted the dates, so a clock is wrong. That must not end the SVIDs of a pod with a new token.
+	// This member has accepted the dates, so a clock is wrong. That must not end the SVIDs of a running pod.
 	if strings.Contains(s.Error, "service account token is not valid yet") {
 		early := refused(notYetValid, "the API server of Kubernetes cluster %q says that the token is not valid yet. "+
 			"Compare the clocks of that cluster's API servers", c.Name)
 		return &reasonError{early, notYetValid, true}
+	}
+	if strings.Contains(s.Error, "service account token has expired") {
+		return t.claims.expiredAtServer()
 	}
 	if !s.Authenticated || s.Error != "" {
 		why := ""

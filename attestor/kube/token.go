@@ -315,13 +315,17 @@ func (c *tokenClaims) checkTimes(now time.Time) error {
 func (c *tokenClaims) explainExpiry(refusal error, now time.Time) error {
 	var r *reasonError
 	if exp := c.Expiry.Time(); errors.As(refusal, &r) && r.why == reviewRefused && !now.Add(leeway).Before(exp) {
-		return &reasonError{
-			refused(expired, "the API server no longer accepts the token, whose expiry time is %s",
-				exp.UTC().Format(time.RFC3339)),
-			expired, true,
-		}
+		return c.expiredAtServer()
 	}
 	return refusal
+}
+
+func (c *tokenClaims) expiredAtServer() error {
+	return &reasonError{
+		refused(expired, "the API server no longer accepts the token, whose expiry time is %s",
+			c.Expiry.Time().UTC().Format(time.RFC3339)),
+		expired, true,
+	}
 }
 
 // proven turns the claims, once verified, into what callers see.

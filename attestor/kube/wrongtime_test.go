@@ -76,12 +76,13 @@ func TestWrongTimeOfAReview(t *testing.T) {
 	}
 }
 
-// One of several API servers has a slow clock, and rejects the tokens that the others have just made.
-func TestAPIServerWithASlowClock(t *testing.T) {
+// One of several API servers has a wrong clock, and rejects tokens that the others have made.
+func TestAPIServerWithAWrongClock(t *testing.T) {
 	c := newClock()
 	i := newIssuer(t, "key-1", c.now)
 	for says, want := range map[string]bool{
 		"[invalid bearer token, service account token is not valid yet]":     true,
+		"[invalid bearer token, service account token has expired]":          true,
 		"[invalid bearer token, service account token has been invalidated]": false,
 	} {
 		api := newFakeAPI(t)
