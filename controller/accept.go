@@ -85,13 +85,12 @@ func (w *entryWriter) withdraw(ctx context.Context, have []*identity.Entry, want
 func stillWanted(stored *identity.Entry, want []*adminv1.Entry) *adminv1.Entry {
 	have := api.EntryToWire(stored)
 	for _, e := range want {
-		shared := len(inBoth(have.Selectors, e.Selectors))
-		if e.SpiffeId != have.SpiffeId || (shared < len(have.Selectors) && shared < len(e.Selectors)) {
+		if e.SpiffeId != have.SpiffeId || !isNested(have.Selectors, e.Selectors) {
 			continue
 		}
 
 		kept := proto.CloneOf(have)
-		if shared < len(e.Selectors) {
+		if len(have.Selectors) < len(e.Selectors) {
 			kept.Selectors = e.Selectors
 		}
 		kept.DnsNames, kept.IpAddresses = inBoth(have.DnsNames, e.DnsNames), inBoth(have.IpAddresses, e.IpAddresses)

@@ -402,31 +402,41 @@ func (r *identities) syncEntries(ctx context.Context, owner string, want []*admi
 // pairEntries gives the wanted entries the IDs of the stored ones that they replace. It returns those that must be
 // written, and the stored ones that must go.
 func pairEntries(have []*identity.Entry, want []*adminv1.Entry) (writes []*adminv1.Entry, surplus []*identity.Entry) {
-	for _, e := range want {
-		i := slices.IndexFunc(have, func(h *identity.Entry) bool {
-			return slices.Equal(selectorTexts(h.Selectors), e.Selectors)
-		})
-		if i < 0 {
-			continue
+	pair := func(fits func(stored, wanted []string) bool) {
+		for _, e := range want {
+			if e.Id != "" {
+				continue
+			}
+			i := slices.IndexFunc(have, func(h *identity.Entry) bool {
+				return fits(selectorTexts(h.Selectors), e.Selectors)
+			})
+			if i < 0 {
+				continue
+			}
+			old := api.EntryToWire(have[i])
+			e.Id = old.Id
+			have = slices.Delete(have, i, i+1)
+			if !same(old, e) {
+				writes = append(writes, e)
+			}
 		}
-		old := api.EntryToWire(have[i])
-		e.Id = old.Id
-		have = slices.Delete(have, i, i+1)
-		if !same(old, e) {
+	}
+
+	// An entry with other selectors is reused, so that a pod that matches both sees no gap. Each must become its own
+	// narrower or wider form, or its pods would lack the ID until another entry is written.
+	pair(slices.Equal)
+	pair(isNested)
+	pair(func(_, _ []string) bool { return true })
+	for _, e := range want {
+		if e.Id == "" {
 			writes = append(writes, e)
 		}
 	}
-	for _, e := range want {
-		if e.Id != "" {
-			continue
-		}
-		if len(have) > 0 { // reuse an entry with other selectors, so that a pod that matches both sees no gap
-			e.Id, have = have[0].ID, have[1:]
-		}
-		writes = append(writes, e)
-	}
 	return writes, have
 }
+
+// isNested reports whether one list of selectors includes the other.
+func isNested(a, b []string) bool { return len(inBoth(a, b)) == min(len(a), len(b)) }
 
 // same compares all the fields of an entry that a resource determines.
 func same(have, want *adminv1.Entry) bool {
