@@ -1,6 +1,8 @@
 package kube
 
 import (
+	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -51,4 +53,48 @@ func TestResourceAcceptsByAnnotation(t *testing.T) {
 	}
 	becomes(w.World, w.k, "workloadidentities", "web", "True", "Ready")
 	w.is(token, "/apps/shop/web")
+}
+
+// TestSwitchBetweenResources takes the manual's steps from one WorkloadIdentity to another.
+func TestSwitchBetweenResources(t *testing.T) {
+	t.Parallel()
+	w := newResources(t)
+	start := func(name string, labels map[string]any) (token string) {
+		pod := w.k.Pod("shop", name, "web", "node-1")
+		w.k.Label(pod, labels)
+		return w.k.Token(pod, "countersign")
+	}
+	put := func(name string, labels object) {
+		if err := putResource(w.k, "workloadidentities", name, object{
+			"namespaceSelector": object{"matchLabels": object{"kubernetes.io/metadata.name": "shop"}},
+			"podSelector":       object{"matchLabels": labels},
+			"spiffeIDTemplate":  id("/apps/{k8s:ns}/" + name),
+		}); err != nil {
+			t.Fatal(err)
+		}
+		becomes(w.World, w.k, "workloadidentities", name, "True", "Ready")
+	}
+
+	ask := askerOfAll(w.World)
+	has := func(token string, want ...string) {
+		t.Helper()
+		w.Eventually(fmt.Sprintf("the pod has %q", want), func() error {
+			got, err := ask(token)
+			if err == nil && !slices.Equal(got, want) {
+				err = fmt.Errorf("it has %q", got)
+			}
+			return err
+		})
+	}
+	oldID, newID := id("/apps/shop/old"), id("/apps/shop/new")
+
+	running := start("running", map[string]any{"app": "web", "old-id": "true"})
+	put("old", object{"app": "web"})
+	w.MustAdmin("intention", "create", "--from", oldID, "--to", id("/db"), "--deny")
+	put("new", object{"app": "web"})
+	has(running, oldID, newID)
+
+	put("old", object{"app": "web", "old-id": "true"})
+	has(start("replacement", map[string]any{"app": "web"}), newID)
+	has(running, oldID, newID)
 }
