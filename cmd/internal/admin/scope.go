@@ -143,7 +143,7 @@ func (a *admin) scopeUpdate() *cobra.Command {
 		Long: `Replace the named lists of a scope. An empty value, as in --dns '', empties a list. The scope's admins gain and lose
 rights at once. Records that they created are kept.`,
 		Example: "  countersign scope update shop --secrets shop/,transit/shop", ValidArgsFunction: a.completeScopes,
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated scope NAME"})
+	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Updated scope NAME"})
 	merge := addScopeLists(cmd)
 	cli.AllowClearing(cmd, "id", "selector", "secrets", "dns")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

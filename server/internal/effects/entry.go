@@ -64,7 +64,9 @@ func (p *plan) formerIDs(e *identity.Entry) (ids []string) {
 	leaving := slices.DeleteFunc(p.view.Before.MatchUpTo(e.Selectors, maxMatched), func(o *identity.Entry) bool {
 		return !p.view.EntryChanged(o) || o.Expired(p.now) || (o.ProcessesOnly() && namesPods(e))
 	})
-	if len(leaving) == 0 {
+	// An entry that is split into narrower ones gives no new ID, so what else the files prune is a plain deletion.
+	narrows := slices.ContainsFunc(leaving, func(o *identity.Entry) bool { return o.SPIFFEID == e.SPIFFEID })
+	if len(leaving) == 0 || narrows {
 		return nil
 	}
 
@@ -287,11 +289,16 @@ func (p *plan) moveEntry(old, e *identity.Entry) {
 	}
 }
 
-// looksLikeAddition reports whether an update adds a selector, and drops one without giving it another value. Its
-// author then probably took the list for the selectors to add. Files and resources always state the whole list.
+// looksLikeAddition is MeantToAdd for an entry. Files and resources always state the whole list.
 func (p *plan) looksLikeAddition(e *identity.Entry, dropped, added []identity.Selector) bool {
-	if len(added) == 0 || p.whole || identity.ByController(e.ManagedBy) ||
-		callmeta.AskedFor(p.call(), string(warning.SelectorsWidened)) {
+	return MeantToAdd(dropped, added) && !p.whole && !identity.ByController(e.ManagedBy) &&
+		!callmeta.AskedFor(p.call(), string(warning.SelectorsWidened))
+}
+
+// MeantToAdd reports whether an update adds a selector, and drops one without giving it another value. Its author then
+// probably took the list for the selectors to add.
+func MeantToAdd(dropped, added []identity.Selector) bool {
+	if len(added) == 0 {
 		return false
 	}
 

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -52,6 +53,9 @@ func (s *Service) Kind(after Reader) *write.Kind[identity.Scope] {
 			was, stored := cmp.Or(old, &record{}), *next
 			stored.Since = was.Since
 			describeChange(r, was, next)
+			if next.Revision != 0 { // a command sends the revision that it has read; a file states the whole list
+				refuseLostSelectors(r, was, next)
+			}
 			effects.Examine(r, old, &stored, func(x *record) {
 				examine(r, s.cfg.TrustDomain, after, roles(), x, index().overlapping(x))
 			})
@@ -88,6 +92,16 @@ func describeChange(r *effects.Report, old, next *identity.Scope) {
 	}
 	if len(old.Selectors) > 0 && (len(next.Selectors) == 0 || !identity.Subset(next.Selectors, old.Selectors)) {
 		r.Lose("the admins of scope %s lose some or all workloads with %s", next.Name, old.Selectors)
+	}
+}
+
+// refuseLostSelectors refuses an update that was probably meant to narrow a scope, and would widen it.
+func refuseLostSelectors(r *effects.Report, old, next *identity.Scope) {
+	dropped := without(old.Selectors, next.Selectors)
+	if effects.MeantToAdd(dropped, without(next.Selectors, old.Selectors)) {
+		r.Refuse(warning.SelectorsWidened, "the new list replaces all selectors, so scope %s no longer requires %s, "+
+			"and its operators can give identities to more workloads. Repeat the old selectors beside the new ones. "+
+			"If some should go, leave them out in a second update", next.Name, prose.Escape(effects.Some(dropped)))
 	}
 }
 
