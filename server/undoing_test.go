@@ -282,8 +282,11 @@ func TestReportListsHeldSecrets(t *testing.T) {
 	for _, req := range []*revoking{{Serial: svids[2].Serial.String()}, {Id: secretsTD + "/ns/shop/web"}} {
 		w.ok(nil, w.revoke(w.root, req))
 		r := w.revocationOf(req.Serial + req.Id)
-		if !slices.Equal(r.Report.Secrets, want) || !strings.Contains(fmt.Sprint(r.Warnings), "/ns/shop/any") {
-			t.Errorf("revoking %v: %v; want the secrets %v, and a warning about the other ID", req, r, want)
+		if !slices.Equal(r.Report.Secrets, want) || len(r.Warnings) > 0 {
+			t.Errorf("revoking %v: %v; want the secrets %v, and no warning", req, r, want)
+		}
+		if other := w.revocationOf(svids[3].Serial.String()); other.SpiffeId != secretsTD+"/ns/shop/any" {
+			t.Errorf("revoking %v: got %v, want the certificate of the other ID revoked too", req, other)
 		}
 	}
 	w.ok(nil, w.revoke(w.root, &revoking{Serial: "abcdef", Force: true}))
