@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -64,7 +65,7 @@ func (w *entryWriter) tryAll(ctx context.Context, writes []*adminv1.Entry) error
 func (w *entryWriter) withdraw(ctx context.Context, have []*identity.Entry, want []*adminv1.Entry) error {
 	var errs []error
 	for _, h := range have {
-		kept := stillWanted(h, want)
+		kept := cmp.Or(stillWanted(h, want), tombstone(h, want))
 		if kept != nil && same(api.EntryToWire(h), kept) {
 			continue
 		}
@@ -102,6 +103,27 @@ func stillWanted(stored *identity.Entry, want []*adminv1.Entry) *adminv1.Entry {
 		return kept
 	}
 	return nil
+}
+
+// tombstone returns a form of a stored entry that matches no pod, or nil if the resource still has the entry's ID. The
+// members refuse a new ID by comparing it with the stored one. If the entry were deleted, the next attempt would be a
+// plain creation, and would pass.
+func tombstone(stored *identity.Entry, want []*adminv1.Entry) *adminv1.Entry {
+	if slices.ContainsFunc(want, func(e *adminv1.Entry) bool { return e.SpiffeId == stored.SPIFFEID }) {
+		return nil
+	}
+
+	selectors := append(podSelectors(stored), string(identity.Withdrawn))
+	slices.Sort(selectors)
+	return &adminv1.Entry{
+		Id: stored.ID, SpiffeId: stored.SPIFFEID, Selectors: selectors, ManagedBy: stored.ManagedBy,
+		KeepDefault: stored.KeepDefault,
+	}
+}
+
+// podSelectors returns the selectors of an entry, or those that a tombstone had before.
+func podSelectors(e *identity.Entry) []string {
+	return slices.DeleteFunc(selectorTexts(e.Selectors), func(s string) bool { return s == string(identity.Withdrawn) })
 }
 
 // withdrawnFrom returns a stored registration without what a refused one takes away. It has the refused one's keys and

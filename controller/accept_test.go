@@ -10,10 +10,12 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"sigs.k8s.io/controller-runtime/pkg/client"
 	"sigs.k8s.io/controller-runtime/pkg/event"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/protocol/errcode"
@@ -110,6 +112,71 @@ func TestRefusedIdentityGainsNothingAndWithdraws(t *testing.T) {
 	unaccepted.UID, unaccepted.Generation = obj.UID, obj.Generation
 	if !specOnly().Update(event.UpdateEvent{ObjectOld: unaccepted, ObjectNew: obj}) {
 		t.Error("a new annotation does not start a reconciliation")
+	}
+}
+
+func TestRefusedIDStaysRefused(t *testing.T) {
+	const oldID, newID = "spiffe://example.org/apps/{k8s:ns}/old", "spiffe://example.org/apps/{k8s:ns}/new"
+	for name, end := range map[string]func(*kubeWorld, *v1alpha1.WorkloadIdentity){
+		"accepted":     func(_ *kubeWorld, obj *v1alpha1.WorkloadIdentity) { accept(obj, "id-changed") },
+		"edited back":  func(_ *kubeWorld, obj *v1alpha1.WorkloadIdentity) { obj.Spec.SPIFFEIDTemplate = oldID },
+		"deny deleted": func(w *kubeWorld, _ *v1alpha1.WorkloadIdentity) { w.member.sideEffect = nil },
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newKubeWorld(t)
+			w.member.sideEffect = func(record any) bool { // Like a member, it compares an entry with the stored one.
+				e := record.(*adminv1.Entry)
+				stored := w.member.entries[e.Id]
+				return stored.GetSpiffeId() == oldID && e.SpiffeId != oldID &&
+					slices.Contains(stored.Selectors, "k8s:pod-label:app:web")
+			}
+			wantIDs := func(app string, want ...string) {
+				t.Helper()
+				pod := []string{"k8s:cluster:main", "k8s:pod-label:app:" + app}
+				var got []string
+				for _, e := range w.member.entries {
+					if len(inBoth(e.Selectors, pod)) == len(e.Selectors) {
+						got = append(got, e.SpiffeId)
+					}
+				}
+				if !slices.Equal(got, want) {
+					t.Errorf("the pods of %s get %q, want %q", app, got, want)
+				}
+			}
+
+			obj := webIdentity()
+			obj.Spec.SPIFFEIDTemplate = oldID
+			obj.Spec.PodSelector = &metav1.LabelSelector{MatchExpressions: []metav1.LabelSelectorRequirement{
+				{Key: "app", Operator: metav1.LabelSelectorOpIn, Values: []string{"db", "web"}},
+			}}
+			w.create(obj)
+			w.settles(obj, reasonReady)
+
+			obj.Spec.SPIFFEIDTemplate = newID
+			w.update(obj)
+			w.settles(obj, reasonRefused, "a deny is lifted")
+			changes := w.member.changes
+			w.settles(obj, reasonRefused, "a deny is lifted")
+
+			// The controller restarts.
+			w.ids = newIdentities(w.ids.cfg, w.c.(client.WithWatch), w.ids.kube, w.ids.partner, 0, func(string) {})
+			w.identities = followIdentities(w.c, w.c, w.events, defaultResync, w.ids)
+			w.settles(obj, reasonRefused, "a deny is lifted")
+			wantIDs("db")
+			wantIDs("web")
+			if grants := w.ids.entries.within("spiffe://example.org/apps/*"); len(grants) > 0 {
+				t.Errorf("Intentions count %d entries as grants, want none", len(grants))
+			}
+			if w.member.changes != changes {
+				t.Errorf("further looks at the refused resource made %d changes", w.member.changes-changes)
+			}
+
+			end(w, obj)
+			w.update(obj)
+			w.settles(obj, reasonReady, "2 entries")
+			wantIDs("db", obj.Spec.SPIFFEIDTemplate)
+			wantIDs("web", obj.Spec.SPIFFEIDTemplate)
+		})
 	}
 }
 

@@ -339,7 +339,11 @@ func (m *mirror) overlapping(template string) []*identity.Entry {
 func (m *mirror) within(p identity.Pattern) (out []*identity.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	add := func(e *identity.Entry) { out = append(out, e) }
+	add := func(e *identity.Entry) {
+		if !slices.Contains(e.Selectors, identity.Withdrawn) {
+			out = append(out, e)
+		}
+	}
 	m.others.within(p, add)
 	m.own.within(p, add)
 	return out

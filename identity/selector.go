@@ -11,6 +11,10 @@ import (
 // Selector is one attested property, "type:name:value", such as "k8s:ns:prod" or "unix:uid:1000".
 type Selector string
 
+// Withdrawn is a selector that no workload has, because the API server chooses the UIDs of pods. The controller adds it
+// to an entry that must give nothing, but must remain on record.
+const Withdrawn Selector = "k8s:pod-uid:withdrawn"
+
 // selectorProven reports whether a selector name is known, and whether it is proven by a verified token, the API server
 // or the node's attestation. The other selectors are only asserted by an agent.
 func selectorProven(name string) (proven, known bool) {

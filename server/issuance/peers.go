@@ -68,7 +68,9 @@ func (s *Service) checkPeerIDs(ids []string) error {
 // mayGrant reports whether an entry, a default ID or an ACME account could give the ID to any workload.
 func (s *Service) mayGrant(id string) bool {
 	now := s.cfg.Now()
-	isLive := func(e *identity.Entry) bool { return !e.Expired(now) }
+	isLive := func(e *identity.Entry) bool {
+		return !e.Expired(now) && !slices.Contains(e.Selectors, identity.Withdrawn)
+	}
 	givesByDefault := func(k identity.KubeCluster) bool {
 		template := origin.DefaultEntry(s.cfg.TrustDomain.IDString(), &k).SPIFFEID
 		inCluster := []identity.Selector{identity.Selector("k8s:cluster:" + k.Name)}

@@ -36,6 +36,9 @@ func TestCheckPeersNamesOnlyWhatNothingGrants(t *testing.T) {
 	create("plain", "/web", time.Time{})
 	create("template", "/units/{systemd:unit}", time.Time{})
 	create("expiring", "/temporary", m.Now.Add(time.Hour))
+	m.State.Must(servertest.ErrOf(m.State.CreateEntry(t.Context(), m.Now, identity.Entry{
+		ID: "withdrawn", SPIFFEID: td + "/former", Selectors: []identity.Selector{"k8s:ns:shop", identity.Withdrawn},
+	})))
 
 	barrier := func() error { return nil }
 	self := m.Self
@@ -59,7 +62,7 @@ func TestCheckPeersNamesOnlyWhatNothingGrants(t *testing.T) {
 	}
 
 	granted := []string{td + "/web", td + "/units/a.service", td + "/prod/ns/shop", td + "/nginx"}
-	gone := []string{td + "/deleted", td + "/temporary", td + "/web/below", td + "/staging/ns/shop"}
+	gone := []string{td + "/deleted", td + "/temporary", td + "/web/below", td + "/staging/ns/shop", td + "/former"}
 	check(nil, gone, slices.Concat(granted, gone)...)
 
 	barrier = func() error { return errors.New("no leader") }

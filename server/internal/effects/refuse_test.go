@@ -68,6 +68,8 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		web     = "entry e web k8s:ns:a,k8s:sa:b"
 		denied  = withDefault + "rule d deny ns/a/sa/b db;"
 		guarded = "policy pay/ web allow read guarded;"
+
+		withdrawn = "entry e web k8s:ns:a," + string(identity.Withdrawn) + ",k8s:sa:b"
 	)
 	for _, row := range []struct {
 		stored, change string
@@ -91,6 +93,10 @@ func TestSideEffectsAreRefused(t *testing.T) {
 		{web + "; rule d deny lab web", "entry e api k8s:ns:a,k8s:sa:b", warning.IDChanged},
 		{web + "; policy pay/ web deny read", "entry e api k8s:ns:a,k8s:sa:b", warning.IDChanged},
 		{web + "; rule d deny * db; rule r allow web lab", "entry e api k8s:ns:a,k8s:sa:b", ""},
+		{denied + web + "; rule f deny web db", withdrawn, ""},
+		{withdrawn + "; rule d deny web db", "entry e api k8s:ns:a,k8s:sa:b", warning.IDChanged},
+		{withdrawn + "; rule d deny web db; rule f deny api db", "entry e api k8s:ns:a,k8s:sa:b", ""},
+		{withdrawn + "; rule d deny web db", web, ""},
 
 		{withDefault + web + "; rule d deny web db", web + " first", warning.DefaultIdentity},
 		{withDefault + web + "; rule d deny web db", "entry f api k8s:ns:a,k8s:sa:b first", warning.DefaultIdentity},
