@@ -45,7 +45,7 @@ func TestConsumerMoveFromIstio(t *testing.T) {
 		t.Fatalf("making the certificates: %v: %s", err, out)
 	}
 
-	upstream := fmt.Sprintf("ca: {upstream: {disk: {cert_file: %s/tls.crt, key_file: %[1]s/tls.key, "+
+	upstream := fmt.Sprintf("ca: {upstream: {disk: {cert_file: %s/move.crt, key_file: %[1]s/move.key, "+
 		"roots_file: %[1]s/istio-root.pem}}}\n", dir)
 	w := newConsumerWorld(t, func(c *cluster.Cluster) {
 		c.ServerYAML += upstream
