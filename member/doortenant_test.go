@@ -20,6 +20,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/secret"
@@ -99,11 +100,13 @@ func (x *tenant) deleteClusters() {
 }
 
 func (x *tenant) addProviders() {
+	// A provider that is added again finds the entries and the binding of its former self.
+	ctx := callmeta.Accept(x.t.Context(), callmeta.ByFlag, "name-in-use")
 	for _, p := range []*adminv1.Provider{
 		{Name: x.ci.name, Issuer: x.ci.url(), Jwks: x.ci.jwks(), Require: []string{"tenant=7"}},
 		{Name: x.sso.name, Issuer: x.sso.url(), Jwks: x.sso.jwks(), Login: &adminv1.LoginSettings{}},
 	} {
-		x.ok(adminv1.NewProvidersClient(x.socket).AddProvider(x.t.Context(), &adminv1.AddProviderRequest{Provider: p}))
+		x.ok(adminv1.NewProvidersClient(x.socket).AddProvider(ctx, &adminv1.AddProviderRequest{Provider: p}))
 	}
 }
 
