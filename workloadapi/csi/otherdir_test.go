@@ -44,7 +44,8 @@ func (n *node) wantIn(dir string, r *csispec.NodePublishVolumeRequest) {
 	n.t.Helper()
 	v, _ := n.d.find(r.VolumeId)
 	if v == nil {
-		n.t.Fatalf("volume %s is not served, want it in %s", r.VolumeId, dir)
+		n.t.Errorf("volume %s is not served, want it in %s", r.VolumeId, dir)
+		return
 	}
 
 	folder := filepath.Join(n.dir, dir, "volumes", nameOf(r.VolumeId))
