@@ -310,9 +310,10 @@ func (a *admin) call(req, res any, changes facts) error {
 }
 
 // acceptingAll returns the context of an admin's call. Random changes often have side effects, and the model follows
-// whatever they open.
+// whatever they open. A member leaves out an accepted warning, so the one that checkStranded needs is not accepted.
 func acceptingAll() context.Context {
-	return callmeta.Accept(background, callmeta.ByFlag, strings.Join(rulefile.WarningNames(), ","))
+	names := slices.DeleteFunc(rulefile.WarningNames(), func(name string) bool { return name == "scope-strands" })
+	return callmeta.Accept(background, callmeta.ByFlag, strings.Join(names, ","))
 }
 
 // exchange sends one request on a stream, and returns the responses.
