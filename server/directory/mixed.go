@@ -78,9 +78,10 @@ func (v *view) examineMixed(x *checkup.Report, ns *namespace) {
 			effect = "Because of its sessionAffinity or internalTrafficPolicy, calls from the mesh fail if they " +
 				"reach a pod without a proxy. Calls from outside the mesh fail at the others"
 		}
+		where := "Service " + s.String() + " of Kubernetes cluster " + v.cluster
 		x.Put(finding.Finding{
 			Severity: checkup.Warning,
-			Subject:  place.KubeCluster(v.cluster).Called("Service " + s.String() + " of kube cluster " + v.cluster),
+			Subject:  place.KubeCluster(v.cluster).Called(where),
 			Problem: fmt.Sprintf("the namespace is in strict mode, but port %d of the Service leads both to pods "+
 				"with a proxy and to pods without one. %s", s.ports[i].number, effect),
 			Remedy: "finish or undo the rollout. If the pods without a proxy must stay, give them their own " +

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// KubeClusters returns the kind of kube clusters. Of options, only Try, KeyReplaced, JoinAccount,
+// KubeClusters returns the kind of Kubernetes clusters. Of options, only Try, KeyReplaced, JoinAccount,
 // JoinToken, Replace and DefaultId count.
 func (p Planned) KubeClusters(options *adminv1.KubeCluster) *write.Kind[identity.KubeCluster] {
 	type cluster = identity.KubeCluster
