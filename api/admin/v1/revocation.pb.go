@@ -263,8 +263,11 @@ type RevocationReport struct {
 	SecretsSince      *timestamppb.Timestamp      `protobuf:"bytes,9,opt,name=secrets_since,json=secretsSince,proto3" json:"secrets_since,omitempty"`
 	SecretsIncomplete bool                        `protobuf:"varint,10,opt,name=secrets_incomplete,json=secretsIncomplete,proto3" json:"secrets_incomplete,omitempty"` // there may be more; the warnings say why
 	People            []string                    `protobuf:"bytes,11,rep,name=people,proto3" json:"people,omitempty"`                                                 // whom a person's revocation covers
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// With secrets_incomplete, the further secrets that today's policies let the holders read. The logs cannot show that
+	// they were not read.
+	ReadableSecrets []string `protobuf:"bytes,12,rep,name=readable_secrets,json=readableSecrets,proto3" json:"readable_secrets,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RevocationReport) Reset() {
@@ -377,6 +380,13 @@ func (x *RevocationReport) GetSecretsIncomplete() bool {
 func (x *RevocationReport) GetPeople() []string {
 	if x != nil {
 		return x.People
+	}
+	return nil
+}
+
+func (x *RevocationReport) GetReadableSecrets() []string {
+	if x != nil {
+		return x.ReadableSecrets
 	}
 	return nil
 }
@@ -724,7 +734,7 @@ const file_api_admin_v1_revocation_proto_rawDesc = "" +
 	"\rfrom_upstream\x18\x14 \x01(\bR\ffromUpstream\x12\x1a\n" +
 	"\bwarnings\x18\n" +
 	" \x03(\tR\bwarnings\x12>\n" +
-	"\x06report\x18\v \x01(\v2&.countersign.admin.v1.RevocationReportR\x06report\"\xfe\x05\n" +
+	"\x06report\x18\v \x01(\v2&.countersign.admin.v1.RevocationReportR\x06report\"\xa9\x06\n" +
 	"\x10RevocationReport\x12\x16\n" +
 	"\x06agents\x18\x01 \x01(\rR\x06agents\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12!\n" +
@@ -738,7 +748,8 @@ const file_api_admin_v1_revocation_proto_rawDesc = "" +
 	"\rsecrets_since\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\fsecretsSince\x12-\n" +
 	"\x12secrets_incomplete\x18\n" +
 	" \x01(\bR\x11secretsIncomplete\x12\x16\n" +
-	"\x06people\x18\v \x03(\tR\x06people\x1am\n" +
+	"\x06people\x18\v \x03(\tR\x06people\x12)\n" +
+	"\x10readable_secrets\x18\f \x03(\tR\x0freadableSecrets\x1am\n" +
 	"\x06Holder\x12\x10\n" +
 	"\x03who\x18\x01 \x01(\tR\x03who\x12\x16\n" +
 	"\x06action\x18\x02 \x01(\tR\x06action\x129\n" +
