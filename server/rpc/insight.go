@@ -62,6 +62,10 @@ var insightCalls = map[string]Row{
 		By:     Member,
 		Action: "member.own_counts", Mode: AuditByHandler,
 	},
+	memberv1.InUse_OwnUses_FullMethodName: {
+		By:     Member,
+		Action: "member.own_uses", Mode: AuditByHandler,
+	},
 	memberv1.Served_OwnShare_FullMethodName: {
 		By:     Member,
 		Action: "member.own_share", Mode: AuditByHandler,

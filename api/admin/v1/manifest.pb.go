@@ -374,6 +374,7 @@ type ApplyResponse struct {
 	NamedWarnings []*Warning             `protobuf:"bytes,6,rep,name=named_warnings,json=namedWarnings,proto3" json:"named_warnings,omitempty"` // warnings, with their names
 	Unlisted      []*UnlistedRecord      `protobuf:"bytes,7,rep,name=unlisted,proto3" json:"unlisted,omitempty"`
 	UnlistedKnown bool                   `protobuf:"varint,8,opt,name=unlisted_known,json=unlistedKnown,proto3" json:"unlisted_known,omitempty"` // the member has honoured the option unlisted, which an older one ignores
+	InUse         *InUse                 `protobuf:"bytes,9,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`                          // of all changes together
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -462,6 +463,13 @@ func (x *ApplyResponse) GetUnlistedKnown() bool {
 		return x.UnlistedKnown
 	}
 	return false
+}
+
+func (x *ApplyResponse) GetInUse() *InUse {
+	if x != nil {
+		return x.InUse
+	}
+	return nil
 }
 
 // UnlistedRecord is a stored record that the files do not have, and that stays.
@@ -767,7 +775,7 @@ const file_api_admin_v1_manifest_proto_rawDesc = "" +
 	"\rignore_owners\x18\t \x01(\bR\fignoreOwners\x12\x1a\n" +
 	"\bunlisted\x18\n" +
 	" \x01(\bR\bunlisted\x12\x19\n" +
-	"\bas_apply\x18\v \x01(\bR\aasApply\"\xea\x02\n" +
+	"\bas_apply\x18\v \x01(\bR\aasApply\"\x9e\x03\n" +
 	"\rApplyResponse\x12\x16\n" +
 	"\x06faults\x18\x01 \x03(\tR\x06faults\x12<\n" +
 	"\achanges\x18\x02 \x03(\v2\".countersign.admin.v1.RecordChangeR\achanges\x12\x1a\n" +
@@ -776,7 +784,8 @@ const file_api_admin_v1_manifest_proto_rawDesc = "" +
 	"\brevision\x18\x05 \x01(\x04R\brevision\x12D\n" +
 	"\x0enamed_warnings\x18\x06 \x03(\v2\x1d.countersign.admin.v1.WarningR\rnamedWarnings\x12@\n" +
 	"\bunlisted\x18\a \x03(\v2$.countersign.admin.v1.UnlistedRecordR\bunlisted\x12%\n" +
-	"\x0eunlisted_known\x18\b \x01(\bR\runlistedKnown\"`\n" +
+	"\x0eunlisted_known\x18\b \x01(\bR\runlistedKnown\x122\n" +
+	"\x06in_use\x18\t \x01(\v2\x1b.countersign.admin.v1.InUseR\x05inUse\"`\n" +
 	"\x0eUnlistedRecord\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x10\n" +
@@ -832,6 +841,7 @@ var file_api_admin_v1_manifest_proto_goTypes = []any{
 	(*RecordChange)(nil),   // 7: countersign.admin.v1.RecordChange
 	(*FieldChange)(nil),    // 8: countersign.admin.v1.FieldChange
 	(*Warning)(nil),        // 9: countersign.admin.v1.Warning
+	(*InUse)(nil),          // 10: countersign.admin.v1.InUse
 }
 var file_api_admin_v1_manifest_proto_depIdxs = []int32{
 	0,  // 0: countersign.admin.v1.ExportResponse.records:type_name -> countersign.admin.v1.ManifestRecord
@@ -840,19 +850,20 @@ var file_api_admin_v1_manifest_proto_depIdxs = []int32{
 	7,  // 3: countersign.admin.v1.ApplyResponse.changes:type_name -> countersign.admin.v1.RecordChange
 	9,  // 4: countersign.admin.v1.ApplyResponse.named_warnings:type_name -> countersign.admin.v1.Warning
 	6,  // 5: countersign.admin.v1.ApplyResponse.unlisted:type_name -> countersign.admin.v1.UnlistedRecord
-	8,  // 6: countersign.admin.v1.RecordChange.fields:type_name -> countersign.admin.v1.FieldChange
-	9,  // 7: countersign.admin.v1.RecordChange.named_warnings:type_name -> countersign.admin.v1.Warning
-	1,  // 8: countersign.admin.v1.Manifests.Export:input_type -> countersign.admin.v1.ExportRequest
-	3,  // 9: countersign.admin.v1.Manifests.Diff:input_type -> countersign.admin.v1.ApplyRequest
-	3,  // 10: countersign.admin.v1.Manifests.Apply:input_type -> countersign.admin.v1.ApplyRequest
-	2,  // 11: countersign.admin.v1.Manifests.Export:output_type -> countersign.admin.v1.ExportResponse
-	5,  // 12: countersign.admin.v1.Manifests.Diff:output_type -> countersign.admin.v1.ApplyResponse
-	5,  // 13: countersign.admin.v1.Manifests.Apply:output_type -> countersign.admin.v1.ApplyResponse
-	11, // [11:14] is the sub-list for method output_type
-	8,  // [8:11] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	10, // 6: countersign.admin.v1.ApplyResponse.in_use:type_name -> countersign.admin.v1.InUse
+	8,  // 7: countersign.admin.v1.RecordChange.fields:type_name -> countersign.admin.v1.FieldChange
+	9,  // 8: countersign.admin.v1.RecordChange.named_warnings:type_name -> countersign.admin.v1.Warning
+	1,  // 9: countersign.admin.v1.Manifests.Export:input_type -> countersign.admin.v1.ExportRequest
+	3,  // 10: countersign.admin.v1.Manifests.Diff:input_type -> countersign.admin.v1.ApplyRequest
+	3,  // 11: countersign.admin.v1.Manifests.Apply:input_type -> countersign.admin.v1.ApplyRequest
+	2,  // 12: countersign.admin.v1.Manifests.Export:output_type -> countersign.admin.v1.ExportResponse
+	5,  // 13: countersign.admin.v1.Manifests.Diff:output_type -> countersign.admin.v1.ApplyResponse
+	5,  // 14: countersign.admin.v1.Manifests.Apply:output_type -> countersign.admin.v1.ApplyResponse
+	12, // [12:15] is the sub-list for method output_type
+	9,  // [9:12] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_manifest_proto_init() }

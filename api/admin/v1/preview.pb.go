@@ -13,6 +13,7 @@ import (
 	v1 "countersign.io/countersign/api/mesh/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -137,6 +138,7 @@ type PreviewResponse struct {
 	Gains         []string               `protobuf:"bytes,3,rep,name=gains,proto3" json:"gains,omitempty"`                                      // who gets what; in a preview, effects has these sentences too
 	Losses        []string               `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`                                    // who loses what; likewise
 	NamedWarnings []*Warning             `protobuf:"bytes,5,rep,name=named_warnings,json=namedWarnings,proto3" json:"named_warnings,omitempty"` // warnings, with their names
+	InUse         *InUse                 `protobuf:"bytes,6,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`                         // ChangeIntentions sets it in its first answer, for all changes together
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -206,6 +208,75 @@ func (x *PreviewResponse) GetNamedWarnings() []*Warning {
 	return nil
 }
 
+func (x *PreviewResponse) GetInUse() *InUse {
+	if x != nil {
+		return x.InUse
+	}
+	return nil
+}
+
+// InUse says what workloads use now, and would lose by a change. Only a preview or a diff has it, and only if the call
+// has the metadata countersign-in-use. It is absent if the change can take nothing from a workload. It refuses nothing.
+type InUse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cuts          []*InUse_Cut           `protobuf:"bytes,1,rep,name=cuts,proto3" json:"cuts,omitempty"`        // at most 50 of each kind
+	Omitted       uint32                 `protobuf:"varint,2,opt,name=omitted,proto3" json:"omitted,omitempty"` // further cuts
+	Gaps          []string               `protobuf:"bytes,3,rep,name=gaps,proto3" json:"gaps,omitempty"`        // sentences about what the members cannot see
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InUse) Reset() {
+	*x = InUse{}
+	mi := &file_api_admin_v1_preview_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InUse) ProtoMessage() {}
+
+func (x *InUse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_preview_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InUse.ProtoReflect.Descriptor instead.
+func (*InUse) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_preview_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *InUse) GetCuts() []*InUse_Cut {
+	if x != nil {
+		return x.Cuts
+	}
+	return nil
+}
+
+func (x *InUse) GetOmitted() uint32 {
+	if x != nil {
+		return x.Omitted
+	}
+	return 0
+}
+
+func (x *InUse) GetGaps() []string {
+	if x != nil {
+		return x.Gaps
+	}
+	return nil
+}
+
 // Warning is something that the author of a change probably did not intend.
 type Warning struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -220,7 +291,7 @@ type Warning struct {
 
 func (x *Warning) Reset() {
 	*x = Warning{}
-	mi := &file_api_admin_v1_preview_proto_msgTypes[3]
+	mi := &file_api_admin_v1_preview_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -232,7 +303,7 @@ func (x *Warning) String() string {
 func (*Warning) ProtoMessage() {}
 
 func (x *Warning) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_preview_proto_msgTypes[3]
+	mi := &file_api_admin_v1_preview_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -245,7 +316,7 @@ func (x *Warning) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Warning.ProtoReflect.Descriptor instead.
 func (*Warning) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_preview_proto_rawDescGZIP(), []int{3}
+	return file_api_admin_v1_preview_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Warning) GetName() string {
@@ -283,24 +354,138 @@ func (x *Warning) GetRefuses() bool {
 	return false
 }
 
+type InUse_Cut struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`     // identity, call or secret
+	Id            string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`         // the SPIFFE ID that is lost, that calls, or that uses the secret
+	Target        string                 `protobuf:"bytes,3,opt,name=target,proto3" json:"target,omitempty"` // the call's destination, or the secret's name
+	Port          uint32                 `protobuf:"varint,4,opt,name=port,proto3" json:"port,omitempty"`
+	Workloads     uint32                 `protobuf:"varint,5,opt,name=workloads,proto3" json:"workloads,omitempty"` // how many running workloads lose the identity
+	Last          *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=last,proto3" json:"last,omitempty"`            // when the call was made, or the secret was used
+	Uncertain     bool                   `protobuf:"varint,7,opt,name=uncertain,proto3" json:"uncertain,omitempty"` // the records have too little detail, or only some holders of an ID lose it
+	Text          string                 `protobuf:"bytes,8,opt,name=text,proto3" json:"text,omitempty"`            // all this as a sentence, with the cause
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InUse_Cut) Reset() {
+	*x = InUse_Cut{}
+	mi := &file_api_admin_v1_preview_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InUse_Cut) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InUse_Cut) ProtoMessage() {}
+
+func (x *InUse_Cut) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_preview_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InUse_Cut.ProtoReflect.Descriptor instead.
+func (*InUse_Cut) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_preview_proto_rawDescGZIP(), []int{3, 0}
+}
+
+func (x *InUse_Cut) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *InUse_Cut) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *InUse_Cut) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *InUse_Cut) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *InUse_Cut) GetWorkloads() uint32 {
+	if x != nil {
+		return x.Workloads
+	}
+	return 0
+}
+
+func (x *InUse_Cut) GetLast() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Last
+	}
+	return nil
+}
+
+func (x *InUse_Cut) GetUncertain() bool {
+	if x != nil {
+		return x.Uncertain
+	}
+	return false
+}
+
+func (x *InUse_Cut) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
 var File_api_admin_v1_preview_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_preview_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/admin/v1/preview.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\x1a\x19api/admin/v1/secret.proto\x1a\x16api/mesh/v1/mesh.proto\">\n" +
+	"\x1aapi/admin/v1/preview.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\x1a\x19api/admin/v1/secret.proto\x1a\x16api/mesh/v1/mesh.proto\x1a\x1fgoogle/protobuf/timestamp.proto\">\n" +
 	"\n" +
 	"TryRequest\x12\x16\n" +
 	"\x06method\x18\x01 \x01(\tR\x06method\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\"`\n" +
 	"\x0fIntentionChange\x120\n" +
 	"\x03put\x18\x01 \x01(\v2\x1e.countersign.mesh.v1.IntentionR\x03put\x12\x1b\n" +
-	"\tdelete_id\x18\x02 \x01(\tR\bdeleteId\"\xbb\x01\n" +
+	"\tdelete_id\x18\x02 \x01(\tR\bdeleteId\"\xef\x01\n" +
 	"\x0fPreviewResponse\x12\x18\n" +
 	"\aeffects\x18\x01 \x03(\tR\aeffects\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x12\x14\n" +
 	"\x05gains\x18\x03 \x03(\tR\x05gains\x12\x16\n" +
 	"\x06losses\x18\x04 \x03(\tR\x06losses\x12D\n" +
-	"\x0enamed_warnings\x18\x05 \x03(\v2\x1d.countersign.admin.v1.WarningR\rnamedWarnings\"\x7f\n" +
+	"\x0enamed_warnings\x18\x05 \x03(\v2\x1d.countersign.admin.v1.WarningR\rnamedWarnings\x122\n" +
+	"\x06in_use\x18\x06 \x01(\v2\x1b.countersign.admin.v1.InUseR\x05inUse\"\xc2\x02\n" +
+	"\x05InUse\x123\n" +
+	"\x04cuts\x18\x01 \x03(\v2\x1f.countersign.admin.v1.InUse.CutR\x04cuts\x12\x18\n" +
+	"\aomitted\x18\x02 \x01(\rR\aomitted\x12\x12\n" +
+	"\x04gaps\x18\x03 \x03(\tR\x04gaps\x1a\xd5\x01\n" +
+	"\x03Cut\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x16\n" +
+	"\x06target\x18\x03 \x01(\tR\x06target\x12\x12\n" +
+	"\x04port\x18\x04 \x01(\rR\x04port\x12\x1c\n" +
+	"\tworkloads\x18\x05 \x01(\rR\tworkloads\x12.\n" +
+	"\x04last\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x04last\x12\x1c\n" +
+	"\tuncertain\x18\a \x01(\bR\tuncertain\x12\x12\n" +
+	"\x04text\x18\b \x01(\tR\x04text\"\x7f\n" +
 	"\aWarning\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1a\n" +
@@ -337,55 +522,61 @@ func file_api_admin_v1_preview_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_preview_proto_rawDescData
 }
 
-var file_api_admin_v1_preview_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_api_admin_v1_preview_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_api_admin_v1_preview_proto_goTypes = []any{
-	(*TryRequest)(nil),      // 0: countersign.admin.v1.TryRequest
-	(*IntentionChange)(nil), // 1: countersign.admin.v1.IntentionChange
-	(*PreviewResponse)(nil), // 2: countersign.admin.v1.PreviewResponse
-	(*Warning)(nil),         // 3: countersign.admin.v1.Warning
-	(*v1.Intention)(nil),    // 4: countersign.mesh.v1.Intention
-	(*Entry)(nil),           // 5: countersign.admin.v1.Entry
-	(*NameRequest)(nil),     // 6: countersign.admin.v1.NameRequest
-	(*SecretPolicy)(nil),    // 7: countersign.admin.v1.SecretPolicy
-	(*KubeCluster)(nil),     // 8: countersign.admin.v1.KubeCluster
-	(*Empty)(nil),           // 9: countersign.admin.v1.Empty
+	(*TryRequest)(nil),            // 0: countersign.admin.v1.TryRequest
+	(*IntentionChange)(nil),       // 1: countersign.admin.v1.IntentionChange
+	(*PreviewResponse)(nil),       // 2: countersign.admin.v1.PreviewResponse
+	(*InUse)(nil),                 // 3: countersign.admin.v1.InUse
+	(*Warning)(nil),               // 4: countersign.admin.v1.Warning
+	(*InUse_Cut)(nil),             // 5: countersign.admin.v1.InUse.Cut
+	(*v1.Intention)(nil),          // 6: countersign.mesh.v1.Intention
+	(*timestamppb.Timestamp)(nil), // 7: google.protobuf.Timestamp
+	(*Entry)(nil),                 // 8: countersign.admin.v1.Entry
+	(*NameRequest)(nil),           // 9: countersign.admin.v1.NameRequest
+	(*SecretPolicy)(nil),          // 10: countersign.admin.v1.SecretPolicy
+	(*KubeCluster)(nil),           // 11: countersign.admin.v1.KubeCluster
+	(*Empty)(nil),                 // 12: countersign.admin.v1.Empty
 }
 var file_api_admin_v1_preview_proto_depIdxs = []int32{
-	4,  // 0: countersign.admin.v1.IntentionChange.put:type_name -> countersign.mesh.v1.Intention
-	3,  // 1: countersign.admin.v1.PreviewResponse.named_warnings:type_name -> countersign.admin.v1.Warning
-	5,  // 2: countersign.admin.v1.Preview.CreateEntry:input_type -> countersign.admin.v1.Entry
-	5,  // 3: countersign.admin.v1.Preview.UpdateEntry:input_type -> countersign.admin.v1.Entry
-	6,  // 4: countersign.admin.v1.Preview.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
-	1,  // 5: countersign.admin.v1.Preview.ChangeIntentions:input_type -> countersign.admin.v1.IntentionChange
-	7,  // 6: countersign.admin.v1.Preview.SetSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
-	7,  // 7: countersign.admin.v1.Preview.DeleteSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
-	8,  // 8: countersign.admin.v1.Preview.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
-	6,  // 9: countersign.admin.v1.Preview.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
-	6,  // 10: countersign.admin.v1.Preview.BanAgent:input_type -> countersign.admin.v1.NameRequest
-	6,  // 11: countersign.admin.v1.Preview.EvictAgent:input_type -> countersign.admin.v1.NameRequest
-	6,  // 12: countersign.admin.v1.Preview.RemoveMember:input_type -> countersign.admin.v1.NameRequest
-	9,  // 13: countersign.admin.v1.Preview.RotateSeal:input_type -> countersign.admin.v1.Empty
-	9,  // 14: countersign.admin.v1.Preview.DropSeal:input_type -> countersign.admin.v1.Empty
-	0,  // 15: countersign.admin.v1.Preview.Try:input_type -> countersign.admin.v1.TryRequest
-	2,  // 16: countersign.admin.v1.Preview.CreateEntry:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 17: countersign.admin.v1.Preview.UpdateEntry:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 18: countersign.admin.v1.Preview.DeleteEntry:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 19: countersign.admin.v1.Preview.ChangeIntentions:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 20: countersign.admin.v1.Preview.SetSecretPolicy:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 21: countersign.admin.v1.Preview.DeleteSecretPolicy:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 22: countersign.admin.v1.Preview.AddKubeCluster:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 23: countersign.admin.v1.Preview.DeleteKubeCluster:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 24: countersign.admin.v1.Preview.BanAgent:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 25: countersign.admin.v1.Preview.EvictAgent:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 26: countersign.admin.v1.Preview.RemoveMember:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 27: countersign.admin.v1.Preview.RotateSeal:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 28: countersign.admin.v1.Preview.DropSeal:output_type -> countersign.admin.v1.PreviewResponse
-	2,  // 29: countersign.admin.v1.Preview.Try:output_type -> countersign.admin.v1.PreviewResponse
-	16, // [16:30] is the sub-list for method output_type
-	2,  // [2:16] is the sub-list for method input_type
-	2,  // [2:2] is the sub-list for extension type_name
-	2,  // [2:2] is the sub-list for extension extendee
-	0,  // [0:2] is the sub-list for field type_name
+	6,  // 0: countersign.admin.v1.IntentionChange.put:type_name -> countersign.mesh.v1.Intention
+	4,  // 1: countersign.admin.v1.PreviewResponse.named_warnings:type_name -> countersign.admin.v1.Warning
+	3,  // 2: countersign.admin.v1.PreviewResponse.in_use:type_name -> countersign.admin.v1.InUse
+	5,  // 3: countersign.admin.v1.InUse.cuts:type_name -> countersign.admin.v1.InUse.Cut
+	7,  // 4: countersign.admin.v1.InUse.Cut.last:type_name -> google.protobuf.Timestamp
+	8,  // 5: countersign.admin.v1.Preview.CreateEntry:input_type -> countersign.admin.v1.Entry
+	8,  // 6: countersign.admin.v1.Preview.UpdateEntry:input_type -> countersign.admin.v1.Entry
+	9,  // 7: countersign.admin.v1.Preview.DeleteEntry:input_type -> countersign.admin.v1.NameRequest
+	1,  // 8: countersign.admin.v1.Preview.ChangeIntentions:input_type -> countersign.admin.v1.IntentionChange
+	10, // 9: countersign.admin.v1.Preview.SetSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
+	10, // 10: countersign.admin.v1.Preview.DeleteSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
+	11, // 11: countersign.admin.v1.Preview.AddKubeCluster:input_type -> countersign.admin.v1.KubeCluster
+	9,  // 12: countersign.admin.v1.Preview.DeleteKubeCluster:input_type -> countersign.admin.v1.NameRequest
+	9,  // 13: countersign.admin.v1.Preview.BanAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 14: countersign.admin.v1.Preview.EvictAgent:input_type -> countersign.admin.v1.NameRequest
+	9,  // 15: countersign.admin.v1.Preview.RemoveMember:input_type -> countersign.admin.v1.NameRequest
+	12, // 16: countersign.admin.v1.Preview.RotateSeal:input_type -> countersign.admin.v1.Empty
+	12, // 17: countersign.admin.v1.Preview.DropSeal:input_type -> countersign.admin.v1.Empty
+	0,  // 18: countersign.admin.v1.Preview.Try:input_type -> countersign.admin.v1.TryRequest
+	2,  // 19: countersign.admin.v1.Preview.CreateEntry:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 20: countersign.admin.v1.Preview.UpdateEntry:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 21: countersign.admin.v1.Preview.DeleteEntry:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 22: countersign.admin.v1.Preview.ChangeIntentions:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 23: countersign.admin.v1.Preview.SetSecretPolicy:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 24: countersign.admin.v1.Preview.DeleteSecretPolicy:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 25: countersign.admin.v1.Preview.AddKubeCluster:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 26: countersign.admin.v1.Preview.DeleteKubeCluster:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 27: countersign.admin.v1.Preview.BanAgent:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 28: countersign.admin.v1.Preview.EvictAgent:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 29: countersign.admin.v1.Preview.RemoveMember:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 30: countersign.admin.v1.Preview.RotateSeal:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 31: countersign.admin.v1.Preview.DropSeal:output_type -> countersign.admin.v1.PreviewResponse
+	2,  // 32: countersign.admin.v1.Preview.Try:output_type -> countersign.admin.v1.PreviewResponse
+	19, // [19:33] is the sub-list for method output_type
+	5,  // [5:19] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_preview_proto_init() }
@@ -401,7 +592,7 @@ func file_api_admin_v1_preview_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_preview_proto_rawDesc), len(file_api_admin_v1_preview_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
