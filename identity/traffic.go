@@ -20,10 +20,25 @@ const (
 	TrafficRequest    TrafficKind = "request"    // HTTP requests
 	TrafficOpen       TrafficKind = "open"       // connections that are still open, reported once an hour
 	TrafficCut        TrafficKind = "cut"        // open connections that the proxy closed because of a change
-	// TrafficOutside counts connections from To to a Peer outside the mesh. It is the only kind that a source reports.
+	// TrafficOutside counts connections from To to a Peer outside the mesh. Their source reports them.
 	TrafficOutside TrafficKind = "outside"
+	// TrafficFailed counts calls that failed although nothing denied them. To is the proxy that saw the failure, From
+	// is the other end, and Reason begins with one of the Failed constants. Members keep it only in memory, for
+	// countersign check. Release 0.10.0 rejects a report that has this kind, so it never shares one with other kinds.
+	TrafficFailed TrafficKind = "failed"
 	// TrafficReread counts how often an agent gave To a secret that it held already. No proxy may report it.
 	TrafficReread TrafficKind = "reread"
+)
+
+// The reasons of TrafficFailed. The destination's proxy reports FailedProgram, and the caller's proxy the others.
+const (
+	// FailedProgram is also the reason of an allowed connection that the program did not accept.
+	FailedProgram     = "the program does not answer"
+	FailedUnreachable = "the destination cannot be reached"
+	FailedHandshake   = "the TLS handshake with the destination failed"
+	FailedRejected    = "the destination rejected the caller's SVID"
+	// FailedOtherID is followed by the SPIFFE ID that the destination has shown instead of the expected one.
+	FailedOtherID = "the destination has the SPIFFE ID "
 )
 
 // Folded replaces a source, peer, method, path or rule in a Flow when there were too many to keep apart.
@@ -150,7 +165,7 @@ func (f *Flow) PeerIsAddress() bool {
 }
 
 func (t *Traffic) fault() string {
-	kinds := []TrafficKind{TrafficConnection, TrafficRequest, TrafficOpen, TrafficCut, TrafficOutside}
+	kinds := []TrafficKind{TrafficConnection, TrafficRequest, TrafficOpen, TrafficCut, TrafficOutside, TrafficFailed}
 	isID := func(s string) bool {
 		_, err := spiffeid.FromString(s)
 		return err == nil && len(s) <= maxPatternBytes
@@ -158,7 +173,7 @@ func (t *Traffic) fault() string {
 	_, addressErr := netip.ParseAddrPort(t.Address)
 	switch {
 	case !slices.Contains(kinds, t.Kind):
-		return fmt.Sprintf("kind %.20q must be connection, request, open, cut or outside", t.Kind)
+		return fmt.Sprintf("kind %.20q must be connection, request, open, cut, outside or failed", t.Kind)
 	case t.Secret != "" || t.Version != 0:
 		return "a traffic record must not name a secret"
 	case !isID(t.To):

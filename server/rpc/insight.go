@@ -54,6 +54,10 @@ var insightCalls = map[string]Row{
 	},
 
 	// The asking member records an admin's call.
+	memberv1.Outcomes_OwnOutcomes_FullMethodName: {
+		By:     Member,
+		Action: "member.own_outcomes", Mode: AuditByHandler,
+	},
 	memberv1.Gather_OwnFindings_FullMethodName: {
 		By:     Member,
 		Action: "member.own_findings", Mode: AuditByHandler,
