@@ -33,6 +33,8 @@ type follower struct {
 	wake   retry.Signal
 	caller caller // guarded by Store.mu
 	names  []followed
+
+	callsHold bool // see holders.go
 }
 
 // followed is owned by the goroutine of Follow.
@@ -58,6 +60,7 @@ type Request struct {
 	OwnLogins bool
 	Receipts  map[string]string
 	Uses      []*secretv1.Use
+	CallsHold bool
 }
 
 // Watch is Follow for a caller that already has logins, or wants its own.
@@ -68,7 +71,7 @@ func (s *Store) Watch(ctx context.Context, attest attestor.Func, identities Iden
 	if err != nil {
 		return err
 	}
-	f := &follower{wake: retry.NewSignal(), caller: c}
+	f := &follower{wake: retry.NewSignal(), caller: c, callsHold: req.CallsHold}
 	f.ctx, f.end = context.WithCancelCause(ctx)
 	defer s.leave(f)
 	defer f.end(nil)
@@ -138,6 +141,7 @@ func (s *Store) join(f *follower, req Request) error {
 	default:
 		close(s.needed)
 	}
+	s.heldChanged.Notify()
 	for _, name := range slices.Compact(slices.Sorted(slices.Values(req.Names))) {
 		e, err := s.openFor(f.caller, name, req.Have[name], req.OwnLogins)
 		if err != nil {
@@ -158,6 +162,7 @@ func (s *Store) join(f *follower, req Request) error {
 func (s *Store) leave(f *follower) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.heldChanged.Notify()
 	for _, n := range f.names {
 		e := n.entry
 		if delete(e.followers, f); len(e.followers) == 0 {
@@ -223,8 +228,11 @@ func (s *Store) news(f *follower) (changed []State, until time.Time) {
 				now.Err = fmt.Errorf("%w: %v", identity.ErrUnavailable, n.failure)
 			}
 		}
-		reported := n.held.fault
+		reported, had := n.held.fault, n.held.receipt.ID
 		now = n.held.admit(now, n.entry)
+		if n.held.receipt.ID != had || n.sent.Secret == nil { // the first answer also names the reader
+			s.heldChanged.Notify()
+		}
 		if n.held.fault != "" && n.held.fault != reported { // the next read tells the member
 			s.warn("a workload keeps the last good value of a secret", "name", n.name, "reason", n.held.fault)
 			n.reads.requestNow()

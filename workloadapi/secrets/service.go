@@ -125,7 +125,10 @@ func (s *service) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingS
 			return err
 		}
 	}
-	whole := Request{Have: map[string]string{}, OwnLogins: req.OwnLogins, Receipts: req.Receipts, Uses: req.Uses}
+	whole := Request{
+		Have: map[string]string{}, OwnLogins: req.OwnLogins, Receipts: req.Receipts, Uses: req.Uses,
+		CallsHold: req.CallsHold,
+	}
 	selectors := map[string][]Selector{}
 	for _, text := range req.Names {
 		sel, err := ParseSelector(text)

@@ -65,7 +65,10 @@ type Store struct {
 	edited retry.Signal  // the followed names have changed
 	checks chan struct{} // a semaphore for checkHeld
 
+	heldChanged retry.Signal // see holders.go
+
 	mu       sync.Mutex
+	keepers  map[*keeper]struct{}
 	entries  map[entryKey]*entry
 	followed map[string]map[*entry]struct{} // by name
 	accounts map[string]*account
@@ -79,6 +82,7 @@ type Store struct {
 func New(source Source, log *slog.Logger) *Store {
 	return &Store{
 		source: source, log: log, needed: make(chan struct{}), edited: retry.NewSignal(),
+		heldChanged: retry.NewSignal(), keepers: map[*keeper]struct{}{},
 		checks:  make(chan struct{}, maxChecks),
 		perID:   quota{entries: 1024, bytes: 16 << 20, calls: 8},
 		total:   newAccount("all workloads", quota{entries: 16384, bytes: 64 << 20, calls: 32}),

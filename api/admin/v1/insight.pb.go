@@ -178,7 +178,7 @@ type DescribeIdentityResponse struct {
 	MemberId       string                                `protobuf:"bytes,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"` // that answered
 	Sources        []*DescribeIdentityResponse_Source    `protobuf:"bytes,3,rep,name=sources,proto3" json:"sources,omitempty"`
 	Pods           []*DescribeIdentityResponse_Pod       `protobuf:"bytes,4,rep,name=pods,proto3" json:"pods,omitempty"`     // that run now and are entitled to it
-	Agents         []*Agent                              `protobuf:"bytes,5,rep,name=agents,proto3" json:"agents,omitempty"` // the agent with this ID, and those that its entries name or its pods' nodes have
+	Agents         []*Agent                              `protobuf:"bytes,5,rep,name=agents,proto3" json:"agents,omitempty"` // the agent with this ID, and those of its holders
 	Svids          []*Event                              `protobuf:"bytes,6,rep,name=svids,proto3" json:"svids,omitempty"`   // newest first
 	Refusals       []*Event                              `protobuf:"bytes,7,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	Outbound       []*v1.Intention                       `protobuf:"bytes,8,rep,name=outbound,proto3" json:"outbound,omitempty"` // rules whose source matches it
@@ -187,6 +187,7 @@ type DescribeIdentityResponse struct {
 	Gaps           []string                              `protobuf:"bytes,11,rep,name=gaps,proto3" json:"gaps,omitempty"`       // sentences
 	Blocked        string                                `protobuf:"bytes,12,opt,name=blocked,proto3" json:"blocked,omitempty"` // why nobody gets the ID now, if a revocation blocks it
 	Overruled      []*DescribeIdentityResponse_Overruled `protobuf:"bytes,13,rep,name=overruled,proto3" json:"overruled,omitempty"`
+	Holders        []*IdentityHolder                     `protobuf:"bytes,20,rep,name=holders,proto3" json:"holders,omitempty"` // the first to expire first
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -312,28 +313,37 @@ func (x *DescribeIdentityResponse) GetOverruled() []*DescribeIdentityResponse_Ov
 	return nil
 }
 
+func (x *DescribeIdentityResponse) GetHolders() []*IdentityHolder {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
 // Event is a record of an audit log. docs/reference/audit-log.md explains the fields.
 type Event struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Member        string                 `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
-	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
-	Time          *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=time,proto3" json:"time,omitempty"`
-	Action        string                 `protobuf:"bytes,4,opt,name=action,proto3" json:"action,omitempty"`
-	Outcome       string                 `protobuf:"bytes,5,opt,name=outcome,proto3" json:"outcome,omitempty"`
-	RequestId     string                 `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	Who           string                 `protobuf:"bytes,7,opt,name=who,proto3" json:"who,omitempty"` // the caller's SPIFFE ID, or "uid N", or its address
-	WhoKind       string                 `protobuf:"bytes,8,opt,name=who_kind,json=whoKind,proto3" json:"who_kind,omitempty"`
-	Subjects      []string               `protobuf:"bytes,9,rep,name=subjects,proto3" json:"subjects,omitempty"`
-	Workload      []string               `protobuf:"bytes,10,rep,name=workload,proto3" json:"workload,omitempty"`
-	Entry         string                 `protobuf:"bytes,11,opt,name=entry,proto3" json:"entry,omitempty"`
-	Serial        string                 `protobuf:"bytes,12,opt,name=serial,proto3" json:"serial,omitempty"`
-	NotAfter      *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
-	Audience      []string               `protobuf:"bytes,14,rep,name=audience,proto3" json:"audience,omitempty"`
-	Count         uint64                 `protobuf:"varint,15,opt,name=count,proto3" json:"count,omitempty"` // how many events it stands for; 0: itself
-	Reason        string                 `protobuf:"bytes,16,opt,name=reason,proto3" json:"reason,omitempty"`
-	Details       map[string]string      `protobuf:"bytes,17,rep,name=details,proto3" json:"details,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	TrustDomain   string                 `protobuf:"bytes,18,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"` // this and the names are as in AuditRecords
-	NodeNames     map[string]string      `protobuf:"bytes,19,rep,name=node_names,json=nodeNames,proto3" json:"node_names,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Member      string                 `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
+	Seq         uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
+	Time        *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=time,proto3" json:"time,omitempty"`
+	Action      string                 `protobuf:"bytes,4,opt,name=action,proto3" json:"action,omitempty"`
+	Outcome     string                 `protobuf:"bytes,5,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	RequestId   string                 `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	Who         string                 `protobuf:"bytes,7,opt,name=who,proto3" json:"who,omitempty"` // the caller's SPIFFE ID, or "uid N", or its address
+	WhoKind     string                 `protobuf:"bytes,8,opt,name=who_kind,json=whoKind,proto3" json:"who_kind,omitempty"`
+	Subjects    []string               `protobuf:"bytes,9,rep,name=subjects,proto3" json:"subjects,omitempty"`
+	Workload    []string               `protobuf:"bytes,10,rep,name=workload,proto3" json:"workload,omitempty"`
+	Entry       string                 `protobuf:"bytes,11,opt,name=entry,proto3" json:"entry,omitempty"`
+	Serial      string                 `protobuf:"bytes,12,opt,name=serial,proto3" json:"serial,omitempty"`
+	NotAfter    *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"`
+	Audience    []string               `protobuf:"bytes,14,rep,name=audience,proto3" json:"audience,omitempty"`
+	Count       uint64                 `protobuf:"varint,15,opt,name=count,proto3" json:"count,omitempty"` // how many events it stands for; 0: itself
+	Reason      string                 `protobuf:"bytes,16,opt,name=reason,proto3" json:"reason,omitempty"`
+	Details     map[string]string      `protobuf:"bytes,17,rep,name=details,proto3" json:"details,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	TrustDomain string                 `protobuf:"bytes,18,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"` // this and the names are as in AuditRecords
+	NodeNames   map[string]string      `protobuf:"bytes,19,rep,name=node_names,json=nodeNames,proto3" json:"node_names,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Only in DescribeIdentityResponse.svids: "revoked" or "root removed", if the SVID is no longer accepted for that reason.
+	Withdrawn     string `protobuf:"bytes,40,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +509,13 @@ func (x *Event) GetNodeNames() map[string]string {
 		return x.NodeNames
 	}
 	return nil
+}
+
+func (x *Event) GetWithdrawn() string {
+	if x != nil {
+		return x.Withdrawn
+	}
+	return ""
 }
 
 // ListEventsRequest selects as AuditQuery does.
@@ -1368,7 +1385,7 @@ var File_api_admin_v1_insight_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/admin/v1/insight.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\x1a\x19api/admin/v1/secret.proto\x1a\x16api/mesh/v1/mesh.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"9\n" +
+	"\x1aapi/admin/v1/insight.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\x1a\x17api/admin/v1/live.proto\x1a\x19api/admin/v1/secret.proto\x1a\x16api/mesh/v1/mesh.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"9\n" +
 	"\rSearchRequest\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\"\x8a\x02\n" +
@@ -1383,7 +1400,7 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\")\n" +
 	"\x17DescribeIdentityRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\xec\b\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\xac\t\n" +
 	"\x18DescribeIdentityResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
 	"\tmember_id\x18\x02 \x01(\tR\bmemberId\x12O\n" +
@@ -1398,7 +1415,8 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	" \x03(\v2\".countersign.admin.v1.SecretPolicyR\x0esecretPolicies\x12\x12\n" +
 	"\x04gaps\x18\v \x03(\tR\x04gaps\x12\x18\n" +
 	"\ablocked\x18\f \x01(\tR\ablocked\x12V\n" +
-	"\toverruled\x18\r \x03(\v28.countersign.admin.v1.DescribeIdentityResponse.OverruledR\toverruled\x1ae\n" +
+	"\toverruled\x18\r \x03(\v28.countersign.admin.v1.DescribeIdentityResponse.OverruledR\toverruled\x12>\n" +
+	"\aholders\x18\x14 \x03(\v2$.countersign.admin.v1.IdentityHolderR\aholders\x1ae\n" +
 	"\tOverruled\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1e\n" +
@@ -1418,7 +1436,7 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\x04name\x18\x03 \x01(\tR\x04name\x12'\n" +
 	"\x0fservice_account\x18\x04 \x01(\tR\x0eserviceAccount\x12\x12\n" +
 	"\x04node\x18\x05 \x01(\tR\x04node\x12\x14\n" +
-	"\x05entry\x18\x06 \x01(\tR\x05entry\"\xf4\x05\n" +
+	"\x05entry\x18\x06 \x01(\tR\x05entry\"\x92\x06\n" +
 	"\x05Event\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\tR\x06member\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12.\n" +
@@ -1441,7 +1459,8 @@ const file_api_admin_v1_insight_proto_rawDesc = "" +
 	"\adetails\x18\x11 \x03(\v2(.countersign.admin.v1.Event.DetailsEntryR\adetails\x12!\n" +
 	"\ftrust_domain\x18\x12 \x01(\tR\vtrustDomain\x12I\n" +
 	"\n" +
-	"node_names\x18\x13 \x03(\v2*.countersign.admin.v1.Event.NodeNamesEntryR\tnodeNames\x1a:\n" +
+	"node_names\x18\x13 \x03(\v2*.countersign.admin.v1.Event.NodeNamesEntryR\tnodeNames\x12\x1c\n" +
+	"\twithdrawn\x18( \x01(\tR\twithdrawn\x1a:\n" +
 	"\fDetailsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a<\n" +
@@ -1535,8 +1554,9 @@ var file_api_admin_v1_insight_proto_goTypes = []any{
 	(*Agent)(nil),                              // 19: countersign.admin.v1.Agent
 	(*v1.Intention)(nil),                       // 20: countersign.mesh.v1.Intention
 	(*SecretPolicy)(nil),                       // 21: countersign.admin.v1.SecretPolicy
-	(*timestamppb.Timestamp)(nil),              // 22: google.protobuf.Timestamp
-	(*Entry)(nil),                              // 23: countersign.admin.v1.Entry
+	(*IdentityHolder)(nil),                     // 22: countersign.admin.v1.IdentityHolder
+	(*timestamppb.Timestamp)(nil),              // 23: google.protobuf.Timestamp
+	(*Entry)(nil),                              // 24: countersign.admin.v1.Entry
 }
 var file_api_admin_v1_insight_proto_depIdxs = []int32{
 	11, // 0: countersign.admin.v1.SearchResponse.groups:type_name -> countersign.admin.v1.SearchResponse.Group
@@ -1549,33 +1569,34 @@ var file_api_admin_v1_insight_proto_depIdxs = []int32{
 	20, // 7: countersign.admin.v1.DescribeIdentityResponse.inbound:type_name -> countersign.mesh.v1.Intention
 	21, // 8: countersign.admin.v1.DescribeIdentityResponse.secret_policies:type_name -> countersign.admin.v1.SecretPolicy
 	13, // 9: countersign.admin.v1.DescribeIdentityResponse.overruled:type_name -> countersign.admin.v1.DescribeIdentityResponse.Overruled
-	22, // 10: countersign.admin.v1.Event.time:type_name -> google.protobuf.Timestamp
-	22, // 11: countersign.admin.v1.Event.not_after:type_name -> google.protobuf.Timestamp
-	16, // 12: countersign.admin.v1.Event.details:type_name -> countersign.admin.v1.Event.DetailsEntry
-	17, // 13: countersign.admin.v1.Event.node_names:type_name -> countersign.admin.v1.Event.NodeNamesEntry
-	22, // 14: countersign.admin.v1.ListEventsRequest.since:type_name -> google.protobuf.Timestamp
-	22, // 15: countersign.admin.v1.ListEventsRequest.until:type_name -> google.protobuf.Timestamp
-	4,  // 16: countersign.admin.v1.ListEventsResponse.events:type_name -> countersign.admin.v1.Event
-	22, // 17: countersign.admin.v1.ListEventsResponse.searched_to:type_name -> google.protobuf.Timestamp
-	18, // 18: countersign.admin.v1.ListLaggingAgentsResponse.agents:type_name -> countersign.admin.v1.ListLaggingAgentsResponse.Lagging
-	12, // 19: countersign.admin.v1.SearchResponse.Group.hits:type_name -> countersign.admin.v1.SearchResponse.Hit
-	23, // 20: countersign.admin.v1.DescribeIdentityResponse.Source.entry:type_name -> countersign.admin.v1.Entry
-	22, // 21: countersign.admin.v1.ListLaggingAgentsResponse.Lagging.seen_at:type_name -> google.protobuf.Timestamp
-	0,  // 22: countersign.admin.v1.Insight.Search:input_type -> countersign.admin.v1.SearchRequest
-	2,  // 23: countersign.admin.v1.Insight.DescribeIdentity:input_type -> countersign.admin.v1.DescribeIdentityRequest
-	5,  // 24: countersign.admin.v1.Insight.ListEvents:input_type -> countersign.admin.v1.ListEventsRequest
-	7,  // 25: countersign.admin.v1.Insight.ListLaggingAgents:input_type -> countersign.admin.v1.ListLaggingAgentsRequest
-	9,  // 26: countersign.admin.v1.Insight.WatchChanges:input_type -> countersign.admin.v1.WatchChangesRequest
-	1,  // 27: countersign.admin.v1.Insight.Search:output_type -> countersign.admin.v1.SearchResponse
-	3,  // 28: countersign.admin.v1.Insight.DescribeIdentity:output_type -> countersign.admin.v1.DescribeIdentityResponse
-	6,  // 29: countersign.admin.v1.Insight.ListEvents:output_type -> countersign.admin.v1.ListEventsResponse
-	8,  // 30: countersign.admin.v1.Insight.ListLaggingAgents:output_type -> countersign.admin.v1.ListLaggingAgentsResponse
-	10, // 31: countersign.admin.v1.Insight.WatchChanges:output_type -> countersign.admin.v1.Changes
-	27, // [27:32] is the sub-list for method output_type
-	22, // [22:27] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	22, // 10: countersign.admin.v1.DescribeIdentityResponse.holders:type_name -> countersign.admin.v1.IdentityHolder
+	23, // 11: countersign.admin.v1.Event.time:type_name -> google.protobuf.Timestamp
+	23, // 12: countersign.admin.v1.Event.not_after:type_name -> google.protobuf.Timestamp
+	16, // 13: countersign.admin.v1.Event.details:type_name -> countersign.admin.v1.Event.DetailsEntry
+	17, // 14: countersign.admin.v1.Event.node_names:type_name -> countersign.admin.v1.Event.NodeNamesEntry
+	23, // 15: countersign.admin.v1.ListEventsRequest.since:type_name -> google.protobuf.Timestamp
+	23, // 16: countersign.admin.v1.ListEventsRequest.until:type_name -> google.protobuf.Timestamp
+	4,  // 17: countersign.admin.v1.ListEventsResponse.events:type_name -> countersign.admin.v1.Event
+	23, // 18: countersign.admin.v1.ListEventsResponse.searched_to:type_name -> google.protobuf.Timestamp
+	18, // 19: countersign.admin.v1.ListLaggingAgentsResponse.agents:type_name -> countersign.admin.v1.ListLaggingAgentsResponse.Lagging
+	12, // 20: countersign.admin.v1.SearchResponse.Group.hits:type_name -> countersign.admin.v1.SearchResponse.Hit
+	24, // 21: countersign.admin.v1.DescribeIdentityResponse.Source.entry:type_name -> countersign.admin.v1.Entry
+	23, // 22: countersign.admin.v1.ListLaggingAgentsResponse.Lagging.seen_at:type_name -> google.protobuf.Timestamp
+	0,  // 23: countersign.admin.v1.Insight.Search:input_type -> countersign.admin.v1.SearchRequest
+	2,  // 24: countersign.admin.v1.Insight.DescribeIdentity:input_type -> countersign.admin.v1.DescribeIdentityRequest
+	5,  // 25: countersign.admin.v1.Insight.ListEvents:input_type -> countersign.admin.v1.ListEventsRequest
+	7,  // 26: countersign.admin.v1.Insight.ListLaggingAgents:input_type -> countersign.admin.v1.ListLaggingAgentsRequest
+	9,  // 27: countersign.admin.v1.Insight.WatchChanges:input_type -> countersign.admin.v1.WatchChangesRequest
+	1,  // 28: countersign.admin.v1.Insight.Search:output_type -> countersign.admin.v1.SearchResponse
+	3,  // 29: countersign.admin.v1.Insight.DescribeIdentity:output_type -> countersign.admin.v1.DescribeIdentityResponse
+	6,  // 30: countersign.admin.v1.Insight.ListEvents:output_type -> countersign.admin.v1.ListEventsResponse
+	8,  // 31: countersign.admin.v1.Insight.ListLaggingAgents:output_type -> countersign.admin.v1.ListLaggingAgentsResponse
+	10, // 32: countersign.admin.v1.Insight.WatchChanges:output_type -> countersign.admin.v1.Changes
+	28, // [28:33] is the sub-list for method output_type
+	23, // [23:28] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_insight_proto_init() }
@@ -1584,6 +1605,7 @@ func file_api_admin_v1_insight_proto_init() {
 		return
 	}
 	file_api_admin_v1_admin_proto_init()
+	file_api_admin_v1_live_proto_init()
 	file_api_admin_v1_secret_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{

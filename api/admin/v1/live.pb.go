@@ -238,6 +238,75 @@ func (x *ListIdentitiesResponse) GetPartial() bool {
 	return false
 }
 
+// IdentityHolder is a live workload or an ACME client that has a certificate with a SPIFFE ID.
+type IdentityHolder struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Agent         string                 `protobuf:"bytes,1,opt,name=agent,proto3" json:"agent,omitempty"`                          // empty: it has none, or the caller's role is limited to a scope
+	AgentName     string                 `protobuf:"bytes,2,opt,name=agent_name,json=agentName,proto3" json:"agent_name,omitempty"` // of that agent's machine
+	Selectors     []string               `protobuf:"bytes,3,rep,name=selectors,proto3" json:"selectors,omitempty"`
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // absent: its agent does not tell
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IdentityHolder) Reset() {
+	*x = IdentityHolder{}
+	mi := &file_api_admin_v1_live_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IdentityHolder) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IdentityHolder) ProtoMessage() {}
+
+func (x *IdentityHolder) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_live_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IdentityHolder.ProtoReflect.Descriptor instead.
+func (*IdentityHolder) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *IdentityHolder) GetAgent() string {
+	if x != nil {
+		return x.Agent
+	}
+	return ""
+}
+
+func (x *IdentityHolder) GetAgentName() string {
+	if x != nil {
+		return x.AgentName
+	}
+	return ""
+}
+
+func (x *IdentityHolder) GetSelectors() []string {
+	if x != nil {
+		return x.Selectors
+	}
+	return nil
+}
+
+func (x *IdentityHolder) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
 type CountHoldersRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Entries       []string               `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"` // IDs; at the most 200
@@ -247,7 +316,7 @@ type CountHoldersRequest struct {
 
 func (x *CountHoldersRequest) Reset() {
 	*x = CountHoldersRequest{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[4]
+	mi := &file_api_admin_v1_live_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -259,7 +328,7 @@ func (x *CountHoldersRequest) String() string {
 func (*CountHoldersRequest) ProtoMessage() {}
 
 func (x *CountHoldersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[4]
+	mi := &file_api_admin_v1_live_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -272,7 +341,7 @@ func (x *CountHoldersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountHoldersRequest.ProtoReflect.Descriptor instead.
 func (*CountHoldersRequest) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{4}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CountHoldersRequest) GetEntries() []string {
@@ -292,7 +361,7 @@ type CountHoldersResponse struct {
 
 func (x *CountHoldersResponse) Reset() {
 	*x = CountHoldersResponse{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[5]
+	mi := &file_api_admin_v1_live_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -304,7 +373,7 @@ func (x *CountHoldersResponse) String() string {
 func (*CountHoldersResponse) ProtoMessage() {}
 
 func (x *CountHoldersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[5]
+	mi := &file_api_admin_v1_live_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -317,7 +386,7 @@ func (x *CountHoldersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountHoldersResponse.ProtoReflect.Descriptor instead.
 func (*CountHoldersResponse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{5}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CountHoldersResponse) GetWorkloads() []uint64 {
@@ -346,7 +415,7 @@ type ListWorkloadsRequest struct {
 
 func (x *ListWorkloadsRequest) Reset() {
 	*x = ListWorkloadsRequest{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[6]
+	mi := &file_api_admin_v1_live_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -358,7 +427,7 @@ func (x *ListWorkloadsRequest) String() string {
 func (*ListWorkloadsRequest) ProtoMessage() {}
 
 func (x *ListWorkloadsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[6]
+	mi := &file_api_admin_v1_live_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -371,7 +440,7 @@ func (x *ListWorkloadsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkloadsRequest.ProtoReflect.Descriptor instead.
 func (*ListWorkloadsRequest) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{6}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListWorkloadsRequest) GetAgent() string {
@@ -413,7 +482,7 @@ type ListWorkloadsResponse struct {
 
 func (x *ListWorkloadsResponse) Reset() {
 	*x = ListWorkloadsResponse{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[7]
+	mi := &file_api_admin_v1_live_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -425,7 +494,7 @@ func (x *ListWorkloadsResponse) String() string {
 func (*ListWorkloadsResponse) ProtoMessage() {}
 
 func (x *ListWorkloadsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[7]
+	mi := &file_api_admin_v1_live_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -438,7 +507,7 @@ func (x *ListWorkloadsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkloadsResponse.ProtoReflect.Descriptor instead.
 func (*ListWorkloadsResponse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{7}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListWorkloadsResponse) GetWorkloads() []*ListWorkloadsResponse_Workload {
@@ -476,7 +545,7 @@ type ExplainEntriesRequest struct {
 
 func (x *ExplainEntriesRequest) Reset() {
 	*x = ExplainEntriesRequest{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[8]
+	mi := &file_api_admin_v1_live_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -488,7 +557,7 @@ func (x *ExplainEntriesRequest) String() string {
 func (*ExplainEntriesRequest) ProtoMessage() {}
 
 func (x *ExplainEntriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[8]
+	mi := &file_api_admin_v1_live_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -501,7 +570,7 @@ func (x *ExplainEntriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainEntriesRequest.ProtoReflect.Descriptor instead.
 func (*ExplainEntriesRequest) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{8}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ExplainEntriesRequest) GetSelectors() []string {
@@ -542,7 +611,7 @@ type ExplainEntriesResponse struct {
 
 func (x *ExplainEntriesResponse) Reset() {
 	*x = ExplainEntriesResponse{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[9]
+	mi := &file_api_admin_v1_live_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -554,7 +623,7 @@ func (x *ExplainEntriesResponse) String() string {
 func (*ExplainEntriesResponse) ProtoMessage() {}
 
 func (x *ExplainEntriesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[9]
+	mi := &file_api_admin_v1_live_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -567,7 +636,7 @@ func (x *ExplainEntriesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainEntriesResponse.ProtoReflect.Descriptor instead.
 func (*ExplainEntriesResponse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{9}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ExplainEntriesResponse) GetWorkloads() []*ExplainEntriesResponse_Workload {
@@ -596,7 +665,7 @@ type Activity_Minute struct {
 
 func (x *Activity_Minute) Reset() {
 	*x = Activity_Minute{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[10]
+	mi := &file_api_admin_v1_live_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -608,7 +677,7 @@ func (x *Activity_Minute) String() string {
 func (*Activity_Minute) ProtoMessage() {}
 
 func (x *Activity_Minute) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[10]
+	mi := &file_api_admin_v1_live_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -648,16 +717,18 @@ func (x *Activity_Minute) GetRefused() uint64 {
 type ListIdentitiesResponse_Identity struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Workloads     uint64                 `protobuf:"varint,2,opt,name=workloads,proto3" json:"workloads,omitempty"` // live ones
-	Entries       uint64                 `protobuf:"varint,3,opt,name=entries,proto3" json:"entries,omitempty"`     // that spell it out
-	Pods          uint64                 `protobuf:"varint,4,opt,name=pods,proto3" json:"pods,omitempty"`           // that are entitled to it, in kube clusters with a kubeconfig
+	Workloads     uint64                 `protobuf:"varint,2,opt,name=workloads,proto3" json:"workloads,omitempty"`                        // live ones
+	Entries       uint64                 `protobuf:"varint,3,opt,name=entries,proto3" json:"entries,omitempty"`                            // that spell it out
+	Pods          uint64                 `protobuf:"varint,4,opt,name=pods,proto3" json:"pods,omitempty"`                                  // that are entitled to it, in kube clusters with a kubeconfig
+	AcmeClients   uint64                 `protobuf:"varint,5,opt,name=acme_clients,json=acmeClients,proto3" json:"acme_clients,omitempty"` // that have a certificate which has not expired
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`        // of the first certificate that those workloads and clients have
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListIdentitiesResponse_Identity) Reset() {
 	*x = ListIdentitiesResponse_Identity{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[11]
+	mi := &file_api_admin_v1_live_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -669,7 +740,7 @@ func (x *ListIdentitiesResponse_Identity) String() string {
 func (*ListIdentitiesResponse_Identity) ProtoMessage() {}
 
 func (x *ListIdentitiesResponse_Identity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[11]
+	mi := &file_api_admin_v1_live_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,6 +784,20 @@ func (x *ListIdentitiesResponse_Identity) GetPods() uint64 {
 	return 0
 }
 
+func (x *ListIdentitiesResponse_Identity) GetAcmeClients() uint64 {
+	if x != nil {
+		return x.AcmeClients
+	}
+	return 0
+}
+
+func (x *ListIdentitiesResponse_Identity) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
 type ListWorkloadsResponse_Workload struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Selectors     []string               `protobuf:"bytes,1,rep,name=selectors,proto3" json:"selectors,omitempty"`
@@ -724,7 +809,7 @@ type ListWorkloadsResponse_Workload struct {
 
 func (x *ListWorkloadsResponse_Workload) Reset() {
 	*x = ListWorkloadsResponse_Workload{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[12]
+	mi := &file_api_admin_v1_live_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -736,7 +821,7 @@ func (x *ListWorkloadsResponse_Workload) String() string {
 func (*ListWorkloadsResponse_Workload) ProtoMessage() {}
 
 func (x *ListWorkloadsResponse_Workload) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[12]
+	mi := &file_api_admin_v1_live_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -749,7 +834,7 @@ func (x *ListWorkloadsResponse_Workload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListWorkloadsResponse_Workload.ProtoReflect.Descriptor instead.
 func (*ListWorkloadsResponse_Workload) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{7, 0}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{8, 0}
 }
 
 func (x *ListWorkloadsResponse_Workload) GetSelectors() []string {
@@ -786,7 +871,7 @@ type ExplainEntriesResponse_Workload struct {
 
 func (x *ExplainEntriesResponse_Workload) Reset() {
 	*x = ExplainEntriesResponse_Workload{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[13]
+	mi := &file_api_admin_v1_live_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -798,7 +883,7 @@ func (x *ExplainEntriesResponse_Workload) String() string {
 func (*ExplainEntriesResponse_Workload) ProtoMessage() {}
 
 func (x *ExplainEntriesResponse_Workload) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[13]
+	mi := &file_api_admin_v1_live_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -811,7 +896,7 @@ func (x *ExplainEntriesResponse_Workload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainEntriesResponse_Workload.ProtoReflect.Descriptor instead.
 func (*ExplainEntriesResponse_Workload) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{9, 0}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{10, 0}
 }
 
 func (x *ExplainEntriesResponse_Workload) GetSource() string {
@@ -860,7 +945,7 @@ type ExplainEntriesResponse_Candidate struct {
 
 func (x *ExplainEntriesResponse_Candidate) Reset() {
 	*x = ExplainEntriesResponse_Candidate{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[14]
+	mi := &file_api_admin_v1_live_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -872,7 +957,7 @@ func (x *ExplainEntriesResponse_Candidate) String() string {
 func (*ExplainEntriesResponse_Candidate) ProtoMessage() {}
 
 func (x *ExplainEntriesResponse_Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[14]
+	mi := &file_api_admin_v1_live_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -885,7 +970,7 @@ func (x *ExplainEntriesResponse_Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainEntriesResponse_Candidate.ProtoReflect.Descriptor instead.
 func (*ExplainEntriesResponse_Candidate) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{9, 1}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{10, 1}
 }
 
 func (x *ExplainEntriesResponse_Candidate) GetEntry() *Entry {
@@ -920,7 +1005,7 @@ type ExplainEntriesResponse_Mismatch struct {
 
 func (x *ExplainEntriesResponse_Mismatch) Reset() {
 	*x = ExplainEntriesResponse_Mismatch{}
-	mi := &file_api_admin_v1_live_proto_msgTypes[15]
+	mi := &file_api_admin_v1_live_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +1017,7 @@ func (x *ExplainEntriesResponse_Mismatch) String() string {
 func (*ExplainEntriesResponse_Mismatch) ProtoMessage() {}
 
 func (x *ExplainEntriesResponse_Mismatch) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_live_proto_msgTypes[15]
+	mi := &file_api_admin_v1_live_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1030,7 @@ func (x *ExplainEntriesResponse_Mismatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainEntriesResponse_Mismatch.ProtoReflect.Descriptor instead.
 func (*ExplainEntriesResponse_Mismatch) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{9, 2}
+	return file_api_admin_v1_live_proto_rawDescGZIP(), []int{10, 2}
 }
 
 func (x *ExplainEntriesResponse_Mismatch) GetSelector() string {
@@ -985,19 +1070,29 @@ const file_api_admin_v1_live_proto_rawDesc = "" +
 	"\arefused\x18\x03 \x01(\x04R\arefused\"C\n" +
 	"\x15ListIdentitiesRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\tR\x05after\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"\x99\x02\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\"\xf8\x02\n" +
 	"\x16ListIdentitiesResponse\x12U\n" +
 	"\n" +
 	"identities\x18\x01 \x03(\v25.countersign.admin.v1.ListIdentitiesResponse.IdentityR\n" +
 	"identities\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\tR\x04next\x12\x12\n" +
 	"\x04gaps\x18\x03 \x03(\tR\x04gaps\x12\x18\n" +
-	"\apartial\x18\x04 \x01(\bR\apartial\x1af\n" +
+	"\apartial\x18\x04 \x01(\bR\apartial\x1a\xc4\x01\n" +
 	"\bIdentity\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
 	"\tworkloads\x18\x02 \x01(\x04R\tworkloads\x12\x18\n" +
 	"\aentries\x18\x03 \x01(\x04R\aentries\x12\x12\n" +
-	"\x04pods\x18\x04 \x01(\x04R\x04pods\"/\n" +
+	"\x04pods\x18\x04 \x01(\x04R\x04pods\x12!\n" +
+	"\facme_clients\x18\x05 \x01(\x04R\vacmeClients\x129\n" +
+	"\n" +
+	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x9e\x01\n" +
+	"\x0eIdentityHolder\x12\x14\n" +
+	"\x05agent\x18\x01 \x01(\tR\x05agent\x12\x1d\n" +
+	"\n" +
+	"agent_name\x18\x02 \x01(\tR\tagentName\x12\x1c\n" +
+	"\tselectors\x18\x03 \x03(\tR\tselectors\x129\n" +
+	"\n" +
+	"expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"/\n" +
 	"\x13CountHoldersRequest\x12\x18\n" +
 	"\aentries\x18\x01 \x03(\tR\aentries\"H\n" +
 	"\x14CountHoldersResponse\x12\x1c\n" +
@@ -1062,51 +1157,54 @@ func file_api_admin_v1_live_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_live_proto_rawDescData
 }
 
-var file_api_admin_v1_live_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_api_admin_v1_live_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_api_admin_v1_live_proto_goTypes = []any{
 	(*GetActivityRequest)(nil),               // 0: countersign.admin.v1.GetActivityRequest
 	(*Activity)(nil),                         // 1: countersign.admin.v1.Activity
 	(*ListIdentitiesRequest)(nil),            // 2: countersign.admin.v1.ListIdentitiesRequest
 	(*ListIdentitiesResponse)(nil),           // 3: countersign.admin.v1.ListIdentitiesResponse
-	(*CountHoldersRequest)(nil),              // 4: countersign.admin.v1.CountHoldersRequest
-	(*CountHoldersResponse)(nil),             // 5: countersign.admin.v1.CountHoldersResponse
-	(*ListWorkloadsRequest)(nil),             // 6: countersign.admin.v1.ListWorkloadsRequest
-	(*ListWorkloadsResponse)(nil),            // 7: countersign.admin.v1.ListWorkloadsResponse
-	(*ExplainEntriesRequest)(nil),            // 8: countersign.admin.v1.ExplainEntriesRequest
-	(*ExplainEntriesResponse)(nil),           // 9: countersign.admin.v1.ExplainEntriesResponse
-	(*Activity_Minute)(nil),                  // 10: countersign.admin.v1.Activity.Minute
-	(*ListIdentitiesResponse_Identity)(nil),  // 11: countersign.admin.v1.ListIdentitiesResponse.Identity
-	(*ListWorkloadsResponse_Workload)(nil),   // 12: countersign.admin.v1.ListWorkloadsResponse.Workload
-	(*ExplainEntriesResponse_Workload)(nil),  // 13: countersign.admin.v1.ExplainEntriesResponse.Workload
-	(*ExplainEntriesResponse_Candidate)(nil), // 14: countersign.admin.v1.ExplainEntriesResponse.Candidate
-	(*ExplainEntriesResponse_Mismatch)(nil),  // 15: countersign.admin.v1.ExplainEntriesResponse.Mismatch
-	(*timestamppb.Timestamp)(nil),            // 16: google.protobuf.Timestamp
-	(*Entry)(nil),                            // 17: countersign.admin.v1.Entry
+	(*IdentityHolder)(nil),                   // 4: countersign.admin.v1.IdentityHolder
+	(*CountHoldersRequest)(nil),              // 5: countersign.admin.v1.CountHoldersRequest
+	(*CountHoldersResponse)(nil),             // 6: countersign.admin.v1.CountHoldersResponse
+	(*ListWorkloadsRequest)(nil),             // 7: countersign.admin.v1.ListWorkloadsRequest
+	(*ListWorkloadsResponse)(nil),            // 8: countersign.admin.v1.ListWorkloadsResponse
+	(*ExplainEntriesRequest)(nil),            // 9: countersign.admin.v1.ExplainEntriesRequest
+	(*ExplainEntriesResponse)(nil),           // 10: countersign.admin.v1.ExplainEntriesResponse
+	(*Activity_Minute)(nil),                  // 11: countersign.admin.v1.Activity.Minute
+	(*ListIdentitiesResponse_Identity)(nil),  // 12: countersign.admin.v1.ListIdentitiesResponse.Identity
+	(*ListWorkloadsResponse_Workload)(nil),   // 13: countersign.admin.v1.ListWorkloadsResponse.Workload
+	(*ExplainEntriesResponse_Workload)(nil),  // 14: countersign.admin.v1.ExplainEntriesResponse.Workload
+	(*ExplainEntriesResponse_Candidate)(nil), // 15: countersign.admin.v1.ExplainEntriesResponse.Candidate
+	(*ExplainEntriesResponse_Mismatch)(nil),  // 16: countersign.admin.v1.ExplainEntriesResponse.Mismatch
+	(*timestamppb.Timestamp)(nil),            // 17: google.protobuf.Timestamp
+	(*Entry)(nil),                            // 18: countersign.admin.v1.Entry
 }
 var file_api_admin_v1_live_proto_depIdxs = []int32{
-	10, // 0: countersign.admin.v1.Activity.minutes:type_name -> countersign.admin.v1.Activity.Minute
-	11, // 1: countersign.admin.v1.ListIdentitiesResponse.identities:type_name -> countersign.admin.v1.ListIdentitiesResponse.Identity
-	12, // 2: countersign.admin.v1.ListWorkloadsResponse.workloads:type_name -> countersign.admin.v1.ListWorkloadsResponse.Workload
-	13, // 3: countersign.admin.v1.ExplainEntriesResponse.workloads:type_name -> countersign.admin.v1.ExplainEntriesResponse.Workload
-	16, // 4: countersign.admin.v1.Activity.Minute.start:type_name -> google.protobuf.Timestamp
-	14, // 5: countersign.admin.v1.ExplainEntriesResponse.Workload.nearest:type_name -> countersign.admin.v1.ExplainEntriesResponse.Candidate
-	17, // 6: countersign.admin.v1.ExplainEntriesResponse.Candidate.entry:type_name -> countersign.admin.v1.Entry
-	15, // 7: countersign.admin.v1.ExplainEntriesResponse.Candidate.mismatches:type_name -> countersign.admin.v1.ExplainEntriesResponse.Mismatch
-	0,  // 8: countersign.admin.v1.Live.GetActivity:input_type -> countersign.admin.v1.GetActivityRequest
-	2,  // 9: countersign.admin.v1.Live.ListIdentities:input_type -> countersign.admin.v1.ListIdentitiesRequest
-	4,  // 10: countersign.admin.v1.Live.CountHolders:input_type -> countersign.admin.v1.CountHoldersRequest
-	6,  // 11: countersign.admin.v1.Live.ListWorkloads:input_type -> countersign.admin.v1.ListWorkloadsRequest
-	8,  // 12: countersign.admin.v1.Live.ExplainEntries:input_type -> countersign.admin.v1.ExplainEntriesRequest
-	1,  // 13: countersign.admin.v1.Live.GetActivity:output_type -> countersign.admin.v1.Activity
-	3,  // 14: countersign.admin.v1.Live.ListIdentities:output_type -> countersign.admin.v1.ListIdentitiesResponse
-	5,  // 15: countersign.admin.v1.Live.CountHolders:output_type -> countersign.admin.v1.CountHoldersResponse
-	7,  // 16: countersign.admin.v1.Live.ListWorkloads:output_type -> countersign.admin.v1.ListWorkloadsResponse
-	9,  // 17: countersign.admin.v1.Live.ExplainEntries:output_type -> countersign.admin.v1.ExplainEntriesResponse
-	13, // [13:18] is the sub-list for method output_type
-	8,  // [8:13] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	11, // 0: countersign.admin.v1.Activity.minutes:type_name -> countersign.admin.v1.Activity.Minute
+	12, // 1: countersign.admin.v1.ListIdentitiesResponse.identities:type_name -> countersign.admin.v1.ListIdentitiesResponse.Identity
+	17, // 2: countersign.admin.v1.IdentityHolder.expires_at:type_name -> google.protobuf.Timestamp
+	13, // 3: countersign.admin.v1.ListWorkloadsResponse.workloads:type_name -> countersign.admin.v1.ListWorkloadsResponse.Workload
+	14, // 4: countersign.admin.v1.ExplainEntriesResponse.workloads:type_name -> countersign.admin.v1.ExplainEntriesResponse.Workload
+	17, // 5: countersign.admin.v1.Activity.Minute.start:type_name -> google.protobuf.Timestamp
+	17, // 6: countersign.admin.v1.ListIdentitiesResponse.Identity.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 7: countersign.admin.v1.ExplainEntriesResponse.Workload.nearest:type_name -> countersign.admin.v1.ExplainEntriesResponse.Candidate
+	18, // 8: countersign.admin.v1.ExplainEntriesResponse.Candidate.entry:type_name -> countersign.admin.v1.Entry
+	16, // 9: countersign.admin.v1.ExplainEntriesResponse.Candidate.mismatches:type_name -> countersign.admin.v1.ExplainEntriesResponse.Mismatch
+	0,  // 10: countersign.admin.v1.Live.GetActivity:input_type -> countersign.admin.v1.GetActivityRequest
+	2,  // 11: countersign.admin.v1.Live.ListIdentities:input_type -> countersign.admin.v1.ListIdentitiesRequest
+	5,  // 12: countersign.admin.v1.Live.CountHolders:input_type -> countersign.admin.v1.CountHoldersRequest
+	7,  // 13: countersign.admin.v1.Live.ListWorkloads:input_type -> countersign.admin.v1.ListWorkloadsRequest
+	9,  // 14: countersign.admin.v1.Live.ExplainEntries:input_type -> countersign.admin.v1.ExplainEntriesRequest
+	1,  // 15: countersign.admin.v1.Live.GetActivity:output_type -> countersign.admin.v1.Activity
+	3,  // 16: countersign.admin.v1.Live.ListIdentities:output_type -> countersign.admin.v1.ListIdentitiesResponse
+	6,  // 17: countersign.admin.v1.Live.CountHolders:output_type -> countersign.admin.v1.CountHoldersResponse
+	8,  // 18: countersign.admin.v1.Live.ListWorkloads:output_type -> countersign.admin.v1.ListWorkloadsResponse
+	10, // 19: countersign.admin.v1.Live.ExplainEntries:output_type -> countersign.admin.v1.ExplainEntriesResponse
+	15, // [15:20] is the sub-list for method output_type
+	10, // [10:15] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_live_proto_init() }
@@ -1121,7 +1219,7 @@ func file_api_admin_v1_live_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_live_proto_rawDesc), len(file_api_admin_v1_live_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -868,7 +868,8 @@ func (x *CheckSecretAccessResponse) GetPolicy() *SecretPolicy {
 type ListSecretUsesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Since         *durationpb.Duration   `protobuf:"bytes,2,opt,name=since,proto3" json:"since,omitempty"` // how far back
+	Since         *durationpb.Duration   `protobuf:"bytes,2,opt,name=since,proto3" json:"since,omitempty"`                                     // how far back
+	OnlyReported  bool                   `protobuf:"varint,10,opt,name=only_reported,json=onlyReported,proto3" json:"only_reported,omitempty"` // skip the audit logs, and list only the holders that agents report
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -917,6 +918,100 @@ func (x *ListSecretUsesRequest) GetSince() *durationpb.Duration {
 	return nil
 }
 
+func (x *ListSecretUsesRequest) GetOnlyReported() bool {
+	if x != nil {
+		return x.OnlyReported
+	}
+	return false
+}
+
+// SecretHolder is a workload that has a version of a secret, or a reader of which that is unknown.
+type SecretHolder struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`   // as SecretUse.reader
+	Via   string                 `protobuf:"bytes,2,opt,name=via,proto3" json:"via,omitempty"` // as in SecretUse
+	// current: it has the newest version. old: it has another. silent: its agent has stopped reporting, and this is the
+	// last report. unknown: it has read the secret, but nothing reports what it has now.
+	State         string `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
+	Version       uint64 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"` // 0: unknown
+	Place         string `protobuf:"bytes,5,opt,name=place,proto3" json:"place,omitempty"`      // environment, file or watch; empty: unknown
+	Count         uint32 `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`     // of programs or volumes; 0: unknown
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SecretHolder) Reset() {
+	*x = SecretHolder{}
+	mi := &file_api_admin_v1_secret_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SecretHolder) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SecretHolder) ProtoMessage() {}
+
+func (x *SecretHolder) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_secret_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SecretHolder.ProtoReflect.Descriptor instead.
+func (*SecretHolder) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_secret_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *SecretHolder) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *SecretHolder) GetVia() string {
+	if x != nil {
+		return x.Via
+	}
+	return ""
+}
+
+func (x *SecretHolder) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *SecretHolder) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *SecretHolder) GetPlace() string {
+	if x != nil {
+		return x.Place
+	}
+	return ""
+}
+
+func (x *SecretHolder) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 // SecretUse adds up the deliveries of one version to one reader.
 type SecretUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -932,7 +1027,7 @@ type SecretUse struct {
 
 func (x *SecretUse) Reset() {
 	*x = SecretUse{}
-	mi := &file_api_admin_v1_secret_proto_msgTypes[15]
+	mi := &file_api_admin_v1_secret_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -944,7 +1039,7 @@ func (x *SecretUse) String() string {
 func (*SecretUse) ProtoMessage() {}
 
 func (x *SecretUse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_secret_proto_msgTypes[15]
+	mi := &file_api_admin_v1_secret_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -957,7 +1052,7 @@ func (x *SecretUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SecretUse.ProtoReflect.Descriptor instead.
 func (*SecretUse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_secret_proto_rawDescGZIP(), []int{15}
+	return file_api_admin_v1_secret_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SecretUse) GetReader() string {
@@ -1004,15 +1099,21 @@ func (x *SecretUse) GetLast() *timestamppb.Timestamp {
 
 type ListSecretUsesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Uses          []*SecretUse           `protobuf:"bytes,1,rep,name=uses,proto3" json:"uses,omitempty"` // the most recent first
-	Gaps          []string               `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"` // sentences about what is missing
+	Uses          []*SecretUse           `protobuf:"bytes,1,rep,name=uses,proto3" json:"uses,omitempty"`                                          // the most recent first
+	Holders       []*SecretHolder        `protobuf:"bytes,10,rep,name=holders,proto3" json:"holders,omitempty"`                                   // old ones first, then silent, unknown and current ones
+	NewestVersion uint64                 `protobuf:"varint,11,opt,name=newest_version,json=newestVersion,proto3" json:"newest_version,omitempty"` // 0: there is no such secret, or it has no versions
+	// Sentences about the members, and the agents of known holders, that do not report. While there is one, a holder of
+	// an old version may be missing.
+	Silent        []string `protobuf:"bytes,12,rep,name=silent,proto3" json:"silent,omitempty"`
+	UnheardAgents bool     `protobuf:"varint,13,opt,name=unheard_agents,json=unheardAgents,proto3" json:"unheard_agents,omitempty"` // no member has a report of some other agents, of which no read is known either
+	Gaps          []string `protobuf:"bytes,2,rep,name=gaps,proto3" json:"gaps,omitempty"`                                          // sentences about what is missing
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListSecretUsesResponse) Reset() {
 	*x = ListSecretUsesResponse{}
-	mi := &file_api_admin_v1_secret_proto_msgTypes[16]
+	mi := &file_api_admin_v1_secret_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1024,7 +1125,7 @@ func (x *ListSecretUsesResponse) String() string {
 func (*ListSecretUsesResponse) ProtoMessage() {}
 
 func (x *ListSecretUsesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_admin_v1_secret_proto_msgTypes[16]
+	mi := &file_api_admin_v1_secret_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1037,7 +1138,7 @@ func (x *ListSecretUsesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSecretUsesResponse.ProtoReflect.Descriptor instead.
 func (*ListSecretUsesResponse) Descriptor() ([]byte, []int) {
-	return file_api_admin_v1_secret_proto_rawDescGZIP(), []int{16}
+	return file_api_admin_v1_secret_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListSecretUsesResponse) GetUses() []*SecretUse {
@@ -1045,6 +1146,34 @@ func (x *ListSecretUsesResponse) GetUses() []*SecretUse {
 		return x.Uses
 	}
 	return nil
+}
+
+func (x *ListSecretUsesResponse) GetHolders() []*SecretHolder {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
+func (x *ListSecretUsesResponse) GetNewestVersion() uint64 {
+	if x != nil {
+		return x.NewestVersion
+	}
+	return 0
+}
+
+func (x *ListSecretUsesResponse) GetSilent() []string {
+	if x != nil {
+		return x.Silent
+	}
+	return nil
+}
+
+func (x *ListSecretUsesResponse) GetUnheardAgents() bool {
+	if x != nil {
+		return x.UnheardAgents
+	}
+	return false
 }
 
 func (x *ListSecretUsesResponse) GetGaps() []string {
@@ -1124,19 +1253,33 @@ const file_api_admin_v1_secret_proto_rawDesc = "" +
 	"\x19CheckSecretAccessResponse\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12:\n" +
-	"\x06policy\x18\x03 \x01(\v2\".countersign.admin.v1.SecretPolicyR\x06policy\"\\\n" +
+	"\x06policy\x18\x03 \x01(\v2\".countersign.admin.v1.SecretPolicyR\x06policy\"\x81\x01\n" +
 	"\x15ListSecretUsesRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
-	"\x05since\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05since\"\xc7\x01\n" +
+	"\x05since\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05since\x12#\n" +
+	"\ronly_reported\x18\n" +
+	" \x01(\bR\fonlyReported\"\x8c\x01\n" +
+	"\fSecretHolder\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
+	"\x03via\x18\x02 \x01(\tR\x03via\x12\x14\n" +
+	"\x05state\x18\x03 \x01(\tR\x05state\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x04R\aversion\x12\x14\n" +
+	"\x05place\x18\x05 \x01(\tR\x05place\x12\x14\n" +
+	"\x05count\x18\x06 \x01(\rR\x05count\"\xc7\x01\n" +
 	"\tSecretUse\x12\x16\n" +
 	"\x06reader\x18\x01 \x01(\tR\x06reader\x12\x10\n" +
 	"\x03via\x18\x02 \x01(\tR\x03via\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x14\n" +
 	"\x05count\x18\x04 \x01(\x04R\x05count\x120\n" +
 	"\x05first\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05first\x12.\n" +
-	"\x04last\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x04last\"a\n" +
+	"\x04last\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x04last\"\x85\x02\n" +
 	"\x16ListSecretUsesResponse\x123\n" +
-	"\x04uses\x18\x01 \x03(\v2\x1f.countersign.admin.v1.SecretUseR\x04uses\x12\x12\n" +
+	"\x04uses\x18\x01 \x03(\v2\x1f.countersign.admin.v1.SecretUseR\x04uses\x12<\n" +
+	"\aholders\x18\n" +
+	" \x03(\v2\".countersign.admin.v1.SecretHolderR\aholders\x12%\n" +
+	"\x0enewest_version\x18\v \x01(\x04R\rnewestVersion\x12\x16\n" +
+	"\x06silent\x18\f \x03(\tR\x06silent\x12%\n" +
+	"\x0eunheard_agents\x18\r \x01(\bR\runheardAgents\x12\x12\n" +
 	"\x04gaps\x18\x02 \x03(\tR\x04gaps2\xfc\a\n" +
 	"\aSecrets\x12R\n" +
 	"\tPutSecret\x12!.countersign.secret.v1.PutRequest\x1a\".countersign.secret.v1.PutResponse\x12M\n" +
@@ -1163,7 +1306,7 @@ func file_api_admin_v1_secret_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_secret_proto_rawDescData
 }
 
-var file_api_admin_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_api_admin_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_api_admin_v1_secret_proto_goTypes = []any{
 	(*SecretRequest)(nil),              // 0: countersign.admin.v1.SecretRequest
 	(*SecretInfo)(nil),                 // 1: countersign.admin.v1.SecretInfo
@@ -1180,20 +1323,21 @@ var file_api_admin_v1_secret_proto_goTypes = []any{
 	(*CheckSecretAccessRequest)(nil),   // 12: countersign.admin.v1.CheckSecretAccessRequest
 	(*CheckSecretAccessResponse)(nil),  // 13: countersign.admin.v1.CheckSecretAccessResponse
 	(*ListSecretUsesRequest)(nil),      // 14: countersign.admin.v1.ListSecretUsesRequest
-	(*SecretUse)(nil),                  // 15: countersign.admin.v1.SecretUse
-	(*ListSecretUsesResponse)(nil),     // 16: countersign.admin.v1.ListSecretUsesResponse
-	(*timestamppb.Timestamp)(nil),      // 17: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),        // 18: google.protobuf.Duration
-	(*v1.PutRequest)(nil),              // 19: countersign.secret.v1.PutRequest
-	(*v1.GetRequest)(nil),              // 20: countersign.secret.v1.GetRequest
-	(*v1.PutResponse)(nil),             // 21: countersign.secret.v1.PutResponse
-	(*v1.Secret)(nil),                  // 22: countersign.secret.v1.Secret
+	(*SecretHolder)(nil),               // 15: countersign.admin.v1.SecretHolder
+	(*SecretUse)(nil),                  // 16: countersign.admin.v1.SecretUse
+	(*ListSecretUsesResponse)(nil),     // 17: countersign.admin.v1.ListSecretUsesResponse
+	(*timestamppb.Timestamp)(nil),      // 18: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),        // 19: google.protobuf.Duration
+	(*v1.PutRequest)(nil),              // 20: countersign.secret.v1.PutRequest
+	(*v1.GetRequest)(nil),              // 21: countersign.secret.v1.GetRequest
+	(*v1.PutResponse)(nil),             // 22: countersign.secret.v1.PutResponse
+	(*v1.Secret)(nil),                  // 23: countersign.secret.v1.Secret
 }
 var file_api_admin_v1_secret_proto_depIdxs = []int32{
-	17, // 0: countersign.admin.v1.SecretInfo.created_at:type_name -> google.protobuf.Timestamp
-	17, // 1: countersign.admin.v1.SecretInfo.expires_at:type_name -> google.protobuf.Timestamp
-	17, // 2: countersign.admin.v1.SecretVersion.created_at:type_name -> google.protobuf.Timestamp
-	17, // 3: countersign.admin.v1.SecretVersion.expires_at:type_name -> google.protobuf.Timestamp
+	18, // 0: countersign.admin.v1.SecretInfo.created_at:type_name -> google.protobuf.Timestamp
+	18, // 1: countersign.admin.v1.SecretInfo.expires_at:type_name -> google.protobuf.Timestamp
+	18, // 2: countersign.admin.v1.SecretVersion.created_at:type_name -> google.protobuf.Timestamp
+	18, // 3: countersign.admin.v1.SecretVersion.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 4: countersign.admin.v1.ListSecretsResponse.secrets:type_name -> countersign.admin.v1.SecretInfo
 	1,  // 5: countersign.admin.v1.ShowSecretResponse.secret:type_name -> countersign.admin.v1.SecretInfo
 	2,  // 6: countersign.admin.v1.ShowSecretResponse.versions:type_name -> countersign.admin.v1.SecretVersion
@@ -1201,35 +1345,36 @@ var file_api_admin_v1_secret_proto_depIdxs = []int32{
 	8,  // 8: countersign.admin.v1.SecretPolicyResponse.policy:type_name -> countersign.admin.v1.SecretPolicy
 	8,  // 9: countersign.admin.v1.ListSecretPoliciesResponse.policies:type_name -> countersign.admin.v1.SecretPolicy
 	8,  // 10: countersign.admin.v1.CheckSecretAccessResponse.policy:type_name -> countersign.admin.v1.SecretPolicy
-	18, // 11: countersign.admin.v1.ListSecretUsesRequest.since:type_name -> google.protobuf.Duration
-	17, // 12: countersign.admin.v1.SecretUse.first:type_name -> google.protobuf.Timestamp
-	17, // 13: countersign.admin.v1.SecretUse.last:type_name -> google.protobuf.Timestamp
-	15, // 14: countersign.admin.v1.ListSecretUsesResponse.uses:type_name -> countersign.admin.v1.SecretUse
-	19, // 15: countersign.admin.v1.Secrets.PutSecret:input_type -> countersign.secret.v1.PutRequest
-	20, // 16: countersign.admin.v1.Secrets.GetSecret:input_type -> countersign.secret.v1.GetRequest
-	3,  // 17: countersign.admin.v1.Secrets.ListSecrets:input_type -> countersign.admin.v1.ListSecretsRequest
-	0,  // 18: countersign.admin.v1.Secrets.ShowSecret:input_type -> countersign.admin.v1.SecretRequest
-	6,  // 19: countersign.admin.v1.Secrets.DestroySecret:input_type -> countersign.admin.v1.DestroySecretRequest
-	8,  // 20: countersign.admin.v1.Secrets.SetSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
-	10, // 21: countersign.admin.v1.Secrets.ListSecretPolicies:input_type -> countersign.admin.v1.ListSecretPoliciesRequest
-	8,  // 22: countersign.admin.v1.Secrets.DeleteSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
-	12, // 23: countersign.admin.v1.Secrets.CheckSecretAccess:input_type -> countersign.admin.v1.CheckSecretAccessRequest
-	14, // 24: countersign.admin.v1.Secrets.ListSecretUses:input_type -> countersign.admin.v1.ListSecretUsesRequest
-	21, // 25: countersign.admin.v1.Secrets.PutSecret:output_type -> countersign.secret.v1.PutResponse
-	22, // 26: countersign.admin.v1.Secrets.GetSecret:output_type -> countersign.secret.v1.Secret
-	4,  // 27: countersign.admin.v1.Secrets.ListSecrets:output_type -> countersign.admin.v1.ListSecretsResponse
-	5,  // 28: countersign.admin.v1.Secrets.ShowSecret:output_type -> countersign.admin.v1.ShowSecretResponse
-	7,  // 29: countersign.admin.v1.Secrets.DestroySecret:output_type -> countersign.admin.v1.DestroySecretResponse
-	9,  // 30: countersign.admin.v1.Secrets.SetSecretPolicy:output_type -> countersign.admin.v1.SecretPolicyResponse
-	11, // 31: countersign.admin.v1.Secrets.ListSecretPolicies:output_type -> countersign.admin.v1.ListSecretPoliciesResponse
-	9,  // 32: countersign.admin.v1.Secrets.DeleteSecretPolicy:output_type -> countersign.admin.v1.SecretPolicyResponse
-	13, // 33: countersign.admin.v1.Secrets.CheckSecretAccess:output_type -> countersign.admin.v1.CheckSecretAccessResponse
-	16, // 34: countersign.admin.v1.Secrets.ListSecretUses:output_type -> countersign.admin.v1.ListSecretUsesResponse
-	25, // [25:35] is the sub-list for method output_type
-	15, // [15:25] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	19, // 11: countersign.admin.v1.ListSecretUsesRequest.since:type_name -> google.protobuf.Duration
+	18, // 12: countersign.admin.v1.SecretUse.first:type_name -> google.protobuf.Timestamp
+	18, // 13: countersign.admin.v1.SecretUse.last:type_name -> google.protobuf.Timestamp
+	16, // 14: countersign.admin.v1.ListSecretUsesResponse.uses:type_name -> countersign.admin.v1.SecretUse
+	15, // 15: countersign.admin.v1.ListSecretUsesResponse.holders:type_name -> countersign.admin.v1.SecretHolder
+	20, // 16: countersign.admin.v1.Secrets.PutSecret:input_type -> countersign.secret.v1.PutRequest
+	21, // 17: countersign.admin.v1.Secrets.GetSecret:input_type -> countersign.secret.v1.GetRequest
+	3,  // 18: countersign.admin.v1.Secrets.ListSecrets:input_type -> countersign.admin.v1.ListSecretsRequest
+	0,  // 19: countersign.admin.v1.Secrets.ShowSecret:input_type -> countersign.admin.v1.SecretRequest
+	6,  // 20: countersign.admin.v1.Secrets.DestroySecret:input_type -> countersign.admin.v1.DestroySecretRequest
+	8,  // 21: countersign.admin.v1.Secrets.SetSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
+	10, // 22: countersign.admin.v1.Secrets.ListSecretPolicies:input_type -> countersign.admin.v1.ListSecretPoliciesRequest
+	8,  // 23: countersign.admin.v1.Secrets.DeleteSecretPolicy:input_type -> countersign.admin.v1.SecretPolicy
+	12, // 24: countersign.admin.v1.Secrets.CheckSecretAccess:input_type -> countersign.admin.v1.CheckSecretAccessRequest
+	14, // 25: countersign.admin.v1.Secrets.ListSecretUses:input_type -> countersign.admin.v1.ListSecretUsesRequest
+	22, // 26: countersign.admin.v1.Secrets.PutSecret:output_type -> countersign.secret.v1.PutResponse
+	23, // 27: countersign.admin.v1.Secrets.GetSecret:output_type -> countersign.secret.v1.Secret
+	4,  // 28: countersign.admin.v1.Secrets.ListSecrets:output_type -> countersign.admin.v1.ListSecretsResponse
+	5,  // 29: countersign.admin.v1.Secrets.ShowSecret:output_type -> countersign.admin.v1.ShowSecretResponse
+	7,  // 30: countersign.admin.v1.Secrets.DestroySecret:output_type -> countersign.admin.v1.DestroySecretResponse
+	9,  // 31: countersign.admin.v1.Secrets.SetSecretPolicy:output_type -> countersign.admin.v1.SecretPolicyResponse
+	11, // 32: countersign.admin.v1.Secrets.ListSecretPolicies:output_type -> countersign.admin.v1.ListSecretPoliciesResponse
+	9,  // 33: countersign.admin.v1.Secrets.DeleteSecretPolicy:output_type -> countersign.admin.v1.SecretPolicyResponse
+	13, // 34: countersign.admin.v1.Secrets.CheckSecretAccess:output_type -> countersign.admin.v1.CheckSecretAccessResponse
+	17, // 35: countersign.admin.v1.Secrets.ListSecretUses:output_type -> countersign.admin.v1.ListSecretUsesResponse
+	26, // [26:36] is the sub-list for method output_type
+	16, // [16:26] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_api_admin_v1_secret_proto_init() }
@@ -1243,7 +1388,7 @@ func file_api_admin_v1_secret_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_secret_proto_rawDesc), len(file_api_admin_v1_secret_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -50,7 +50,7 @@ type SecretsClient interface {
 	DeleteSecretPolicy(ctx context.Context, in *SecretPolicy, opts ...grpc.CallOption) (*SecretPolicyResponse, error)
 	// CheckSecretAccess decides as for a workload with these identities.
 	CheckSecretAccess(ctx context.Context, in *CheckSecretAccessRequest, opts ...grpc.CallOption) (*CheckSecretAccessResponse, error)
-	// ListSecretUses collects the reads of a secret from the audit logs of all members.
+	// ListSecretUses collects the reads of a secret from the audit logs of all members, and its holders from their memory.
 	ListSecretUses(ctx context.Context, in *ListSecretUsesRequest, opts ...grpc.CallOption) (*ListSecretUsesResponse, error)
 }
 
@@ -180,7 +180,7 @@ type SecretsServer interface {
 	DeleteSecretPolicy(context.Context, *SecretPolicy) (*SecretPolicyResponse, error)
 	// CheckSecretAccess decides as for a workload with these identities.
 	CheckSecretAccess(context.Context, *CheckSecretAccessRequest) (*CheckSecretAccessResponse, error)
-	// ListSecretUses collects the reads of a secret from the audit logs of all members.
+	// ListSecretUses collects the reads of a secret from the audit logs of all members, and its holders from their memory.
 	ListSecretUses(context.Context, *ListSecretUsesRequest) (*ListSecretUsesResponse, error)
 	mustEmbedUnimplementedSecretsServer()
 }

@@ -32,6 +32,7 @@ type ShareRequest struct {
 	Holders       *v1.CountHoldersRequest   `protobuf:"bytes,3,opt,name=holders,proto3" json:"holders,omitempty"`
 	Workloads     *v1.ListWorkloadsRequest  `protobuf:"bytes,4,opt,name=workloads,proto3" json:"workloads,omitempty"`
 	Surplus       bool                      `protobuf:"varint,5,opt,name=surplus,proto3" json:"surplus,omitempty"`
+	HoldersOf     string                    `protobuf:"bytes,20,opt,name=holders_of,json=holdersOf,proto3" json:"holders_of,omitempty"` // a SPIFFE ID
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -101,6 +102,13 @@ func (x *ShareRequest) GetSurplus() bool {
 	return false
 }
 
+func (x *ShareRequest) GetHoldersOf() string {
+	if x != nil {
+		return x.HoldersOf
+	}
+	return ""
+}
+
 // Share has the field that was asked for.
 type Share struct {
 	state      protoimpl.MessageState     `protogen:"open.v1"`
@@ -109,7 +117,9 @@ type Share struct {
 	Holders    *v1.CountHoldersResponse   `protobuf:"bytes,3,opt,name=holders,proto3" json:"holders,omitempty"`
 	Workloads  *v1.ListWorkloadsResponse  `protobuf:"bytes,4,opt,name=workloads,proto3" json:"workloads,omitempty"`
 	// Some of the entries from which on a live workload gets no identity, because too many match it.
-	Surplus       []string `protobuf:"bytes,5,rep,name=surplus,proto3" json:"surplus,omitempty"`
+	Surplus       []string             `protobuf:"bytes,5,rep,name=surplus,proto3" json:"surplus,omitempty"`
+	HoldersOf     []*v1.IdentityHolder `protobuf:"bytes,20,rep,name=holders_of,json=holdersOf,proto3" json:"holders_of,omitempty"` // the first to expire
+	HoldersTotal  uint32               `protobuf:"varint,21,opt,name=holders_total,json=holdersTotal,proto3" json:"holders_total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -179,11 +189,25 @@ func (x *Share) GetSurplus() []string {
 	return nil
 }
 
+func (x *Share) GetHoldersOf() []*v1.IdentityHolder {
+	if x != nil {
+		return x.HoldersOf
+	}
+	return nil
+}
+
+func (x *Share) GetHoldersTotal() uint32 {
+	if x != nil {
+		return x.HoldersTotal
+	}
+	return 0
+}
+
 var File_api_member_v1_live_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_live_proto_rawDesc = "" +
 	"\n" +
-	"\x18api/member/v1/live.proto\x12\x15countersign.member.v1\x1a\x17api/admin/v1/live.proto\"\xca\x02\n" +
+	"\x18api/member/v1/live.proto\x12\x15countersign.member.v1\x1a\x17api/admin/v1/live.proto\"\xe9\x02\n" +
 	"\fShareRequest\x12D\n" +
 	"\bactivity\x18\x01 \x01(\v2(.countersign.admin.v1.GetActivityRequestR\bactivity\x12K\n" +
 	"\n" +
@@ -191,7 +215,9 @@ const file_api_member_v1_live_proto_rawDesc = "" +
 	"identities\x12C\n" +
 	"\aholders\x18\x03 \x01(\v2).countersign.admin.v1.CountHoldersRequestR\aholders\x12H\n" +
 	"\tworkloads\x18\x04 \x01(\v2*.countersign.admin.v1.ListWorkloadsRequestR\tworkloads\x12\x18\n" +
-	"\asurplus\x18\x05 \x01(\bR\asurplus\"\xbc\x02\n" +
+	"\asurplus\x18\x05 \x01(\bR\asurplus\x12\x1d\n" +
+	"\n" +
+	"holders_of\x18\x14 \x01(\tR\tholdersOf\"\xa6\x03\n" +
 	"\x05Share\x12:\n" +
 	"\bactivity\x18\x01 \x01(\v2\x1e.countersign.admin.v1.ActivityR\bactivity\x12L\n" +
 	"\n" +
@@ -199,7 +225,10 @@ const file_api_member_v1_live_proto_rawDesc = "" +
 	"identities\x12D\n" +
 	"\aholders\x18\x03 \x01(\v2*.countersign.admin.v1.CountHoldersResponseR\aholders\x12I\n" +
 	"\tworkloads\x18\x04 \x01(\v2+.countersign.admin.v1.ListWorkloadsResponseR\tworkloads\x12\x18\n" +
-	"\asurplus\x18\x05 \x03(\tR\asurplus2Y\n" +
+	"\asurplus\x18\x05 \x03(\tR\asurplus\x12C\n" +
+	"\n" +
+	"holders_of\x18\x14 \x03(\v2$.countersign.admin.v1.IdentityHolderR\tholdersOf\x12#\n" +
+	"\rholders_total\x18\x15 \x01(\rR\fholdersTotal2Y\n" +
 	"\x06Served\x12O\n" +
 	"\bOwnShare\x12#.countersign.member.v1.ShareRequest\x1a\x1c.countersign.member.v1.Share0\x01B3Z1countersign.io/countersign/api/member/v1;memberv1b\x06proto3"
 
@@ -227,23 +256,25 @@ var file_api_member_v1_live_proto_goTypes = []any{
 	(*v1.ListIdentitiesResponse)(nil), // 7: countersign.admin.v1.ListIdentitiesResponse
 	(*v1.CountHoldersResponse)(nil),   // 8: countersign.admin.v1.CountHoldersResponse
 	(*v1.ListWorkloadsResponse)(nil),  // 9: countersign.admin.v1.ListWorkloadsResponse
+	(*v1.IdentityHolder)(nil),         // 10: countersign.admin.v1.IdentityHolder
 }
 var file_api_member_v1_live_proto_depIdxs = []int32{
-	2, // 0: countersign.member.v1.ShareRequest.activity:type_name -> countersign.admin.v1.GetActivityRequest
-	3, // 1: countersign.member.v1.ShareRequest.identities:type_name -> countersign.admin.v1.ListIdentitiesRequest
-	4, // 2: countersign.member.v1.ShareRequest.holders:type_name -> countersign.admin.v1.CountHoldersRequest
-	5, // 3: countersign.member.v1.ShareRequest.workloads:type_name -> countersign.admin.v1.ListWorkloadsRequest
-	6, // 4: countersign.member.v1.Share.activity:type_name -> countersign.admin.v1.Activity
-	7, // 5: countersign.member.v1.Share.identities:type_name -> countersign.admin.v1.ListIdentitiesResponse
-	8, // 6: countersign.member.v1.Share.holders:type_name -> countersign.admin.v1.CountHoldersResponse
-	9, // 7: countersign.member.v1.Share.workloads:type_name -> countersign.admin.v1.ListWorkloadsResponse
-	0, // 8: countersign.member.v1.Served.OwnShare:input_type -> countersign.member.v1.ShareRequest
-	1, // 9: countersign.member.v1.Served.OwnShare:output_type -> countersign.member.v1.Share
-	9, // [9:10] is the sub-list for method output_type
-	8, // [8:9] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	2,  // 0: countersign.member.v1.ShareRequest.activity:type_name -> countersign.admin.v1.GetActivityRequest
+	3,  // 1: countersign.member.v1.ShareRequest.identities:type_name -> countersign.admin.v1.ListIdentitiesRequest
+	4,  // 2: countersign.member.v1.ShareRequest.holders:type_name -> countersign.admin.v1.CountHoldersRequest
+	5,  // 3: countersign.member.v1.ShareRequest.workloads:type_name -> countersign.admin.v1.ListWorkloadsRequest
+	6,  // 4: countersign.member.v1.Share.activity:type_name -> countersign.admin.v1.Activity
+	7,  // 5: countersign.member.v1.Share.identities:type_name -> countersign.admin.v1.ListIdentitiesResponse
+	8,  // 6: countersign.member.v1.Share.holders:type_name -> countersign.admin.v1.CountHoldersResponse
+	9,  // 7: countersign.member.v1.Share.workloads:type_name -> countersign.admin.v1.ListWorkloadsResponse
+	10, // 8: countersign.member.v1.Share.holders_of:type_name -> countersign.admin.v1.IdentityHolder
+	0,  // 9: countersign.member.v1.Served.OwnShare:input_type -> countersign.member.v1.ShareRequest
+	1,  // 10: countersign.member.v1.Served.OwnShare:output_type -> countersign.member.v1.Share
+	10, // [10:11] is the sub-list for method output_type
+	9,  // [9:10] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_live_proto_init() }

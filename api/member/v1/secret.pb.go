@@ -8,8 +8,10 @@ package memberv1
 
 import (
 	v1 "countersign.io/countersign/api/admin/v1"
+	v11 "countersign.io/countersign/api/node/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -143,6 +145,156 @@ func (x *SeenReadsResponse) GetReports() []string {
 	return nil
 }
 
+type ListAgentHoldingsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListAgentHoldingsRequest) Reset() {
+	*x = ListAgentHoldingsRequest{}
+	mi := &file_api_member_v1_secret_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListAgentHoldingsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListAgentHoldingsRequest) ProtoMessage() {}
+
+func (x *ListAgentHoldingsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_member_v1_secret_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListAgentHoldingsRequest.ProtoReflect.Descriptor instead.
+func (*ListAgentHoldingsRequest) Descriptor() ([]byte, []int) {
+	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ListAgentHoldingsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type ListAgentHoldingsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Also of agents that do not hold the secret, because their reports supersede what other members remember.
+	Reports       []*AgentHoldings `protobuf:"bytes,1,rep,name=reports,proto3" json:"reports,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListAgentHoldingsResponse) Reset() {
+	*x = ListAgentHoldingsResponse{}
+	mi := &file_api_member_v1_secret_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListAgentHoldingsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListAgentHoldingsResponse) ProtoMessage() {}
+
+func (x *ListAgentHoldingsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_member_v1_secret_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListAgentHoldingsResponse.ProtoReflect.Descriptor instead.
+func (*ListAgentHoldingsResponse) Descriptor() ([]byte, []int) {
+	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ListAgentHoldingsResponse) GetReports() []*AgentHoldings {
+	if x != nil {
+		return x.Reports
+	}
+	return nil
+}
+
+// AgentHoldings is the last report on one stream of an agent, or of a pod without one.
+type AgentHoldings struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Agent         string                 `protobuf:"bytes,1,opt,name=agent,proto3" json:"agent,omitempty"`
+	Secrets       *v11.HeldSecrets       `protobuf:"bytes,2,opt,name=secrets,proto3" json:"secrets,omitempty"`                // only of the name that was asked for
+	EndedAt       *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"` // of the stream; absent: it is open
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AgentHoldings) Reset() {
+	*x = AgentHoldings{}
+	mi := &file_api_member_v1_secret_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AgentHoldings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AgentHoldings) ProtoMessage() {}
+
+func (x *AgentHoldings) ProtoReflect() protoreflect.Message {
+	mi := &file_api_member_v1_secret_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AgentHoldings.ProtoReflect.Descriptor instead.
+func (*AgentHoldings) Descriptor() ([]byte, []int) {
+	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *AgentHoldings) GetAgent() string {
+	if x != nil {
+		return x.Agent
+	}
+	return ""
+}
+
+func (x *AgentHoldings) GetSecrets() *v11.HeldSecrets {
+	if x != nil {
+		return x.Secrets
+	}
+	return nil
+}
+
+func (x *AgentHoldings) GetEndedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EndedAt
+	}
+	return nil
+}
+
 type ListCopyReportsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -151,7 +303,7 @@ type ListCopyReportsRequest struct {
 
 func (x *ListCopyReportsRequest) Reset() {
 	*x = ListCopyReportsRequest{}
-	mi := &file_api_member_v1_secret_proto_msgTypes[2]
+	mi := &file_api_member_v1_secret_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -163,7 +315,7 @@ func (x *ListCopyReportsRequest) String() string {
 func (*ListCopyReportsRequest) ProtoMessage() {}
 
 func (x *ListCopyReportsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_member_v1_secret_proto_msgTypes[2]
+	mi := &file_api_member_v1_secret_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -176,7 +328,7 @@ func (x *ListCopyReportsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopyReportsRequest.ProtoReflect.Descriptor instead.
 func (*ListCopyReportsRequest) Descriptor() ([]byte, []int) {
-	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{2}
+	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{5}
 }
 
 type CopyReport struct {
@@ -191,7 +343,7 @@ type CopyReport struct {
 
 func (x *CopyReport) Reset() {
 	*x = CopyReport{}
-	mi := &file_api_member_v1_secret_proto_msgTypes[3]
+	mi := &file_api_member_v1_secret_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -203,7 +355,7 @@ func (x *CopyReport) String() string {
 func (*CopyReport) ProtoMessage() {}
 
 func (x *CopyReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_member_v1_secret_proto_msgTypes[3]
+	mi := &file_api_member_v1_secret_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -216,7 +368,7 @@ func (x *CopyReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyReport.ProtoReflect.Descriptor instead.
 func (*CopyReport) Descriptor() ([]byte, []int) {
-	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{3}
+	return file_api_member_v1_secret_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CopyReport) GetName() string {
@@ -251,7 +403,7 @@ var File_api_member_v1_secret_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_secret_proto_rawDesc = "" +
 	"\n" +
-	"\x1aapi/member/v1/secret.proto\x12\x15countersign.member.v1\x1a\x19api/admin/v1/secret.proto\x1a\x19api/member/v1/rules.proto\"\x89\x01\n" +
+	"\x1aapi/member/v1/secret.proto\x12\x15countersign.member.v1\x1a\x19api/admin/v1/secret.proto\x1a\x19api/member/v1/rules.proto\x1a\x16api/node/v1/node.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x89\x01\n" +
 	"\x10SeenReadsRequest\x12;\n" +
 	"\x02of\x18\x01 \x01(\v2+.countersign.admin.v1.ListSecretUsesRequestR\x02of\x128\n" +
 	"\x05after\x18\x02 \x01(\v2\".countersign.member.v1.LogPositionR\x05after\"\xae\x01\n" +
@@ -259,7 +411,15 @@ const file_api_member_v1_secret_proto_rawDesc = "" +
 	"\x04uses\x18\x01 \x03(\v2\x1f.countersign.admin.v1.SecretUseR\x04uses\x12\x12\n" +
 	"\x04gaps\x18\x02 \x03(\tR\x04gaps\x126\n" +
 	"\x04more\x18\x03 \x01(\v2\".countersign.member.v1.LogPositionR\x04more\x12\x18\n" +
-	"\areports\x18\x04 \x03(\tR\areports\"\x18\n" +
+	"\areports\x18\x04 \x03(\tR\areports\".\n" +
+	"\x18ListAgentHoldingsRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"[\n" +
+	"\x19ListAgentHoldingsResponse\x12>\n" +
+	"\areports\x18\x01 \x03(\v2$.countersign.member.v1.AgentHoldingsR\areports\"\x98\x01\n" +
+	"\rAgentHoldings\x12\x14\n" +
+	"\x05agent\x18\x01 \x01(\tR\x05agent\x12:\n" +
+	"\asecrets\x18\x02 \x01(\v2 .countersign.node.v1.HeldSecretsR\asecrets\x125\n" +
+	"\bended_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\aendedAt\"\x18\n" +
 	"\x16ListCopyReportsRequest\"d\n" +
 	"\n" +
 	"CopyReport\x12\x12\n" +
@@ -268,7 +428,9 @@ const file_api_member_v1_secret_proto_rawDesc = "" +
 	"\x04lost\x18\x03 \x01(\bR\x04lost\x12\x16\n" +
 	"\x06detail\x18\x04 \x01(\tR\x06detail2o\n" +
 	"\vSecretReads\x12`\n" +
-	"\tSeenReads\x12'.countersign.member.v1.SeenReadsRequest\x1a(.countersign.member.v1.SeenReadsResponse0\x012o\n" +
+	"\tSeenReads\x12'.countersign.member.v1.SeenReadsRequest\x1a(.countersign.member.v1.SeenReadsResponse0\x012\x89\x01\n" +
+	"\rSecretHolders\x12x\n" +
+	"\x11ListAgentHoldings\x12/.countersign.member.v1.ListAgentHoldingsRequest\x1a0.countersign.member.v1.ListAgentHoldingsResponse0\x012o\n" +
 	"\x06Copies\x12e\n" +
 	"\x0fListCopyReports\x12-.countersign.member.v1.ListCopyReportsRequest\x1a!.countersign.member.v1.CopyReport0\x01B3Z1countersign.io/countersign/api/member/v1;memberv1b\x06proto3"
 
@@ -284,30 +446,40 @@ func file_api_member_v1_secret_proto_rawDescGZIP() []byte {
 	return file_api_member_v1_secret_proto_rawDescData
 }
 
-var file_api_member_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_api_member_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_api_member_v1_secret_proto_goTypes = []any{
-	(*SeenReadsRequest)(nil),         // 0: countersign.member.v1.SeenReadsRequest
-	(*SeenReadsResponse)(nil),        // 1: countersign.member.v1.SeenReadsResponse
-	(*ListCopyReportsRequest)(nil),   // 2: countersign.member.v1.ListCopyReportsRequest
-	(*CopyReport)(nil),               // 3: countersign.member.v1.CopyReport
-	(*v1.ListSecretUsesRequest)(nil), // 4: countersign.admin.v1.ListSecretUsesRequest
-	(*LogPosition)(nil),              // 5: countersign.member.v1.LogPosition
-	(*v1.SecretUse)(nil),             // 6: countersign.admin.v1.SecretUse
+	(*SeenReadsRequest)(nil),          // 0: countersign.member.v1.SeenReadsRequest
+	(*SeenReadsResponse)(nil),         // 1: countersign.member.v1.SeenReadsResponse
+	(*ListAgentHoldingsRequest)(nil),  // 2: countersign.member.v1.ListAgentHoldingsRequest
+	(*ListAgentHoldingsResponse)(nil), // 3: countersign.member.v1.ListAgentHoldingsResponse
+	(*AgentHoldings)(nil),             // 4: countersign.member.v1.AgentHoldings
+	(*ListCopyReportsRequest)(nil),    // 5: countersign.member.v1.ListCopyReportsRequest
+	(*CopyReport)(nil),                // 6: countersign.member.v1.CopyReport
+	(*v1.ListSecretUsesRequest)(nil),  // 7: countersign.admin.v1.ListSecretUsesRequest
+	(*LogPosition)(nil),               // 8: countersign.member.v1.LogPosition
+	(*v1.SecretUse)(nil),              // 9: countersign.admin.v1.SecretUse
+	(*v11.HeldSecrets)(nil),           // 10: countersign.node.v1.HeldSecrets
+	(*timestamppb.Timestamp)(nil),     // 11: google.protobuf.Timestamp
 }
 var file_api_member_v1_secret_proto_depIdxs = []int32{
-	4, // 0: countersign.member.v1.SeenReadsRequest.of:type_name -> countersign.admin.v1.ListSecretUsesRequest
-	5, // 1: countersign.member.v1.SeenReadsRequest.after:type_name -> countersign.member.v1.LogPosition
-	6, // 2: countersign.member.v1.SeenReadsResponse.uses:type_name -> countersign.admin.v1.SecretUse
-	5, // 3: countersign.member.v1.SeenReadsResponse.more:type_name -> countersign.member.v1.LogPosition
-	0, // 4: countersign.member.v1.SecretReads.SeenReads:input_type -> countersign.member.v1.SeenReadsRequest
-	2, // 5: countersign.member.v1.Copies.ListCopyReports:input_type -> countersign.member.v1.ListCopyReportsRequest
-	1, // 6: countersign.member.v1.SecretReads.SeenReads:output_type -> countersign.member.v1.SeenReadsResponse
-	3, // 7: countersign.member.v1.Copies.ListCopyReports:output_type -> countersign.member.v1.CopyReport
-	6, // [6:8] is the sub-list for method output_type
-	4, // [4:6] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	7,  // 0: countersign.member.v1.SeenReadsRequest.of:type_name -> countersign.admin.v1.ListSecretUsesRequest
+	8,  // 1: countersign.member.v1.SeenReadsRequest.after:type_name -> countersign.member.v1.LogPosition
+	9,  // 2: countersign.member.v1.SeenReadsResponse.uses:type_name -> countersign.admin.v1.SecretUse
+	8,  // 3: countersign.member.v1.SeenReadsResponse.more:type_name -> countersign.member.v1.LogPosition
+	4,  // 4: countersign.member.v1.ListAgentHoldingsResponse.reports:type_name -> countersign.member.v1.AgentHoldings
+	10, // 5: countersign.member.v1.AgentHoldings.secrets:type_name -> countersign.node.v1.HeldSecrets
+	11, // 6: countersign.member.v1.AgentHoldings.ended_at:type_name -> google.protobuf.Timestamp
+	0,  // 7: countersign.member.v1.SecretReads.SeenReads:input_type -> countersign.member.v1.SeenReadsRequest
+	2,  // 8: countersign.member.v1.SecretHolders.ListAgentHoldings:input_type -> countersign.member.v1.ListAgentHoldingsRequest
+	5,  // 9: countersign.member.v1.Copies.ListCopyReports:input_type -> countersign.member.v1.ListCopyReportsRequest
+	1,  // 10: countersign.member.v1.SecretReads.SeenReads:output_type -> countersign.member.v1.SeenReadsResponse
+	3,  // 11: countersign.member.v1.SecretHolders.ListAgentHoldings:output_type -> countersign.member.v1.ListAgentHoldingsResponse
+	6,  // 12: countersign.member.v1.Copies.ListCopyReports:output_type -> countersign.member.v1.CopyReport
+	10, // [10:13] is the sub-list for method output_type
+	7,  // [7:10] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_secret_proto_init() }
@@ -322,9 +494,9 @@ func file_api_member_v1_secret_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_member_v1_secret_proto_rawDesc), len(file_api_member_v1_secret_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   7,
 			NumExtensions: 0,
-			NumServices:   2,
+			NumServices:   3,
 		},
 		GoTypes:           file_api_member_v1_secret_proto_goTypes,
 		DependencyIndexes: file_api_member_v1_secret_proto_depIdxs,

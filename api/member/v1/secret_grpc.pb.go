@@ -128,6 +128,115 @@ var SecretReads_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
+	SecretHolders_ListAgentHoldings_FullMethodName = "/countersign.member.v1.SecretHolders/ListAgentHoldings"
+)
+
+// SecretHoldersClient is the client API for SecretHolders service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// SecretHolders lets a member ask the others what their agents have reported about a secret.
+type SecretHoldersClient interface {
+	ListAgentHoldings(ctx context.Context, in *ListAgentHoldingsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ListAgentHoldingsResponse], error)
+}
+
+type secretHoldersClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewSecretHoldersClient(cc grpc.ClientConnInterface) SecretHoldersClient {
+	return &secretHoldersClient{cc}
+}
+
+func (c *secretHoldersClient) ListAgentHoldings(ctx context.Context, in *ListAgentHoldingsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ListAgentHoldingsResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &SecretHolders_ServiceDesc.Streams[0], SecretHolders_ListAgentHoldings_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ListAgentHoldingsRequest, ListAgentHoldingsResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type SecretHolders_ListAgentHoldingsClient = grpc.ServerStreamingClient[ListAgentHoldingsResponse]
+
+// SecretHoldersServer is the server API for SecretHolders service.
+// All implementations must embed UnimplementedSecretHoldersServer
+// for forward compatibility.
+//
+// SecretHolders lets a member ask the others what their agents have reported about a secret.
+type SecretHoldersServer interface {
+	ListAgentHoldings(*ListAgentHoldingsRequest, grpc.ServerStreamingServer[ListAgentHoldingsResponse]) error
+	mustEmbedUnimplementedSecretHoldersServer()
+}
+
+// UnimplementedSecretHoldersServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedSecretHoldersServer struct{}
+
+func (UnimplementedSecretHoldersServer) ListAgentHoldings(*ListAgentHoldingsRequest, grpc.ServerStreamingServer[ListAgentHoldingsResponse]) error {
+	return status.Error(codes.Unimplemented, "method ListAgentHoldings not implemented")
+}
+func (UnimplementedSecretHoldersServer) mustEmbedUnimplementedSecretHoldersServer() {}
+func (UnimplementedSecretHoldersServer) testEmbeddedByValue()                       {}
+
+// UnsafeSecretHoldersServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to SecretHoldersServer will
+// result in compilation errors.
+type UnsafeSecretHoldersServer interface {
+	mustEmbedUnimplementedSecretHoldersServer()
+}
+
+func RegisterSecretHoldersServer(s grpc.ServiceRegistrar, srv SecretHoldersServer) {
+	// If the following call panics, it indicates UnimplementedSecretHoldersServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&SecretHolders_ServiceDesc, srv)
+}
+
+func _SecretHolders_ListAgentHoldings_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ListAgentHoldingsRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(SecretHoldersServer).ListAgentHoldings(m, &grpc.GenericServerStream[ListAgentHoldingsRequest, ListAgentHoldingsResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type SecretHolders_ListAgentHoldingsServer = grpc.ServerStreamingServer[ListAgentHoldingsResponse]
+
+// SecretHolders_ServiceDesc is the grpc.ServiceDesc for SecretHolders service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var SecretHolders_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "countersign.member.v1.SecretHolders",
+	HandlerType: (*SecretHoldersServer)(nil),
+	Methods:     []grpc.MethodDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "ListAgentHoldings",
+			Handler:       _SecretHolders_ListAgentHoldings_Handler,
+			ServerStreams: true,
+		},
+	},
+	Metadata: "api/member/v1/secret.proto",
+}
+
+const (
 	Copies_ListCopyReports_FullMethodName = "/countersign.member.v1.Copies/ListCopyReports"
 )
 

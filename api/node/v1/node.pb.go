@@ -26,6 +26,55 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type HeldSecret_Place int32
+
+const (
+	HeldSecret_PLACE_WATCH       HeldSecret_Place = 0 // a volume, or a program that watches the secret itself
+	HeldSecret_PLACE_ENVIRONMENT HeldSecret_Place = 1
+	HeldSecret_PLACE_FILE        HeldSecret_Place = 2
+)
+
+// Enum value maps for HeldSecret_Place.
+var (
+	HeldSecret_Place_name = map[int32]string{
+		0: "PLACE_WATCH",
+		1: "PLACE_ENVIRONMENT",
+		2: "PLACE_FILE",
+	}
+	HeldSecret_Place_value = map[string]int32{
+		"PLACE_WATCH":       0,
+		"PLACE_ENVIRONMENT": 1,
+		"PLACE_FILE":        2,
+	}
+)
+
+func (x HeldSecret_Place) Enum() *HeldSecret_Place {
+	p := new(HeldSecret_Place)
+	*p = x
+	return p
+}
+
+func (x HeldSecret_Place) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (HeldSecret_Place) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_node_v1_node_proto_enumTypes[0].Descriptor()
+}
+
+func (HeldSecret_Place) Type() protoreflect.EnumType {
+	return &file_api_node_v1_node_proto_enumTypes[0]
+}
+
+func (x HeldSecret_Place) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use HeldSecret_Place.Descriptor instead.
+func (HeldSecret_Place) EnumDescriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{10, 0}
+}
+
 type AttestRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Step:
@@ -805,7 +854,8 @@ type Watch struct {
 	Set   []*Watch_Workload      `protobuf:"bytes,1,rep,name=set,proto3" json:"set,omitempty"`
 	Unset []uint64               `protobuf:"varint,2,rep,packed,name=unset,proto3" json:"unset,omitempty"` // handles
 	// Handles from Changed.harmless that will ask only when their next caller comes, so the member need not wait for them.
-	Deferred      []uint64 `protobuf:"varint,3,rep,packed,name=deferred,proto3" json:"deferred,omitempty"`
+	Deferred      []uint64     `protobuf:"varint,3,rep,packed,name=deferred,proto3" json:"deferred,omitempty"`
+	Secrets       *HeldSecrets `protobuf:"bytes,10,opt,name=secrets,proto3" json:"secrets,omitempty"` // replaces the stream's last report; absent: that still counts
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -861,6 +911,160 @@ func (x *Watch) GetDeferred() []uint64 {
 	return nil
 }
 
+func (x *Watch) GetSecrets() *HeldSecrets {
+	if x != nil {
+		return x.Secrets
+	}
+	return nil
+}
+
+// HeldSecrets lists the versions of secrets that an agent's workloads have now. It serves "countersign secret uses",
+// and grants nothing.
+type HeldSecrets struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Held          []*HeldSecret          `protobuf:"bytes,1,rep,name=held,proto3" json:"held,omitempty"`
+	Starting      bool                   `protobuf:"varint,2,opt,name=starting,proto3" json:"starting,omitempty"`   // the agent has just started, so programs that outlived the last one may not have reconnected
+	Truncated     bool                   `protobuf:"varint,3,opt,name=truncated,proto3" json:"truncated,omitempty"` // there are more than fit
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldSecrets) Reset() {
+	*x = HeldSecrets{}
+	mi := &file_api_node_v1_node_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldSecrets) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldSecrets) ProtoMessage() {}
+
+func (x *HeldSecrets) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldSecrets.ProtoReflect.Descriptor instead.
+func (*HeldSecrets) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *HeldSecrets) GetHeld() []*HeldSecret {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
+func (x *HeldSecrets) GetStarting() bool {
+	if x != nil {
+		return x.Starting
+	}
+	return false
+}
+
+func (x *HeldSecrets) GetTruncated() bool {
+	if x != nil {
+		return x.Truncated
+	}
+	return false
+}
+
+// HeldSecret stands for the programs or volumes of one SPIFFE ID that have one version in the same way.
+type HeldSecret struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	SpiffeId      string                 `protobuf:"bytes,2,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
+	VersionId     string                 `protobuf:"bytes,3,opt,name=version_id,json=versionId,proto3" json:"version_id,omitempty"` // empty: the holder does not tell
+	Version       uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`                     // 0: only version_id is known
+	Place         HeldSecret_Place       `protobuf:"varint,5,opt,name=place,proto3,enum=countersign.node.v1.HeldSecret_Place" json:"place,omitempty"`
+	Count         uint32                 `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldSecret) Reset() {
+	*x = HeldSecret{}
+	mi := &file_api_node_v1_node_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldSecret) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldSecret) ProtoMessage() {}
+
+func (x *HeldSecret) ProtoReflect() protoreflect.Message {
+	mi := &file_api_node_v1_node_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldSecret.ProtoReflect.Descriptor instead.
+func (*HeldSecret) Descriptor() ([]byte, []int) {
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *HeldSecret) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *HeldSecret) GetSpiffeId() string {
+	if x != nil {
+		return x.SpiffeId
+	}
+	return ""
+}
+
+func (x *HeldSecret) GetVersionId() string {
+	if x != nil {
+		return x.VersionId
+	}
+	return ""
+}
+
+func (x *HeldSecret) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *HeldSecret) GetPlace() HeldSecret_Place {
+	if x != nil {
+		return x.Place
+	}
+	return HeldSecret_PLACE_WATCH
+}
+
+func (x *HeldSecret) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 // Ack says what the agent has applied.
 type Ack struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -884,7 +1088,7 @@ type Ack struct {
 
 func (x *Ack) Reset() {
 	*x = Ack{}
-	mi := &file_api_node_v1_node_proto_msgTypes[9]
+	mi := &file_api_node_v1_node_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -896,7 +1100,7 @@ func (x *Ack) String() string {
 func (*Ack) ProtoMessage() {}
 
 func (x *Ack) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[9]
+	mi := &file_api_node_v1_node_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +1113,7 @@ func (x *Ack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack.ProtoReflect.Descriptor instead.
 func (*Ack) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Ack) GetRevision() uint64 {
@@ -990,7 +1194,7 @@ type SyncResponse struct {
 
 func (x *SyncResponse) Reset() {
 	*x = SyncResponse{}
-	mi := &file_api_node_v1_node_proto_msgTypes[10]
+	mi := &file_api_node_v1_node_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1002,7 +1206,7 @@ func (x *SyncResponse) String() string {
 func (*SyncResponse) ProtoMessage() {}
 
 func (x *SyncResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[10]
+	mi := &file_api_node_v1_node_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1015,7 +1219,7 @@ func (x *SyncResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncResponse.ProtoReflect.Descriptor instead.
 func (*SyncResponse) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{10}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SyncResponse) GetRevision() uint64 {
@@ -1161,7 +1365,7 @@ type State struct {
 
 func (x *State) Reset() {
 	*x = State{}
-	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	mi := &file_api_node_v1_node_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1173,7 +1377,7 @@ func (x *State) String() string {
 func (*State) ProtoMessage() {}
 
 func (x *State) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[11]
+	mi := &file_api_node_v1_node_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1186,7 +1390,7 @@ func (x *State) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use State.ProtoReflect.Descriptor instead.
 func (*State) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *State) GetBundles() *State_Bundles {
@@ -1268,7 +1472,7 @@ type Changed struct {
 
 func (x *Changed) Reset() {
 	*x = Changed{}
-	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	mi := &file_api_node_v1_node_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1280,7 +1484,7 @@ func (x *Changed) String() string {
 func (*Changed) ProtoMessage() {}
 
 func (x *Changed) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[12]
+	mi := &file_api_node_v1_node_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1293,7 +1497,7 @@ func (x *Changed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changed.ProtoReflect.Descriptor instead.
 func (*Changed) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{12}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Changed) GetHandles() []uint64 {
@@ -1336,7 +1540,7 @@ type Proof struct {
 
 func (x *Proof) Reset() {
 	*x = Proof{}
-	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	mi := &file_api_node_v1_node_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1552,7 @@ func (x *Proof) String() string {
 func (*Proof) ProtoMessage() {}
 
 func (x *Proof) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[13]
+	mi := &file_api_node_v1_node_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1565,7 @@ func (x *Proof) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Proof.ProtoReflect.Descriptor instead.
 func (*Proof) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{13}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Proof) GetLeaf() []byte {
@@ -1401,7 +1605,7 @@ type Subscribe struct {
 
 func (x *Subscribe) Reset() {
 	*x = Subscribe{}
-	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	mi := &file_api_node_v1_node_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1617,7 @@ func (x *Subscribe) String() string {
 func (*Subscribe) ProtoMessage() {}
 
 func (x *Subscribe) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[14]
+	mi := &file_api_node_v1_node_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1630,7 @@ func (x *Subscribe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Subscribe.ProtoReflect.Descriptor instead.
 func (*Subscribe) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{14}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Subscribe) GetSpiffeId() string {
@@ -1484,7 +1688,7 @@ type Rules struct {
 
 func (x *Rules) Reset() {
 	*x = Rules{}
-	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	mi := &file_api_node_v1_node_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1496,7 +1700,7 @@ func (x *Rules) String() string {
 func (*Rules) ProtoMessage() {}
 
 func (x *Rules) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[15]
+	mi := &file_api_node_v1_node_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1509,7 +1713,7 @@ func (x *Rules) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rules.ProtoReflect.Descriptor instead.
 func (*Rules) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{15}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Rules) GetSpiffeId() string {
@@ -1593,7 +1797,7 @@ type RulesAck struct {
 
 func (x *RulesAck) Reset() {
 	*x = RulesAck{}
-	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	mi := &file_api_node_v1_node_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1605,7 +1809,7 @@ func (x *RulesAck) String() string {
 func (*RulesAck) ProtoMessage() {}
 
 func (x *RulesAck) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[16]
+	mi := &file_api_node_v1_node_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1618,7 +1822,7 @@ func (x *RulesAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RulesAck.ProtoReflect.Descriptor instead.
 func (*RulesAck) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{16}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RulesAck) GetSpiffeId() string {
@@ -1648,7 +1852,7 @@ type RevocationsAck struct {
 
 func (x *RevocationsAck) Reset() {
 	*x = RevocationsAck{}
-	mi := &file_api_node_v1_node_proto_msgTypes[17]
+	mi := &file_api_node_v1_node_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1864,7 @@ func (x *RevocationsAck) String() string {
 func (*RevocationsAck) ProtoMessage() {}
 
 func (x *RevocationsAck) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[17]
+	mi := &file_api_node_v1_node_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1877,7 @@ func (x *RevocationsAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevocationsAck.ProtoReflect.Descriptor instead.
 func (*RevocationsAck) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{17}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RevocationsAck) GetRevision() uint64 {
@@ -1716,7 +1920,7 @@ type Report struct {
 
 func (x *Report) Reset() {
 	*x = Report{}
-	mi := &file_api_node_v1_node_proto_msgTypes[18]
+	mi := &file_api_node_v1_node_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1728,7 +1932,7 @@ func (x *Report) String() string {
 func (*Report) ProtoMessage() {}
 
 func (x *Report) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[18]
+	mi := &file_api_node_v1_node_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1741,7 +1945,7 @@ func (x *Report) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Report.ProtoReflect.Descriptor instead.
 func (*Report) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{18}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Report) GetId() string {
@@ -1776,7 +1980,7 @@ type Recorded struct {
 
 func (x *Recorded) Reset() {
 	*x = Recorded{}
-	mi := &file_api_node_v1_node_proto_msgTypes[19]
+	mi := &file_api_node_v1_node_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1788,7 +1992,7 @@ func (x *Recorded) String() string {
 func (*Recorded) ProtoMessage() {}
 
 func (x *Recorded) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[19]
+	mi := &file_api_node_v1_node_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1801,7 +2005,7 @@ func (x *Recorded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Recorded.ProtoReflect.Descriptor instead.
 func (*Recorded) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{19}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Recorded) GetId() string {
@@ -1847,7 +2051,7 @@ type AttestRequest_Begin struct {
 
 func (x *AttestRequest_Begin) Reset() {
 	*x = AttestRequest_Begin{}
-	mi := &file_api_node_v1_node_proto_msgTypes[20]
+	mi := &file_api_node_v1_node_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1859,7 +2063,7 @@ func (x *AttestRequest_Begin) String() string {
 func (*AttestRequest_Begin) ProtoMessage() {}
 
 func (x *AttestRequest_Begin) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[20]
+	mi := &file_api_node_v1_node_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2210,7 @@ type AttestRequest_Evidence struct {
 
 func (x *AttestRequest_Evidence) Reset() {
 	*x = AttestRequest_Evidence{}
-	mi := &file_api_node_v1_node_proto_msgTypes[21]
+	mi := &file_api_node_v1_node_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2018,7 +2222,7 @@ func (x *AttestRequest_Evidence) String() string {
 func (*AttestRequest_Evidence) ProtoMessage() {}
 
 func (x *AttestRequest_Evidence) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[21]
+	mi := &file_api_node_v1_node_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2057,7 +2261,7 @@ type AttestRequest_X509Pop struct {
 
 func (x *AttestRequest_X509Pop) Reset() {
 	*x = AttestRequest_X509Pop{}
-	mi := &file_api_node_v1_node_proto_msgTypes[22]
+	mi := &file_api_node_v1_node_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2069,7 +2273,7 @@ func (x *AttestRequest_X509Pop) String() string {
 func (*AttestRequest_X509Pop) ProtoMessage() {}
 
 func (x *AttestRequest_X509Pop) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[22]
+	mi := &file_api_node_v1_node_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2107,7 +2311,7 @@ type AttestRequest_Lasting struct {
 
 func (x *AttestRequest_Lasting) Reset() {
 	*x = AttestRequest_Lasting{}
-	mi := &file_api_node_v1_node_proto_msgTypes[23]
+	mi := &file_api_node_v1_node_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2119,7 +2323,7 @@ func (x *AttestRequest_Lasting) String() string {
 func (*AttestRequest_Lasting) ProtoMessage() {}
 
 func (x *AttestRequest_Lasting) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[23]
+	mi := &file_api_node_v1_node_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2194,7 +2398,7 @@ type Watch_Workload struct {
 
 func (x *Watch_Workload) Reset() {
 	*x = Watch_Workload{}
-	mi := &file_api_node_v1_node_proto_msgTypes[24]
+	mi := &file_api_node_v1_node_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2206,7 +2410,7 @@ func (x *Watch_Workload) String() string {
 func (*Watch_Workload) ProtoMessage() {}
 
 func (x *Watch_Workload) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[24]
+	mi := &file_api_node_v1_node_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,14 +2453,15 @@ type Watch_EntryRef struct {
 	Revision uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	Digest   []byte                 `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"` // the SVID's entry_digest; empty if the agent does not know it
 	// The SVID has expired, and the agent serves only the others.
-	Expired       bool `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
+	Expired       bool  `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
+	NotAfter      int64 `protobuf:"varint,10,opt,name=not_after,json=notAfter,proto3" json:"not_after,omitempty"` // of the SVID, in Unix seconds; 0: the agent does not tell
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Watch_EntryRef) Reset() {
 	*x = Watch_EntryRef{}
-	mi := &file_api_node_v1_node_proto_msgTypes[25]
+	mi := &file_api_node_v1_node_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2268,7 +2473,7 @@ func (x *Watch_EntryRef) String() string {
 func (*Watch_EntryRef) ProtoMessage() {}
 
 func (x *Watch_EntryRef) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[25]
+	mi := &file_api_node_v1_node_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,6 +2517,13 @@ func (x *Watch_EntryRef) GetExpired() bool {
 	return false
 }
 
+func (x *Watch_EntryRef) GetNotAfter() int64 {
+	if x != nil {
+		return x.NotAfter
+	}
+	return 0
+}
+
 type Ack_Use struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Authority     string                 `protobuf:"bytes,1,opt,name=authority,proto3" json:"authority,omitempty"` // ID
@@ -2323,7 +2535,7 @@ type Ack_Use struct {
 
 func (x *Ack_Use) Reset() {
 	*x = Ack_Use{}
-	mi := &file_api_node_v1_node_proto_msgTypes[26]
+	mi := &file_api_node_v1_node_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2335,7 +2547,7 @@ func (x *Ack_Use) String() string {
 func (*Ack_Use) ProtoMessage() {}
 
 func (x *Ack_Use) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[26]
+	mi := &file_api_node_v1_node_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2348,7 +2560,7 @@ func (x *Ack_Use) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack_Use.ProtoReflect.Descriptor instead.
 func (*Ack_Use) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{9, 0}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11, 0}
 }
 
 func (x *Ack_Use) GetAuthority() string {
@@ -2387,7 +2599,7 @@ type State_Bundles struct {
 
 func (x *State_Bundles) Reset() {
 	*x = State_Bundles{}
-	mi := &file_api_node_v1_node_proto_msgTypes[27]
+	mi := &file_api_node_v1_node_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2399,7 +2611,7 @@ func (x *State_Bundles) String() string {
 func (*State_Bundles) ProtoMessage() {}
 
 func (x *State_Bundles) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[27]
+	mi := &file_api_node_v1_node_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2412,7 +2624,7 @@ func (x *State_Bundles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use State_Bundles.ProtoReflect.Descriptor instead.
 func (*State_Bundles) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11, 0}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{13, 0}
 }
 
 func (x *State_Bundles) GetOwn() *v1.Bundle {
@@ -2454,7 +2666,7 @@ type State_Members struct {
 
 func (x *State_Members) Reset() {
 	*x = State_Members{}
-	mi := &file_api_node_v1_node_proto_msgTypes[28]
+	mi := &file_api_node_v1_node_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2466,7 +2678,7 @@ func (x *State_Members) String() string {
 func (*State_Members) ProtoMessage() {}
 
 func (x *State_Members) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[28]
+	mi := &file_api_node_v1_node_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2479,7 +2691,7 @@ func (x *State_Members) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use State_Members.ProtoReflect.Descriptor instead.
 func (*State_Members) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{11, 1}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{13, 1}
 }
 
 func (x *State_Members) GetAddresses() []string {
@@ -2507,7 +2719,7 @@ type Changed_Loss struct {
 
 func (x *Changed_Loss) Reset() {
 	*x = Changed_Loss{}
-	mi := &file_api_node_v1_node_proto_msgTypes[29]
+	mi := &file_api_node_v1_node_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2519,7 +2731,7 @@ func (x *Changed_Loss) String() string {
 func (*Changed_Loss) ProtoMessage() {}
 
 func (x *Changed_Loss) ProtoReflect() protoreflect.Message {
-	mi := &file_api_node_v1_node_proto_msgTypes[29]
+	mi := &file_api_node_v1_node_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2532,7 +2744,7 @@ func (x *Changed_Loss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changed_Loss.ProtoReflect.Descriptor instead.
 func (*Changed_Loss) Descriptor() ([]byte, []int) {
-	return file_api_node_v1_node_proto_rawDescGZIP(), []int{12, 0}
+	return file_api_node_v1_node_proto_rawDescGZIP(), []int{14, 0}
 }
 
 func (x *Changed_Loss) GetHandle() uint64 {
@@ -2640,20 +2852,42 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x0fShowCertificate\"=\n" +
 	"\x0fNodeCertificate\x12\x14\n" +
 	"\x05chain\x18\x01 \x03(\fR\x05chain\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"\xdb\x02\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"\xb5\x03\n" +
 	"\x05Watch\x125\n" +
 	"\x03set\x18\x01 \x03(\v2#.countersign.node.v1.Watch.WorkloadR\x03set\x12\x14\n" +
 	"\x05unset\x18\x02 \x03(\x04R\x05unset\x12\x1a\n" +
-	"\bdeferred\x18\x03 \x03(\x04R\bdeferred\x1a\x7f\n" +
+	"\bdeferred\x18\x03 \x03(\x04R\bdeferred\x12:\n" +
+	"\asecrets\x18\n" +
+	" \x01(\v2 .countersign.node.v1.HeldSecretsR\asecrets\x1a\x7f\n" +
 	"\bWorkload\x12\x16\n" +
 	"\x06handle\x18\x01 \x01(\x04R\x06handle\x12\x1c\n" +
 	"\tselectors\x18\x02 \x03(\tR\tselectors\x12=\n" +
-	"\aentries\x18\x03 \x03(\v2#.countersign.node.v1.Watch.EntryRefR\aentries\x1ah\n" +
+	"\aentries\x18\x03 \x03(\v2#.countersign.node.v1.Watch.EntryRefR\aentries\x1a\x85\x01\n" +
 	"\bEntryRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x16\n" +
 	"\x06digest\x18\x03 \x01(\fR\x06digest\x12\x18\n" +
-	"\aexpired\x18\x04 \x01(\bR\aexpired\"\xda\x03\n" +
+	"\aexpired\x18\x04 \x01(\bR\aexpired\x12\x1b\n" +
+	"\tnot_after\x18\n" +
+	" \x01(\x03R\bnotAfter\"|\n" +
+	"\vHeldSecrets\x123\n" +
+	"\x04held\x18\x01 \x03(\v2\x1f.countersign.node.v1.HeldSecretR\x04held\x12\x1a\n" +
+	"\bstarting\x18\x02 \x01(\bR\bstarting\x12\x1c\n" +
+	"\ttruncated\x18\x03 \x01(\bR\ttruncated\"\x8a\x02\n" +
+	"\n" +
+	"HeldSecret\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1b\n" +
+	"\tspiffe_id\x18\x02 \x01(\tR\bspiffeId\x12\x1d\n" +
+	"\n" +
+	"version_id\x18\x03 \x01(\tR\tversionId\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\x04R\aversion\x12;\n" +
+	"\x05place\x18\x05 \x01(\x0e2%.countersign.node.v1.HeldSecret.PlaceR\x05place\x12\x14\n" +
+	"\x05count\x18\x06 \x01(\rR\x05count\"?\n" +
+	"\x05Place\x12\x0f\n" +
+	"\vPLACE_WATCH\x10\x00\x12\x15\n" +
+	"\x11PLACE_ENVIRONMENT\x10\x01\x12\x0e\n" +
+	"\n" +
+	"PLACE_FILE\x10\x02\"\xda\x03\n" +
 	"\x03Ack\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x12\x1f\n" +
@@ -2770,93 +3004,100 @@ func file_api_node_v1_node_proto_rawDescGZIP() []byte {
 	return file_api_node_v1_node_proto_rawDescData
 }
 
-var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_api_node_v1_node_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_api_node_v1_node_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_api_node_v1_node_proto_goTypes = []any{
-	(*AttestRequest)(nil),          // 0: countersign.node.v1.AttestRequest
-	(*AttestResponse)(nil),         // 1: countersign.node.v1.AttestResponse
-	(*RenewRequest)(nil),           // 2: countersign.node.v1.RenewRequest
-	(*AgentSVID)(nil),              // 3: countersign.node.v1.AgentSVID
-	(*SyncRequest)(nil),            // 4: countersign.node.v1.SyncRequest
-	(*Hello)(nil),                  // 5: countersign.node.v1.Hello
-	(*ShowCertificate)(nil),        // 6: countersign.node.v1.ShowCertificate
-	(*NodeCertificate)(nil),        // 7: countersign.node.v1.NodeCertificate
-	(*Watch)(nil),                  // 8: countersign.node.v1.Watch
-	(*Ack)(nil),                    // 9: countersign.node.v1.Ack
-	(*SyncResponse)(nil),           // 10: countersign.node.v1.SyncResponse
-	(*State)(nil),                  // 11: countersign.node.v1.State
-	(*Changed)(nil),                // 12: countersign.node.v1.Changed
-	(*Proof)(nil),                  // 13: countersign.node.v1.Proof
-	(*Subscribe)(nil),              // 14: countersign.node.v1.Subscribe
-	(*Rules)(nil),                  // 15: countersign.node.v1.Rules
-	(*RulesAck)(nil),               // 16: countersign.node.v1.RulesAck
-	(*RevocationsAck)(nil),         // 17: countersign.node.v1.RevocationsAck
-	(*Report)(nil),                 // 18: countersign.node.v1.Report
-	(*Recorded)(nil),               // 19: countersign.node.v1.Recorded
-	(*AttestRequest_Begin)(nil),    // 20: countersign.node.v1.AttestRequest.Begin
-	(*AttestRequest_Evidence)(nil), // 21: countersign.node.v1.AttestRequest.Evidence
-	(*AttestRequest_X509Pop)(nil),  // 22: countersign.node.v1.AttestRequest.X509Pop
-	(*AttestRequest_Lasting)(nil),  // 23: countersign.node.v1.AttestRequest.Lasting
-	(*Watch_Workload)(nil),         // 24: countersign.node.v1.Watch.Workload
-	(*Watch_EntryRef)(nil),         // 25: countersign.node.v1.Watch.EntryRef
-	(*Ack_Use)(nil),                // 26: countersign.node.v1.Ack.Use
-	(*State_Bundles)(nil),          // 27: countersign.node.v1.State.Bundles
-	(*State_Members)(nil),          // 28: countersign.node.v1.State.Members
-	(*Changed_Loss)(nil),           // 29: countersign.node.v1.Changed.Loss
-	(*v1.Bundle)(nil),              // 30: countersign.workload.v1.Bundle
-	(*timestamppb.Timestamp)(nil),  // 31: google.protobuf.Timestamp
-	(*v11.Revocations)(nil),        // 32: countersign.mesh.v1.Revocations
-	(*v11.EgressSupport)(nil),      // 33: countersign.mesh.v1.EgressSupport
-	(*v11.Traffic)(nil),            // 34: countersign.mesh.v1.Traffic
+	(HeldSecret_Place)(0),          // 0: countersign.node.v1.HeldSecret.Place
+	(*AttestRequest)(nil),          // 1: countersign.node.v1.AttestRequest
+	(*AttestResponse)(nil),         // 2: countersign.node.v1.AttestResponse
+	(*RenewRequest)(nil),           // 3: countersign.node.v1.RenewRequest
+	(*AgentSVID)(nil),              // 4: countersign.node.v1.AgentSVID
+	(*SyncRequest)(nil),            // 5: countersign.node.v1.SyncRequest
+	(*Hello)(nil),                  // 6: countersign.node.v1.Hello
+	(*ShowCertificate)(nil),        // 7: countersign.node.v1.ShowCertificate
+	(*NodeCertificate)(nil),        // 8: countersign.node.v1.NodeCertificate
+	(*Watch)(nil),                  // 9: countersign.node.v1.Watch
+	(*HeldSecrets)(nil),            // 10: countersign.node.v1.HeldSecrets
+	(*HeldSecret)(nil),             // 11: countersign.node.v1.HeldSecret
+	(*Ack)(nil),                    // 12: countersign.node.v1.Ack
+	(*SyncResponse)(nil),           // 13: countersign.node.v1.SyncResponse
+	(*State)(nil),                  // 14: countersign.node.v1.State
+	(*Changed)(nil),                // 15: countersign.node.v1.Changed
+	(*Proof)(nil),                  // 16: countersign.node.v1.Proof
+	(*Subscribe)(nil),              // 17: countersign.node.v1.Subscribe
+	(*Rules)(nil),                  // 18: countersign.node.v1.Rules
+	(*RulesAck)(nil),               // 19: countersign.node.v1.RulesAck
+	(*RevocationsAck)(nil),         // 20: countersign.node.v1.RevocationsAck
+	(*Report)(nil),                 // 21: countersign.node.v1.Report
+	(*Recorded)(nil),               // 22: countersign.node.v1.Recorded
+	(*AttestRequest_Begin)(nil),    // 23: countersign.node.v1.AttestRequest.Begin
+	(*AttestRequest_Evidence)(nil), // 24: countersign.node.v1.AttestRequest.Evidence
+	(*AttestRequest_X509Pop)(nil),  // 25: countersign.node.v1.AttestRequest.X509Pop
+	(*AttestRequest_Lasting)(nil),  // 26: countersign.node.v1.AttestRequest.Lasting
+	(*Watch_Workload)(nil),         // 27: countersign.node.v1.Watch.Workload
+	(*Watch_EntryRef)(nil),         // 28: countersign.node.v1.Watch.EntryRef
+	(*Ack_Use)(nil),                // 29: countersign.node.v1.Ack.Use
+	(*State_Bundles)(nil),          // 30: countersign.node.v1.State.Bundles
+	(*State_Members)(nil),          // 31: countersign.node.v1.State.Members
+	(*Changed_Loss)(nil),           // 32: countersign.node.v1.Changed.Loss
+	(*v1.Bundle)(nil),              // 33: countersign.workload.v1.Bundle
+	(*timestamppb.Timestamp)(nil),  // 34: google.protobuf.Timestamp
+	(*v11.Revocations)(nil),        // 35: countersign.mesh.v1.Revocations
+	(*v11.EgressSupport)(nil),      // 36: countersign.mesh.v1.EgressSupport
+	(*v11.Traffic)(nil),            // 37: countersign.mesh.v1.Traffic
 }
 var file_api_node_v1_node_proto_depIdxs = []int32{
-	20, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
-	3,  // 1: countersign.node.v1.AttestResponse.svid:type_name -> countersign.node.v1.AgentSVID
-	30, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
-	5,  // 3: countersign.node.v1.SyncRequest.hello:type_name -> countersign.node.v1.Hello
-	8,  // 4: countersign.node.v1.SyncRequest.watch:type_name -> countersign.node.v1.Watch
-	9,  // 5: countersign.node.v1.SyncRequest.ack:type_name -> countersign.node.v1.Ack
-	14, // 6: countersign.node.v1.SyncRequest.subscribe:type_name -> countersign.node.v1.Subscribe
-	16, // 7: countersign.node.v1.SyncRequest.rules_ack:type_name -> countersign.node.v1.RulesAck
-	18, // 8: countersign.node.v1.SyncRequest.report:type_name -> countersign.node.v1.Report
-	17, // 9: countersign.node.v1.SyncRequest.revocations_ack:type_name -> countersign.node.v1.RevocationsAck
-	7,  // 10: countersign.node.v1.SyncRequest.certificate:type_name -> countersign.node.v1.NodeCertificate
-	24, // 11: countersign.node.v1.Watch.set:type_name -> countersign.node.v1.Watch.Workload
-	26, // 12: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
-	31, // 13: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
-	11, // 14: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
-	12, // 15: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
-	15, // 16: countersign.node.v1.SyncResponse.rules:type_name -> countersign.node.v1.Rules
-	19, // 17: countersign.node.v1.SyncResponse.recorded:type_name -> countersign.node.v1.Recorded
-	32, // 18: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
-	6,  // 19: countersign.node.v1.SyncResponse.show_certificate:type_name -> countersign.node.v1.ShowCertificate
-	27, // 20: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
-	28, // 21: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
-	29, // 22: countersign.node.v1.Changed.losses:type_name -> countersign.node.v1.Changed.Loss
-	13, // 23: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
-	31, // 24: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
-	33, // 25: countersign.node.v1.RevocationsAck.egress:type_name -> countersign.mesh.v1.EgressSupport
-	13, // 26: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
-	34, // 27: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
-	22, // 28: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
-	23, // 29: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
-	21, // 30: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
-	25, // 31: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
-	31, // 32: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
-	30, // 33: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
-	30, // 34: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
-	0,  // 35: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
-	2,  // 36: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
-	4,  // 37: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
-	4,  // 38: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
-	1,  // 39: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
-	3,  // 40: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
-	10, // 41: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
-	10, // 42: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
-	39, // [39:43] is the sub-list for method output_type
-	35, // [35:39] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	23, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
+	4,  // 1: countersign.node.v1.AttestResponse.svid:type_name -> countersign.node.v1.AgentSVID
+	33, // 2: countersign.node.v1.AgentSVID.bundle:type_name -> countersign.workload.v1.Bundle
+	6,  // 3: countersign.node.v1.SyncRequest.hello:type_name -> countersign.node.v1.Hello
+	9,  // 4: countersign.node.v1.SyncRequest.watch:type_name -> countersign.node.v1.Watch
+	12, // 5: countersign.node.v1.SyncRequest.ack:type_name -> countersign.node.v1.Ack
+	17, // 6: countersign.node.v1.SyncRequest.subscribe:type_name -> countersign.node.v1.Subscribe
+	19, // 7: countersign.node.v1.SyncRequest.rules_ack:type_name -> countersign.node.v1.RulesAck
+	21, // 8: countersign.node.v1.SyncRequest.report:type_name -> countersign.node.v1.Report
+	20, // 9: countersign.node.v1.SyncRequest.revocations_ack:type_name -> countersign.node.v1.RevocationsAck
+	8,  // 10: countersign.node.v1.SyncRequest.certificate:type_name -> countersign.node.v1.NodeCertificate
+	27, // 11: countersign.node.v1.Watch.set:type_name -> countersign.node.v1.Watch.Workload
+	10, // 12: countersign.node.v1.Watch.secrets:type_name -> countersign.node.v1.HeldSecrets
+	11, // 13: countersign.node.v1.HeldSecrets.held:type_name -> countersign.node.v1.HeldSecret
+	0,  // 14: countersign.node.v1.HeldSecret.place:type_name -> countersign.node.v1.HeldSecret.Place
+	29, // 15: countersign.node.v1.Ack.uses:type_name -> countersign.node.v1.Ack.Use
+	34, // 16: countersign.node.v1.Ack.since:type_name -> google.protobuf.Timestamp
+	14, // 17: countersign.node.v1.SyncResponse.state:type_name -> countersign.node.v1.State
+	15, // 18: countersign.node.v1.SyncResponse.changed:type_name -> countersign.node.v1.Changed
+	18, // 19: countersign.node.v1.SyncResponse.rules:type_name -> countersign.node.v1.Rules
+	22, // 20: countersign.node.v1.SyncResponse.recorded:type_name -> countersign.node.v1.Recorded
+	35, // 21: countersign.node.v1.SyncResponse.revocations:type_name -> countersign.mesh.v1.Revocations
+	7,  // 22: countersign.node.v1.SyncResponse.show_certificate:type_name -> countersign.node.v1.ShowCertificate
+	30, // 23: countersign.node.v1.State.bundles:type_name -> countersign.node.v1.State.Bundles
+	31, // 24: countersign.node.v1.State.members:type_name -> countersign.node.v1.State.Members
+	32, // 25: countersign.node.v1.Changed.losses:type_name -> countersign.node.v1.Changed.Loss
+	16, // 26: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
+	34, // 27: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
+	36, // 28: countersign.node.v1.RevocationsAck.egress:type_name -> countersign.mesh.v1.EgressSupport
+	16, // 29: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
+	37, // 30: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
+	25, // 31: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
+	26, // 32: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
+	24, // 33: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
+	28, // 34: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
+	34, // 35: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
+	33, // 36: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
+	33, // 37: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
+	1,  // 38: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
+	3,  // 39: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
+	5,  // 40: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
+	5,  // 41: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
+	2,  // 42: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
+	4,  // 43: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
+	13, // 44: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
+	13, // 45: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
+	42, // [42:46] is the sub-list for method output_type
+	38, // [38:42] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_api_node_v1_node_proto_init() }
@@ -2883,8 +3124,8 @@ func file_api_node_v1_node_proto_init() {
 		(*SyncRequest_Certificate)(nil),
 	}
 	file_api_node_v1_node_proto_msgTypes[5].OneofWrappers = []any{}
-	file_api_node_v1_node_proto_msgTypes[9].OneofWrappers = []any{}
-	file_api_node_v1_node_proto_msgTypes[10].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[11].OneofWrappers = []any{}
+	file_api_node_v1_node_proto_msgTypes[12].OneofWrappers = []any{
 		(*SyncResponse_State)(nil),
 		(*SyncResponse_Changed)(nil),
 		(*SyncResponse_Rules)(nil),
@@ -2892,14 +3133,14 @@ func file_api_node_v1_node_proto_init() {
 		(*SyncResponse_Revocations)(nil),
 		(*SyncResponse_ShowCertificate)(nil),
 	}
-	file_api_node_v1_node_proto_msgTypes[20].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[22].OneofWrappers = []any{
 		(*AttestRequest_Begin_JoinToken)(nil),
 		(*AttestRequest_Begin_KubeToken)(nil),
 		(*AttestRequest_Begin_X509Pop)(nil),
 		(*AttestRequest_Begin_Lasting)(nil),
 		(*AttestRequest_Begin_Other)(nil),
 	}
-	file_api_node_v1_node_proto_msgTypes[23].OneofWrappers = []any{
+	file_api_node_v1_node_proto_msgTypes[25].OneofWrappers = []any{
 		(*AttestRequest_Lasting_SpiffeId)(nil),
 		(*AttestRequest_Lasting_JoinToken)(nil),
 	}
@@ -2908,13 +3149,14 @@ func file_api_node_v1_node_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_node_v1_node_proto_rawDesc), len(file_api_node_v1_node_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   30,
+			NumEnums:      1,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_api_node_v1_node_proto_goTypes,
 		DependencyIndexes: file_api_node_v1_node_proto_depIdxs,
+		EnumInfos:         file_api_node_v1_node_proto_enumTypes,
 		MessageInfos:      file_api_node_v1_node_proto_msgTypes,
 	}.Build()
 	File_api_node_v1_node_proto = out.File

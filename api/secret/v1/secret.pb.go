@@ -9,8 +9,8 @@
 package secretv1
 
 import (
-	v11 "countersign.io/countersign/api/node/v1"
-	v1 "countersign.io/countersign/api/workload/v1"
+	v1 "countersign.io/countersign/api/node/v1"
+	v11 "countersign.io/countersign/api/workload/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
@@ -239,7 +239,8 @@ type WatchRequest struct {
 	OwnLogins bool `protobuf:"varint,3,opt,name=own_logins,json=ownLogins,proto3" json:"own_logins,omitempty"`
 	// By secret's name: the Secret.receipt of the value that the caller still has from an earlier stream.
 	Receipts      map[string]string `protobuf:"bytes,20,rep,name=receipts,proto3" json:"receipts,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Uses          []*Use            `protobuf:"bytes,21,rep,name=uses,proto3" json:"uses,omitempty"` // at most 64; the fields in names count without being listed here
+	Uses          []*Use            `protobuf:"bytes,21,rep,name=uses,proto3" json:"uses,omitempty"`                             // at most 64; the fields in names count without being listed here
+	CallsHold     bool              `protobuf:"varint,30,opt,name=calls_hold,json=callsHold,proto3" json:"calls_hold,omitempty"` // the caller reports its versions with Hold, so it may not have what this stream has sent
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -309,6 +310,95 @@ func (x *WatchRequest) GetUses() []*Use {
 	return nil
 }
 
+func (x *WatchRequest) GetCallsHold() bool {
+	if x != nil {
+		return x.CallsHold
+	}
+	return false
+}
+
+// HoldRequest replaces the stream's earlier ones.
+type HoldRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Held          []*v1.HeldSecret       `protobuf:"bytes,1,rep,name=held,proto3" json:"held,omitempty"` // at most 64; the agent sets spiffe_id and count
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HoldRequest) Reset() {
+	*x = HoldRequest{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HoldRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HoldRequest) ProtoMessage() {}
+
+func (x *HoldRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HoldRequest.ProtoReflect.Descriptor instead.
+func (*HoldRequest) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *HoldRequest) GetHeld() []*v1.HeldSecret {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
+// HoldResponse confirms one request.
+type HoldResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HoldResponse) Reset() {
+	*x = HoldResponse{}
+	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HoldResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HoldResponse) ProtoMessage() {}
+
+func (x *HoldResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
+func (*HoldResponse) Descriptor() ([]byte, []int) {
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{4}
+}
+
 // Use is a part of a secret that the caller needs. A version that does not have it replaces no earlier one.
 type Use struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -325,7 +415,7 @@ type Use struct {
 
 func (x *Use) Reset() {
 	*x = Use{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -337,7 +427,7 @@ func (x *Use) String() string {
 func (*Use) ProtoMessage() {}
 
 func (x *Use) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[3]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -350,7 +440,7 @@ func (x *Use) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Use.ProtoReflect.Descriptor instead.
 func (*Use) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{3}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Use) GetName() string {
@@ -401,7 +491,7 @@ type Update struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Secret    *Secret                `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
-	Withdrawn *v1.Error              `protobuf:"bytes,3,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
+	Withdrawn *v11.Error             `protobuf:"bytes,3,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
 	// When the workload's last SVID ends. A client that has lost the stream drops the value then.
 	IdentityEndsAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=identity_ends_at,json=identityEndsAt,proto3" json:"identity_ends_at,omitempty"`
 	Unchanged      bool                   `protobuf:"varint,5,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // the login in "have" still counts, perhaps for longer; the secret has no value
@@ -411,7 +501,7 @@ type Update struct {
 
 func (x *Update) Reset() {
 	*x = Update{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -423,7 +513,7 @@ func (x *Update) String() string {
 func (*Update) ProtoMessage() {}
 
 func (x *Update) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[4]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -436,7 +526,7 @@ func (x *Update) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Update.ProtoReflect.Descriptor instead.
 func (*Update) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{4}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Update) GetName() string {
@@ -453,7 +543,7 @@ func (x *Update) GetSecret() *Secret {
 	return nil
 }
 
-func (x *Update) GetWithdrawn() *v1.Error {
+func (x *Update) GetWithdrawn() *v11.Error {
 	if x != nil {
 		return x.Withdrawn
 	}
@@ -487,7 +577,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -499,7 +589,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[5]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -512,7 +602,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{5}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PutRequest) GetName() string {
@@ -562,7 +652,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -574,7 +664,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[6]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -587,7 +677,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{6}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PutResponse) GetVersion() uint64 {
@@ -628,7 +718,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -640,7 +730,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[7]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -653,7 +743,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{7}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListRequest) GetPrefix() string {
@@ -680,7 +770,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -692,7 +782,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[8]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -705,7 +795,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{8}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListResponse) GetNames() []string {
@@ -737,7 +827,7 @@ type TransitRequest struct {
 
 func (x *TransitRequest) Reset() {
 	*x = TransitRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -749,7 +839,7 @@ func (x *TransitRequest) String() string {
 func (*TransitRequest) ProtoMessage() {}
 
 func (x *TransitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[9]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -762,7 +852,7 @@ func (x *TransitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransitRequest.ProtoReflect.Descriptor instead.
 func (*TransitRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{9}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TransitRequest) GetOperation() string {
@@ -828,7 +918,7 @@ type KMSProvider struct {
 
 func (x *KMSProvider) Reset() {
 	*x = KMSProvider{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +930,7 @@ func (x *KMSProvider) String() string {
 func (*KMSProvider) ProtoMessage() {}
 
 func (x *KMSProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[10]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +943,7 @@ func (x *KMSProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KMSProvider.ProtoReflect.Descriptor instead.
 func (*KMSProvider) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{10}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *KMSProvider) GetClusterCas() [][]byte {
@@ -889,7 +979,7 @@ type UsedKeyVersion struct {
 
 func (x *UsedKeyVersion) Reset() {
 	*x = UsedKeyVersion{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -901,7 +991,7 @@ func (x *UsedKeyVersion) String() string {
 func (*UsedKeyVersion) ProtoMessage() {}
 
 func (x *UsedKeyVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[11]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -914,7 +1004,7 @@ func (x *UsedKeyVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsedKeyVersion.ProtoReflect.Descriptor instead.
 func (*UsedKeyVersion) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{11}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UsedKeyVersion) GetVersion() uint32 {
@@ -951,7 +1041,7 @@ type TransitResponse struct {
 
 func (x *TransitResponse) Reset() {
 	*x = TransitResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1053,7 @@ func (x *TransitResponse) String() string {
 func (*TransitResponse) ProtoMessage() {}
 
 func (x *TransitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[12]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1066,7 @@ func (x *TransitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransitResponse.ProtoReflect.Descriptor instead.
 func (*TransitResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{12}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TransitResponse) GetOutput() []byte {
@@ -1025,7 +1115,7 @@ type Copy struct {
 
 func (x *Copy) Reset() {
 	*x = Copy{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1037,7 +1127,7 @@ func (x *Copy) String() string {
 func (*Copy) ProtoMessage() {}
 
 func (x *Copy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[13]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1050,7 +1140,7 @@ func (x *Copy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copy.ProtoReflect.Descriptor instead.
 func (*Copy) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{13}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Copy) GetReceipt() string {
@@ -1069,7 +1159,7 @@ func (x *Copy) GetFault() string {
 
 type ReadSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	Evidence      *v11.Evidence          `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	Get           *GetRequest            `protobuf:"bytes,2,opt,name=get,proto3" json:"get,omitempty"`
 	Copies        []*Copy                `protobuf:"bytes,20,rep,name=copies,proto3" json:"copies,omitempty"`               // at most 64
 	Have          string                 `protobuf:"bytes,3,opt,name=have,proto3" json:"have,omitempty"`                    // the Secret.id that this workload was given before
@@ -1082,7 +1172,7 @@ type ReadSecretRequest struct {
 
 func (x *ReadSecretRequest) Reset() {
 	*x = ReadSecretRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1094,7 +1184,7 @@ func (x *ReadSecretRequest) String() string {
 func (*ReadSecretRequest) ProtoMessage() {}
 
 func (x *ReadSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[14]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1107,10 +1197,10 @@ func (x *ReadSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadSecretRequest.ProtoReflect.Descriptor instead.
 func (*ReadSecretRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{14}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
 }
 
-func (x *ReadSecretRequest) GetEvidence() *v1.Evidence {
+func (x *ReadSecretRequest) GetEvidence() *v11.Evidence {
 	if x != nil {
 		return x.Evidence
 	}
@@ -1164,10 +1254,10 @@ type ReadSecretResponse struct {
 	Revision       uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the state that was decided on
 	BundleSequence uint64                 `protobuf:"varint,2,opt,name=bundle_sequence,json=bundleSequence,proto3" json:"bundle_sequence,omitempty"`
 	// The decision against the read. Faults that may pass, and evidence that cannot be verified, are the call's status.
-	Refused   *v1.Error `protobuf:"bytes,3,opt,name=refused,proto3" json:"refused,omitempty"`
-	Unchanged bool      `protobuf:"varint,4,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // "have" still counts; the secret has no value
-	Secret    *Secret   `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
-	Reader    string    `protobuf:"bytes,6,opt,name=reader,proto3" json:"reader,omitempty"` // which of the workload's several SPIFFE IDs the policy names; empty: its first
+	Refused   *v11.Error `protobuf:"bytes,3,opt,name=refused,proto3" json:"refused,omitempty"`
+	Unchanged bool       `protobuf:"varint,4,opt,name=unchanged,proto3" json:"unchanged,omitempty"` // "have" still counts; the secret has no value
+	Secret    *Secret    `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
+	Reader    string     `protobuf:"bytes,6,opt,name=reader,proto3" json:"reader,omitempty"` // which of the workload's several SPIFFE IDs the policy names; empty: its first
 	// Those of the workload's several SPIFFE IDs that may read the secret. Empty: only reader is known to.
 	Readers       []string    `protobuf:"bytes,10,rep,name=readers,proto3" json:"readers,omitempty"`
 	Copies        []CopyState `protobuf:"varint,20,rep,packed,name=copies,proto3,enum=countersign.secret.v1.CopyState" json:"copies,omitempty"` // for each of the request; none if the policies refuse
@@ -1177,7 +1267,7 @@ type ReadSecretResponse struct {
 
 func (x *ReadSecretResponse) Reset() {
 	*x = ReadSecretResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1279,7 @@ func (x *ReadSecretResponse) String() string {
 func (*ReadSecretResponse) ProtoMessage() {}
 
 func (x *ReadSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[15]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1292,7 @@ func (x *ReadSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadSecretResponse.ProtoReflect.Descriptor instead.
 func (*ReadSecretResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{15}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReadSecretResponse) GetRevision() uint64 {
@@ -1219,7 +1309,7 @@ func (x *ReadSecretResponse) GetBundleSequence() uint64 {
 	return 0
 }
 
-func (x *ReadSecretResponse) GetRefused() *v1.Error {
+func (x *ReadSecretResponse) GetRefused() *v11.Error {
 	if x != nil {
 		return x.Refused
 	}
@@ -1264,7 +1354,7 @@ func (x *ReadSecretResponse) GetCopies() []CopyState {
 type CheckHeldRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Name   string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Proofs []*v11.Proof           `protobuf:"bytes,2,rep,name=proofs,proto3" json:"proofs,omitempty"` // one for each of the pod's SVIDs; the call fails unless all are valid
+	Proofs []*v1.Proof            `protobuf:"bytes,2,rep,name=proofs,proto3" json:"proofs,omitempty"` // one for each of the pod's SVIDs; the call fails unless all are valid
 	Copies []*Copy                `protobuf:"bytes,3,rep,name=copies,proto3" json:"copies,omitempty"` // as in ReadSecretRequest
 	// The agent has stopped serving these SVIDs, and got no new ones. An SVID whose entry is gone then allows nothing.
 	SvidsWithdrawn bool `protobuf:"varint,4,opt,name=svids_withdrawn,json=svidsWithdrawn,proto3" json:"svids_withdrawn,omitempty"`
@@ -1274,7 +1364,7 @@ type CheckHeldRequest struct {
 
 func (x *CheckHeldRequest) Reset() {
 	*x = CheckHeldRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1286,7 +1376,7 @@ func (x *CheckHeldRequest) String() string {
 func (*CheckHeldRequest) ProtoMessage() {}
 
 func (x *CheckHeldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[16]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1299,7 +1389,7 @@ func (x *CheckHeldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckHeldRequest.ProtoReflect.Descriptor instead.
 func (*CheckHeldRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{16}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CheckHeldRequest) GetName() string {
@@ -1309,7 +1399,7 @@ func (x *CheckHeldRequest) GetName() string {
 	return ""
 }
 
-func (x *CheckHeldRequest) GetProofs() []*v11.Proof {
+func (x *CheckHeldRequest) GetProofs() []*v1.Proof {
 	if x != nil {
 		return x.Proofs
 	}
@@ -1334,7 +1424,7 @@ type CheckHeldResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Revision uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the state that was decided on
 	// The policies deny the secret to the proven IDs, or all copies have ended. Its absence is no permission.
-	Refused       *v1.Error   `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`
+	Refused       *v11.Error  `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`
 	Copies        []CopyState `protobuf:"varint,3,rep,packed,name=copies,proto3,enum=countersign.secret.v1.CopyState" json:"copies,omitempty"` // as in ReadSecretResponse
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1342,7 +1432,7 @@ type CheckHeldResponse struct {
 
 func (x *CheckHeldResponse) Reset() {
 	*x = CheckHeldResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1354,7 +1444,7 @@ func (x *CheckHeldResponse) String() string {
 func (*CheckHeldResponse) ProtoMessage() {}
 
 func (x *CheckHeldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[17]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1367,7 +1457,7 @@ func (x *CheckHeldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckHeldResponse.ProtoReflect.Descriptor instead.
 func (*CheckHeldResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{17}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CheckHeldResponse) GetRevision() uint64 {
@@ -1377,7 +1467,7 @@ func (x *CheckHeldResponse) GetRevision() uint64 {
 	return 0
 }
 
-func (x *CheckHeldResponse) GetRefused() *v1.Error {
+func (x *CheckHeldResponse) GetRefused() *v11.Error {
 	if x != nil {
 		return x.Refused
 	}
@@ -1393,7 +1483,7 @@ func (x *CheckHeldResponse) GetCopies() []CopyState {
 
 type WriteSecretRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	Evidence      *v11.Evidence          `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	Put           *PutRequest            `protobuf:"bytes,2,opt,name=put,proto3" json:"put,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1401,7 +1491,7 @@ type WriteSecretRequest struct {
 
 func (x *WriteSecretRequest) Reset() {
 	*x = WriteSecretRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1503,7 @@ func (x *WriteSecretRequest) String() string {
 func (*WriteSecretRequest) ProtoMessage() {}
 
 func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[18]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,10 +1516,10 @@ func (x *WriteSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteSecretRequest.ProtoReflect.Descriptor instead.
 func (*WriteSecretRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{18}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *WriteSecretRequest) GetEvidence() *v1.Evidence {
+func (x *WriteSecretRequest) GetEvidence() *v11.Evidence {
 	if x != nil {
 		return x.Evidence
 	}
@@ -1445,7 +1535,7 @@ func (x *WriteSecretRequest) GetPut() *PutRequest {
 
 type ListSecretNamesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	Evidence      *v11.Evidence          `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	List          *ListRequest           `protobuf:"bytes,2,opt,name=list,proto3" json:"list,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1453,7 +1543,7 @@ type ListSecretNamesRequest struct {
 
 func (x *ListSecretNamesRequest) Reset() {
 	*x = ListSecretNamesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1465,7 +1555,7 @@ func (x *ListSecretNamesRequest) String() string {
 func (*ListSecretNamesRequest) ProtoMessage() {}
 
 func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[19]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1478,10 +1568,10 @@ func (x *ListSecretNamesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSecretNamesRequest.ProtoReflect.Descriptor instead.
 func (*ListSecretNamesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{19}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *ListSecretNamesRequest) GetEvidence() *v1.Evidence {
+func (x *ListSecretNamesRequest) GetEvidence() *v11.Evidence {
 	if x != nil {
 		return x.Evidence
 	}
@@ -1497,7 +1587,7 @@ func (x *ListSecretNamesRequest) GetList() *ListRequest {
 
 type UseTransitRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Evidence      *v1.Evidence           `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
+	Evidence      *v11.Evidence          `protobuf:"bytes,1,opt,name=evidence,proto3" json:"evidence,omitempty"`
 	Transit       *TransitRequest        `protobuf:"bytes,2,opt,name=transit,proto3" json:"transit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1505,7 +1595,7 @@ type UseTransitRequest struct {
 
 func (x *UseTransitRequest) Reset() {
 	*x = UseTransitRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1517,7 +1607,7 @@ func (x *UseTransitRequest) String() string {
 func (*UseTransitRequest) ProtoMessage() {}
 
 func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[20]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1530,10 +1620,10 @@ func (x *UseTransitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UseTransitRequest.ProtoReflect.Descriptor instead.
 func (*UseTransitRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{20}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *UseTransitRequest) GetEvidence() *v1.Evidence {
+func (x *UseTransitRequest) GetEvidence() *v11.Evidence {
 	if x != nil {
 		return x.Evidence
 	}
@@ -1557,7 +1647,7 @@ type ChangesRequest struct {
 
 func (x *ChangesRequest) Reset() {
 	*x = ChangesRequest{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1569,7 +1659,7 @@ func (x *ChangesRequest) String() string {
 func (*ChangesRequest) ProtoMessage() {}
 
 func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[21]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1582,7 +1672,7 @@ func (x *ChangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesRequest.ProtoReflect.Descriptor instead.
 func (*ChangesRequest) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{21}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ChangesRequest) GetWatch() []string {
@@ -1608,7 +1698,7 @@ type ChangesResponse struct {
 
 func (x *ChangesResponse) Reset() {
 	*x = ChangesResponse{}
-	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1620,7 +1710,7 @@ func (x *ChangesResponse) String() string {
 func (*ChangesResponse) ProtoMessage() {}
 
 func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_secret_v1_secret_proto_msgTypes[22]
+	mi := &file_api_secret_v1_secret_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1633,7 +1723,7 @@ func (x *ChangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesResponse.ProtoReflect.Descriptor instead.
 func (*ChangesResponse) Descriptor() ([]byte, []int) {
-	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{22}
+	return file_api_secret_v1_secret_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ChangesResponse) GetNames() []string {
@@ -1663,20 +1753,25 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x129\n" +
 	"\n" +
 	"refresh_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\trefreshAt\x12\x18\n" +
-	"\areceipt\x18\x14 \x01(\tR\areceipt\"\xfb\x02\n" +
+	"\areceipt\x18\x14 \x01(\tR\areceipt\"\x9a\x03\n" +
 	"\fWatchRequest\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\x12A\n" +
 	"\x04have\x18\x02 \x03(\v2-.countersign.secret.v1.WatchRequest.HaveEntryR\x04have\x12\x1d\n" +
 	"\n" +
 	"own_logins\x18\x03 \x01(\bR\townLogins\x12M\n" +
 	"\breceipts\x18\x14 \x03(\v21.countersign.secret.v1.WatchRequest.ReceiptsEntryR\breceipts\x12.\n" +
-	"\x04uses\x18\x15 \x03(\v2\x1a.countersign.secret.v1.UseR\x04uses\x1a7\n" +
+	"\x04uses\x18\x15 \x03(\v2\x1a.countersign.secret.v1.UseR\x04uses\x12\x1d\n" +
+	"\n" +
+	"calls_hold\x18\x1e \x01(\bR\tcallsHold\x1a7\n" +
 	"\tHaveEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a;\n" +
 	"\rReceiptsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9c\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"B\n" +
+	"\vHoldRequest\x123\n" +
+	"\x04held\x18\x01 \x03(\v2\x1f.countersign.node.v1.HeldSecretR\x04held\"\x0e\n" +
+	"\fHoldResponse\"\x9c\x01\n" +
 	"\x03Use\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1a\n" +
@@ -1784,10 +1879,11 @@ const file_api_secret_v1_secret_proto_rawDesc = "" +
 	"\tCopyState\x12\x14\n" +
 	"\x10COPY_STATE_ENDED\x10\x00\x12\x14\n" +
 	"\x10COPY_STATE_VALID\x10\x01\x12\x13\n" +
-	"\x0fCOPY_STATE_LOST\x10\x022\x9a\x03\n" +
+	"\x0fCOPY_STATE_LOST\x10\x022\xef\x03\n" +
 	"\aSecrets\x12G\n" +
 	"\x03Get\x12!.countersign.secret.v1.GetRequest\x1a\x1d.countersign.secret.v1.Secret\x12M\n" +
-	"\x05Watch\x12#.countersign.secret.v1.WatchRequest\x1a\x1d.countersign.secret.v1.Update0\x01\x12L\n" +
+	"\x05Watch\x12#.countersign.secret.v1.WatchRequest\x1a\x1d.countersign.secret.v1.Update0\x01\x12S\n" +
+	"\x04Hold\x12\".countersign.secret.v1.HoldRequest\x1a#.countersign.secret.v1.HoldResponse(\x010\x01\x12L\n" +
 	"\x03Put\x12!.countersign.secret.v1.PutRequest\x1a\".countersign.secret.v1.PutResponse\x12O\n" +
 	"\x04List\x12\".countersign.secret.v1.ListRequest\x1a#.countersign.secret.v1.ListResponse\x12X\n" +
 	"\aTransit\x12%.countersign.secret.v1.TransitRequest\x1a&.countersign.secret.v1.TransitResponse2\xce\x04\n" +
@@ -1814,97 +1910,103 @@ func file_api_secret_v1_secret_proto_rawDescGZIP() []byte {
 }
 
 var file_api_secret_v1_secret_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_api_secret_v1_secret_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_api_secret_v1_secret_proto_goTypes = []any{
 	(CopyState)(0),                 // 0: countersign.secret.v1.CopyState
 	(*GetRequest)(nil),             // 1: countersign.secret.v1.GetRequest
 	(*Secret)(nil),                 // 2: countersign.secret.v1.Secret
 	(*WatchRequest)(nil),           // 3: countersign.secret.v1.WatchRequest
-	(*Use)(nil),                    // 4: countersign.secret.v1.Use
-	(*Update)(nil),                 // 5: countersign.secret.v1.Update
-	(*PutRequest)(nil),             // 6: countersign.secret.v1.PutRequest
-	(*PutResponse)(nil),            // 7: countersign.secret.v1.PutResponse
-	(*ListRequest)(nil),            // 8: countersign.secret.v1.ListRequest
-	(*ListResponse)(nil),           // 9: countersign.secret.v1.ListResponse
-	(*TransitRequest)(nil),         // 10: countersign.secret.v1.TransitRequest
-	(*KMSProvider)(nil),            // 11: countersign.secret.v1.KMSProvider
-	(*UsedKeyVersion)(nil),         // 12: countersign.secret.v1.UsedKeyVersion
-	(*TransitResponse)(nil),        // 13: countersign.secret.v1.TransitResponse
-	(*Copy)(nil),                   // 14: countersign.secret.v1.Copy
-	(*ReadSecretRequest)(nil),      // 15: countersign.secret.v1.ReadSecretRequest
-	(*ReadSecretResponse)(nil),     // 16: countersign.secret.v1.ReadSecretResponse
-	(*CheckHeldRequest)(nil),       // 17: countersign.secret.v1.CheckHeldRequest
-	(*CheckHeldResponse)(nil),      // 18: countersign.secret.v1.CheckHeldResponse
-	(*WriteSecretRequest)(nil),     // 19: countersign.secret.v1.WriteSecretRequest
-	(*ListSecretNamesRequest)(nil), // 20: countersign.secret.v1.ListSecretNamesRequest
-	(*UseTransitRequest)(nil),      // 21: countersign.secret.v1.UseTransitRequest
-	(*ChangesRequest)(nil),         // 22: countersign.secret.v1.ChangesRequest
-	(*ChangesResponse)(nil),        // 23: countersign.secret.v1.ChangesResponse
-	nil,                            // 24: countersign.secret.v1.WatchRequest.HaveEntry
-	nil,                            // 25: countersign.secret.v1.WatchRequest.ReceiptsEntry
-	(*timestamppb.Timestamp)(nil),  // 26: google.protobuf.Timestamp
-	(*v1.Error)(nil),               // 27: countersign.workload.v1.Error
-	(*v1.Evidence)(nil),            // 28: countersign.workload.v1.Evidence
-	(*v11.Proof)(nil),              // 29: countersign.node.v1.Proof
+	(*HoldRequest)(nil),            // 4: countersign.secret.v1.HoldRequest
+	(*HoldResponse)(nil),           // 5: countersign.secret.v1.HoldResponse
+	(*Use)(nil),                    // 6: countersign.secret.v1.Use
+	(*Update)(nil),                 // 7: countersign.secret.v1.Update
+	(*PutRequest)(nil),             // 8: countersign.secret.v1.PutRequest
+	(*PutResponse)(nil),            // 9: countersign.secret.v1.PutResponse
+	(*ListRequest)(nil),            // 10: countersign.secret.v1.ListRequest
+	(*ListResponse)(nil),           // 11: countersign.secret.v1.ListResponse
+	(*TransitRequest)(nil),         // 12: countersign.secret.v1.TransitRequest
+	(*KMSProvider)(nil),            // 13: countersign.secret.v1.KMSProvider
+	(*UsedKeyVersion)(nil),         // 14: countersign.secret.v1.UsedKeyVersion
+	(*TransitResponse)(nil),        // 15: countersign.secret.v1.TransitResponse
+	(*Copy)(nil),                   // 16: countersign.secret.v1.Copy
+	(*ReadSecretRequest)(nil),      // 17: countersign.secret.v1.ReadSecretRequest
+	(*ReadSecretResponse)(nil),     // 18: countersign.secret.v1.ReadSecretResponse
+	(*CheckHeldRequest)(nil),       // 19: countersign.secret.v1.CheckHeldRequest
+	(*CheckHeldResponse)(nil),      // 20: countersign.secret.v1.CheckHeldResponse
+	(*WriteSecretRequest)(nil),     // 21: countersign.secret.v1.WriteSecretRequest
+	(*ListSecretNamesRequest)(nil), // 22: countersign.secret.v1.ListSecretNamesRequest
+	(*UseTransitRequest)(nil),      // 23: countersign.secret.v1.UseTransitRequest
+	(*ChangesRequest)(nil),         // 24: countersign.secret.v1.ChangesRequest
+	(*ChangesResponse)(nil),        // 25: countersign.secret.v1.ChangesResponse
+	nil,                            // 26: countersign.secret.v1.WatchRequest.HaveEntry
+	nil,                            // 27: countersign.secret.v1.WatchRequest.ReceiptsEntry
+	(*timestamppb.Timestamp)(nil),  // 28: google.protobuf.Timestamp
+	(*v1.HeldSecret)(nil),          // 29: countersign.node.v1.HeldSecret
+	(*v11.Error)(nil),              // 30: countersign.workload.v1.Error
+	(*v11.Evidence)(nil),           // 31: countersign.workload.v1.Evidence
+	(*v1.Proof)(nil),               // 32: countersign.node.v1.Proof
 }
 var file_api_secret_v1_secret_proto_depIdxs = []int32{
-	26, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
-	26, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
-	26, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
-	24, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
-	25, // 4: countersign.secret.v1.WatchRequest.receipts:type_name -> countersign.secret.v1.WatchRequest.ReceiptsEntry
-	4,  // 5: countersign.secret.v1.WatchRequest.uses:type_name -> countersign.secret.v1.Use
-	2,  // 6: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
-	27, // 7: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
-	26, // 8: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
-	26, // 9: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
-	11, // 10: countersign.secret.v1.TransitRequest.kms:type_name -> countersign.secret.v1.KMSProvider
-	12, // 11: countersign.secret.v1.KMSProvider.used:type_name -> countersign.secret.v1.UsedKeyVersion
-	26, // 12: countersign.secret.v1.UsedKeyVersion.created_at:type_name -> google.protobuf.Timestamp
-	26, // 13: countersign.secret.v1.TransitResponse.key_created_at:type_name -> google.protobuf.Timestamp
-	28, // 14: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	1,  // 15: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
-	14, // 16: countersign.secret.v1.ReadSecretRequest.copies:type_name -> countersign.secret.v1.Copy
-	27, // 17: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
-	2,  // 18: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
-	0,  // 19: countersign.secret.v1.ReadSecretResponse.copies:type_name -> countersign.secret.v1.CopyState
-	29, // 20: countersign.secret.v1.CheckHeldRequest.proofs:type_name -> countersign.node.v1.Proof
-	14, // 21: countersign.secret.v1.CheckHeldRequest.copies:type_name -> countersign.secret.v1.Copy
-	27, // 22: countersign.secret.v1.CheckHeldResponse.refused:type_name -> countersign.workload.v1.Error
-	0,  // 23: countersign.secret.v1.CheckHeldResponse.copies:type_name -> countersign.secret.v1.CopyState
-	28, // 24: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	6,  // 25: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
-	28, // 26: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	8,  // 27: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
-	28, // 28: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
-	10, // 29: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
-	1,  // 30: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
-	3,  // 31: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
-	6,  // 32: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
-	8,  // 33: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
-	10, // 34: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
-	15, // 35: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
-	19, // 36: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
-	20, // 37: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
-	21, // 38: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
-	22, // 39: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
-	17, // 40: countersign.secret.v1.Broker.CheckHeld:input_type -> countersign.secret.v1.CheckHeldRequest
-	2,  // 41: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
-	5,  // 42: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
-	7,  // 43: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
-	9,  // 44: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
-	13, // 45: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
-	16, // 46: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
-	7,  // 47: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
-	9,  // 48: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
-	13, // 49: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
-	23, // 50: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
-	18, // 51: countersign.secret.v1.Broker.CheckHeld:output_type -> countersign.secret.v1.CheckHeldResponse
-	41, // [41:52] is the sub-list for method output_type
-	30, // [30:41] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	28, // 0: countersign.secret.v1.Secret.created_at:type_name -> google.protobuf.Timestamp
+	28, // 1: countersign.secret.v1.Secret.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 2: countersign.secret.v1.Secret.refresh_at:type_name -> google.protobuf.Timestamp
+	26, // 3: countersign.secret.v1.WatchRequest.have:type_name -> countersign.secret.v1.WatchRequest.HaveEntry
+	27, // 4: countersign.secret.v1.WatchRequest.receipts:type_name -> countersign.secret.v1.WatchRequest.ReceiptsEntry
+	6,  // 5: countersign.secret.v1.WatchRequest.uses:type_name -> countersign.secret.v1.Use
+	29, // 6: countersign.secret.v1.HoldRequest.held:type_name -> countersign.node.v1.HeldSecret
+	2,  // 7: countersign.secret.v1.Update.secret:type_name -> countersign.secret.v1.Secret
+	30, // 8: countersign.secret.v1.Update.withdrawn:type_name -> countersign.workload.v1.Error
+	28, // 9: countersign.secret.v1.Update.identity_ends_at:type_name -> google.protobuf.Timestamp
+	28, // 10: countersign.secret.v1.PutResponse.expires_at:type_name -> google.protobuf.Timestamp
+	13, // 11: countersign.secret.v1.TransitRequest.kms:type_name -> countersign.secret.v1.KMSProvider
+	14, // 12: countersign.secret.v1.KMSProvider.used:type_name -> countersign.secret.v1.UsedKeyVersion
+	28, // 13: countersign.secret.v1.UsedKeyVersion.created_at:type_name -> google.protobuf.Timestamp
+	28, // 14: countersign.secret.v1.TransitResponse.key_created_at:type_name -> google.protobuf.Timestamp
+	31, // 15: countersign.secret.v1.ReadSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	1,  // 16: countersign.secret.v1.ReadSecretRequest.get:type_name -> countersign.secret.v1.GetRequest
+	16, // 17: countersign.secret.v1.ReadSecretRequest.copies:type_name -> countersign.secret.v1.Copy
+	30, // 18: countersign.secret.v1.ReadSecretResponse.refused:type_name -> countersign.workload.v1.Error
+	2,  // 19: countersign.secret.v1.ReadSecretResponse.secret:type_name -> countersign.secret.v1.Secret
+	0,  // 20: countersign.secret.v1.ReadSecretResponse.copies:type_name -> countersign.secret.v1.CopyState
+	32, // 21: countersign.secret.v1.CheckHeldRequest.proofs:type_name -> countersign.node.v1.Proof
+	16, // 22: countersign.secret.v1.CheckHeldRequest.copies:type_name -> countersign.secret.v1.Copy
+	30, // 23: countersign.secret.v1.CheckHeldResponse.refused:type_name -> countersign.workload.v1.Error
+	0,  // 24: countersign.secret.v1.CheckHeldResponse.copies:type_name -> countersign.secret.v1.CopyState
+	31, // 25: countersign.secret.v1.WriteSecretRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	8,  // 26: countersign.secret.v1.WriteSecretRequest.put:type_name -> countersign.secret.v1.PutRequest
+	31, // 27: countersign.secret.v1.ListSecretNamesRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	10, // 28: countersign.secret.v1.ListSecretNamesRequest.list:type_name -> countersign.secret.v1.ListRequest
+	31, // 29: countersign.secret.v1.UseTransitRequest.evidence:type_name -> countersign.workload.v1.Evidence
+	12, // 30: countersign.secret.v1.UseTransitRequest.transit:type_name -> countersign.secret.v1.TransitRequest
+	1,  // 31: countersign.secret.v1.Secrets.Get:input_type -> countersign.secret.v1.GetRequest
+	3,  // 32: countersign.secret.v1.Secrets.Watch:input_type -> countersign.secret.v1.WatchRequest
+	4,  // 33: countersign.secret.v1.Secrets.Hold:input_type -> countersign.secret.v1.HoldRequest
+	8,  // 34: countersign.secret.v1.Secrets.Put:input_type -> countersign.secret.v1.PutRequest
+	10, // 35: countersign.secret.v1.Secrets.List:input_type -> countersign.secret.v1.ListRequest
+	12, // 36: countersign.secret.v1.Secrets.Transit:input_type -> countersign.secret.v1.TransitRequest
+	17, // 37: countersign.secret.v1.Broker.ReadSecret:input_type -> countersign.secret.v1.ReadSecretRequest
+	21, // 38: countersign.secret.v1.Broker.WriteSecret:input_type -> countersign.secret.v1.WriteSecretRequest
+	22, // 39: countersign.secret.v1.Broker.ListSecretNames:input_type -> countersign.secret.v1.ListSecretNamesRequest
+	23, // 40: countersign.secret.v1.Broker.UseTransit:input_type -> countersign.secret.v1.UseTransitRequest
+	24, // 41: countersign.secret.v1.Broker.Changes:input_type -> countersign.secret.v1.ChangesRequest
+	19, // 42: countersign.secret.v1.Broker.CheckHeld:input_type -> countersign.secret.v1.CheckHeldRequest
+	2,  // 43: countersign.secret.v1.Secrets.Get:output_type -> countersign.secret.v1.Secret
+	7,  // 44: countersign.secret.v1.Secrets.Watch:output_type -> countersign.secret.v1.Update
+	5,  // 45: countersign.secret.v1.Secrets.Hold:output_type -> countersign.secret.v1.HoldResponse
+	9,  // 46: countersign.secret.v1.Secrets.Put:output_type -> countersign.secret.v1.PutResponse
+	11, // 47: countersign.secret.v1.Secrets.List:output_type -> countersign.secret.v1.ListResponse
+	15, // 48: countersign.secret.v1.Secrets.Transit:output_type -> countersign.secret.v1.TransitResponse
+	18, // 49: countersign.secret.v1.Broker.ReadSecret:output_type -> countersign.secret.v1.ReadSecretResponse
+	9,  // 50: countersign.secret.v1.Broker.WriteSecret:output_type -> countersign.secret.v1.PutResponse
+	11, // 51: countersign.secret.v1.Broker.ListSecretNames:output_type -> countersign.secret.v1.ListResponse
+	15, // 52: countersign.secret.v1.Broker.UseTransit:output_type -> countersign.secret.v1.TransitResponse
+	25, // 53: countersign.secret.v1.Broker.Changes:output_type -> countersign.secret.v1.ChangesResponse
+	20, // 54: countersign.secret.v1.Broker.CheckHeld:output_type -> countersign.secret.v1.CheckHeldResponse
+	43, // [43:55] is the sub-list for method output_type
+	31, // [31:43] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_api_secret_v1_secret_proto_init() }
@@ -1912,14 +2014,14 @@ func file_api_secret_v1_secret_proto_init() {
 	if File_api_secret_v1_secret_proto != nil {
 		return
 	}
-	file_api_secret_v1_secret_proto_msgTypes[5].OneofWrappers = []any{}
+	file_api_secret_v1_secret_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_secret_v1_secret_proto_rawDesc), len(file_api_secret_v1_secret_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

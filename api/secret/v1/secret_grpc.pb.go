@@ -23,6 +23,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Secrets_Get_FullMethodName     = "/countersign.secret.v1.Secrets/Get"
 	Secrets_Watch_FullMethodName   = "/countersign.secret.v1.Secrets/Watch"
+	Secrets_Hold_FullMethodName    = "/countersign.secret.v1.Secrets/Hold"
 	Secrets_Put_FullMethodName     = "/countersign.secret.v1.Secrets/Put"
 	Secrets_List_FullMethodName    = "/countersign.secret.v1.Secrets/List"
 	Secrets_Transit_FullMethodName = "/countersign.secret.v1.Secrets/Transit"
@@ -37,6 +38,8 @@ type SecretsClient interface {
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Secret, error)
 	// Watch sends the state of each name, and again whenever it changes or the workload's SVIDs are renewed.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Update], error)
+	// Hold tells the agent which versions the caller's program has, for as long as the stream lasts. It delivers nothing.
+	Hold(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HoldRequest, HoldResponse], error)
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	Transit(ctx context.Context, in *TransitRequest, opts ...grpc.CallOption) (*TransitResponse, error)
@@ -79,6 +82,19 @@ func (c *secretsClient) Watch(ctx context.Context, in *WatchRequest, opts ...grp
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Secrets_WatchClient = grpc.ServerStreamingClient[Update]
 
+func (c *secretsClient) Hold(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HoldRequest, HoldResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Secrets_ServiceDesc.Streams[1], Secrets_Hold_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[HoldRequest, HoldResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Secrets_HoldClient = grpc.BidiStreamingClient[HoldRequest, HoldResponse]
+
 func (c *secretsClient) Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PutResponse)
@@ -118,6 +134,8 @@ type SecretsServer interface {
 	Get(context.Context, *GetRequest) (*Secret, error)
 	// Watch sends the state of each name, and again whenever it changes or the workload's SVIDs are renewed.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error
+	// Hold tells the agent which versions the caller's program has, for as long as the stream lasts. It delivers nothing.
+	Hold(grpc.BidiStreamingServer[HoldRequest, HoldResponse]) error
 	Put(context.Context, *PutRequest) (*PutResponse, error)
 	List(context.Context, *ListRequest) (*ListResponse, error)
 	Transit(context.Context, *TransitRequest) (*TransitResponse, error)
@@ -136,6 +154,9 @@ func (UnimplementedSecretsServer) Get(context.Context, *GetRequest) (*Secret, er
 }
 func (UnimplementedSecretsServer) Watch(*WatchRequest, grpc.ServerStreamingServer[Update]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedSecretsServer) Hold(grpc.BidiStreamingServer[HoldRequest, HoldResponse]) error {
+	return status.Error(codes.Unimplemented, "method Hold not implemented")
 }
 func (UnimplementedSecretsServer) Put(context.Context, *PutRequest) (*PutResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Put not implemented")
@@ -195,6 +216,13 @@ func _Secrets_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Secrets_WatchServer = grpc.ServerStreamingServer[Update]
+
+func _Secrets_Hold_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(SecretsServer).Hold(&grpc.GenericServerStream[HoldRequest, HoldResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Secrets_HoldServer = grpc.BidiStreamingServer[HoldRequest, HoldResponse]
 
 func _Secrets_Put_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PutRequest)
@@ -279,6 +307,12 @@ var Secrets_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Watch",
 			Handler:       _Secrets_Watch_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "Hold",
+			Handler:       _Secrets_Hold_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "api/secret/v1/secret.proto",

@@ -1,0 +1,16 @@
+package secretcopy
+
+// These limits apply to an agent's report of the versions that its workloads hold.
+const (
+	// MaxHeldBytes bounds the sum of HeldBytes. It keeps a report below gRPC's limit of 4 MiB, and holds about 16,000
+	// typical items.
+	MaxHeldBytes = 3 << 20
+	// MaxVersionID exceeds the length of every ID that a member gives a version.
+	MaxVersionID = 128
+)
+
+// HeldBytes is at least the encoded size of one item of a report.
+func HeldBytes(name, spiffeID, versionID string) int {
+	const numbersAndFraming = 64
+	return len(name) + len(spiffeID) + len(versionID) + numbersAndFraming
+}
