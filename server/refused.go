@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -41,7 +42,7 @@ func (s *Server) hasSecret(ids []string, name string) bool {
 	return err == nil && (newest.ExpiresAt.IsZero() || s.cfg.Now().Before(newest.ExpiresAt))
 }
 
-// trackedAudit shows package refused the refusals that the services record anyway.
+// trackedAudit shows the packages refused and worked the events that the services record anyway.
 type trackedAudit struct {
 	rpc.Audit
 	server *Server
@@ -50,6 +51,30 @@ type trackedAudit struct {
 func (a trackedAudit) Note(kind string, e audit.Event) {
 	a.server.refused.Note(kind, &e)
 	a.Audit.Note(kind, e)
+}
+
+func (a trackedAudit) Record(ctx context.Context, events ...audit.Event) error {
+	if err := a.Audit.Record(ctx, events...); err != nil {
+		return err
+	}
+
+	for i := range events {
+		a.server.worked.Note(&events[i])
+	}
+	return nil
+}
+
+// readOwnLog takes turns with the other readers of this member's audit log.
+func (s *Server) readOwnLog(ctx context.Context, f audit.Filter, each func(*audit.Record)) (gaps []string) {
+	scan := rules.Scan{Filter: f, What: "earlier uses", Each: each}
+	for {
+		missing, more := s.rules.ScanLog(ctx, scan)
+		gaps = append(gaps, missing...)
+		if more == nil {
+			return gaps
+		}
+		scan.After = more
+	}
 }
 
 // NoteDistrust is for ListenConfig.Distrusted.

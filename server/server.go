@@ -52,6 +52,7 @@ import (
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/sites"
+	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
@@ -90,6 +91,7 @@ type Server struct {
 	copies     *copies.Service
 	gather     *gather.Service
 	refused    *refused.Tracker
+	worked     *worked.Memory
 	nodeCerts  *nodecerts.Checker
 	transit    *transit.Service
 	databases  *databases.Service
@@ -187,6 +189,7 @@ func (s *Server) Run(ctx context.Context) error {
 		return nil
 	})
 	g.Go(func() error { s.anchors.Run(ctx); return nil })
+	g.Go(func() error { s.worked.Run(ctx); return nil })
 	g.Go(func() error { endStart(ctx, s.Ready, s.started); return nil })
 	g.Go(func() error {
 		<-ctx.Done()

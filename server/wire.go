@@ -52,6 +52,7 @@ import (
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/syncs"
+	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/logging"
@@ -91,6 +92,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.scopes = scopes.New(demand(m, scopes.Config{
 		TrustDomain: c.TrustDomain, State: c.State, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
 	}))
+	s.worked = worked.New(demand(m, worked.Config{Now: c.Now, ReadLog: s.readOwnLog}))
 	tracked := trackedAudit{c.Audit, s}
 	s.rpc, err = rpc.New(demand(m, rpc.Config{
 		Policy: s.access, Audit: tracked, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
@@ -117,7 +119,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}
 	s.holders = s.newHolders(m)
 	s.issuance = issuance.New(demand(m, issuance.Config{
-		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: c.Audit, Pods: c.Pods, Access: s.access,
+		Self: c.Self, State: c.State, CA: c.CA, RPC: s.rpc, Audit: tracked, Pods: c.Pods, Access: s.access,
 		Ledger: s.ledger, Ready: s.Ready, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,
 		Providers: s.providers, RecordHeld: s.ledger.RecordHeld, ReadBarrier: cluster.ReadBarrier,
 		Federated: func(who rpc.Call, results []*workloadv1.X509Result) []*workloadv1.Bundle {

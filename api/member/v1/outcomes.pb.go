@@ -274,7 +274,6 @@ type Outcome_Success struct {
 	Id            string                 `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`             // the SPIFFE ID that was issued
 	Grant         string                 `protobuf:"bytes,4,opt,name=grant,proto3" json:"grant,omitempty"`       // the intention, entry or policy that allowed it
 	GrantRevision uint64                 `protobuf:"varint,5,opt,name=grant_revision,json=grantRevision,proto3" json:"grant_revision,omitempty"`
-	GrantExpires  *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=grant_expires,json=grantExpires,proto3" json:"grant_expires,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -342,13 +341,6 @@ func (x *Outcome_Success) GetGrantRevision() uint64 {
 		return x.GrantRevision
 	}
 	return 0
-}
-
-func (x *Outcome_Success) GetGrantExpires() *timestamppb.Timestamp {
-	if x != nil {
-		return x.GrantExpires
-	}
-	return nil
 }
 
 // Failures is a run of failures that has not ended.
@@ -467,19 +459,18 @@ const file_api_member_v1_outcomes_proto_rawDesc = "" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12\x0e\n" +
 	"\x02of\x18\x03 \x01(\tR\x02of\x12\x12\n" +
 	"\x04port\x18\x04 \x01(\rR\x04port\x12\x16\n" +
-	"\x06detail\x18\x05 \x01(\tR\x06detail\"\xc8\x05\n" +
+	"\x06detail\x18\x05 \x01(\tR\x06detail\"\x87\x05\n" +
 	"\aOutcome\x12,\n" +
 	"\x03use\x18\x01 \x01(\v2\x1a.countersign.member.v1.UseR\x03use\x12@\n" +
 	"\asuccess\x18\x02 \x01(\v2&.countersign.member.v1.Outcome.SuccessR\asuccess\x12C\n" +
 	"\bfailures\x18\x03 \x01(\v2'.countersign.member.v1.Outcome.FailuresR\bfailures\x12\x16\n" +
-	"\x06served\x18\x04 \x01(\bR\x06served\x1a\x85\x02\n" +
+	"\x06served\x18\x04 \x01(\bR\x06served\x1a\xc4\x01\n" +
 	"\aSuccess\x124\n" +
 	"\aallowed\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\aallowed\x126\n" +
 	"\banswered\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\banswered\x12\x0e\n" +
 	"\x02id\x18\x03 \x01(\tR\x02id\x12\x14\n" +
 	"\x05grant\x18\x04 \x01(\tR\x05grant\x12%\n" +
-	"\x0egrant_revision\x18\x05 \x01(\x04R\rgrantRevision\x12?\n" +
-	"\rgrant_expires\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fgrantExpires\x1a\xe7\x01\n" +
+	"\x0egrant_revision\x18\x05 \x01(\x04R\rgrantRevision\x1a\xe7\x01\n" +
 	"\bFailures\x120\n" +
 	"\x05times\x18\x01 \x03(\v2\x1a.google.protobuf.TimestampR\x05times\x12\x14\n" +
 	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x16\n" +
@@ -515,22 +506,21 @@ var file_api_member_v1_outcomes_proto_goTypes = []any{
 	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
 }
 var file_api_member_v1_outcomes_proto_depIdxs = []int32{
-	2,  // 0: countersign.member.v1.OwnOutcomesRequest.uses:type_name -> countersign.member.v1.Use
-	3,  // 1: countersign.member.v1.OwnOutcomesResponse.outcomes:type_name -> countersign.member.v1.Outcome
-	2,  // 2: countersign.member.v1.Outcome.use:type_name -> countersign.member.v1.Use
-	4,  // 3: countersign.member.v1.Outcome.success:type_name -> countersign.member.v1.Outcome.Success
-	5,  // 4: countersign.member.v1.Outcome.failures:type_name -> countersign.member.v1.Outcome.Failures
-	6,  // 5: countersign.member.v1.Outcome.Success.allowed:type_name -> google.protobuf.Timestamp
-	6,  // 6: countersign.member.v1.Outcome.Success.answered:type_name -> google.protobuf.Timestamp
-	6,  // 7: countersign.member.v1.Outcome.Success.grant_expires:type_name -> google.protobuf.Timestamp
-	6,  // 8: countersign.member.v1.Outcome.Failures.times:type_name -> google.protobuf.Timestamp
-	0,  // 9: countersign.member.v1.Outcomes.OwnOutcomes:input_type -> countersign.member.v1.OwnOutcomesRequest
-	1,  // 10: countersign.member.v1.Outcomes.OwnOutcomes:output_type -> countersign.member.v1.OwnOutcomesResponse
-	10, // [10:11] is the sub-list for method output_type
-	9,  // [9:10] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	2, // 0: countersign.member.v1.OwnOutcomesRequest.uses:type_name -> countersign.member.v1.Use
+	3, // 1: countersign.member.v1.OwnOutcomesResponse.outcomes:type_name -> countersign.member.v1.Outcome
+	2, // 2: countersign.member.v1.Outcome.use:type_name -> countersign.member.v1.Use
+	4, // 3: countersign.member.v1.Outcome.success:type_name -> countersign.member.v1.Outcome.Success
+	5, // 4: countersign.member.v1.Outcome.failures:type_name -> countersign.member.v1.Outcome.Failures
+	6, // 5: countersign.member.v1.Outcome.Success.allowed:type_name -> google.protobuf.Timestamp
+	6, // 6: countersign.member.v1.Outcome.Success.answered:type_name -> google.protobuf.Timestamp
+	6, // 7: countersign.member.v1.Outcome.Failures.times:type_name -> google.protobuf.Timestamp
+	0, // 8: countersign.member.v1.Outcomes.OwnOutcomes:input_type -> countersign.member.v1.OwnOutcomesRequest
+	1, // 9: countersign.member.v1.Outcomes.OwnOutcomes:output_type -> countersign.member.v1.OwnOutcomesResponse
+	9, // [9:10] is the sub-list for method output_type
+	8, // [8:9] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_outcomes_proto_init() }
