@@ -1791,6 +1791,7 @@ type RulesAck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SpiffeId      string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
 	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	ProxyRunning  bool                   `protobuf:"varint,3,opt,name=proxy_running,json=proxyRunning,proto3" json:"proxy_running,omitempty"` // a proxy follows them now; the agent acknowledges again when this changes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1837,6 +1838,13 @@ func (x *RulesAck) GetRevision() uint64 {
 		return x.Revision
 	}
 	return 0
+}
+
+func (x *RulesAck) GetProxyRunning() bool {
+	if x != nil {
+		return x.ProxyRunning
+	}
+	return false
 }
 
 // RevocationsAck says which revocations the agent enforces and passes on. It is sent again when a proxy comes or goes.
@@ -2968,10 +2976,11 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\x04size\x18\b \x01(\x04R\x04size\x12\x16\n" +
 	"\x06offset\x18\t \x01(\x04R\x06offset\x12\x12\n" +
 	"\x04part\x18\n" +
-	" \x01(\fR\x04part\"C\n" +
+	" \x01(\fR\x04part\"h\n" +
 	"\bRulesAck\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x04R\brevision\"\xbc\x01\n" +
+	"\brevision\x18\x02 \x01(\x04R\brevision\x12#\n" +
+	"\rproxy_running\x18\x03 \x01(\bR\fproxyRunning\"\xbc\x01\n" +
 	"\x0eRevocationsAck\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12\x1f\n" +
