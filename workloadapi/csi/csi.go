@@ -36,6 +36,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/workloadapi"
+	"countersign.io/countersign/workloadapi/files"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 
@@ -100,7 +101,7 @@ type Driver struct {
 	// Only tests change these.
 	mounts     mounts
 	waitLimit  time.Duration
-	minRetry   time.Duration // for keeper
+	minRetry   time.Duration // for keeper and secretKeeper
 	clockEvery time.Duration // for keeper
 	now        func() time.Time
 	step       func(name string) error // between the steps of a publication
@@ -426,8 +427,8 @@ func (d *Driver) serve(v *volume) error {
 	}
 	if v.Files {
 		v.files = &keeper{
-			v: v, dir: v.home.volume(name), source: d.cfg.Source, log: d.log, now: d.now, minRetry: d.minRetry,
-			clockEvery: d.clockEvery,
+			v: v, dir: &files.Directory{Path: v.home.volume(name)}, source: d.cfg.Source, log: d.log, now: d.now,
+			minRetry: d.minRetry, clockEvery: d.clockEvery,
 		}
 		v.files.start(d.background)
 	}

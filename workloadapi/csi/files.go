@@ -3,7 +3,6 @@ package csi
 import (
 	"bytes"
 	"context"
-	"crypto/sha256"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -36,23 +35,22 @@ const (
 // usable until they expire, just like an SVID that a program got from the socket.
 type keeper struct {
 	v          *volume
-	dir        string
+	dir        *files.Directory
 	source     workloadapi.Source
 	log        *slog.Logger
 	now        func() time.Time
 	minRetry   time.Duration // after the first failure; it doubles up to retryAtMost
-	clockEvery time.Duration // how often to check the wall clock
+	clockEvery time.Duration // how often to check the wall clock, and to compare the files with the disk
 
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 	first  chan struct{} // closed once all files are there
 
-	published []byte // a hash of the newest generation; nil: unknown. Owned by write
-
 	mu       sync.Mutex
 	update   *identity.Update // the newest
 	watchErr error            // why the stream of updates has ended
 	writeErr error            // why the files are out of date
+	denied   bool             // the members have withdrawn the identity since update
 	wake     retry.Signal     // tells write that update has changed
 	again    retry.Signal     // ends the backoff of watch early
 }
@@ -61,6 +59,7 @@ type keeper struct {
 func (k *keeper) start(ctx context.Context) {
 	ctx, k.cancel = context.WithCancel(ctx)
 	k.log = k.log.With("namespace", k.v.Pod.Namespace, "pod", k.v.Pod.Name, "volume", k.v.Volume)
+	k.dir.Log = k.log
 	k.first, k.wake, k.again = make(chan struct{}), retry.NewSignal(), retry.NewSignal()
 	k.wg.Go(func() { k.watch(unreported(ctx)) })
 	k.wg.Go(func() { k.write(ctx) })
@@ -89,11 +88,11 @@ func (k *keeper) wait(ctx context.Context) error {
 		"automatically", identity.ErrUnavailable)
 }
 
-// record stores err in watchErr or writeErr, and returns it.
-func (k *keeper) record(where *error, err error) error {
+// recordWrite stores err in writeErr, and returns it.
+func (k *keeper) recordWrite(err error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	*where = err
+	k.writeErr = err
 	return err
 }
 
@@ -116,14 +115,19 @@ func (k *keeper) watch(ctx context.Context) {
 		Message: "cannot get the SVID for a volume's files: trying again",
 		Backoff: retry.Backoff{Min: k.minRetry, Max: retryAtMost}, Wake: k.again,
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
-		return k.record(&k.watchErr, k.source.Updates(ctx, k.v.attest, func(u *identity.Update) error {
+		err := k.source.Updates(ctx, k.v.attest, func(u *identity.Update) error {
 			healthy()
 			k.mu.Lock()
 			defer k.mu.Unlock()
-			k.update, k.watchErr = u, nil
+			k.update, k.watchErr, k.denied = u, nil, false
 			k.wake.Notify()
 			return nil
-		}))
+		})
+
+		k.mu.Lock()
+		defer k.mu.Unlock()
+		k.watchErr, k.denied = err, k.denied || errors.Is(err, identity.ErrDenied)
+		return err
 	})
 }
 
@@ -138,9 +142,9 @@ func (k *keeper) write(ctx context.Context) {
 	save := task.Task{Name: "write a volume's files", Log: k.log, Message: failed, Backoff: backoff, Wake: k.wake}
 	save.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
 		k.mu.Lock()
-		u := k.update
+		u, denied := k.update, k.denied
 		k.mu.Unlock()
-		if u == nil || len(u.SVIDs) == 0 {
+		if u == nil || len(u.SVIDs) == 0 || denied { // the files of a withdrawn identity are not restored
 			return task.OnWake, nil
 		}
 		var due time.Time // when the first JWT-SVID is to be renewed
@@ -159,7 +163,7 @@ func (k *keeper) write(ctx context.Context) {
 				close(k.first)
 			}
 		}
-		err := k.record(&k.writeErr, errors.Join(unfetched, unwritten))
+		err := k.recordWrite(errors.Join(unfetched, unwritten))
 		if unwritten != nil || ctx.Err() != nil {
 			return 0, err
 		}
@@ -169,7 +173,7 @@ func (k *keeper) write(ctx context.Context) {
 		}
 		backoff.Reset()
 		if due.IsZero() {
-			return task.OnWake, nil
+			return k.clockEvery, nil
 		}
 		return min(max(due.Sub(k.now()), time.Second), k.clockEvery), nil
 	})
@@ -257,21 +261,8 @@ func (k *keeper) publish(u *identity.Update, jwts []identity.JWTSVID) error {
 		}
 	}
 	slices.SortFunc(list, func(a, b files.File) int { return strings.Compare(a.Name, b.Name) })
-	h := sha256.New()
-	for _, f := range list {
-		fmt.Fprintf(h, "%q %d\n", f.Name, len(f.Data))
-		h.Write(f.Data)
-	}
-	sum := h.Sum(nil)
-	if bytes.Equal(sum, k.published) {
-		return nil
-	}
-	k.published = nil // a failure may leave either generation
-	if err := files.Publish(k.dir, list); err != nil {
-		return err
-	}
-	k.published = sum
-	return nil
+	_, err := k.dir.Sync(list)
+	return err
 }
 
 func certificates(ders [][]byte) []byte {

@@ -19,6 +19,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/workloadapi/files"
 )
 
 // read returns a file of a volume, as a pod would.
@@ -257,7 +258,7 @@ func TestParseJWTs(t *testing.T) {
 }
 
 func TestUnchangedFilesAreNotWrittenAgain(t *testing.T) {
-	k := &keeper{v: &volume{}, dir: t.TempDir()}
+	k := &keeper{v: &volume{}, dir: &files.Directory{Path: t.TempDir()}}
 	id := spiffeid.RequireFromString("spiffe://example.org/web")
 	bundle := &identity.Bundle{X509: [][]byte{[]byte("root")}}
 	u := &identity.Update{
@@ -280,7 +281,7 @@ func TestUnchangedFilesAreNotWrittenAgain(t *testing.T) {
 		if err := k.publish(u, nil); err != nil {
 			t.Fatal(err)
 		}
-		now, err := os.Readlink(filepath.Join(k.dir, "..data"))
+		now, err := os.Readlink(filepath.Join(k.dir.Path, "..data"))
 		if err != nil || (now != last) != step.writes {
 			t.Errorf("%s: generation %q after %q (%v), want a new one: %t", step.what, now, last, err, step.writes)
 		}
@@ -294,8 +295,8 @@ func TestOnlyAFailedWriteIsAFailingTask(t *testing.T) {
 		v := newVolume(&wanted{ID: "v", Pod: pod{UID: "web"}, JWTs: []jwtFile{{Name: "db", Audience: "db"}}})
 		v.setToken([]byte("token"))
 		k := &keeper{
-			v: v, dir: t.TempDir(), source: source, log: slog.New(slog.DiscardHandler), now: time.Now,
-			minRetry: retryFirst, clockEvery: checkClockEvery,
+			v: v, dir: &files.Directory{Path: t.TempDir()}, source: source, log: slog.New(slog.DiscardHandler),
+			now: time.Now, minRetry: retryFirst, clockEvery: checkClockEvery,
 		}
 		var tasks task.Supervisor
 		k.start(tasks.Context(t.Context()))
@@ -313,12 +314,45 @@ func TestOnlyAFailedWriteIsAFailingTask(t *testing.T) {
 			}
 		}
 		expect("while the members deny the pod", identity.ErrDenied, 0)
-		if err := os.RemoveAll(k.dir); err != nil {
+		if err := os.RemoveAll(k.dir.Path); err != nil {
 			t.Fatal(err)
 		}
-		if err := os.WriteFile(k.dir, nil, 0o600); err != nil {
+		if err := os.WriteFile(k.dir.Path, nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		expect("while the volume cannot be written", nil, 1)
+	})
+}
+
+func TestRemovedFilesReturnUnlessThePodIsDenied(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		source := newSource()
+		v := newVolume(&wanted{ID: "v", Pod: pod{UID: "web"}})
+		v.setToken([]byte("token"))
+		k := &keeper{
+			v: v, dir: &files.Directory{Path: t.TempDir()}, source: source, log: slog.New(slog.DiscardHandler),
+			now: time.Now, minRetry: retryFirst, clockEvery: checkClockEvery,
+		}
+		k.start(t.Context())
+		defer k.stop()
+
+		for _, step := range []struct {
+			failure  error
+			restored bool
+		}{{nil, true}, {identity.ErrUnavailable, true}, {identity.ErrDenied, false}, {nil, true}} {
+			synctest.Wait()
+			source.set("web", step.failure)
+			time.Sleep(2 * retryAtMost)
+			synctest.Wait()
+			if err := os.RemoveAll(k.dir.Path); err != nil {
+				t.Fatal(err)
+			}
+
+			time.Sleep(checkClockEvery)
+			synctest.Wait()
+			if _, err := os.Stat(filepath.Join(k.dir.Path, "key.pem")); (err == nil) != step.restored {
+				t.Errorf("with the answer %v, got %v for the key, want it back: %t", step.failure, err, step.restored)
+			}
+		}
 	})
 }

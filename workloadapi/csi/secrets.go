@@ -80,12 +80,13 @@ func secretItems(list []secretFile) (items []secrets.Item, _ error) {
 
 // secretKeeper keeps the secrets' files of one volume.
 type secretKeeper struct {
-	log    *slog.Logger
-	cancel context.CancelFunc
-	wg     sync.WaitGroup
-	edited retry.Signal    // tells write that the folder's Set has changed
-	again  retry.Signal    // ends the backoff of follow early
-	synced retry.Broadcast // write has run
+	log        *slog.Logger
+	checkEvery time.Duration // how often to compare the files with the disk
+	cancel     context.CancelFunc
+	wg         sync.WaitGroup
+	edited     retry.Signal    // tells write that the folder's Set has changed
+	again      retry.Signal    // ends the backoff of follow early
+	synced     retry.Broadcast // write has run
 
 	mu      sync.Mutex
 	folder  *secrets.Folder
@@ -115,7 +116,9 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 	k := &secretKeeper{
 		log: d.log.With("namespace", v.Pod.Namespace, "pod", v.Pod.Name, "volume", v.Volume), cancel: cancel,
 		edited: retry.NewSignal(), again: retry.NewSignal(), folder: folder, problem: folder.Missing(),
+		checkEvery: d.clockEvery,
 	}
+	folder.Log = k.log
 	k.wg.Go(func() { k.follow(unreported(ctx), d, v) })
 	k.wg.Go(func() { k.write(ctx) })
 	return k, nil
@@ -180,7 +183,7 @@ func (k *secretKeeper) write(ctx context.Context) {
 			k.log.Warn(lacking, "error", missing)
 		}
 		logged, complete = fmt.Sprint(missing), complete || missing == nil
-		return wait, nil
+		return min(wait, k.checkEvery), nil
 	})
 }
 

@@ -1,4 +1,4 @@
-// Package files keeps an identity in a folder, for programs that read files.
+// Package files keeps an identity in a folder, for programs that read files. Directory is the way to write one.
 //
 // A certificate must never be seen with another certificate's key, so all files change together, as in a Kubernetes
 // volume. Each generation has its own folder, ..data links to the newest, and svid.pem and the others link through
@@ -41,12 +41,15 @@ type File struct {
 	UID  int // 0: this process's user
 	GID  int // 0: the default group
 
-	Inherit bool // for Replace: take the mode of the regular file that is there, and if possible its owner and group
+	Inherit bool // if plain: take the mode of the regular file that is there, and if possible its owner and group
 	// InheritOwner is Inherit without the mode.
 	InheritOwner bool
-	// Carry, for Publish, keeps the previous generation's file if it has the same data and mode, so that Withdraw still
-	// reaches those who opened it long ago. Nobody else may write to the folder.
+	// Carry keeps the previous generation's file if it has the same data and mode, so that a withdrawal still reaches
+	// those who opened it long ago. Nobody else may write to the folder.
 	Carry bool
+	// InPlace is for a file that programs do not read. If only such files change, they are replaced within the newest
+	// generation, and the others keep their paths.
+	InPlace bool
 }
 
 // IsName reports whether a file may have this name.
@@ -55,24 +58,22 @@ func IsName(name string) bool {
 		!strings.HasPrefix(name, "..") && !strings.HasSuffix(name, nextSuffix)
 }
 
-// Publish makes files the newest generation in dir. A crash leaves the one before, and a folder that the next call
-// removes. If the newest generation already has exactly these files, it stays, and only the older ones go.
-func Publish(dir string, files []File) error {
-	root, err := openFolder(dir, true)
-	if err != nil {
-		return fmt.Errorf("creating the directory: %w", err)
-	}
-	defer root.Close()
+// publish makes files the newest generation. A crash leaves the one before, and a folder that the next call removes.
+// If the newest generation already has exactly these files, it stays, and only the older ones go.
+func publish(root *os.Root, files []File) error {
 	for _, f := range files { // never replace a file that someone else put there
 		if info, err := root.Lstat(f.Name); err == nil && info.Mode().Type() != fs.ModeSymlink {
 			return fmt.Errorf("%w: %s exists and is not a symlink that Countersign created. Move the file away, or "+
 				"choose another directory",
-				identity.ErrExists, filepath.Join(dir, f.Name))
+				identity.ErrExists, f.Name)
 		}
 	}
 	before, err := root.Readlink(DataLink)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("reading the \"..data\" symlink, which points to the current files, in %s: %w", dir, err)
+		return fmt.Errorf("reading the \"..data\" symlink, which points to the current files: %w", err)
+	}
+	if err := updateInPlace(root, before, files); err != nil {
+		return err
 	}
 	at := before
 	if !isCurrent(root, before, files) {
@@ -82,15 +83,33 @@ func Publish(dir string, files []File) error {
 		}
 		if err != nil {
 			_ = root.RemoveAll(at) // or the next call does
-			return fmt.Errorf("in %s: %w", dir, err)
+			return err
 		}
 	}
 	for _, f := range files {
 		if err := relink(root, f.Name, filepath.Join(DataLink, f.Name)); err != nil {
-			return fmt.Errorf("in %s: %w", dir, err)
+			return err
 		}
 	}
 	return generations.Retire(root, at, before) // readers of the previous generation may finish
+}
+
+// updateInPlace replaces a generation's InPlace files, if it has all the others already.
+func updateInPlace(root *os.Root, name string, files []File) error {
+	inPlace := slices.DeleteFunc(slices.Clone(files), func(f File) bool { return !f.InPlace })
+	differs := func(f File) bool { return !f.InPlace && !holds(root, filepath.Join(name, f.Name), f) }
+	if len(inPlace) == 0 || !strings.HasPrefix(name, generation) || slices.ContainsFunc(files, differs) {
+		return nil
+	}
+
+	at, err := root.OpenRoot(name + "/.")
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	defer at.Close()
+	return replace(at, inPlace)
 }
 
 func writeGeneration(root *os.Root, name, before string, files []File) error {
@@ -152,14 +171,9 @@ func create(root *os.Root, name string, f File) error {
 	return nil
 }
 
-// Replace writes regular files into dir. It writes all before it renames any, so a full disk changes nothing. A reader,
-// or a crash, between two renames finds some old files and some new.
-func Replace(dir string, files []File) error {
-	root, err := openFolder(dir, true)
-	if err != nil {
-		return fmt.Errorf("creating the directory: %w", err)
-	}
-	defer root.Close()
+// replace writes regular files. It writes all before it renames any, so a full disk changes nothing. A reader, or a
+// crash, between two renames finds some old files and some new.
+func replace(root *os.Root, files []File) error {
 	removeNext := func() {
 		for _, f := range files {
 			_ = root.Remove(f.Name + nextSuffix) // create reports one that stays
@@ -170,7 +184,7 @@ func Replace(dir string, files []File) error {
 	for _, f := range files {
 		info, err := root.Lstat(f.Name)
 		if err == nil && info.IsDir() {
-			return fmt.Errorf("%w: %s is a directory. Move it away", identity.ErrExists, filepath.Join(dir, f.Name))
+			return fmt.Errorf("%w: %s is a directory. Move it away", identity.ErrExists, f.Name)
 		}
 		if err == nil && (f.Inherit || f.InheritOwner) && info.Mode().IsRegular() && !mayBePlanted(root, info) {
 			st := info.Sys().(*syscall.Stat_t)
@@ -179,12 +193,12 @@ func Replace(dir string, files []File) error {
 			}
 		}
 		if err := create(root, f.Name+nextSuffix, f); err != nil {
-			return fmt.Errorf("in %s: %w", dir, err)
+			return err
 		}
 	}
 	for _, f := range files {
 		if err := root.Rename(f.Name+nextSuffix, f.Name); err != nil {
-			return fmt.Errorf("in %s: %w", dir, err)
+			return err
 		}
 	}
 	return nil
@@ -220,57 +234,29 @@ func relink(root *os.Root, name, target string) error {
 	return nil
 }
 
-// Prune deletes all generations but the newest, and the expired links that have replaced earlier ones.
-func Prune(dir string) error {
-	root, err := openFolder(dir, false)
-	if err != nil {
-		return err
-	}
-	defer root.Close()
-	newest, err := root.Readlink(DataLink)
-	if err != nil {
-		return fmt.Errorf("cannot remove outdated files, because the \"..data\" symlink to the current files is "+
-			"unreadable: %w", err)
-	}
-	return generations.Retire(root, newest)
-}
-
-// Withdraw removes a file from every generation, and overwrites it for those who have it open. It cannot reach a file
-// whose generations are all gone. A missing file is no error.
+// remove unlinks a file's name, and the file in every generation. With wipe it also overwrites the file.
 //
 // It overwrites only after the last unlink, because generations share a carried file. Neither a program that opens it
 // meanwhile nor the next process after a crash may find zeros under its name.
-func Withdraw(dir, name string) error {
-	var unlinked []*os.File
-	err := remove(dir, name, func(root *os.Root, path string) error {
-		if f, err := root.OpenFile(path, os.O_WRONLY, 0); err == nil {
-			unlinked = append(unlinked, f)
-		}
-		return root.Remove(path)
-	})
-	for _, f := range unlinked {
-		err = errors.Join(err, overwrite(f), f.Close())
-	}
-	return err
-}
-
-// Remove is Withdraw without the overwriting, for a folder in which another user could put a link to any file.
-func Remove(dir, name string) error { return remove(dir, name, (*os.Root).Remove) }
-
-func remove(dir, name string, unlink func(*os.Root, string) error) error {
-	root, err := openFolder(dir, false)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	} else if err != nil {
-		return err
-	}
-	defer root.Close()
+func remove(root *os.Root, name string, wipe bool) error {
 	entries, err := fs.ReadDir(root.FS(), ".")
 	errs := []error{err, root.Remove(name)}
+	var unlinked []*os.File
 	for _, e := range entries {
-		if e.IsDir() && strings.HasPrefix(e.Name(), generation) {
-			errs = append(errs, unlink(root, filepath.Join(e.Name(), name)))
+		if !e.IsDir() || !strings.HasPrefix(e.Name(), generation) {
+			continue
 		}
+		path := filepath.Join(e.Name(), name)
+		if wipe {
+			if f, err := root.OpenFile(path, os.O_WRONLY|syscall.O_NONBLOCK, 0); err == nil {
+				unlinked = append(unlinked, f)
+			}
+		}
+		errs = append(errs, root.Remove(path))
+	}
+
+	for _, f := range unlinked {
+		errs = append(errs, overwrite(f), f.Close())
 	}
 	return errors.Join(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, fs.ErrNotExist) })...)
 }

@@ -12,7 +12,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-var layouts = map[string]func(string, []File) error{"links": Publish, "plain": Replace}
+var layouts = map[string]func(string, []File) error{"links": publishIn, "plain": replaceIn}
+
+// These functions each act as a new process does, which remembers nothing of the directory.
+
+func publishIn(dir string, files []File) error {
+	_, err := (&Directory{Path: dir}).Sync(files)
+	return err
+}
+
+func replaceIn(dir string, files []File) error {
+	_, err := (&Directory{Path: dir, Plain: true}).Sync(files)
+	return err
+}
+
+func removeFrom(dir, name string) error { return (&Directory{Path: dir}).Withdraw(name) }
 
 func must(t *testing.T, err error) {
 	t.Helper()
@@ -47,7 +61,7 @@ func TestWritesThroughNoLink(t *testing.T) {
 			must(t, os.Symlink(other, dir+"/..at-old"))
 			must(t, put(dir, pair("c", "k")))
 			wantFile(t, dir+"/key", "k", 0o600)
-			must(t, Remove(dir, "key"))
+			must(t, removeFrom(dir, "key"))
 			if left, _ := filepath.Glob(dir + "/..at-[A-Z2-7]*/key"); len(left) > 0 {
 				t.Errorf("the key stays in %v", left)
 			}
@@ -106,7 +120,7 @@ func TestLinksThatRootFollows(t *testing.T) {
 			if made, _ := os.ReadDir(dir + "/b/c"); (len(made) > 0) != (c.want == nil) {
 				t.Errorf("%s, %s: the target has %v", c.what, name, made)
 			}
-			if err := Remove(web, "key"); errors.Is(err, ErrLink) != (c.want == ErrLink) {
+			if err := removeFrom(web, "key"); errors.Is(err, ErrLink) != (c.want == ErrLink) {
 				t.Errorf("%s, %s: removing: %v", c.what, name, err)
 			}
 		}
@@ -128,7 +142,7 @@ func TestPathThroughProc(t *testing.T) {
 	must(t, unix.Mount("tmpfs", dir, "tmpfs", 0, "size=256k"))
 	defer unix.Unmount(dir, unix.MNT_DETACH)
 	web := fmt.Sprintf("/proc/self/fd/%d/web", hidden.Fd())
-	must(t, Publish(web, pair("c", "k")))
+	must(t, publishIn(web, pair("c", "k")))
 	wantFile(t, web+"/key", "k", 0o600)
 }
 
@@ -150,7 +164,7 @@ func TestOwners(t *testing.T) {
 	heir := []File{{Name: "key", Mode: 0o600, Inherit: true}}
 	for mode, inherits := range map[os.FileMode]bool{0o777: true, 0o777 | os.ModeSticky: false} {
 		dir := t.TempDir()
-		must(t, errors.Join(os.Chmod(dir, mode), Replace(dir, list), Replace(dir, heir)))
+		must(t, errors.Join(os.Chmod(dir, mode), replaceIn(dir, list), replaceIn(dir, heir)))
 		if got := ownerOf(dir + "/key"); (got == "1234 2345") != inherits {
 			t.Errorf("in a folder with mode %v, the key belongs to %s", mode, got)
 		}
@@ -166,7 +180,7 @@ func TestOddPaths(t *testing.T) {
 		if _, _, err := Read(dir+name, 100); err == nil {
 			t.Errorf("read %s", name)
 		}
-		if Publish(dir+name, pair("c", "k")) == nil {
+		if publishIn(dir+name, pair("c", "k")) == nil {
 			t.Errorf("published in %s", name)
 		}
 	}
@@ -177,15 +191,15 @@ func TestReplaceInherits(t *testing.T) {
 	must(t, os.WriteFile(dir+"/key", nil, 0o600))
 	must(t, os.Chmod(dir+"/key", 0o440))
 	list[1].Inherit = true
-	must(t, Replace(dir, list))
+	must(t, replaceIn(dir, list))
 	wantFile(t, dir+"/key", "k", 0o440)
 }
 
 // Zeros under a name would pass for the value.
 func TestWithdrawUnlinksAllBeforeItOverwrites(t *testing.T) {
 	dir, list := t.TempDir(), []File{{Name: "key", Data: []byte("k"), Mode: 0o600, Carry: true}}
-	must(t, Publish(dir, list))
-	must(t, Publish(dir, append(list, File{Name: "other", Mode: 0o600})))
+	must(t, publishIn(dir, list))
+	must(t, publishIn(dir, append(list, File{Name: "other", Mode: 0o600})))
 	watch, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	must(t, err)
 	defer unix.Close(watch)
@@ -194,7 +208,7 @@ func TestWithdrawUnlinksAllBeforeItOverwrites(t *testing.T) {
 		_, err := unix.InotifyAddWatch(watch, at, unix.IN_DELETE|unix.IN_MODIFY)
 		must(t, err)
 	}
-	must(t, Withdraw(dir, "key"))
+	must(t, (&Directory{Path: dir, Wipe: true}).Withdraw("key"))
 	events := make([]byte, 4096)
 	n, err := unix.Read(watch, events)
 	must(t, err)

@@ -18,7 +18,10 @@ import (
 var ErrLink = errors.New("refusing to follow another user's symlink. The symlink points outside that user's " +
 	"directories. Use the real path, or make root the symlink's owner with \"chown -h\"")
 
-const maxLinks = 40 // the kernel's limit
+const (
+	maxLinks               = 40 // the kernel's limit
+	dontCreate fs.FileMode = 0  // in place of the mode for missing folders
+)
 
 // place is a file or folder that a walk has reached.
 type place struct {
@@ -33,10 +36,10 @@ type walker struct {
 	foreign int // how many links of other users are being followed
 }
 
-// resolve finds path one element at a time, and returns a handle that only identifies it. With create it makes missing
-// folders, but none that a link names. Root follows another user's link only to what that user owns, or has directly in
-// a folder that he owns. He could have moved that to the link's place anyway.
-func resolve(path string, create bool) (*os.File, error) {
+// resolve finds path one element at a time, and returns a handle that only identifies it. It makes missing folders
+// with the mode create, but none that a link names. Root follows another user's link only to what that user owns, or
+// has directly in a folder that he owns. He could have moved that to the link's place anyway.
+func resolve(path string, create fs.FileMode) (*os.File, error) {
 	found, err := new(walker).walk(unix.AT_FDCWD, path, create)
 	if err != nil {
 		return nil, fmt.Errorf("finding %s, %w", path, err)
@@ -54,7 +57,7 @@ func openPlace(at int, name string, flags int) (p place, err error) {
 	return p, err
 }
 
-func (w *walker) walk(from int, path string, create bool) (place, error) {
+func (w *walker) walk(from int, path string, create fs.FileMode) (place, error) {
 	start := "."
 	if filepath.IsAbs(path) {
 		start = "/"
@@ -78,10 +81,10 @@ func (w *walker) walk(from int, path string, create bool) (place, error) {
 }
 
 // step opens name in a folder, or what it leads to if it is a link.
-func (w *walker) step(folder place, name string, create bool) (place, error) {
+func (w *walker) step(folder place, name string, create fs.FileMode) (place, error) {
 	p, err := openPlace(folder.fd, name, unix.O_NOFOLLOW)
-	if create && errors.Is(err, unix.ENOENT) {
-		if err = durable.MakeDirAt(folder.fd, name, 0o755); err == nil || errors.Is(err, unix.EEXIST) {
+	if create != dontCreate && errors.Is(err, unix.ENOENT) {
+		if err = durable.MakeDirAt(folder.fd, name, create); err == nil || errors.Is(err, unix.EEXIST) {
 			p, err = openPlace(folder.fd, name, unix.O_NOFOLLOW)
 		}
 	}
@@ -113,10 +116,10 @@ func (w *walker) follow(folder, link place) (place, error) {
 	onlyRootWrites := folder.stat.Uid == 0 && folder.stat.Mode&0o022 == 0
 	// A second name of root's link may be another user's work.
 	if os.Geteuid() != 0 || onlyRootWrites || user == 0 && link.stat.Nlink <= 1 {
-		return w.walk(folder.fd, string(buf[:n]), false)
+		return w.walk(folder.fd, string(buf[:n]), dontCreate)
 	}
 	w.foreign++
-	to, err := w.walk(folder.fd, string(buf[:n]), false)
+	to, err := w.walk(folder.fd, string(buf[:n]), dontCreate)
 	w.foreign--
 	if err == nil && (user == 0 || to.stat.Uid != user && to.parent != user) {
 		unix.Close(to.fd)
@@ -135,7 +138,7 @@ func isSame(found *os.File, opened fs.FileInfo) error {
 }
 
 // openFolder opens dir by the rules of resolve. Nothing that is done through the result can leave the folder.
-func openFolder(dir string, create bool) (*os.Root, error) {
+func openFolder(dir string, create fs.FileMode) (*os.Root, error) {
 	found, err := resolve(dir, create)
 	if err != nil {
 		return nil, err
@@ -157,9 +160,9 @@ func openFolder(dir string, create bool) (*os.Root, error) {
 }
 
 // Read reads a regular file of at most limit bytes, such as a PID file, from a folder that another user may own. It
-// follows links as Publish does.
+// follows links as a Directory does.
 func Read(path string, limit int64) ([]byte, fs.FileInfo, error) {
-	found, err := resolve(path, false)
+	found, err := resolve(path, dontCreate)
 	if err != nil {
 		return nil, nil, err
 	}

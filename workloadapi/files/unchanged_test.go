@@ -29,11 +29,11 @@ func TestOnlyAChangeMakesAGeneration(t *testing.T) {
 				needRoot(t)
 			}
 			dir := t.TempDir()
-			must(t, Publish(dir, pair("c", "k")))
+			must(t, publishIn(dir, pair("c", "k")))
 			for _, list := range [][]File{change(pair("c", "k")), pair("c", "k")} {
 				before := resolved(t, dir)
 				must(t, os.Remove(dir+"/key")) // as after a crash before the links were made
-				must(t, Publish(dir, list))
+				must(t, publishIn(dir, list))
 				if moved, want := resolved(t, dir) != before, name != "nothing"; moved != want {
 					t.Errorf("the key has moved: %t, want %t", moved, want)
 				}
@@ -45,13 +45,13 @@ func TestOnlyAChangeMakesAGeneration(t *testing.T) {
 func TestCachedPathOutlastsItsGeneration(t *testing.T) {
 	for _, third := range []string{"2", "3"} { // the first key goes with the third call, even if that changes nothing
 		dir := t.TempDir()
-		must(t, Publish(dir, pair("1", "1")))
+		must(t, publishIn(dir, pair("1", "1")))
 		cached := resolved(t, dir)
-		must(t, Publish(dir, pair("2", "2")))
+		must(t, publishIn(dir, pair("2", "2")))
 		wantFile(t, cached, "1", 0o600)
-		must(t, Publish(dir, pair(third, third)))
+		must(t, publishIn(dir, pair(third, third)))
 		wantFile(t, cached, third, 0o600)
-		must(t, Remove(dir, "key"))
+		must(t, removeFrom(dir, "key"))
 		if data, err := os.ReadFile(cached); !os.IsNotExist(err) {
 			t.Errorf("the removed key reads as %q (%v), want no file", data, err)
 		}

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"os"
 	"path/filepath"
@@ -19,6 +20,7 @@ const (
 	// endsFile is part of each generation, so that a crash cannot pair a value with another's expiry.
 	endsFile    = ".ends.json"
 	endsVersion = 1
+	maxEnds     = 1 << 20 // bytes
 	// readersTime is how long a replaced generation stays, for programs that have begun to read it.
 	readersTime = 5 * time.Second
 	retryWrite  = time.Second
@@ -42,9 +44,24 @@ type Folder struct {
 	UID  int // of the values; 0: this process's user
 	GID  int
 
-	written int       // Set.edits at the last write
-	pruneAt time.Time // when the previous generation or the oldest link goes; zero: there is none
-	started bool
+	DirMode os.FileMode // see files.Directory for these three
+	Check   func(*os.Root) error
+	Log     *slog.Logger
+
+	disk    *files.Directory // made by directory
+	written int              // Set.edits at the last write
+	pruneAt time.Time        // when the previous generation or the oldest link goes; zero: there is none
+
+	// These describe the last write, and so differ from the Set while writes fail.
+	delivered     map[string][]byte   // by key, without what has been withdrawn since
+	deliveredEnds map[string]Deadline // by name
+}
+
+func (f *Folder) directory() *files.Directory {
+	if f.disk == nil {
+		f.disk = &files.Directory{Path: f.Dir, Mode: f.DirMode, Log: f.Log, Wipe: true, Check: f.Check}
+	}
+	return f.disk
 }
 
 // Restore takes up the files of an earlier process. Sync removes what it could not read.
@@ -73,29 +90,24 @@ func (f *Folder) Restore() {
 	for _, name := range lost {
 		f.withdraw(name, nil)
 	}
+	f.delivered, f.deliveredEnds = f.Values(), maps.Clone(f.expires)
 }
 
 func (f *Folder) readEnds() (e ends, ok bool) {
-	data, err := os.ReadFile(filepath.Join(f.Dir, files.DataLink, endsFile))
+	data, _, err := files.Read(filepath.Join(f.Dir, files.DataLink, endsFile), maxEnds)
 	ok = err == nil && json.Unmarshal(data, &e) == nil && e.Version == endsVersion
 	return e, ok
 }
 
-// Sync makes the files equal to the Set, and returns when to call it again.
+// Sync makes the files equal to the Set, and returns when it next has work to do. It also repairs the files, so call it
+// at intervals even if that time is far off.
 func (f *Folder) Sync() (wait time.Duration, err error) {
 	wait = f.Expire()
-	if !f.started || f.written != f.edits {
-		values := f.Values()
-		// Withdrawing needs no free space, so it does not depend on the write.
-		for _, key := range f.keys() {
-			if _, held := values[key]; !held {
-				err = errors.Join(err, files.Withdraw(f.Dir, key))
-			}
-		}
-		if err = errors.Join(err, f.publish(values)); err != nil {
+	if f.written != f.edits || !f.directory().IsCurrent() {
+		if err := f.write(); err != nil {
 			return min(wait, retryWrite), fmt.Errorf("writing the secrets' files: %w", err)
 		}
-		f.started, f.written, f.pruneAt = true, f.edits, time.Now().Add(readersTime)
+		f.written, f.pruneAt = f.edits, time.Now().Add(readersTime)
 	}
 	if f.pruneAt.IsZero() {
 		return wait, nil
@@ -103,7 +115,7 @@ func (f *Folder) Sync() (wait time.Duration, err error) {
 	if left := time.Until(f.pruneAt); left > 0 {
 		return min(wait, left), nil
 	}
-	if err := files.Prune(f.Dir); err != nil {
+	if err := f.directory().Prune(); err != nil {
 		return min(wait, retryWrite), fmt.Errorf("removing replaced secrets: %w", err)
 	}
 	f.pruneAt = generations.NextExpiry(f.Dir)
@@ -111,6 +123,63 @@ func (f *Folder) Sync() (wait time.Duration, err error) {
 		wait = min(wait, time.Until(f.pruneAt))
 	}
 	return wait, nil
+}
+
+// write withdraws first, because that needs no free space and must not depend on the rest.
+func (f *Folder) write() error {
+	values := f.Values()
+	unheld := slices.DeleteFunc(f.keys(), func(key string) bool {
+		_, held := values[key]
+		return held
+	})
+	withdrawErr := f.withdrawFiles(unheld)
+
+	if err := f.publish(values); err != nil {
+		return errors.Join(withdrawErr, err, f.withdrawFiles(f.endedKeys()))
+	}
+	f.delivered, f.deliveredEnds = values, maps.Clone(f.expires)
+	return withdrawErr
+}
+
+func (f *Folder) withdrawFiles(keys []string) error {
+	for _, key := range keys {
+		delete(f.delivered, key)
+	}
+	return f.directory().Withdraw(keys...)
+}
+
+// Delivered returns the values that the program can rely on, by key. A new value counts once it has been written, and
+// a withdrawal counts even if its file could not be removed. The values must not be modified.
+func (f *Folder) Delivered() map[string][]byte { return maps.Clone(f.delivered) }
+
+// IsOutdated reports whether a file has an earlier version of a secret, because the new one has not been written.
+func (f *Folder) IsOutdated(name string) bool {
+	return slices.ContainsFunc(f.items, func(it Item) bool {
+		old, delivered := f.delivered[it.Key]
+		return it.Name == name && delivered && !bytes.Equal(old, f.values[it.Key])
+	})
+}
+
+// EndOutdated notes that the earlier version in a secret's files has been destroyed. The next Sync removes those files,
+// unless it can replace them.
+func (f *Folder) EndOutdated(name string) {
+	if f.IsOutdated(name) {
+		f.deliveredEnds[name] = At(time.Now())
+	}
+}
+
+// endedKeys lists the files that have an earlier version of a secret, if that version has expired or was destroyed.
+func (f *Folder) endedKeys() (keys []string) {
+	for _, it := range f.items {
+		if !f.IsOutdated(it.Name) || !f.deliveredEnds[it.Name].Passed() {
+			continue
+		}
+		keys = append(keys, it.Key)
+		if it.Placeholder != nil {
+			keys = append(keys, it.Placeholder.Template.Key)
+		}
+	}
+	return keys
 }
 
 func (f *Folder) publish(values map[string][]byte) error {
@@ -125,40 +194,21 @@ func (f *Folder) publish(values map[string][]byte) error {
 	if err != nil {
 		return err
 	}
-	list := []files.File{{Name: endsFile, Data: data, Mode: 0o600}}
-	if f.isWritten(values) {
-		// One rename records the new times. Publish then finds nothing new, and leaves the values at their paths.
-		if err := files.Replace(filepath.Join(f.Dir, files.DataLink), list); err != nil {
-			return err
-		}
-	}
+	// If the values are the same, one rename records the new times. A withdrawal needs a new generation, because
+	// programs watch for those.
+	list := []files.File{{Name: endsFile, Data: data, Mode: 0o600, InPlace: f.hasSameSecrets()}}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		list = append(list, files.File{Name: key, Data: values[key], Mode: f.Mode, UID: f.UID, GID: f.GID, Carry: true})
 	}
-	return files.Publish(f.Dir, list)
+	_, err = f.directory().Sync(list)
+	return err
 }
 
-// isWritten reports whether the newest generation was written for just the secrets that are held, with these values.
-func (f *Folder) isWritten(values map[string][]byte) bool {
+// hasSameSecrets reports whether the newest generation was written for just the secrets that are held.
+func (f *Folder) hasSameSecrets() bool {
 	e, ok := f.readEnds()
-	if !ok || !slices.Equal(slices.Sorted(maps.Keys(e.Secrets)), slices.Sorted(maps.Keys(f.expires))) {
-		return false
-	}
-	for key, value := range values {
-		data, err := os.ReadFile(filepath.Join(f.Dir, files.DataLink, key))
-		same := err == nil && bytes.Equal(data, value)
-		clear(data)
-		if !same {
-			return false
-		}
-	}
-	return true
+	return ok && slices.Equal(slices.Sorted(maps.Keys(e.Secrets)), slices.Sorted(maps.Keys(f.expires)))
 }
 
 // Remove wipes the files and deletes the folder.
-func (f *Folder) Remove() (err error) {
-	for _, key := range f.keys() {
-		err = errors.Join(err, files.Withdraw(f.Dir, key))
-	}
-	return errors.Join(err, os.RemoveAll(f.Dir))
-}
+func (f *Folder) Remove() error { return f.directory().Remove(f.keys()...) }

@@ -3,17 +3,14 @@ package node
 import (
 	"context"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
-	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/localsocket"
 	runfiles "countersign.io/countersign/cmd/internal/run/files"
-	"countersign.io/countersign/cmd/internal/run/files/reload"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi/files"
@@ -28,7 +25,8 @@ func filesCommand() *cobra.Command {
 		Long: `Keep identities in files, and tell programs to reload them.
 
 The files are PEM, PKCS#12, JKS, JWTs, JWKS or a SPIFFE bundle map. A reload is a signal, a command or an HTTP request,
-and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
+and is repeated until it works. A file that another program removes or changes is written again within a second. FILE
+is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 		Example: `  countersign-agent files -c /etc/web/files.yaml
   countersign-agent files -c helper.conf --once`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -67,47 +65,4 @@ and is repeated until it works. FILE is YAML, as in docs/consumers/files.md, or 
 
 func publishedX509(x *workloadapi.X509Context) ([]files.File, error) {
 	return runfiles.Standard(x.DefaultSVID(), x.Bundles)
-}
-
-// publisher writes each update of the Workload API to a folder, and then triggers a reload. A client calls it from one
-// goroutine; the mutex guards against the next client.
-type publisher struct {
-	printer
-	ctx    context.Context
-	dir    string
-	reload *reload.Reloader
-	wmu    sync.Mutex
-	fail   error // set if the first write failed
-	any    bool
-	stop   context.CancelFunc
-}
-
-func (p *publisher) OnX509ContextUpdate(x *workloadapi.X509Context) {
-	p.wmu.Lock()
-	defer p.wmu.Unlock()
-	list, err := publishedX509(x)
-	if err == nil {
-		err = files.Publish(p.dir, list)
-		clear(list[0].Data)
-	}
-	if err != nil {
-		if !p.any { // waiting does not help if the folder was never writable
-			p.fail = err
-			p.stop()
-			return
-		}
-		cli.Linef(p.errOut, "%s  %v", time.Now().Format("15:04:05.000"), err)
-		return
-	}
-	first := !p.any
-	p.any = true
-	p.printer.OnX509ContextUpdate(x)
-	p.reload.Changed(p.ctx, first)
-}
-
-func (p *publisher) OnX509ContextWatchError(err error) {
-	p.wmu.Lock()
-	defer p.wmu.Unlock()
-	cli.Linef(p.errOut, "%s  %v (trying again; the existing files are kept)",
-		time.Now().Format("15:04:05.000"), api.FromStatus(err))
 }

@@ -24,7 +24,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
-	"countersign.io/countersign/cmd/internal/run/files/reload"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi/files"
 )
@@ -61,12 +60,13 @@ func aContext(t *testing.T) *workloadapi.X509Context {
 // removed.
 func TestPublish(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "web")
+	disk := &files.Directory{Path: dir}
 	put := func() {
 		list, err := publishedX509(aContext(t))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := files.Publish(dir, list); err != nil {
+		if _, err := disk.Sync(list); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -134,7 +134,7 @@ func TestPublishRefuses(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "svid.pem"), []byte("somebody's own"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := files.Publish(dir, list); !errors.Is(err, identity.ErrExists) {
+	if _, err := (&files.Directory{Path: dir}).Sync(list); !errors.Is(err, identity.ErrExists) {
 		t.Errorf("over somebody's own file: %v", err)
 	}
 	if data, err := os.ReadFile(filepath.Join(dir, "svid.pem")); err != nil || string(data) != "somebody's own" {
@@ -144,42 +144,7 @@ func TestPublishRefuses(t *testing.T) {
 	if err != nil || len(names) != 1 {
 		t.Errorf("left there: %v, %v", names, err)
 	}
-	if err := files.Publish(filepath.Join(dir, "svid.pem", "x"), list); err == nil {
+	if _, err := (&files.Directory{Path: filepath.Join(dir, "svid.pem", "x")}).Sync(list); err == nil {
 		t.Error("below a file")
-	}
-}
-
-// TestPublisherEnds checks that a failed first write ends the command, and that a later failure does not.
-func TestPublisherEnds(t *testing.T) {
-	dir := t.TempDir()
-	file := filepath.Join(dir, "file")
-	if err := os.WriteFile(file, nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	var out, errs bytes.Buffer
-	ctx, stop := context.WithCancel(t.Context())
-	p := &publisher{
-		printer: printer{out: &out, errOut: &errs}, ctx: ctx, dir: filepath.Join(file, "x"), stop: stop,
-		reload: &reload.Reloader{ErrOut: &errs},
-	}
-	p.OnX509ContextUpdate(aContext(t))
-	if p.fail == nil || ctx.Err() == nil {
-		t.Errorf("it goes on: %v", p.fail)
-	}
-	ctx, stop = context.WithCancel(t.Context())
-	defer stop()
-	p = &publisher{
-		printer: printer{out: &out, errOut: &errs}, ctx: ctx, dir: filepath.Join(dir, "good"), stop: stop,
-		reload: &reload.Reloader{Run: "echo ran; exit 3", ErrOut: &errs},
-	}
-	p.OnX509ContextUpdate(aContext(t))
-	if p.fail != nil || !strings.Contains(errs.String(), "ran") || !strings.Contains(errs.String(), "exit status 3") ||
-		!strings.Contains(out.String(), "spiffe://example.org/web") {
-		t.Errorf("%v; said %q and %q", p.fail, out.String(), errs.String())
-	}
-	p.dir = filepath.Join(file, "x")
-	p.OnX509ContextUpdate(aContext(t))
-	if p.fail != nil || ctx.Err() != nil || !strings.Contains(errs.String(), "not a directory") {
-		t.Errorf("%v, %v: %s", p.fail, ctx.Err(), errs.String())
 	}
 }

@@ -113,6 +113,7 @@ func execCommand() *cobra.Command {
 	var wait time.Duration
 	var wanted runsecrets.Flags
 	var d direct
+	var onChange []string
 	cmd := &cobra.Command{
 		Use: "exec [flags] -- COMMAND [ARG...]", Short: "Run a program with a proxy and its environment set up",
 		Args: func(cmd *cobra.Command, args []string) error {
@@ -137,6 +138,9 @@ database login in the environment: the restart then comes while the old login st
 stopped when that login expires or is refused, unless --on-change is none. Each run gets a new login, and keeps it
 when the agent restarts. When exec stops the program, it also stops all processes that the program has started.
 
+--on-change NAME=ACTION gives one secret its own action, and --on-change ACTION covers the others. If another program
+removes or changes a secret's file, exec writes it again within a second. That triggers no action.
+
 --template and --template-file put secrets into a text, such as a URL or a configuration file. They replace each
 ${countersign:NAME|ENCODING} or ${countersign:NAME#FIELD|ENCODING}, where ENCODING is json, yaml, xml, properties,
 shell, url, base64 or raw.
@@ -158,11 +162,14 @@ it is not found.`,
   countersign-agent exec --secret shop/db-password=DB_PASSWORD --on-change exit --spread 5m -- ./app
   countersign-agent exec --secret 'database/shop#url=DATABASE_URL' --on-change exit -- ./app
   countersign-agent exec --secret-file shop/tls-key=KEY_FILE --on-change signal:HUP -- ./app
+  countersign-agent exec --secret 'database/shop#url=DATABASE_URL' --secret-file shop/tls-key=KEY_FILE \
+    --on-change exit --on-change shop/tls-key=signal:HUP -- ./app
   countersign-agent exec --template-file CONFIG=app.yaml.tmpl -- sh -c 'exec ./app --config "$CONFIG"'
   countersign-agent exec --template 'CACHE_URL=redis://:${countersign:shop/cache-password|url}@cache' -- ./app
   countersign-agent exec --direct --server ca:8443 --ca-pin sha256:... --platform github --secret ci/key=KEY -- ./deploy
   countersign-agent exec -- ./program-that-uses-the-workload-api`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			wanted.SetOnChange(onChange)
 			supply, err := runsecrets.New(wanted)
 			if err != nil {
 				return err
@@ -198,8 +205,9 @@ it is not found.`,
 		"`VARIABLE=PATH`: fill secrets into a copy of a file, and put its path into the environment (repeatable)")
 	cmd.Flags().StringVar(&wanted.Dir, "secret-dir", "",
 		"a tmpfs directory for --secret-file and --template-file (default $XDG_RUNTIME_DIR, /dev/shm or $TMPDIR)")
-	cmd.Flags().StringVar(&wanted.OnChange, "on-change", "warn",
-		"when a secret changes or is withdrawn: warn, exit, none, or a signal as in signal:HUP")
+	cmd.Flags().StringArrayVar(&onChange, "on-change", nil,
+		"`[NAME=]ACTION`: what to do when a secret, or only the secret NAME, changes or is withdrawn: warn (the "+
+			"default), exit, none, or a signal as in signal:HUP (repeatable)")
 	cmd.Flags().DurationVar(&wanted.Spread, "spread", 0,
 		"delay --on-change for a new version by a random time up to this, so that replicas do not stop together")
 	cli.AllowEmptyArguments(cmd)

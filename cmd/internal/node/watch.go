@@ -14,14 +14,15 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/run/files/reload"
+	runfiles "countersign.io/countersign/cmd/internal/run/files"
+	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/textfile"
 )
 
 func watchCommand(w *workload) *cobra.Command {
 	var dir, follow string
-	re := &reload.Reloader{Every: reload.PollInterval}
+	re := &runfiles.Watch{}
 	cmd := &cobra.Command{
 		Use:   "watch",
 		Short: "Print every change of the caller's X.509-SVIDs and bundles until interrupted, or keep them in files",
@@ -29,10 +30,12 @@ func watchCommand(w *workload) *cobra.Command {
 		Long: `Print every change of the caller's X.509-SVIDs and bundles until interrupted.
 
 --write keeps the default identity in files: svid.pem, key.pem (0600), bundle.pem, and bundle-DOMAIN.pem for each
-federated trust domain. The files change together, because they are symbolic links through the link ..data. --files
-instead watches a directory that something else keeps up to date, such as a file volume of the CSI driver.
+federated trust domain. The files change together, because they are symbolic links through the link ..data. A file
+that another program removes or changes is written again within a second. --files instead watches a directory that
+something else keeps up to date, such as a file volume of the CSI driver.
 
-To reload a server after each change, use --signal with --pid-file, or --run, which needs a shell.`,
+To reload a server after each change, use --signal with --pid-file, or --run, which needs a shell. A reload that
+fails is repeated until it works.`,
 		Example: `  countersign-agent watch
   countersign-agent watch -o json | jq .svids[0].serial
   countersign-agent watch --write /run/web --signal HUP --pid-file /run/nginx.pid
@@ -46,27 +49,18 @@ To reload a server after each change, use --signal with --pid-file, or --run, wh
 			if err := re.Check(dir != "" || follow != ""); err != nil {
 				return err
 			}
-			re.ErrOut = cmd.ErrOrStderr()
+			if dir != "" || follow != "" {
+				re.Output, re.Log = cmd.ErrOrStderr(), cli.Logger(cmd.ErrOrStderr(), config.Log{Level: "warn"})
+			}
 			if follow != "" {
-				return re.Follow(cmd.Context(), follow, cmd.OutOrStdout())
+				return re.Follow(cmd.Context(), follow, func() {
+					cli.Linef(cmd.OutOrStdout(), "%s  %s has new files", time.Now().Format("15:04:05.000"), follow)
+				})
 			}
 			return w.connect(cmd.Context(), func(c *workloadapi.Client) error {
 				pw := &printer{out: cmd.OutOrStdout(), json: w.out.JSON(), errOut: cmd.ErrOrStderr()}
 				if dir != "" {
-					ctx, stop := context.WithCancel(cmd.Context())
-					defer stop()
-					p := &publisher{
-						printer: printer{out: pw.out, json: pw.json, errOut: pw.errOut}, ctx: ctx, dir: dir,
-						reload: re, stop: stop,
-					}
-					err := c.WatchX509Context(ctx, p)
-					if p.fail != nil {
-						return p.fail
-					}
-					if cmd.Context().Err() != nil {
-						return nil
-					}
-					return err
+					return re.Write(cmd.Context(), c, dir, pw.OnX509ContextUpdate)
 				}
 				err := c.WatchX509Context(cmd.Context(), pw)
 				if cmd.Context().Err() != nil {

@@ -45,7 +45,7 @@ var shownWhole = []string{
 	"csi.kubelet_dir", "csi.dir", "csi.node", "csi.audience", "drafts.broker.socket", "drafts.broker.allow",
 	// Proxies, gateways and sidecars. --mesh is left out, because it has the headers of the pod's probes.
 	"--inbound", "--outbound", "--endpoint", "--id", "--health", "--metrics", "--metrics-reader", "--max-connections",
-	"--max-per-source", "--max-handshakes", "--max-header-bytes", "--log", "--log-format", "--listen", "--on-change",
+	"--max-per-source", "--max-handshakes", "--max-header-bytes", "--log", "--log-format", "--listen",
 	"--secret-dir", "--server", "--servers", "--trust-domain", "--bundle-file", "--ca-pin", "--token-path",
 	"--token-audience", "--platform", "--socket", "--key-type", "--allow-user",
 }

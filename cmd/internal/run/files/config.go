@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
+	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -47,10 +48,24 @@ type folder struct {
 
 	uid, gid int    // 0: this process's
 	child    *child // spiffe-helper's cmd
+
+	// These are for watch --write.
+	standard bool                           // the files are those of Standard, in place of Files
+	written  func(*workloadapi.X509Context) // if set, it is called once for each answer that has been written
 }
 
 // label names the folder in messages. Only spiffe-helper's configuration can leave the path empty.
-func (d *folder) label() string { return cmp.Or(d.Path, filepath.Dir(d.Files[0].Name)) }
+func (d *folder) label() string {
+	if d.Path == "" {
+		return filepath.Dir(d.Files[0].Name)
+	}
+	return d.Path
+}
+
+// runsCommands reports whether a reload could change the files' owners and modes.
+func (d *folder) runsCommands() bool {
+	return d.child != nil || slices.ContainsFunc(d.Reload, func(h Hook) bool { return h.isCommand() })
+}
 
 type file struct {
 	Name         string   `yaml:"name"`

@@ -2,25 +2,21 @@ package files
 
 import (
 	"cmp"
-	"context"
 	"encoding/csv"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"maps"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
-	"time"
 
 	"countersign.io/countersign/internal/parse/hclfile"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/workloadapi/files"
 )
 
@@ -120,7 +116,7 @@ func (s settings) certificateFiles() []file {
 func (s settings) reloads(once bool) (hooks []Hook, program *child) {
 	signal, pidFile := s.text("renew_signal"), s.text("pid_file_name")
 	name, args := s.text("cmd"), s.text("cmd_args")
-	if signal != "" && SignalNumber(signal) == 0 && !once {
+	if signal != "" && signalNumber(signal) == 0 && !once {
 		s.add("renew_signal %q must be a signal name such as SIGHUP", signal)
 	}
 	if pidFile != "" {
@@ -132,7 +128,7 @@ func (s settings) reloads(once bool) (hooks []Hook, program *child) {
 	if name == "" || once {
 		return hooks, nil
 	}
-	program = &child{name: name, signal: SignalNumber(signal)}
+	program = &child{name: name, signal: signalNumber(signal), changed: retry.NewSignal()}
 	if args != "" { // spiffe-helper documents CSV's quoting, with spaces for commas
 		r := csv.NewReader(strings.NewReader(args))
 		r.Comma = ' '
@@ -230,50 +226,6 @@ func (s settings) refuseRest() {
 	}
 }
 
-// child is spiffe-helper's cmd, which may be the program itself or a command that reloads it.
-type child struct {
-	name   string
-	args   []string
-	signal syscall.Signal
-
-	// Only the keeper's reload uses these.
-	process *os.Process
-	ended   chan struct{}
-}
-
-// renew signals the child, or starts it if it does not run. It ends with ctx.
-func (c *child) renew(ctx context.Context, log *slog.Logger) error {
-	if c.process != nil {
-		if err := c.process.Signal(c.signal); !errors.Is(err, os.ErrProcessDone) { // signal 0 sends nothing
-			return err
-		}
-		<-c.ended
-	}
-	cmd := exec.CommandContext(ctx, c.name, c.args...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.WaitDelay = 10 * time.Second
-	if err := cmd.Start(); err != nil {
-		return fmt.Errorf("starting cmd: %w", err)
-	}
-	ended := make(chan struct{})
-	c.process, c.ended = cmd.Process, ended
-	go func() {
-		defer close(ended)
-		if err := cmd.Wait(); err != nil && ctx.Err() == nil {
-			log.Warn("the program in cmd failed, and will be started again at the next renewal", "error", err)
-		}
-	}()
-	return nil
-}
-
-// wait returns when the child has ended.
-func (c *child) wait() {
-	if c.ended != nil {
-		<-c.ended
-	}
-}
-
 // helperHealth answers health checks as spiffe-helper does.
 type helperHealth struct{ live, ready string }
 
@@ -303,12 +255,14 @@ func (h *helperHealth) answer(w http.ResponseWriter, req *http.Request, keepers 
 }
 
 func (k *keeper) helperState() string {
+	onDisk := k.isOnDisk()
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	switch {
 	case errors.Is(k.writeErr, errWriting):
 		return "failed"
-	case k.writes == 0:
+	case !onDisk:
 		return "unwritten"
 	}
 	return "written"

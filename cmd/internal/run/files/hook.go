@@ -34,10 +34,13 @@ type Hook struct {
 	URL     string        `yaml:"url"`
 	Method  string        `yaml:"method"`
 	Timeout time.Duration `yaml:"timeout"`
+
+	output      io.Writer // if set, it gets all that Command prints
+	independent bool      // the hooks after Command run even if it fails
 }
 
-// SignalNumber returns the signal with a name such as HUP or SIGUSR1, or 0.
-func SignalNumber(name string) syscall.Signal {
+// signalNumber returns the signal with a name such as HUP or SIGUSR1, or 0.
+func signalNumber(name string) syscall.Signal {
 	return unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(name), "SIG"))
 }
 
@@ -46,7 +49,7 @@ func (h *Hook) complete(f *faults) {
 	if h.Signal != "" || h.PIDFile != "" {
 		kinds++
 		f.absolute("pid_file", h.PIDFile)
-		if SignalNumber(h.Signal) == 0 {
+		if signalNumber(h.Signal) == 0 {
 			f.add("signal %q must be a signal name such as HUP or USR1", h.Signal)
 		}
 	}
@@ -75,12 +78,17 @@ func (h *Hook) complete(f *faults) {
 func (h *Hook) run(ctx context.Context) error {
 	switch {
 	case h.Signal != "":
-		return h.SendSignal()
+		return h.sendSignal()
 	case h.URL != "":
 		return h.request(ctx)
+	case h.output != nil:
+		if err := h.runCommand(ctx, h.output); err != nil {
+			return fmt.Errorf("running the command: %w", err)
+		}
+		return nil
 	}
 	var out firstBytes
-	if err := h.RunCommand(ctx, &out); err != nil {
+	if err := h.runCommand(ctx, &out); err != nil {
 		return fmt.Errorf("running %s: %w; it printed %q", h.Command[0], err, out.kept)
 	}
 	return nil
@@ -94,8 +102,8 @@ func (b *firstBytes) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// RunCommand runs Command, and kills its process group after Timeout.
-func (h *Hook) RunCommand(ctx context.Context, out io.Writer) error {
+// runCommand runs Command, and kills its process group after Timeout.
+func (h *Hook) runCommand(ctx context.Context, out io.Writer) error {
 	ctx, cancel := context.WithTimeout(ctx, h.Timeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, h.Command[0], h.Command[1:]...)
@@ -136,8 +144,8 @@ func (h *Hook) request(ctx context.Context) error {
 	return nil
 }
 
-// SendSignal signals the one process that PIDFile names: never a group, all processes, or this one.
-func (h *Hook) SendSignal() error {
+// sendSignal signals the one process that PIDFile names: never a group, all processes, or this one.
+func (h *Hook) sendSignal() error {
 	raw, info, err := files.Read(h.PIDFile, 4096)
 	if err != nil {
 		return fmt.Errorf("sending %s: %w", h.Signal, err)
@@ -164,7 +172,7 @@ func (h *Hook) SendSignal() error {
 			h.Signal, h.PIDFile, owner, pid)
 	}
 	if err == nil {
-		err = p.Signal(SignalNumber(h.Signal))
+		err = p.Signal(signalNumber(h.Signal))
 	}
 	switch {
 	case errors.Is(err, os.ErrProcessDone):
@@ -188,3 +196,9 @@ func runsAs(pid int, uid uint32) bool {
 func (h *Hook) findsNobody(err error) bool {
 	return h.Signal != "" && (errors.Is(err, fs.ErrNotExist) || errors.Is(err, errNoProcess))
 }
+
+// isPrecondition reports whether the hooks after this one must wait until it has worked. A command may test or prepare
+// a configuration for them. A signal or a request concerns only its own program, which may have been stopped.
+func (h *Hook) isPrecondition() bool { return h.isCommand() && !h.independent }
+
+func (h *Hook) isCommand() bool { return len(h.Command) > 0 }

@@ -55,9 +55,9 @@ func TestRootSignalsOnlyTheOwnersProcess(t *testing.T) {
 	defer func() { _ = cmd.Process.Kill(); _ = cmd.Wait() }()
 	h := Hook{Signal: "CONT", PIDFile: t.TempDir() + "/pid"}
 	must(t, os.WriteFile(h.PIDFile, []byte(strconv.Itoa(cmd.Process.Pid)+"\n/data\n"), 0o600))
-	must(t, h.SendSignal())
+	must(t, h.sendSignal())
 	must(t, os.Chown(h.PIDFile, 1234, 1234))
-	if err := h.SendSignal(); err == nil || !strings.Contains(err.Error(), "belongs to user 1234") {
+	if err := h.sendSignal(); err == nil || !strings.Contains(err.Error(), "belongs to user 1234") {
 		t.Error(err)
 	}
 	if !runsAs(cmd.Process.Pid, 0) {

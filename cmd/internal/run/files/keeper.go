@@ -12,7 +12,10 @@ import (
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
+	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
@@ -22,9 +25,9 @@ import (
 )
 
 const (
-	retryAtMost = 30 * time.Second
-	fetchLimit  = 5 * time.Second  // for all tokens of a folder, whose certificates wait for them
-	clockEvery  = 30 * time.Second // timers stop while the machine sleeps
+	retryAtMost     = 30 * time.Second
+	fetchLimit      = 5 * time.Second // for all tokens of a folder, whose certificates wait for them
+	reportedAtReady = "the folder's line at /ready"
 )
 
 var (
@@ -32,99 +35,221 @@ var (
 	errWriting = errors.New("writing the files")
 )
 
-// keeper keeps one folder. keep writes and reload runs the hooks, side by side, so that no hook delays a file.
+// keeper keeps one folder. It works out what the folder should hold, and leaves the disk to files.Directory. Its
+// reloader runs beside it, so that no hook delays a file.
 type keeper struct {
 	*folder
 	feed     *feed
 	log      *slog.Logger
-	minRetry time.Duration
-	wake     retry.Signal // the feed has news
-	changed  retry.Signal // the files are new
+	reloads  *reloader
+	dirs     []*files.Directory // several, if a name of spiffe-helper's has a directory in it
+	interval time.Duration      // between two comparisons with the disk
+	wake     retry.Signal       // the feed has news
+	inherit  bool               // a file keeps the owner of the one that it replaces, and an unconfigured mode
 
 	// Only keep uses these.
-	inherit bool       // a file keeps the owner of the one that it replaces, and its mode unless one is configured
-	made    []*content // by index of Files; nil until there is one
-	dirty   bool       // made is not on disk
+	made     []*content // by index of Files; nil until there is one
+	plan     plan
+	backoff  retry.Backoff            // for a plan that has an error
+	dirty    bool                     // a directory has changed, and the reloader has not been told
+	id       spiffeid.ID              // of the files that were last written
+	reported *workloadapi.X509Context // the last answer that went to folder.written
 
-	mu        sync.Mutex
-	writes    int
-	endsAt    time.Time // when the first certificate or token on disk expires
-	writeErr  error     // why the files are not current
-	reloadErr error
+	mu       sync.Mutex
+	writes   int
+	endsAt   time.Time // when the first certificate or token on disk expires
+	writeErr error     // why the files are not current
 }
 
-// keep writes the files until ctx ends. With once it returns when they are complete.
-func (k *keeper) keep(ctx context.Context, once bool) (fatal error) {
-	write := k.task("write the files", "could not update the files: trying again", k.wake)
-	write.Repeat(ctx, func(ctx context.Context) (time.Duration, error) {
+// plan is what a folder should hold.
+type plan struct {
+	from    material
+	files   map[string][]files.File // by directory; nil if a file is lacking, because all are written together
+	endsAt  time.Time               // when the first certificate or token expires
+	err     error                   // it can come with files, for example if a token could not be renewed
+	renewAt time.Time               // when to make it again from the same material; zero: never
+}
+
+func newKeeper(d *folder, f *feed, log *slog.Logger, interval time.Duration) *keeper {
+	log = log.With("folder", d.label())
+	k := &keeper{
+		folder: d, feed: f, log: log, reloads: newReloader(d.Reload, d.child, log, interval), interval: interval,
+		wake: retry.NewSignal(), made: make([]*content, len(d.Files)), writeErr: errWaiting,
+		backoff: retry.Backoff{Min: interval, Max: retryAtMost},
+	}
+
+	var paths []string
+	if d.standard {
+		paths = []string{d.Path}
+	}
+	for _, f := range d.Files {
+		paths = append(paths, filepath.Dir(filepath.Join(d.Path, f.Name)))
+	}
+	slices.Sort(paths)
+	for _, path := range slices.Compact(paths) {
+		k.dirs = append(k.dirs, &files.Directory{
+			Path: path, Log: log, Plain: d.Layout == "plain", IgnoreAccess: d.runsCommands(),
+		})
+	}
+	return k
+}
+
+// keep updates the files after every answer of the agent and at intervals, until ctx ends. With once it returns when
+// they are complete, or cannot be. Otherwise it calls cannotStart after each failure that startError reports.
+func (k *keeper) keep(ctx context.Context, once bool, cannotStart func()) {
+	write := task.Task{
+		Name: "write the files", ReportedBy: reportedAtReady, Log: k.log,
+		Message: "could not update the files: trying again", Wake: k.wake,
+		Backoff: retry.Backoff{Min: k.interval, Max: k.interval}, // a program may be waiting for the repair
+	}
+	write.Every(ctx, k.interval, func(ctx context.Context) error {
 		err := k.update(ctx)
 		if ctx.Err() != nil && err != nil {
-			return 0, err
+			return err
 		}
 		k.mu.Lock()
 		k.writeErr = err
-		never := k.writes == 0
 		k.mu.Unlock()
-		wait := task.OnWake
+
+		hopeless := k.startError() != nil
 		switch {
-		case err == nil && once:
-			return 0, task.ErrFinished
-		case err == nil:
-			for _, c := range k.made {
-				if !c.renewAt.IsZero() {
-					wait = min(wait, max(time.Until(c.renewAt), k.minRetry), clockEvery)
-				}
-			}
-		case never && (errors.Is(err, errWriting) || errors.Is(err, identity.ErrInvalid)):
-			fatal = fmt.Errorf("%s: %w", k.label(), err) // waiting does not help what has never worked
-			return 0, task.ErrFinished
-		case !errors.Is(err, errWaiting):
-			return 0, err
+		case once && (err == nil || hopeless):
+			return task.ErrFinished
+		case hopeless:
+			cannotStart()
+		case errors.Is(err, errWaiting):
+			return nil // the feed has logged it
 		}
-		return wait, nil
+		return err
 	})
-	return fatal
 }
 
-// task describes one of the keeper's two loops. Every failure of either makes /ready fail, so they need no notes.
-func (k *keeper) task(name, message string, wake retry.Signal) task.Task {
-	return task.Task{
-		Name: name, ReportedBy: "the folder's line at /ready", Log: k.log, Message: message,
-		Backoff: retry.Backoff{Min: k.minRetry, Max: retryAtMost}, Wake: wake,
+// startError returns why the files have never been written, if waiting for the agent does not help.
+func (k *keeper) startError() error {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.writes == 0 && (errors.Is(k.writeErr, errWriting) || errors.Is(k.writeErr, identity.ErrInvalid)) {
+		return fmt.Errorf("%s: %w", k.label(), k.writeErr)
 	}
+	return nil
 }
 
-// update writes the files if they have changed. It is all or nothing, so that no key meets another key's
-// certificate. Only a token that cannot be renewed keeps its content while the others change.
+// update brings the disk in line with the agent's newest answer. It writes nothing without such an answer, and so never
+// restores the files of an identity that has ended.
 func (k *keeper) update(ctx context.Context) error {
 	m, err := k.feed.material(k.folder)
-	if errors.Is(err, errEnded) && k.WhenEnded == "remove" {
-		return errors.Join(err, k.removeSecrets())
+	if errors.Is(err, errEnded) {
+		return errors.Join(err, k.identityEnded())
 	} else if err != nil {
 		return err
 	}
+
+	if due := k.plan.renewAt; m != k.plan.from || (!due.IsZero() && !time.Now().Before(due)) {
+		k.makePlan(ctx, m)
+	}
+	err = k.plan.err
+	if k.plan.files != nil {
+		err = errors.Join(err, k.write())
+	}
+
+	// The next SVID has taken the place of one that has ended, but could not be written.
+	isLastWritten := func(s *x509svid.SVID) bool { return s.ID == k.id }
+	if !k.id.IsZero() && !slices.ContainsFunc(m.answer.SVIDs, isLastWritten) {
+		err = errors.Join(err, k.identityEnded())
+	}
+	return err
+}
+
+// identityEnded does what when_ended says. It also removes what an earlier run has written.
+func (k *keeper) identityEnded() error {
+	if k.WhenEnded != "remove" {
+		return nil
+	}
+
+	var names []string
+	for i, f := range k.Files {
+		if f.isSecret() {
+			names = append(names, f.Name)
+		}
+		if c := k.made[i]; c != nil && f.Format == "jwt" && c.id == k.id {
+			k.made[i], k.plan = nil, plan{} // or it would be kept until another token can be fetched
+		}
+	}
+	return k.dirs[0].Withdraw(names...) // only spiffe-helper's folders have more, and they keep their files
+}
+
+func (k *keeper) makePlan(ctx context.Context, m material) {
+	k.plan = plan{from: m}
+	p := &k.plan
+	if k.standard {
+		var list []files.File
+		if list, p.err = Standard(m.svid, m.x509); p.err == nil {
+			p.files = map[string][]files.File{k.Path: list}
+		}
+		return
+	}
+
+	var complete bool
+	if complete, p.err = k.render(ctx, m); complete {
+		k.addFiles(p)
+	}
+	if p.err != nil {
+		p.renewAt = time.Now().Add(k.backoff.Next())
+	} else {
+		k.backoff.Reset()
+	}
+}
+
+// render brings made up to date. It is all or nothing, so that no key meets another key's certificate. Only a token
+// that cannot be renewed keeps its content while the others change.
+func (k *keeper) render(ctx context.Context, m material) (complete bool, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchLimit)
 	defer cancel()
+
 	var errs []error
 	for i := range k.Files {
 		f, last := &k.Files[i], k.made[i]
 		var c *content
+		var err error
 		if f.Format == "jwt" {
 			c, err = k.token(ctx, f, m, last)
 		} else if c, err = f.render(m, last); err != nil {
-			return fmt.Errorf("creating %s: %w", f.Name, err)
+			return false, fmt.Errorf("creating %s: %w", f.Name, err)
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("creating %s: %w", f.Name, err))
 			continue
 		}
 		errs = append(errs, f.missingBundle(m))
-		k.made[i], k.dirty = c, k.dirty || last == nil || last.from != c.from
+		k.made[i] = c
 	}
-	if k.dirty && !slices.Contains(k.made, nil) {
-		errs = append(errs, k.write(m))
+	return !slices.Contains(k.made, nil), errors.Join(errs...)
+}
+
+// addFiles completes a plan from made.
+func (k *keeper) addFiles(p *plan) {
+	p.files = map[string][]files.File{}
+	for i, f := range k.Files {
+		path, c := filepath.Join(k.Path, f.Name), k.made[i]
+		dir := filepath.Dir(path)
+		p.files[dir] = append(p.files[dir], files.File{
+			Name: filepath.Base(path), Data: c.data, Mode: f.mode, UID: k.uid, GID: k.gid,
+			Inherit: k.inherit && !f.modeSet, InheritOwner: k.inherit,
+		})
+
+		p.endsAt, p.renewAt = earlier(p.endsAt, c.endsAt), earlier(p.renewAt, c.renewAt)
+		if f.holds("chain") || f.holds("leaf") {
+			p.endsAt = earlier(p.endsAt, p.from.svid.Certificates[0].NotAfter)
+		}
 	}
-	return errors.Join(errs...)
+}
+
+// earlier takes the zero time for never.
+func earlier(a, b time.Time) time.Time {
+	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
+		return b
+	}
+	return a
 }
 
 // token returns last until half of its time is over, or its key has left the bundle. It also asks again after a new
@@ -167,101 +292,46 @@ func (m material) lacksKey(keyID string) bool {
 	return ok && !b.HasJWTAuthority(keyID)
 }
 
-func (k *keeper) write(m material) error {
-	lists := map[string][]files.File{} // by folder, because a name of spiffe-helper's may have one in it
-	var endsAt time.Time
-	for i, f := range k.Files {
-		dir, name := filepath.Split(filepath.Join(k.Path, f.Name))
-		lists[dir] = append(lists[dir], files.File{
-			Name: name, Data: k.made[i].data, Mode: f.mode, UID: k.uid, GID: k.gid,
-			Inherit: k.inherit && !f.modeSet, InheritOwner: k.inherit,
-		})
-		end := k.made[i].endsAt
-		if f.holds("chain") || f.holds("leaf") {
-			end = m.svid.Certificates[0].NotAfter
-		}
-		if endsAt.IsZero() || !end.IsZero() && end.Before(endsAt) {
-			endsAt = end
-		}
+// write carries out the plan. It calls for a reload once all files are in place, unless it has only repaired them.
+func (k *keeper) write() error {
+	var errs []error
+	for _, dir := range k.dirs {
+		changed, err := dir.Sync(k.plan.files[dir.Path])
+		k.dirty, errs = k.dirty || changed, append(errs, err)
 	}
-	put := files.Publish
-	if k.Layout == "plain" {
-		put = files.Replace
+	if err := errors.Join(errs...); err != nil {
+		return fmt.Errorf("%w: %w", errWriting, err)
 	}
-	for dir, list := range lists {
-		if err := put(filepath.Clean(dir), list); err != nil {
-			return fmt.Errorf("%w: %w", errWriting, err)
-		}
+
+	from := k.plan.from
+	k.id = from.svid.ID
+	if k.written != nil && k.reported != from.answer {
+		k.reported = from.answer
+		k.written(from.answer)
 	}
+	if !k.dirty {
+		return nil
+	}
+
 	k.dirty = false
 	k.mu.Lock()
 	k.writes++
-	k.endsAt = endsAt
+	k.endsAt = k.plan.endsAt
 	k.mu.Unlock()
-	k.log.Info("wrote the files", "spiffe_id", m.svid.ID.String())
-	k.changed.Notify()
+	k.log.Info("wrote the files", "spiffe_id", k.id.String())
+	k.reloads.changed()
 	return nil
 }
 
-// removeSecrets also removes what an earlier run has written.
-func (k *keeper) removeSecrets() error {
-	var errs []error
-	for i, f := range k.Files {
-		if f.isSecret() {
-			k.made[i] = nil
-			errs = append(errs, files.Remove(k.Path, f.Name))
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// reload runs the hooks in order after each change. It repeats one that fails until it works or the files change.
-func (k *keeper) reload(ctx context.Context) {
-	if k.child != nil {
-		defer k.child.wait()
-	}
-	var todo []Hook
-	var childDue bool
-	seen := 0 // the writes that todo and childDue account for
-	hooks := k.task("reload the program", "a reload failed: trying again", k.changed)
-	hooks.Every(ctx, task.OnWake, func(ctx context.Context) error {
-		k.mu.Lock()
-		if k.writes != seen {
-			seen, todo, childDue = k.writes, k.Reload, true
-		}
-		k.mu.Unlock()
-		var err error
-		if k.child != nil && childDue {
-			err = k.child.renew(ctx, k.log)
-			childDue = err != nil
-		}
-		for len(todo) > 0 && err == nil {
-			if err = k.runHook(ctx, &todo[0]); err == nil {
-				todo = todo[1:]
-			}
-		}
-		k.mu.Lock()
-		defer k.mu.Unlock()
-		k.reloadErr = err
-		return err
-	})
-}
-
-func (k *keeper) runHook(ctx context.Context, h *Hook) error {
-	k.mu.Lock()
-	first := k.writes == 1
-	k.mu.Unlock()
-	err := h.run(ctx)
-	if err == nil {
-		k.log.Info("reloaded the program")
-	} else if first && h.findsNobody(err) { // the program reads the files when it starts
-		return nil
-	}
-	return err
+// isOnDisk reports whether the disk has the files that were last written.
+func (k *keeper) isOnDisk() bool {
+	return !slices.ContainsFunc(k.dirs, func(dir *files.Directory) bool { return !dir.IsCurrent() })
 }
 
 // problem says what keeps the folder from being ready, or "". It gives no details, because anyone may ask.
 func (k *keeper) problem() string {
+	onDisk := k.isOnDisk()
+
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	switch {
@@ -271,9 +341,9 @@ func (k *keeper) problem() string {
 		return "the files are not written yet"
 	case !k.endsAt.IsZero() && time.Now().After(k.endsAt):
 		return "a certificate or token has expired"
-	case k.writeErr != nil:
+	case k.writeErr != nil || !onDisk:
 		return "the files are not current"
-	case k.reloadErr != nil:
+	case k.reloads.failing():
 		return reloadFailed
 	}
 	return ""

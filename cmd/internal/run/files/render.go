@@ -21,6 +21,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
+	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/cmd/internal/run/files/keystore"
 	"countersign.io/countersign/identity"
@@ -31,9 +32,10 @@ import (
 
 // material is what the files of a folder are made from, apart from tokens.
 type material struct {
-	svid *x509svid.SVID
-	x509 *x509bundle.Set
-	jwt  *jwtbundle.Set
+	answer *workloadapi.X509Context // which has svid and x509
+	svid   *x509svid.SVID
+	x509   *x509bundle.Set
+	jwt    *jwtbundle.Set
 }
 
 // content is a file's bytes.

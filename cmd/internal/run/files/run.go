@@ -17,7 +17,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/jwtbundle"
 	"github.com/spiffe/go-spiffe/v2/svid/jwtsvid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -25,6 +24,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/health"
+	"countersign.io/countersign/workloadapi/files"
 )
 
 // Client is the Workload API. The watches MUST reconnect by themselves, and return when their context ends.
@@ -37,7 +37,7 @@ type Client interface {
 // Run keeps the files until ctx ends. With c.Once it returns when all are written, or says why they are not.
 // The notifier may be nil.
 func Run(ctx context.Context, c *Config, client Client, notifier *health.Notifier, log *slog.Logger) error {
-	r := newRunner(c, client, log, time.Second)
+	r := newRunner(c, client, log, files.CheckInterval)
 	r.notifier = notifier
 	return r.run(ctx)
 }
@@ -49,15 +49,11 @@ type runner struct {
 	notifier *health.Notifier
 }
 
-func newRunner(c *Config, client Client, log *slog.Logger, minRetry time.Duration) *runner {
+func newRunner(c *Config, client Client, log *slog.Logger, interval time.Duration) *runner {
 	r := &runner{Config: c, feed: &feed{client: client, log: log}}
 	for i := range c.Folders {
-		d := &c.Folders[i]
-		k := &keeper{
-			folder: d, feed: r.feed, log: log.With("folder", d.label()), minRetry: minRetry, inherit: c.helper != nil,
-			wake: retry.NewSignal(), changed: retry.NewSignal(), made: make([]*content, len(d.Files)),
-			writeErr: errWaiting,
-		}
+		k := newKeeper(&c.Folders[i], r.feed, log, interval)
+		k.inherit = c.helper != nil
 		r.keepers, r.feed.wake = append(r.keepers, k), append(r.feed.wake, k.wake)
 	}
 	return r
@@ -86,25 +82,33 @@ func (r *runner) run(ctx context.Context) error {
 		defer s.Close()
 		background.Go(func() { stop(fmt.Errorf("answering health checks: %w", s.Serve(l))) })
 	}
-	outer := ctx
 	if !r.Once {
-		background.Go(func() { r.notifier.Watch(outer, r.written, r.problems) })
+		background.Go(func() { r.notifier.Watch(ctx, r.written, r.problems) })
 	}
-	writers, ctx := errgroup.WithContext(ctx)
-	background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchX509Context(outer, r.feed))) })
+	background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchX509Context(ctx, r.feed))) })
 	if slices.ContainsFunc(r.Folders, func(d folder) bool { return d.needsJWTBundles() || d.hasTokens() && !r.Once }) {
-		background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchJWTBundles(outer, r.feed))) })
+		background.Go(func() { stop(errors.Join(errGaveUp, r.feed.client.WatchJWTBundles(ctx, r.feed))) })
 	}
-	for _, k := range r.keepers {
-		writers.Go(func() error { return k.keep(ctx, r.Once) })
-		if !r.Once {
-			background.Go(func() { k.reload(ctx) })
+
+	// A directory that cannot be written holds up no other, so the command gives up only if none of them can.
+	cannotStart := func() {
+		if err := r.startError(); err != nil {
+			stop(err)
 		}
 	}
-	if err := writers.Wait(); err != nil {
+	var writers sync.WaitGroup
+	for _, k := range r.keepers {
+		writers.Go(func() { k.keep(ctx, r.Once, cannotStart) })
+		if !r.Once {
+			background.Go(func() { k.reloads.run(ctx) })
+		}
+	}
+	writers.Wait()
+
+	if err := r.startError(); err != nil {
 		return err
 	}
-	if err := context.Cause(outer); errors.Is(err, errGaveUp) {
+	if err := context.Cause(ctx); errors.Is(err, errGaveUp) {
 		return err
 	}
 	var errs []error
@@ -112,6 +116,19 @@ func (r *runner) run(ctx context.Context) error {
 		if r.Once && k.writeErr != nil {
 			errs = append(errs, fmt.Errorf("could not write all files in %s: %w", k.label(), k.writeErr))
 		}
+	}
+	return errors.Join(errs...)
+}
+
+// startError returns nil unless every folder has such an error.
+func (r *runner) startError() error {
+	var errs []error
+	for _, k := range r.keepers {
+		err := k.startError()
+		if err == nil {
+			return nil
+		}
+		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
 }
@@ -218,7 +235,7 @@ func (f *feed) material(d *folder) (material, error) {
 	case f.x509 != nil:
 		svid, err := d.choose(f.x509.SVIDs)
 		if err != nil || f.jwt != nil || !d.needsJWTBundles() {
-			return material{svid: svid, x509: f.x509.Bundles, jwt: f.jwt}, err
+			return material{answer: f.x509, svid: svid, x509: f.x509.Bundles, jwt: f.jwt}, err
 		}
 	}
 	return material{}, fmt.Errorf("%w: %w", identity.ErrUnavailable, errWaiting)

@@ -4,10 +4,8 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -31,9 +29,10 @@ var isVariable = regexp.MustCompile(`^[A-Za-z_][A-Za-z0-9_]*$`)
 
 // Flags are those of exec that concern secrets.
 type Flags struct {
-	Env, Files []string // NAME=VARIABLE
-	Dir        string   // empty: the first usual place that is a tmpfs
-	OnChange   string
+	Env, Files []string      // NAME=VARIABLE
+	Dir        string        // empty: the first usual place that is a tmpfs
+	OnChange   string        // for the secrets that OnChangeOf does not name
+	OnChangeOf []string      // NAME=ACTION
 	Spread     time.Duration // the longest delay of OnChange for a new version
 
 	Templates     []string // VARIABLE=TEXT
@@ -45,21 +44,23 @@ type Supply struct {
 	flags          Flags
 	log            *slog.Logger
 	inEnv, inFiles []secrets.Item
-	signal         unix.Signal // of --on-change signal:NAME
+	reactions      map[string]*reaction // by name; secrets with the same action share one
 	orders         chan os.Signal
 	stopping       chan struct{}
 	client         *Client
-	replacedEnded  chan string // see watchReplaced
+	replacedEnded  chan string // see postpone
+	outdatedEnded  chan string // see watchOutdated
 
 	// Start owns these, then the goroutine that it starts, and then Close.
-	env     *secrets.Set
-	folder  *secrets.Folder
-	lock    *os.File          // of the folder; nil: there is none
-	given   map[string][]byte // the values that the program was last told of
-	leases  map[string]lease  // the logins in the environment, by name
-	login   string            // the login in the environment that ends first
-	spread  spreader
-	stopped error // why the program was told to end
+	env                *secrets.Set
+	folder             *secrets.Folder
+	lock               *os.File                      // of the folder; nil: there is none
+	given              map[string][]byte             // the values that the program was last told of
+	leases             map[string]lease              // the logins in the environment, by name
+	newest             map[string]heldVersion        // by name
+	outdated           map[string]context.CancelFunc // by name, of the watches of watchOutdated
+	writeFailureLogged time.Time                     // zero while the files can be written
+	stopped            error                         // why the program was told to end
 
 	cancel  context.CancelFunc
 	running sync.WaitGroup
@@ -104,33 +105,31 @@ func parse(f Flags) (*Supply, error) {
 		return nil, fmt.Errorf("%w: too many secrets (%d, the limit is %d). Each placeholder in a template counts as "+
 			"one", identity.ErrInvalid, n, secrets.MaxNames)
 	}
-	if name, ok := strings.CutPrefix(f.OnChange, "signal:"); ok {
-		s.signal = unix.SignalNum("SIG" + strings.TrimPrefix(strings.ToUpper(name), "SIG"))
-	}
-	if s.signal == 0 && !slices.Contains([]string{"warn", "exit", "none"}, f.OnChange) {
-		return nil, fmt.Errorf("%w: --on-change %q must be warn, exit, none, or a signal such as signal:HUP",
-			identity.ErrInvalid, f.OnChange)
+	if err := s.parseReactions(); err != nil {
+		return nil, err
 	}
 	if (len(taken) == 0 && f.OnChange != "warn") || (len(s.inFiles) == 0 && f.Dir != "") {
 		return nil, fmt.Errorf("%w: a flag was given without a secret to apply to. --on-change requires --secret, "+
 			"--secret-file or a template, and --secret-dir requires --secret-file or --template-file",
 			identity.ErrInvalid)
 	}
-	if f.Spread != 0 && s.signal == 0 && f.OnChange != "exit" {
+	if f.Spread != 0 && !slices.ContainsFunc(s.distinctReactions(), (*reaction).reachesProgram) {
 		return nil, fmt.Errorf("%w: --spread requires --on-change exit or --on-change signal:NAME", identity.ErrInvalid)
 	}
 	s.stopping = make(chan struct{})
-	s.spread, s.replacedEnded = newSpreader(f), make(chan string)
-	s.env, s.folder = secrets.NewSet(s.inEnv), &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600}
+	s.replacedEnded, s.outdatedEnded = make(chan string), make(chan string)
+	s.newest, s.outdated = map[string]heldVersion{}, map[string]context.CancelFunc{}
+	s.env = secrets.NewSet(s.inEnv)
+	s.folder = &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600, DirMode: 0o700, Check: s.checkFolder}
 	return s, nil
 }
 
 // warnOfFixedLogin says at the start what would otherwise show only when the program loses its database.
 func (s *Supply) warnOfFixedLogin(log *slog.Logger) {
 	i := slices.IndexFunc(s.inEnv, func(it secrets.Item) bool {
-		return strings.HasPrefix(it.Name, secret.DatabasePrefix)
+		return strings.HasPrefix(it.Name, secret.DatabasePrefix) && s.reactions[it.Name].action == actionWarn
 	})
-	if i >= 0 && s.flags.OnChange == "warn" {
+	if i >= 0 {
 		log.Warn("the program will lose its database login at the database's --max-ttl, by default within an hour, "+
 			"because environment variables cannot be updated. Add --on-change exit, or --on-change none for a short "+
 			"job",
@@ -199,6 +198,7 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 		return nil, err
 	}
 	s.given = s.values()
+	s.noteGivenVersions()
 	s.running.Go(func() { s.keep(following, states) })
 	return env, nil
 }
@@ -218,11 +218,7 @@ func (s *Supply) await(ctx context.Context, states <-chan secrets.State) error {
 		}
 		select {
 		case st := <-states:
-			s.env.Apply(st)
-			s.folder.Apply(st)
-			s.trackLogin(st, false)
-			s.spread.noteVersion(st)
-			s.spread.noteError(st, time.Now())
+			s.apply(st, false)
 		case <-notice.C:
 			s.log.Warn("still waiting for a secret", "reason", cmp.Or(inEnv, inFiles))
 			notice.Reset(nextWaitNotice)
@@ -257,119 +253,12 @@ func (s *Supply) environment() (env []string, err error) {
 	if s.lock, err = makeFolder(s.flags.Dir); err != nil {
 		return nil, err
 	}
-	s.folder.Dir = s.lock.Name()
+	s.folder.Dir, s.folder.Log = s.lock.Name(), s.log
 	for _, it := range onePerOutput(s.inFiles) {
 		env = append(env, variableOf(it)+"="+filepath.Join(s.folder.Dir, outputOf(it)))
 	}
 	_, err = s.folder.Sync()
 	return env, err
-}
-
-func (s *Supply) values() map[string][]byte {
-	all := s.env.Values()
-	maps.Copy(all, s.folder.Values())
-	return all
-}
-
-// keep refreshes the files, and reacts to changes.
-func (s *Supply) keep(ctx context.Context, states <-chan secrets.State) {
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-	for {
-		var st secrets.State
-		select {
-		case <-ctx.Done():
-			return
-		case <-timer.C:
-		case name := <-s.replacedEnded:
-			if s.spread.take() != "" {
-				s.act(name)
-			}
-		case st = <-states:
-			s.spread.noteError(st, time.Now())
-			s.env.Apply(st)
-			s.folder.Apply(st)
-			s.trackLogin(st, true)
-		}
-		wait := s.env.Expire()
-		var err error
-		if s.folder.Dir != "" {
-			var next time.Duration
-			if next, err = s.folder.Sync(); err != nil {
-				s.log.Error("the secrets' files are out of date: trying again", "error", err)
-			}
-			wait = min(wait, next)
-		}
-		if err == nil {
-			s.react(ctx)
-			if due, ok := s.spread.next(); ok {
-				wait = min(wait, time.Until(due))
-			}
-		}
-		s.spread.noteVersion(st)
-		if s.login != "" && s.flags.OnChange != "none" && s.stopped == nil {
-			end := s.leases[s.login].end()
-			wait = min(wait, end.Wait())
-			if end.Passed() || errors.Is(s.env.Why(s.login), identity.ErrDenied) {
-				s.stop("the login " + s.login + " in its environment has expired or was revoked")
-			}
-		}
-		timer.Reset(wait)
-	}
-}
-
-// react does what --on-change says, if a value differs from the last one.
-func (s *Supply) react(ctx context.Context) {
-	was, now := s.given, s.values()
-	s.given = now
-	changed := ""
-	seen := map[[2]string]bool{} // by output and secret
-	for i, it := range slices.Concat(s.inEnv, s.inFiles) {
-		old, had := was[it.Key]
-		value, has := now[it.Key]
-		if had == has && bytes.Equal(old, value) || s.flags.OnChange == "none" {
-			continue
-		}
-		// A template can use one secret many times, and can still be incomplete because it lacks another.
-		_, hadOutput := was[outputOf(it)]
-		_, hasOutput := now[outputOf(it)]
-		use := [2]string{outputOf(it), it.Name}
-		if seen[use] || (!hadOutput && !hasOutput) {
-			continue
-		}
-		seen[use] = true
-		// Members spread the replacement of logins.
-		if had && has && !strings.HasPrefix(it.Name, secret.DatabasePrefix) {
-			s.postpone(ctx, it.Name)
-		} else {
-			changed = it.Name
-		}
-		switch inEnv := i < len(s.inEnv); {
-		case !has && inEnv:
-			s.log.Warn("a secret was withdrawn, but the program's environment still has it",
-				"variable", variableOf(it), "reason", s.env.Why(it.Name))
-		case !has:
-			s.log.Warn("a secret was withdrawn, and its file removed",
-				"variable", variableOf(it), "reason", s.folder.Why(it.Name))
-		case inEnv && s.flags.OnChange != "exit":
-			s.log.Warn("a secret has changed, but the program's environment has the old value. Restart the program, "+
-				"or use --secret-file or --on-change exit", "secret", it.Name, "variable", variableOf(it))
-		}
-	}
-	if due, ok := s.spread.next(); changed != "" || (ok && !time.Now().Before(due)) {
-		s.act(cmp.Or(changed, s.spread.take()))
-	}
-}
-
-// act stops or signals the program, unless no secret has changed.
-func (s *Supply) act(changed string) {
-	switch {
-	case changed == "":
-	case s.signal != 0:
-		s.order(s.signal)
-	case s.flags.OnChange == "exit":
-		s.stop("secret " + changed + " has changed")
-	}
 }
 
 func (s *Supply) order(sig os.Signal) {

@@ -29,8 +29,16 @@ type fakeAgent struct {
 	restarted atomic.Bool
 }
 
+// destroyedReceipt belongs to a version that the fakeAgent reports as destroyed to a watch that is pinned to it.
+const destroyedReceipt = "destroyed"
+
 // Watch ends at a nil update, as if the agent restarted. The next stream confirms the login, or else replaces it.
 func (a *fakeAgent) Watch(req *secretv1.WatchRequest, stream grpc.ServerStreamingServer[secretv1.Update]) error {
+	if name := req.Names[0]; req.Uses[0].Pinned && req.Receipts[name] == destroyedReceipt {
+		_ = stream.Send(withdrawn(name, codes.NotFound))
+		<-stream.Context().Done()
+		return nil
+	}
 	if a.restarted.Load() {
 		u := value("database/a", "replaced")
 		if req.OwnLogins && req.Have[u.Name] == "lease" {
@@ -126,7 +134,7 @@ func TestProgramIsStopped(t *testing.T) {
 		t.Error("after a change:", err)
 	}
 	login := value("database/a", "one")
-	login.Secret.ExpiresAt = api.TimeToWire(time.Now().Add(time.Hour))
+	login.Secret.Id, login.Secret.ExpiresAt = "lease", api.TimeToWire(time.Now().Add(time.Hour))
 	s, updates, _, err = start(t, Flags{Env: []string{"database/a=A"}, OnChange: "warn"}, login)
 	updates <- withdrawn("database/a", codes.PermissionDenied)
 	<-s.Stopping()
@@ -159,7 +167,7 @@ func TestLoginKeepsItsEndOverABreak(t *testing.T) {
 	login.Secret.ExpiresAt = api.TimeToWire(time.Now().Add(time.Hour))
 	s, _, _, err := start(t, Flags{Env: []string{"database/a=A", "b=B"}, OnChange: "warn"},
 		login, withdrawn("database/a", codes.Unavailable), value("b", "one"))
-	if err != nil || s.leases[s.login].end().Wait() > time.Hour {
+	if err != nil || s.leases["database/a"].end().Wait() > time.Hour {
 		t.Error("the program would outlive its login:", err)
 	}
 }

@@ -3,6 +3,7 @@ package secrets
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -10,6 +11,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"countersign.io/countersign/internal/durable"
 )
 
 // Each run holds a lock on its folder. The kernel drops that however the run ends, so a folder without one is a
@@ -33,6 +36,46 @@ func makeFolder(dir string) (lock *os.File, err error) {
 		_ = os.Remove(path)
 	}
 	return nil, fmt.Errorf("creating the secrets' directory: %w", err)
+}
+
+// checkFolder accepts the run's folder, and takes the lock anew if the folder has been removed and created again.
+//
+// The program knows the folder's path, so a new folder must have the same name. Any user can see that name in /dev/shm,
+// and can create it once it is free. The tmpfs may also have been unmounted, which leaves the path on a disk.
+func (s *Supply) checkFolder(root *os.Root) error {
+	opened, err := root.Stat(".")
+	if err != nil || isFile(s.lock, opened) {
+		return err
+	}
+
+	path := s.lock.Name()
+	lock, err := lockFolder(path)
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	inMemory, err := durable.OnMemory(path)
+	switch {
+	case err != nil:
+	case !isFile(lock, opened):
+		err = fmt.Errorf("%s: %w", path, errNotOurs)
+	case opened.Mode()&0o022 != 0:
+		err = fmt.Errorf("other users can write to %s, so it cannot hold secret files. Remove the directory", path)
+	case !inMemory:
+		err = fmt.Errorf("%s is no longer on a tmpfs, and secrets must not be written to disk", path)
+	}
+	if err != nil {
+		lock.Close()
+		return err
+	}
+
+	s.lock.Close()
+	s.lock = lock
+	return nil
+}
+
+func isFile(f *os.File, want fs.FileInfo) bool {
+	info, err := f.Stat()
+	return err == nil && os.SameFile(info, want)
 }
 
 // lockFolder takes the lock of one of this user's folders. It follows no link, because others can write to /dev/shm.

@@ -1,11 +1,14 @@
 package secrets
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"time"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -27,7 +30,7 @@ func (l lease) end() secrets.Deadline {
 	return secrets.At(l.expiry)
 }
 
-// trackLogin keeps s.login and s.leases up to date. Once the program has started, it has the use of an extension, but
+// trackLogin keeps s.leases up to date. Once the program has started, it has the use of an extension, but
 // not of a replacement. A state without a secret leaves the value, and so its end.
 func (s *Supply) trackLogin(st secrets.State, started bool) {
 	// The other fields, such as the host, outlast the login.
@@ -47,10 +50,20 @@ func (s *Supply) trackLogin(st secrets.State, started bool) {
 		limit = old.limit.Add(expiry.Sub(old.expiry))
 	}
 	s.leases[st.Name] = lease{st.Secret.Id, expiry, limit}
-	s.login = st.Name
+}
+
+// stopWithLogins stops the program if a login in its environment has ended. It returns when to call it again.
+func (s *Supply) stopWithLogins() time.Duration {
+	wait := task.OnWake
 	for name, l := range s.leases {
-		if l.expiry.Before(s.leases[s.login].expiry) {
-			s.login = name
+		if s.reactions[name].action == actionNone {
+			continue
+		}
+		if end := l.end(); end.Passed() || errors.Is(s.env.Why(name), identity.ErrDenied) {
+			s.stop("the login " + name + " in its environment has expired or was revoked")
+		} else {
+			wait = min(wait, end.Wait())
 		}
 	}
+	return wait
 }

@@ -26,7 +26,7 @@ func TestEnvironmentFollowsAnExtensionButNoReplacement(t *testing.T) {
 		updates <- login("second", "two", 3*time.Hour)
 		<-s.Stopping()
 		_ = s.Close() // it reports the stop
-		if l := s.leases["database/a"]; !l.expiry.Equal(now.Add(2*time.Hour)) || s.login != "database/a" {
+		if l := s.leases["database/a"]; !l.expiry.Equal(now.Add(2 * time.Hour)) {
 			t.Errorf("the program's login ends after %v, want 2h", l.expiry.Sub(now))
 		}
 	}
@@ -38,7 +38,7 @@ func TestLoginOutlastsACorrectionOfTheClock(t *testing.T) {
 	for i, life := range []time.Duration{time.Hour, 2 * time.Hour} {
 		login := &secretv1.Secret{Id: "a", CreatedAt: api.TimeToWire(made), ExpiresAt: api.TimeToWire(made.Add(life))}
 		s.trackLogin(secrets.State{Name: "database/a", Secret: login}, i > 0)
-		if got := time.Until(s.leases[s.login].limit).Round(time.Minute); got != life {
+		if got := time.Until(s.leases["database/a"].limit).Round(time.Minute); got != life {
 			t.Errorf("the monotonic limit is in %v, want %v", got, life)
 		}
 	}

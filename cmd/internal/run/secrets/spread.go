@@ -5,7 +5,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/workloadapi/secrets"
 )
@@ -16,7 +15,7 @@ import (
 type spreader struct {
 	over     time.Duration
 	restarts bool
-	last     map[string]heldVersion // by name
+	last     map[string]heldVersion // by name, the version that the program has
 	failing  map[string]error       // by name, of the secrets that are kept after an error
 
 	// These describe the reaction that waits.
@@ -31,16 +30,10 @@ type heldVersion struct {
 	expires time.Time // zero: never
 }
 
-func newSpreader(f Flags) spreader {
+func newSpreader(over time.Duration, restarts bool) spreader {
 	return spreader{
-		over: f.Spread, restarts: f.OnChange == "exit",
+		over: over, restarts: restarts,
 		last: map[string]heldVersion{}, failing: map[string]error{}, watches: map[string]context.CancelFunc{},
-	}
-}
-
-func (p *spreader) noteVersion(st secrets.State) {
-	if st.Secret != nil {
-		p.last[st.Name] = heldVersion{st.Secret.Receipt, api.TimeFromWire(st.Secret.ExpiresAt)}
 	}
 }
 
@@ -96,7 +89,7 @@ func (p *spreader) take() string {
 
 // postpone delays the reaction to a new version, and meanwhile watches for the destruction of the old one.
 func (s *Supply) postpone(ctx context.Context, name string) {
-	p := &s.spread
+	p := &s.reactions[name].spread
 	p.delay(name, time.Now())
 	if (p.over == 0 && len(p.failing) == 0) || p.watches[name] != nil {
 		return
@@ -108,12 +101,12 @@ func (s *Supply) postpone(ctx context.Context, name string) {
 	}
 	ctx, p.watches[name] = context.WithCancel(ctx)
 	if receipt := p.last[name].receipt; receipt != "" {
-		s.running.Go(func() { s.watchReplaced(ctx, name, receipt) })
+		s.running.Go(func() { s.watchReplaced(ctx, name, receipt, s.replacedEnded) })
 	}
 }
 
 // watchReplaced tells Supply.keep when a version has ended.
-func (s *Supply) watchReplaced(ctx context.Context, name, receipt string) {
+func (s *Supply) watchReplaced(ctx context.Context, name, receipt string, ended chan<- string) {
 	req := &secretv1.WatchRequest{
 		Names: []string{name}, Receipts: map[string]string{name: receipt},
 		Uses: []*secretv1.Use{{Name: name, Pinned: true}},
@@ -124,7 +117,7 @@ func (s *Supply) watchReplaced(ctx context.Context, name, receipt string) {
 			return
 		}
 		select {
-		case s.replacedEnded <- name:
+		case ended <- name:
 		case <-ctx.Done():
 		}
 	})

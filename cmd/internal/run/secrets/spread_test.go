@@ -16,7 +16,7 @@ import (
 func TestSpreadCoversItsWindow(t *testing.T) {
 	now, minutes := time.Now(), map[time.Duration]bool{}
 	for range 1000 {
-		p := newSpreader(Flags{Spread: 5 * time.Minute})
+		p := newSpreader(5*time.Minute, false)
 		p.last["short"] = heldVersion{expires: now.Add(time.Second)}
 		p.delay("a", now)
 		first := p.due
@@ -54,7 +54,7 @@ func TestSpreadDelaysAVersionButNoWithdrawal(t *testing.T) {
 }
 
 func TestARestartWaitsForTheEndOfAnError(t *testing.T) {
-	now, p := time.Now(), newSpreader(Flags{OnChange: "exit", Spread: time.Minute})
+	now, p := time.Now(), newSpreader(time.Minute, true)
 	p.noteError(secrets.State{Name: "bad", Err: identity.ErrUnavailable}, now)
 	p.delay("a", now)
 	if due, ok := p.next(); ok {
@@ -84,8 +84,8 @@ func TestStopNamesTheDestroyedSecret(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.spread.delay("a", time.Now())
-	s.spread.delay("b", time.Now())
+	s.reactions["a"].spread.delay("a", time.Now())
+	s.reactions["b"].spread.delay("b", time.Now())
 	ctx, cancel := context.WithCancel(t.Context())
 	s.cancel = cancel
 	s.running.Go(func() { s.keep(ctx, nil) })

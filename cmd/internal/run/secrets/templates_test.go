@@ -59,6 +59,7 @@ func TestProgramIsSignalledOnlyWhenItsFileChanges(t *testing.T) {
 	}
 	var log strings.Builder
 	s.log = slog.New(slog.NewTextHandler(&log, nil))
+	s.folder.Dir, s.folder.Check = t.TempDir(), nil
 	for i, step := range []struct {
 		state   secrets.State
 		signals int // so far
@@ -70,6 +71,7 @@ func TestProgramIsSignalledOnlyWhenItsFileChanges(t *testing.T) {
 		{secrets.State{Name: "a", Secret: value("a", "two").Secret}, 3},
 	} {
 		s.folder.Apply(step.state)
+		s.syncFiles(t.Context())
 		s.react(t.Context())
 		if got := len(s.Orders()); got != step.signals {
 			t.Fatalf("got %d signals after step %d, want %d", got, i, step.signals)

@@ -1,0 +1,100 @@
+package files
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/internal/task/retry"
+)
+
+// reloader tells the programs of one directory that their files have changed.
+type reloader struct {
+	hooks    []Hook
+	child    *child // may be nil
+	log      *slog.Logger
+	minRetry time.Duration
+	wake     retry.Signal
+
+	mu      sync.Mutex
+	changes int
+	err     error // why a hook is still pending
+}
+
+func newReloader(hooks []Hook, program *child, log *slog.Logger, minRetry time.Duration) *reloader {
+	return &reloader{hooks: hooks, child: program, log: log, minRetry: minRetry, wake: retry.NewSignal()}
+}
+
+// changed makes all reloads due. It never blocks.
+func (r *reloader) changed() {
+	r.mu.Lock()
+	r.changes++
+	r.mu.Unlock()
+
+	r.wake.Notify()
+	if r.child != nil {
+		r.child.changed.Notify()
+	}
+}
+
+// failing reports whether a reload has failed, and has not worked since.
+func (r *reloader) failing() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.err != nil || (r.child != nil && r.child.down.Load())
+}
+
+// run runs the hooks after each change until ctx ends. It repeats one that fails until it works or the files change.
+func (r *reloader) run(ctx context.Context) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	if r.child != nil {
+		running.Go(func() { r.child.supervise(ctx, r.log, r.minRetry) })
+	}
+
+	var pending []Hook
+	seen := 0 // the changes that pending accounts for
+	reload := task.Task{
+		Name: "reload the program", ReportedBy: reportedAtReady, Log: r.log, Message: "a reload failed: trying again",
+		Backoff: retry.Backoff{Min: r.minRetry, Max: retryAtMost}, Wake: r.wake,
+	}
+	reload.Every(ctx, task.OnWake, func(ctx context.Context) (err error) {
+		r.mu.Lock()
+		if r.changes != seen {
+			seen, pending = r.changes, r.hooks
+		}
+		r.mu.Unlock()
+
+		pending, err = r.runHooks(ctx, pending, seen == 1)
+
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.err = err
+		return err
+	})
+}
+
+// runHooks runs hooks in order, and returns those that must be tried again. With first, the files are those of the
+// start, and a program that does not run yet needs no signal.
+//
+// After a later change such a program's signal stays pending, because the program may be starting with the previous
+// files, and would then use them until they expire.
+func (r *reloader) runHooks(ctx context.Context, hooks []Hook, first bool) (pending []Hook, _ error) {
+	var errs []error
+	for i, h := range hooks {
+		err := h.run(ctx)
+		switch {
+		case err == nil:
+			r.log.Info("reloaded the program")
+		case first && h.findsNobody(err):
+		case h.isPrecondition():
+			return append(pending, hooks[i:]...), errors.Join(append(errs, err)...)
+		default:
+			pending, errs = append(pending, h), append(errs, err)
+		}
+	}
+	return pending, errors.Join(errs...)
+}

@@ -1,0 +1,201 @@
+package files
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/workloadapi/internal/generations"
+)
+
+// CheckInterval is how often a command compares its files with the disk. It is shorter than the usual pause before a
+// supervisor restarts a program that has failed for lack of its files.
+const CheckInterval = time.Second
+
+// Directory reconciles a directory with the files that it should hold. Its owner calls Sync after every event, and
+// also at intervals, because other programs remove and change files. systemd, for example, does so for
+// RuntimeDirectory= and RemoveIPC=.
+//
+// A Directory keeps only hashes of the files, so it cannot restore anything that its owner no longer passes to Sync.
+// It is safe for concurrent use.
+type Directory struct {
+	Path string
+	Mode fs.FileMode  // of the directories that are created if they are missing; the default is 0755
+	Log  *slog.Logger // is told of repairs; may be nil
+
+	// Plain writes regular files, which are renamed one by one, in place of generations.
+	Plain bool
+	// IgnoreAccess leaves the files' owners and modes out of the comparison, for a user whose own command sets them.
+	IgnoreAccess bool
+	// Wipe overwrites a withdrawn file for those who have it open. Nobody else may be able to write to the directory,
+	// because another user could put a link to any file there.
+	Wipe bool
+	// Check, if set, gets the directory each time that it is opened. Its error rejects the directory. It must not
+	// call the Directory's methods.
+	Check func(*os.Root) error
+
+	mu         sync.Mutex
+	synced     bool     // a write has succeeded
+	written    []record // the files of the last such write
+	generation access   // of the generation that has them
+}
+
+// Sync makes the directory hold these files. It reports whether their content differs from that of the last successful
+// call, which is when a program must read them again. A repair is no such change.
+//
+// A file that the last call had and this one lacks is withdrawn, even if the write fails. A repair writes new files. It
+// never changes the owner or the mode of a file that is there, which may be another user's link to any file.
+func (d *Directory) Sync(files []File) (changed bool, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	root, err := d.open(cmp.Or(d.Mode, 0o755))
+	if err != nil {
+		return false, fmt.Errorf("creating the directory: %w", err)
+	}
+	defer root.Close()
+
+	changed = !d.synced || !slices.EqualFunc(d.written, files, record.hasContent)
+	if !changed && d.matches(root) {
+		return false, nil
+	}
+
+	if err := errors.Join(d.withdraw(root, d.namesNotIn(files)), d.write(root, files)); err != nil {
+		return false, fmt.Errorf("in %s: %w", d.Path, err)
+	}
+	d.remember(root, files)
+	if changed {
+		return true, nil
+	}
+
+	if d.Log != nil {
+		d.Log.Warn("restored files that another program had removed or changed", "directory", d.Path)
+	}
+	if d.Plain {
+		return false, nil
+	}
+	return false, prune(root) // the damaged generation may have a key that is open to everybody
+}
+
+// IsCurrent reports whether the disk has the files of the last successful Sync.
+func (d *Directory) IsCurrent() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	root, err := d.open(dontCreate)
+	if err != nil {
+		return false
+	}
+	defer root.Close()
+	return d.synced && d.matches(root)
+}
+
+// Withdraw removes files from every generation, also if an earlier process has written them. It needs no free space.
+// It cannot reach the readers of a file whose generations are all gone. A missing file or directory is no error.
+func (d *Directory) Withdraw(names ...string) error {
+	if len(names) == 0 {
+		return nil
+	}
+	return d.ifPresent(func(root *os.Root) error { return d.withdraw(root, names) })
+}
+
+// Remove withdraws files, and deletes the directory with everything in it.
+func (d *Directory) Remove(names ...string) error {
+	return d.ifPresent(func(root *os.Root) error { return errors.Join(d.withdraw(root, names), os.RemoveAll(d.Path)) })
+}
+
+// Prune deletes all generations but the newest, and the expired links that have replaced earlier ones.
+func (d *Directory) Prune() error { return d.ifPresent(prune) }
+
+func (d *Directory) ifPresent(do func(*os.Root) error) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	root, err := d.open(dontCreate)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	defer root.Close()
+	return do(root)
+}
+
+func (d *Directory) open(create fs.FileMode) (*os.Root, error) {
+	root, err := openFolder(d.Path, create)
+	if err != nil || d.Check == nil {
+		return root, err
+	}
+	if err := d.Check(root); err != nil {
+		root.Close()
+		return nil, err
+	}
+	return root, nil
+}
+
+func (d *Directory) write(root *os.Root, files []File) error {
+	if d.Plain {
+		return replace(root, files)
+	}
+	return publish(root, files)
+}
+
+func (d *Directory) namesNotIn(files []File) (names []string) {
+	for _, r := range d.written {
+		if !slices.ContainsFunc(files, func(f File) bool { return f.Name == r.name }) {
+			names = append(names, r.name)
+		}
+	}
+	return names
+}
+
+func (d *Directory) withdraw(root *os.Root, names []string) (err error) {
+	for i, r := range d.written {
+		if slices.Contains(names, r.name) {
+			d.written[i].withdrawn = true
+		}
+	}
+	for _, name := range names {
+		err = errors.Join(err, remove(root, name, d.Wipe))
+	}
+	return err
+}
+
+// remember takes the owners and modes from the disk, and not from files. Some file systems ignore what is asked for,
+// and their files would otherwise be repaired for ever.
+func (d *Directory) remember(root *os.Root, files []File) {
+	d.synced, d.written, d.generation = true, nil, accessOf(root, DataLink)
+	for _, f := range files {
+		d.written = append(d.written, record{
+			name: f.Name, size: int64(len(f.Data)), sum: sha256.Sum256(f.Data), access: accessOf(root, f.Name),
+		})
+	}
+}
+
+func (d *Directory) matches(root *os.Root) bool {
+	if !d.Plain && !d.IgnoreAccess && accessOf(root, DataLink) != d.generation {
+		return false
+	}
+	for _, r := range d.written {
+		if !r.isOnDisk(root) || (!d.IgnoreAccess && accessOf(root, r.name) != r.access) {
+			return false
+		}
+	}
+	return true
+}
+
+func prune(root *os.Root) error {
+	newest, err := root.Readlink(DataLink)
+	if err != nil {
+		return fmt.Errorf("cannot remove outdated files, because the \"..data\" symlink to the current files is "+
+			"unreadable: %w", err)
+	}
+	return generations.Retire(root, newest)
+}

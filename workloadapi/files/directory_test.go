@@ -1,0 +1,116 @@
+package files
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+func wantSync(t *testing.T, d *Directory, list []File, wantChanged bool) {
+	t.Helper()
+	if changed, err := d.Sync(list); err != nil || changed != wantChanged {
+		t.Fatalf("Sync() = %t, %v, want %t and no error", changed, err, wantChanged)
+	}
+}
+
+func TestDamageIsRepairedAndIsNoChange(t *testing.T) {
+	target := func(dir string) string {
+		path, _ := filepath.EvalSymlinks(dir + "/key")
+		return path
+	}
+	damages := map[string]func(dir string) error{
+		"directory removed": os.RemoveAll,
+		"name removed":      func(dir string) error { return os.Remove(dir + "/key") },
+		"file removed":      func(dir string) error { return os.Remove(target(dir)) },
+		"truncated":         func(dir string) error { return os.Truncate(dir+"/key", 0) },
+		"same size":         func(dir string) error { return os.WriteFile(dir+"/key", []byte("x"), 0o600) },
+		"opened to all":     func(dir string) error { return os.Chmod(dir+"/key", 0o644) },
+		"link to the other": func(dir string) error {
+			return errors.Join(os.Remove(dir+"/key"), os.Symlink("cert", dir+"/key"))
+		},
+		"FIFO": func(dir string) error {
+			path := target(dir)
+			return errors.Join(os.Remove(path), unix.Mkfifo(path, 0o600))
+		},
+	}
+	for layout, plain := range map[string]bool{"links": false, "plain": true} {
+		for name, damage := range damages {
+			t.Run(layout+"/"+name, func(t *testing.T) {
+				d := &Directory{Path: t.TempDir() + "/web", Plain: plain}
+				wantSync(t, d, pair("c", "k"), true)
+				must(t, damage(d.Path))
+				if d.IsCurrent() {
+					t.Error("the damaged directory counts as current")
+				}
+
+				wantSync(t, d, pair("c", "k"), false)
+				wantFile(t, d.Path+"/key", "k", 0o600)
+				if !d.IsCurrent() {
+					t.Error("the repaired directory does not count as current")
+				}
+				keys, _ := filepath.Glob(d.Path + "/" + generation + "*/key")
+				for _, path := range keys {
+					wantFile(t, path, "k", 0o600)
+				}
+			})
+		}
+	}
+}
+
+func TestIntactFilesAreLeftAlone(t *testing.T) {
+	d := &Directory{Path: t.TempDir(), Plain: true, IgnoreAccess: true}
+	if d.IsCurrent() {
+		t.Error("the directory counts as current before the first write")
+	}
+	wantSync(t, d, pair("c", "k"), true)
+	must(t, os.Chmod(d.Path+"/key", 0o640))
+	wantSync(t, d, pair("c", "k"), false)
+	wantFile(t, d.Path+"/key", "k", 0o640)
+
+	wantSync(t, d, pair("c", "2"), true)
+	wantFile(t, d.Path+"/key", "2", 0o600)
+}
+
+// The file at the key's name may be a second name of any other file.
+func TestRepairChangesNoExistingFile(t *testing.T) {
+	d, other := &Directory{Path: t.TempDir(), Plain: true}, t.TempDir()+"/other"
+	wantSync(t, d, pair("c", "k"), true)
+	must(t, errors.Join(os.Link(d.Path+"/key", other), os.Chmod(other, 0o644)))
+	wantSync(t, d, pair("c", "k"), false)
+	wantFile(t, d.Path+"/key", "k", 0o600)
+	wantFile(t, other, "k", 0o644)
+}
+
+func TestWithdrawalDoesNotWaitForTheWrite(t *testing.T) {
+	d := &Directory{Path: t.TempDir()}
+	wantSync(t, d, pair("c", "k"), true)
+	must(t, os.WriteFile(d.Path+"/blocked", nil, 0o600))
+	if _, err := d.Sync(append(pair("2", "")[:1], File{Name: "blocked", Mode: 0o600})); err == nil {
+		t.Fatal("a file that somebody else has put there was replaced")
+	}
+
+	wantFile(t, d.Path+"/cert", "c", 0o644)
+	if _, err := os.Stat(d.Path + "/" + DataLink + "/key"); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("got %v for the withdrawn key, want no file", err)
+	}
+	wantSync(t, d, pair("c", "k"), true) // the program must learn that the key is back
+}
+
+func TestRecreatedDirectoryIsChecked(t *testing.T) {
+	needRoot(t)
+	parent, roots := t.TempDir(), t.TempDir()
+	must(t, os.Chown(parent, 1234, 1234))
+	d := &Directory{Path: parent + "/web"}
+	wantSync(t, d, pair("c", "k"), true)
+
+	must(t, errors.Join(os.RemoveAll(d.Path), os.Symlink(roots, d.Path), os.Lchown(d.Path, 1234, 1234)))
+	if _, err := d.Sync(pair("c", "k")); !errors.Is(err, ErrLink) {
+		t.Errorf("got %v for another user's link to root's directory, want ErrLink", err)
+	}
+	if written, _ := os.ReadDir(roots); len(written) > 0 {
+		t.Errorf("root's directory has %v, want nothing", written)
+	}
+}
