@@ -2,6 +2,7 @@ package node
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"net/url"
 	"time"
@@ -23,6 +24,7 @@ func envoyCommand() *cobra.Command {
 func envoyBootstrapCommand() *cobra.Command {
 	var b envoyconf.Bootstrap
 	var at string
+	var sameUser bool
 	cmd := &cobra.Command{
 		Use: "bootstrap", Short: "Print an Envoy configuration that replaces the built-in proxy", Args: cobra.NoArgs,
 		Long: `Print a complete bootstrap, in which Envoy gets certificates through SDS and authorizes calls through
@@ -34,10 +36,17 @@ allow a call. With the option rbac=FILE, Envoy enforces the file that "countersi
 not ask the agent.
 
 Envoy calls a program on loopback from 127.0.0.6, as the proxy does. Unlike the proxy, it cannot tell which user connects
-to an outbound TCP listener. On a machine with other users, listen on unix:/PATH.`,
+to an outbound TCP listener. So listen on unix:/PATH, or add --same-user=false if every user may call with the
+workload's identity. Neither is needed if you run this command in a pod or container with its own network.`,
 		Example: `  countersign-agent envoy bootstrap --inbound :8443=127.0.0.1:8080,protocol=http1 > envoy.yaml
-  countersign-agent envoy bootstrap --outbound 127.0.0.1:5432=db.shop:8443,spiffe://example.org/db > envoy.yaml`,
+  countersign-agent envoy bootstrap --outbound unix:/run/web/db.sock=db.shop:8443,spiffe://example.org/db > envoy.yaml`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if sameUser {
+				return fmt.Errorf("%w: --same-user can only be false, because Envoy cannot check a caller's user. To "+
+					"admit only Envoy's user, omit the flag and listen on unix:/PATH", identity.ErrInvalid)
+			}
+			b.AnyUser = cmd.Flags().Changed("same-user")
+
 			found, err := endpoint(at)
 			if errors.Is(err, identity.ErrUnavailable) {
 				found = "unix://" + config.DefaultAgentSocket
@@ -60,6 +69,8 @@ to an outbound TCP listener. On a machine with other users, listen on unix:/PATH
 		"`LISTEN=TARGET`[,OPTION...]: accept mutual TLS, forward plaintext to the program (repeatable)")
 	f.StringArrayVar(&b.Outbound, "outbound", nil,
 		"`LISTEN=TARGET,ID`[,OPTION...]: accept plaintext, forward over mutual TLS to that SPIFFE ID only (repeatable)")
+	f.BoolVar(&sameUser, "same-user", false,
+		"=false allows outbound TCP listeners on a machine: every user of the machine can then use your identity")
 	f.BoolVar(&b.RemoteCallers, "allow-remote-callers", false,
 		"allow outbound listeners on non-loopback addresses: anyone who can connect then uses your identity")
 	f.StringVar(&at, "endpoint", "",

@@ -60,8 +60,9 @@ func rawRequest(address string, conf *tls.Config, head string) (int, string, err
 func TestConsumerEnvoyAccess(t *testing.T) {
 	t.Parallel()
 	harness.TypesManual(t)
+	const outboundSocket = "/etc/envoy/web.sock"
 	w := newConsumerWorld(t)
-	r := w.recipes("envoy.md", "/etc/envoy", "8443", "8444", "8445", "9001")
+	r := w.recipes("envoy.md", "/etc/envoy", "8443", "8444", "8445")
 	r.point("8080", w.echoHeaders())
 	greeter, err := net.Listen("tcp", "127.0.0.1:0")
 	w.Must(err)
@@ -100,7 +101,7 @@ func TestConsumerEnvoyAccess(t *testing.T) {
 	loads := consumerLoads{
 		"http": get(client, "8443", "/orders/7"), "rbac": get(client, "8445", "/orders/7"),
 		"tcp":      tcp(client, "hi", time.Minute),
-		"outbound": httpLoad("http://"+r.address("9001")+"/orders/7", nil, "hello"),
+		"outbound": socketLoad(r.here(outboundSocket), "/orders/7", "hello"),
 	}
 	allRefuse := func(when string) {
 		for name, reason := range map[string]string{
@@ -156,17 +157,17 @@ func TestConsumerEnvoyAccess(t *testing.T) {
 	w.Must(w.RestartAgent(w.Ctx, w.Node))
 	w.rotateUnder(loads)
 
-	impostor := w.recipes("envoy.md", "/etc/envoy", "9001")
+	impostor := w.recipes("envoy.md", "/etc/envoy")
 	impostor.point("8443", wrong.serve())
 	run("client", impostor.block("Client with intentions", "sh"))
 	w.Eventually("the second client listens", func() error {
-		c, err := net.Dial("tcp", impostor.address("9001"))
+		c, err := net.Dial("unix", impostor.here(outboundSocket))
 		if err == nil {
 			c.Close()
 		}
 		return err
 	})
-	w.refuses("the wrong server", httpLoad("http://"+impostor.address("9001"), nil), "EOF", "reset", "closed")
+	w.refuses("the wrong server", socketLoad(impostor.here(outboundSocket), "/"), "EOF", "reset", "closed", "broken")
 }
 
 // Each port has its own rules. ext_authz must decide as package intention does. RBAC must never allow more, and must

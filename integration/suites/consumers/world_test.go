@@ -182,9 +182,19 @@ func (w *consumerWorld) serveHTTP(l net.Listener, answer func(*http.Request) str
 
 // httpLoad returns a load: one GET on a new connection, whose answer must be 200 and contain each of the texts.
 func httpLoad(url string, conf *tls.Config, texts ...string) func() error {
-	client := &http.Client{
-		Transport: &http.Transport{TLSClientConfig: conf, DisableKeepAlives: true}, Timeout: 30 * time.Second,
+	return loadBy(&http.Transport{TLSClientConfig: conf, DisableKeepAlives: true}, url, texts)
+}
+
+// socketLoad is httpLoad for a plaintext server on a Unix socket.
+func socketLoad(socket, path string, texts ...string) func() error {
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}
+	return loadBy(&http.Transport{DialContext: dial, DisableKeepAlives: true}, "http://localhost"+path, texts)
+}
+
+func loadBy(transport *http.Transport, url string, texts []string) func() error {
+	client := &http.Client{Transport: transport, Timeout: 30 * time.Second}
 	return func() error {
 		res, err := client.Get(url)
 		if err != nil {

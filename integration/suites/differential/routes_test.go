@@ -28,7 +28,7 @@ import (
 func (w world) envoyOf(name, direction, target string) string {
 	address := harness.FreeAddress(w.T)
 	cmd := exec.CommandContext(w.Ctx, filepath.Join(harness.Bin, "countersign-agent"),
-		"envoy", "bootstrap", direction, address+"="+target)
+		"envoy", "bootstrap", "--same-user=false", direction, address+"="+target)
 	cmd.Env = w.EnvOf(name)
 	bootstrap, err := cmd.Output()
 	w.Must(err)

@@ -32,6 +32,7 @@ const (
 type Bootstrap struct {
 	Inbound, Outbound []string
 	RemoteCallers     bool
+	AnyUser           bool   // --same-user=false
 	Socket            string // the agent's
 	ID                string // empty: the workload's first
 	Admin             string // unix:/PATH; empty: off
@@ -58,7 +59,7 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 		return "", err
 	}
 	routes, err := runproxy.ParseRoutes(ctx,
-		&runproxy.Config{Inbound: inbound, Outbound: b.Outbound, RemoteCallers: b.RemoteCallers})
+		&runproxy.Config{Inbound: inbound, Outbound: b.Outbound, RemoteCallers: b.RemoteCallers, AnyUser: b.AnyUser})
 	if err != nil {
 		return "", err
 	}
@@ -74,6 +75,11 @@ func (b Bootstrap) YAML(ctx context.Context) (string, error) {
 		case r.Listen.Path == "" && r.Listen.Port == 0, r.Listen.Path != "" && !isSocketPath(r.Listen.Path):
 			return "", invalid("%s: the listen address is invalid. It must have a port from 1 to 65535, or be a "+
 				"valid socket path in UTF-8", r.Flag)
+		case r.ChecksUser:
+			return "", invalid("%s: every user of this machine could call with the workload's identity, because "+
+				"Envoy cannot check the user of a TCP connection. Listen on unix:/PATH instead of TCP. If every user "+
+				"may call, or if Envoy will run in a pod or container with its own network, add --same-user=false",
+				r.Flag)
 		case r.Outbound:
 			name := fmt.Sprint("outbound_", i+1-len(inbound))
 			listeners.WriteString(fill(outboundListener, "NAME", name, "ADDRESS", address(r.Listen, r.Mode),

@@ -44,7 +44,7 @@ func TestBootstrapServerName(t *testing.T) {
 		",mesh":                           "mesh.countersign.invalid",
 		",mesh=db.shop:80,protocol=http2": "80.db.shop.mesh.countersign.invalid",
 	} {
-		b := Bootstrap{Socket: "/s", Outbound: []string{"127.0.0.1:1=db:2,spiffe://a/b" + options}}
+		b := Bootstrap{Socket: "/s", AnyUser: true, Outbound: []string{"127.0.0.1:1=db:2,spiffe://a/b" + options}}
 		text, err := b.YAML(t.Context())
 		var parsed struct {
 			Resources struct {
@@ -81,6 +81,27 @@ func TestBootstrapRefuses(t *testing.T) {
 		b.Socket = "/s"
 		if _, err := b.YAML(t.Context()); !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), says) {
 			t.Errorf("got %v, want %q", err, says)
+		}
+	}
+}
+
+func TestBootstrapAdmitsEveryUserOnlyIfAsked(t *testing.T) {
+	t.Setenv(runproxy.UsersVariable, "0") // so that a proxy would check its callers in a container too
+	tcp, socket := []string{"127.0.0.1:1=db:2,spiffe://a/b"}, []string{"unix:/db=db:2,spiffe://a/b"}
+
+	_, err := Bootstrap{Socket: "/s", Outbound: tcp}.YAML(t.Context())
+	if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), "unix:/PATH") {
+		t.Errorf("a TCP listener gives the error %v, want a refusal that names unix:/PATH", err)
+	}
+
+	for want, b := range map[string]Bootstrap{
+		`{path: "/db", mode: 384}`: {Outbound: socket},
+		`"127.0.0.1"`:              {Outbound: tcp, AnyUser: true},
+		`port_value: 1}`:           {Outbound: tcp, RemoteCallers: true},
+	} {
+		b.Socket = "/s"
+		if text, err := b.YAML(t.Context()); err != nil || !strings.Contains(text, want) {
+			t.Errorf("%+v gives the error %v, want a bootstrap with %s", b, err, want)
 		}
 	}
 }

@@ -105,21 +105,27 @@ func (s *Service) parse(ctx context.Context, c *Config) (id spiffeid.ID, err err
 			return id, fmt.Errorf("--id %w", err)
 		}
 	}
-	if s.routes, err = parseRoutes(ctx, c); err != nil {
+	if s.routes, err = c.completeRoutes(ctx); err != nil {
 		return id, err
 	}
-	if err := chooseSources(ctx, s.routes, net.DefaultResolver.LookupNetIP); err != nil {
-		return id, err
+	return id, c.Monitoring.parse()
+}
+
+// completeRoutes reads the routes, and adds the defaults that depend on this machine.
+func (c *Config) completeRoutes(ctx context.Context) ([]*route, error) {
+	routes, err := parseRoutes(ctx, c)
+	if err != nil {
+		return nil, err
 	}
-	for _, r := range s.routes {
+	for _, r := range routes {
 		if !r.outbound {
 			continue
 		}
 		if r.users, err = c.allowedUsers(r.listen, ownSurroundings()); err != nil {
-			return id, err
+			return nil, err
 		}
 	}
-	return id, c.Monitoring.parse()
+	return routes, chooseSources(ctx, routes, net.DefaultResolver.LookupNetIP)
 }
 
 func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
