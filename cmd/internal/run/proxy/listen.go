@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -70,16 +71,34 @@ func control(c syscall.RawConn, f func(fd int) error) (result error) {
 	return result
 }
 
+// errCallerClosed means that the kernel no longer knows the user of a caller.
+//
+// Such a caller may be an allowed one, but nothing can show that. Its connect, write and close all succeed before the
+// proxy accepts the connection, and the proxy's end of a TCP connection carries no user. Recording the user earlier
+// would take a firewall rule or an eBPF program, for which the proxy has no privileges.
+var errCallerClosed = errors.New("the caller closed its socket before the proxy could look up its user, so anything " +
+	"that it sent is lost. If a program sends without waiting for an answer, listen on unix:/PATH instead of TCP, " +
+	"or admit every user with --same-user=false")
+
+// refusals counts the callers that the outbound listeners have refused.
+type refusals struct{ otherUser, unknownUser atomic.Uint64 }
+
 // userListener accepts only the connections of certain users of this machine.
 type userListener struct {
 	net.Listener
-	uids     []uint32
-	log      *slog.Logger
-	logLimit rate.Sometimes
+	uids    []uint32
+	refused *refusals
+	log     *slog.Logger
+	// The limits are separate, so that another user's attempts cannot hide that an allowed program loses data.
+	otherLimit, unknownLimit rate.Sometimes
 }
 
-func onlyUsers(l net.Listener, uids []uint32, log *slog.Logger) net.Listener {
-	return &userListener{Listener: l, uids: uids, log: log, logLimit: rate.Sometimes{Interval: 10 * time.Second}}
+func onlyUsers(l net.Listener, uids []uint32, refused *refusals, log *slog.Logger) net.Listener {
+	const logEvery = 10 * time.Second
+	return &userListener{
+		Listener: l, uids: uids, refused: refused, log: log,
+		otherLimit: rate.Sometimes{Interval: logEvery}, unknownLimit: rate.Sometimes{Interval: logEvery},
+	}
 }
 
 func (l *userListener) Accept() (net.Conn, error) {
@@ -88,19 +107,25 @@ func (l *userListener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		uid, err := callerUID(c)
-		if err == nil && slices.Contains(l.uids, uid) {
+
+		switch uid, err := callerUID(c); {
+		case err != nil:
+			l.refuse(c, &l.refused.unknownUser, &l.unknownLimit, err)
+		case !slices.Contains(l.uids, uid):
+			l.refuse(c, &l.refused.otherUser, &l.otherLimit, fmt.Errorf("the caller has uid %d, but only %v may use "+
+				"this workload's identity. To admit that user, restart the proxy with --allow-user %[1]d", uid, l.uids))
+		default:
 			return c, nil
 		}
-		if err == nil {
-			err = fmt.Errorf("the caller has uid %d, but only %v may use this workload's identity. To admit that "+
-				"user, restart the proxy with --allow-user %d", uid, l.uids, uid)
-		}
-		l.logLimit.Do(func() {
-			l.log.Warn("an outbound listener refused a caller", "listen", l.Addr().String(), "error", err)
-		})
-		c.Close()
 	}
+}
+
+func (l *userListener) refuse(c net.Conn, count *atomic.Uint64, limit *rate.Sometimes, why error) {
+	total := count.Add(1)
+	limit.Do(func() {
+		l.log.Warn("an outbound listener refused a caller", "listen", l.Addr().String(), "error", why, "total", total)
+	})
+	c.Close()
 }
 
 // tryUserLookup fails if the kernel will not name the users of l's callers, so that the start fails instead of every
@@ -159,6 +184,9 @@ func socketOwner(from, to *net.TCPAddr) (uint32, error) {
 	binary.BigEndian.PutUint16(req.Socket.FromPort[:], uint16(from.Port))
 	binary.BigEndian.PutUint16(req.Socket.ToPort[:], uint16(to.Port))
 	answer, err := askSockDiag(&req)
+	if errors.Is(err, unix.ENOENT) && to.Port != 0 { // the caller has reset the connection
+		return 0, errCallerClosed
+	}
 	if err != nil {
 		return 0, fmt.Errorf("cannot look up the caller's user in the kernel (%w). Let the proxy use AF_NETLINK, "+
 			"listen on unix:/PATH instead of TCP, or admit every user with --same-user=false", err)
@@ -168,9 +196,7 @@ func socketOwner(from, to *net.TCPAddr) (uint32, error) {
 	// acknowledged the close, about 40 ms later, so a program that sends and closes at once can still be admitted.
 	forgotten := answer.Inode == 0 && answer.UID == 0
 	if answer.Socket.ToPort != req.Socket.ToPort || forgotten {
-		return 0, errors.New("the caller closed its socket before the proxy could look up its user, so anything " +
-			"that it sent is lost. If a program sends without waiting for an answer, listen on unix:/PATH instead " +
-			"of TCP, or admit every user with --same-user=false")
+		return 0, errCallerClosed
 	}
 	return answer.UID, nil
 }

@@ -2,7 +2,9 @@ package proxy
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"strings"
@@ -60,5 +62,37 @@ func TestCallerThatHasSentAndClosed(t *testing.T) {
 	}
 	if err != nil || got != want {
 		t.Errorf("the caller has uid %d (%v), want %d", got, err, want)
+	}
+}
+
+func TestLostDataIsReportedBesideOtherRefusals(t *testing.T) {
+	l := must(listen(address{host: "127.0.0.1"}, 0))
+	defer l.Close()
+	dial := func() *net.TCPConn { return must(net.Dial("tcp", l.Addr().String())).(*net.TCPConn) }
+
+	defer dial().Close()
+	gone := dial()
+	must(gone.Write([]byte("lost")))
+	if err := errors.Join(gone.SetLinger(0), gone.Close()); err != nil { // every kernel forgets a reset socket
+		t.Fatal(err)
+	}
+	last := dial()
+	defer last.Close()
+	go func() {
+		_, _ = last.Read(make([]byte, 1)) // it returns when the listener has refused all three
+		l.Close()
+	}()
+
+	var refused refusals
+	var log strings.Builder
+	another := []uint32{uint32(os.Geteuid()) + 1}
+	if _, err := onlyUsers(l, another, &refused, slog.New(slog.NewTextHandler(&log, nil))).Accept(); err == nil {
+		t.Fatal("the listener admitted a caller")
+	}
+	if other, unknown := refused.otherUser.Load(), refused.unknownUser.Load(); other != 2 || unknown != 1 {
+		t.Errorf("%d other and %d unknown users are counted, want 2 and 1", other, unknown)
+	}
+	if !strings.Contains(log.String(), errCallerClosed.Error()) {
+		t.Errorf("the log does not report the lost data: %s", log.String())
 	}
 }

@@ -19,6 +19,8 @@ const (
 	latencyHelp   = "Time until the head of the program's answer, where HTTP is parsed."
 	requestsName  = "requests_total"
 	requestsHelp  = "Requests by the class of their status, where HTTP is parsed."
+	refusedName   = totalPrefix + "refused_callers_total"
+	refusedHelp   = "Outbound callers that failed the check of the user. An unknown user may be an allowed one."
 	tasksHelp     = "Background tasks that have been failing for three minutes or longer."
 )
 
@@ -66,6 +68,10 @@ func metricsTable() []metrics.Def {
 		{Name: totalPrefix + "unrecorded_total", Help: "Connections and requests whose report the agent refused."},
 		{Name: totalPrefix + "tasks_failing", Help: tasksHelp},
 		{
+			Name: refusedName, Help: refusedHelp,
+			Labels: []metrics.Label{{Name: "user", Values: []string{"other", "unknown"}}},
+		},
+		{
 			Name: totalPrefix + requestsName, Help: requestsHelp,
 			Labels: []metrics.Label{{Name: "class", Values: statusClasses}},
 		},
@@ -87,6 +93,8 @@ func (s *Service) readTotals(set metrics.Sink) {
 	set(totalPrefix+"rules_revision", float64(st.Revision))
 	set(totalPrefix+"unrecorded_total", float64(s.reporter.Lost.Load()))
 	set(totalPrefix+"tasks_failing", float64(len(s.tasks.Failing())))
+	set(refusedName, float64(s.refused.otherUser.Load()), "other")
+	set(refusedName, float64(s.refused.unknownUser.Load()), "unknown")
 	sum := func(outbound bool, value func(*stats) uint64) (n float64) {
 		for i := range rows {
 			if rows[i].Outbound == outbound {

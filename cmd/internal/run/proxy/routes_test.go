@@ -142,10 +142,10 @@ func TestSameUser(t *testing.T) {
 			t.Errorf("%s: the trial at the start failed: %v", a, err)
 		}
 		self := uint32(os.Geteuid())
-		must(onlyUsers(l, []uint32{self + 1, self}, quiet).Accept()).Close()
+		must(onlyUsers(l, []uint32{self + 1, self}, new(refusals), quiet).Accept()).Close()
 
 		go func() {
-			if c, err := onlyUsers(l, []uint32{self + 1}, quiet).Accept(); err == nil {
+			if c, err := onlyUsers(l, []uint32{self + 1}, new(refusals), quiet).Accept(); err == nil {
 				io.WriteString(c, "welcome")
 				c.Close()
 			}

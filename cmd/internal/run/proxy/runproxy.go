@@ -72,6 +72,7 @@ type Service struct {
 	ports    []func(context.Context) error // serve health and metrics
 	closers  []io.Closer
 	draining atomic.Bool
+	refused  refusals
 	debug    diagnostics.Source
 	tasks    task.Supervisor
 }
@@ -147,7 +148,7 @@ func (s *Service) open(c *Config, id spiffeid.ID) (err error) {
 			if err := tryUserLookup(l); err != nil {
 				return fmt.Errorf("%s: %w", r.flag, err)
 			}
-			l = onlyUsers(l, r.users, c.Log)
+			l = onlyUsers(l, r.users, &s.refused, c.Log)
 		}
 		conf.Outbound = append(conf.Outbound, proxy.Outbound{
 			Listener: l, Target: r.target.String(), ID: r.id, Protocol: r.protocol, ServerName: r.serverName,
