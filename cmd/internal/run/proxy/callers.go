@@ -99,7 +99,31 @@ func (c *Config) allowedUsers(listen address, s surroundings) ([]uint32, error) 
 	if err != nil {
 		return nil, err
 	}
-	return slices.Concat([]uint32{uint32(os.Geteuid())}, flagged, inherited), nil
+
+	uids := slices.Concat([]uint32{uint32(os.Geteuid())}, flagged, inherited)
+	if uid, ok := s.uidOfOutsiders(); ok && slices.Contains(uids, uid) {
+		return nil, fmt.Errorf("cannot admit only uid %d to the outbound listeners, because every user outside this "+
+			"process's user namespace appears to have that ID. Use another user, listen on unix:/PATH without "+
+			"--same-user, or admit every user with --same-user=false", uid)
+	}
+	return uids, nil
+}
+
+// uidOfOutsiders returns the ID that the kernel reports for the callers whom this process's user namespace does not
+// map, or false if there can be none. It is usually that of the user nobody, as whom many containers run.
+func (s surroundings) uidOfOutsiders() (uint32, bool) {
+	mapping, err := fs.ReadFile(s.root, "proc/self/uid_map")
+	mapsAll := slices.Equal(strings.Fields(string(mapping)), []string{"0", "0", "4294967295"})
+	if err != nil || mapsAll || s.hasOwnLoopback() { // a kernel without user namespaces lacks the file
+		return 0, false
+	}
+
+	text, _ := fs.ReadFile(s.root, "proc/sys/kernel/overflowuid")
+	if uid, err := strconv.ParseUint(strings.TrimSpace(string(text)), 10, 32); err == nil {
+		return uint32(uid), true
+	}
+	const usual = 65534 // for a sandbox that hides /proc/sys
+	return usual, true
 }
 
 // lookupUsers turns names and numbers into user IDs. origin says where they were given.

@@ -86,3 +86,27 @@ func TestUnknownUserIsRejected(t *testing.T) {
 		}
 	}
 }
+
+func TestUserWhomOutsidersLookLikeIsRejected(t *testing.T) {
+	const all, some = "         0          0 4294967295\n", "         0     100000      65536\n"
+	for _, c := range []struct {
+		name, mapping, user string
+		place               surroundings
+		rejected            bool
+	}{
+		{"no user namespace", all, "4242", placeWith(hostNetwork), false},
+		{"a user namespace", some, "4242", placeWith(hostNetwork), true},
+		{"a user namespace that maps nobody", "", "4242", placeWith(hostNetwork), true},
+		{"another user in a user namespace", some, "7", placeWith(hostNetwork), false},
+		{"a container that outsiders cannot reach", some, "4242", placeWith(".dockerenv", ownNetwork), false},
+	} {
+		files := c.place.root.(fstest.MapFS)
+		files["proc/self/uid_map"] = &fstest.MapFile{Data: []byte(c.mapping)}
+		files["proc/sys/kernel/overflowuid"] = &fstest.MapFile{Data: []byte("4242\n")}
+
+		_, err := (&Config{Users: []string{c.user}}).allowedUsers(address{host: "127.0.0.1"}, c.place)
+		if (err != nil) != c.rejected {
+			t.Errorf("%s: error = %v, want one: %t", c.name, err, c.rejected)
+		}
+	}
+}
