@@ -87,6 +87,10 @@ type Config struct {
 	StateDir string
 	// OtherStateDir, if not empty, is where an earlier agent may have left its state. New moves that into StateDir.
 	OtherStateDir string
+	// OtherIsExposed says that containers may be able to write OtherStateDir. The agent then takes a state from there
+	// only until it has created the file PrivateStateMark.
+	OtherIsExposed   bool
+	PrivateStateMark string
 	// KeyFile holds the lasting key of an agent that joins by a token. The key readmits the agent after a reboot or a
 	// long outage. The file must be private and on a disk; empty: none. A CloudInstance needs one. The file also
 	// holds the members and roots, and an agent with other evidence keeps only those in it.
@@ -218,7 +222,8 @@ func New(cfg Config) (*Agent, error) {
 		return nil, fmt.Errorf("configuring the agent: %w", err)
 	}
 	if a.dir != nil && cfg.OtherStateDir != "" {
-		if err := a.dir.TakeOver(cfg.OtherStateDir, cfg.Log); err != nil {
+		move := state.Move{From: cfg.OtherStateDir, Exposed: cfg.OtherIsExposed, Mark: cfg.PrivateStateMark}
+		if err := a.dir.TakeOver(move, cfg.Log); err != nil {
 			return nil, err
 		}
 	}

@@ -12,15 +12,50 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
+// Move says where an earlier agent may have left its state.
+type Move struct {
+	From string
+	// Exposed says that From is beside the Workload API socket. The root user of a container that mounts that directory
+	// can plant a state there, with roots and members of its choice, and nothing distinguishes that from the state of
+	// an earlier agent. So an exposed state is believed only until the agent has run with a private directory.
+	Exposed bool
+	// Mark is a file that exists from then on, out of the containers' reach. It should outlast a reboot.
+	Mark string
+}
+
 // TakeOver moves the state that an agent has left in another directory into d, and deletes that directory. After a
-// rollback both directories may have a state, and the one with the newer SVID of the agent counts.
-//
-// The files are copied, because in a container the two directories are separate mounts. The other directory stays
-// whole until one rename retires it, so after a crash either the next start repeats the copy, or d is complete.
-func (d *Dir) TakeOver(path string, log *slog.Logger) error {
+// rollback both directories may have a state, and the one with the newer SVID of the agent counts. If that is one that
+// cannot be believed, d's own may be out of date, so the agent starts without a state, as it does after a reboot.
+func (d *Dir) TakeOver(m Move, log *slog.Logger) error {
+	_, err := os.Lstat(m.Mark)
+	marked := err == nil
+	if err := d.vacate(m.From, !m.Exposed || !marked, log); err != nil {
+		return err
+	}
+
+	switch {
+	case m.Exposed && !marked:
+		if err = durable.MakeDirs(filepath.Dir(m.Mark), 0o700); err == nil {
+			err = durable.WriteFile(m.Mark, nil, 0o600)
+		}
+	case !m.Exposed && marked: // the operator has chosen the exposed directory, so its state may move again later
+		err = os.Remove(m.Mark)
+	default:
+		return nil
+	}
+	if err != nil { // a full or read-only disk must not keep the workloads from their SVIDs
+		log.Warn("cannot record whether the agent's state has left the socket's directory", "error", err)
+	}
+	return nil
+}
+
+// vacate deletes the directory at path. It copies the files first, because in a container the two directories are
+// separate mounts. The other directory stays whole until one rename retires it, so after a crash either the next start
+// repeats the copy, or d is complete.
+func (d *Dir) vacate(path string, believed bool, log *slog.Logger) error {
 	retired := path + ".moved"
 	if _, err := os.Lstat(path); err == nil {
-		if err := d.moveFrom(&Dir{path: path}, retired, log); err != nil {
+		if err := d.moveFrom(&Dir{path: path}, retired, believed, log); err != nil {
 			return fmt.Errorf("cannot move the agent's state from %s to %s (%w). If no other agent uses the first "+
 				"directory and you do not need its SVIDs, delete it", path, d.path, err)
 		}
@@ -35,7 +70,7 @@ func (d *Dir) TakeOver(path string, log *slog.Logger) error {
 	return nil
 }
 
-func (d *Dir) moveFrom(other *Dir, retired string, log *slog.Logger) error {
+func (d *Dir) moveFrom(other *Dir, retired string, believed bool, log *slog.Logger) error {
 	// Whoever could write the other directory would choose the roots that this agent trusts.
 	if err := durable.PrivateDir(other.path); err != nil {
 		return err
@@ -48,11 +83,20 @@ func (d *Dir) moveFrom(other *Dir, retired string, log *slog.Logger) error {
 		defer lock.Close()
 	}
 
-	if !other.ownSavedAt().Before(d.ownSavedAt()) {
+	switch {
+	case other.ownSavedAt().Before(d.ownSavedAt()):
+	case believed:
 		if err := d.replaceWith(other, log); err != nil {
 			return err
 		}
 		log.Info("moved the agent's state", "from", other.path, "to", d.path)
+	default:
+		if err := d.empty(); err != nil {
+			return err
+		}
+		log.Warn("discarded a state in the socket's directory, so the agent attests again as after a reboot",
+			"path", other.path, "hint", "unless you had rolled the agent back, look for a container that can write "+
+				"to that directory")
 	}
 
 	if err := os.RemoveAll(retired); err != nil {
@@ -70,14 +114,18 @@ func (d *Dir) ownSavedAt() time.Time {
 	return info.ModTime()
 }
 
-// replaceWith makes d's files equal to those of other. The agent's own SVID is deleted first and written last, so that
-// an unfinished copy never counts as the newer state. The caller holds both locks.
-func (d *Dir) replaceWith(other *Dir, log *slog.Logger) error {
+// empty deletes d's files, beginning with the agent's own SVID. The caller holds the lock.
+func (d *Dir) empty() error {
 	if err := removeFile(d.OwnPath()); err != nil {
 		return err
 	}
-	err := eachFile(d.path, func(name string) error { return os.Remove(filepath.Join(d.path, name)) })
-	if err != nil {
+	return eachFile(d.path, func(name string) error { return os.Remove(filepath.Join(d.path, name)) })
+}
+
+// replaceWith makes d's files equal to those of other. The agent's own SVID is deleted first and written last, so that
+// an unfinished copy never counts as the newer state. The caller holds both locks.
+func (d *Dir) replaceWith(other *Dir, log *slog.Logger) error {
+	if err := d.empty(); err != nil {
 		return err
 	}
 
@@ -100,7 +148,7 @@ func (d *Dir) replaceWith(other *Dir, log *slog.Logger) error {
 	}
 
 	own := filepath.Base(d.OwnPath())
-	err = eachFile(other.path, func(name string) error {
+	err := eachFile(other.path, func(name string) error {
 		if name == own {
 			return nil
 		}

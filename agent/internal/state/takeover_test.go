@@ -50,10 +50,15 @@ func wantFiles(t *testing.T, d *Dir, want stateFiles) {
 	}
 }
 
+// moveOf returns the move from the socket's directory into d.
+func moveOf(d, other *Dir) Move {
+	return Move{From: other.path, Exposed: true, Mark: d.path + ".private"}
+}
+
 // wantMoved takes other over, and checks that nothing is left in its place or beside it.
 func wantMoved(t *testing.T, d, other *Dir, want stateFiles) {
 	t.Helper()
-	if err := d.TakeOver(other.path, slog.New(slog.DiscardHandler)); err != nil {
+	if err := d.TakeOver(moveOf(d, other), slog.New(slog.DiscardHandler)); err != nil {
 		t.Fatalf("taking the directory over: %v", err)
 	}
 
@@ -71,7 +76,7 @@ var (
 func TestTakeOver(t *testing.T) {
 	for name, c := range map[string]struct{ own, other, want stateFiles }{
 		"an upgrade":                            {nil, newerState, newerState},
-		"an upgrade after a rollback":           {olderState, newerState, newerState},
+		"an upgrade after a prepared rollback":  {olderState, newerState, newerState},
 		"the other state is the older one":      {newerState, olderState, newerState},
 		"after a rollback that could not serve": {olderState, stateFiles{"uses.json": "new"}, olderState},
 	} {
@@ -81,6 +86,33 @@ func TestTakeOver(t *testing.T) {
 			wantMoved(t, d, other, c.want) // the next start
 		})
 	}
+}
+
+func TestPlantedStateIsDiscarded(t *testing.T) {
+	for name, own := range map[string]stateFiles{"at a restart": olderState, "after a reboot": nil} {
+		t.Run(name, func(t *testing.T) {
+			d := dirWith(t, own)
+			wantMoved(t, d, &Dir{path: filepath.Join(t.TempDir(), "none")}, own)
+
+			wantMoved(t, d, dirWith(t, newerState), nil)
+		})
+	}
+}
+
+func TestStateReturnsFromTheDirectoryThatTheOperatorChose(t *testing.T) {
+	private, exposed := dirWith(t, nil), dirWith(t, nil)
+	wantMoved(t, private, dirWith(t, newerState), newerState)
+
+	back := Move{From: private.path, Mark: moveOf(private, exposed).Mark}
+	if err := exposed.TakeOver(back, slog.New(slog.DiscardHandler)); err != nil {
+		t.Fatalf("moving the state back: %v", err)
+	}
+	wantFiles(t, exposed, newerState)
+
+	if err := durable.PrivateDir(private.path); err != nil {
+		t.Fatal(err)
+	}
+	wantMoved(t, private, exposed, newerState)
 }
 
 func TestTakeOverIsInterrupted(t *testing.T) {
@@ -94,7 +126,7 @@ func TestTakeOverIsInterrupted(t *testing.T) {
 			left--
 			return durable.WriteInMemory(path, data, perm)
 		}
-		if err := d.TakeOver(other.path, slog.New(slog.DiscardHandler)); err == nil {
+		if err := d.TakeOver(moveOf(d, other), slog.New(slog.DiscardHandler)); err == nil {
 			t.Fatalf("the move succeeded although only %d files could be written", written)
 		}
 		wantFiles(t, other, newerState) // for a rollback
@@ -132,7 +164,7 @@ func TestTakeOverRefuses(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if err := d.TakeOver(other.path, slog.New(slog.DiscardHandler)); err == nil {
+		if err := d.TakeOver(moveOf(d, other), slog.New(slog.DiscardHandler)); err == nil {
 			t.Errorf("%s: the move succeeded, want an error", name)
 		}
 		wantFiles(t, d, olderState)

@@ -225,6 +225,17 @@ func nodeName() string {
 	return cmp.Or(os.Getenv("NODE_NAME"), host)
 }
 
+// privateStateMark returns a path in a private directory that the agent writes anyway, and on a disk if it has one.
+func privateStateMark(c *config.Agent) string {
+	switch {
+	case c.KeyFile != "" && c.KeyFile != "none":
+		return c.KeyFile + ".private"
+	case c.CSI != nil:
+		return c.CSI.Socket + ".private"
+	}
+	return config.DefaultStateDir + ".private"
+}
+
 func agentConfig(ctx context.Context, c *config.Agent, o Options) (agent.Config, error) {
 	conf := agent.Config{
 		Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: o.Version, Log: o.Log,
@@ -232,6 +243,7 @@ func agentConfig(ctx context.Context, c *config.Agent, o Options) (agent.Config,
 	}
 	if c.StateDir != "none" {
 		conf.StateDir, conf.OtherStateDir = c.StateDir, c.OtherStateDir()
+		conf.OtherIsExposed, conf.PrivateStateMark = conf.OtherStateDir == config.FormerStateDir, privateStateMark(c)
 	}
 	if c.KeyFile != "none" {
 		conf.KeyFile = c.KeyFile
