@@ -148,6 +148,7 @@ type plan struct {
 
 	guards          *secret.Policies                    // of staysGuarded
 	shared          *sharedEntries                      // of findSharedEntries
+	leaving         *leaving                            // of leavingEntries
 	denyingRules    *overlap.Index[*identity.Intention] // of denyRules
 	denyingPolicies *overlap.Index[*secret.Policy]      // of denyPolicies
 }

@@ -42,45 +42,6 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	Examine(&p.Report, old, e, p.examineCrossing)
 }
 
-// judgeNewID refuses a change of an entry's ID that also lifts a deny. Either entry may be nil.
-func (p *plan) judgeNewID(old, e *identity.Entry) {
-	switch {
-	case e == nil:
-	case old == nil:
-		for _, former := range p.formerIDs(e) {
-			p.refuseEscape(warning.IDChanged, &identity.Entry{SPIFFEID: former, Selectors: e.Selectors}, e)
-		}
-	case old.SPIFFEID != e.SPIFFEID && !old.Expired(p.now):
-		p.refuseEscape(warning.IDChanged, old, e)
-	}
-}
-
-// formerIDs returns the IDs that the same files take from the workloads of a new entry. Files identify an entry by its
-// ID and selectors, so editing the ID there creates one entry and prunes another.
-func (p *plan) formerIDs(e *identity.Entry) (ids []string) {
-	if !p.whole || e.Expired(p.now) {
-		return nil
-	}
-	leaving := slices.DeleteFunc(p.view.Before.MatchUpTo(e.Selectors, maxMatched), func(o *identity.Entry) bool {
-		return !p.view.EntryChanged(o) || o.Expired(p.now) || (o.ProcessesOnly() && namesPods(e))
-	})
-	// An entry that is split into narrower ones gives no new ID, so what else the files prune is a plain deletion.
-	narrows := slices.ContainsFunc(leaving, func(o *identity.Entry) bool { return o.SPIFFEID == e.SPIFFEID })
-	if len(leaving) == 0 || narrows {
-		return nil
-	}
-
-	after := p.view.MatchUpTo(e.Selectors, maxMatched)
-	for _, o := range leaving {
-		// An entry that stays with another ID is judged by itself.
-		stays := func(x *identity.Entry) bool { return !x.Expired(p.now) && (x.ID == o.ID || x.SPIFFEID == o.SPIFFEID) }
-		if !slices.ContainsFunc(after, stays) {
-			ids = append(ids, o.SPIFFEID)
-		}
-	}
-	return ids
-}
-
 // reserveID warns if an admin or downstream entry takes its SPIFFE ID from other entries that issue it today.
 func (p *plan) reserveID(e *identity.Entry) {
 	before := p.view.Before

@@ -144,6 +144,47 @@ func TestSideEffectsAreRefused(t *testing.T) {
 	}
 }
 
+func TestFilesThatReplaceAnIDKeepItsDenies(t *testing.T) {
+	const pods, host = "entry e web k8s:ns:a,k8s:sa:b; ", "entry e web agent:label:role:a,unix:uid:7; "
+	const deny = "rule d deny web db"
+	for _, row := range []struct {
+		stored, created string
+		refused         bool
+	}{
+		{pods + deny, "entry f api k8s:ns:a,k8s:sa:b", true},
+		{pods + deny, "entry f api k8s:ns:a", true},
+		{pods + deny, "entry f api k8s:ns:a,k8s:sa:b,k8s:node-name:n", true},
+		{pods + deny, "entry f api k8s:ns:a,k8s:pod-label:app:web", true},
+		{pods + "policy pay/ web deny read", "entry f api k8s:ns:a", true},
+		{host + deny, "entry f api agent:label:role:a,systemd:unit:web.service", true},
+		{pods + deny, "entry f api k8s:ns:a; entry g web k8s:ns:a,k8s:sa:c", true},
+
+		{pods + deny, "entry f api k8s:ns:a; rule g deny api db", false},
+		{pods + "rule d deny * db", "entry f api k8s:ns:a", false},
+		{pods + deny, "entry f web k8s:ns:a", false},
+		{pods + deny, "entry f api k8s:ns:a,k8s:sa:c", false},
+		{pods + deny, "entry f api agent:label:role:a,unix:uid:7", false},
+		{host + deny, "entry f api agent:label:role:a,unix:uid:8", false},
+		{pods + "entry g api k8s:ns:a;" + deny, "entry f api k8s:ns:a,k8s:sa:b", false},
+		{pods + "entry g web k8s:ns:a;" + deny, "entry f api k8s:ns:a,k8s:sa:b", false},
+	} {
+		w := newWorld(t, store.Level, records(row.stored)...)
+		changes := []Change{w.change("-entry e")}
+		for _, text := range records(row.created) {
+			changes = append(changes, w.change(text))
+		}
+
+		refused := slices.ContainsFunc(w.reports(t.Context(), changes...), func(r *Report) bool {
+			return slices.ContainsFunc(r.Warnings, func(x Warning) bool {
+				return x.Stops() && x.Name == warning.IDChanged
+			})
+		})
+		if refused != row.refused {
+			t.Errorf("%q in place of e in %q: refused = %t, want %t", row.created, row.stored, refused, row.refused)
+		}
+	}
+}
+
 // A controller tries several writes before it makes them, so a trial must not refuse what the write would allow.
 func TestControllerUndoesAnExpiry(t *testing.T) {
 	w := newWorld(t, store.Level, "entry e web k8s:ns:a 1h")
