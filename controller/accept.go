@@ -49,14 +49,22 @@ func (w *entryWriter) tryAll(ctx context.Context, writes []*adminv1.Entry) error
 		return nil
 	}
 	for _, e := range writes {
-		try := w.cfg.Preview.UpdateEntry
-		if e.Id == "" {
-			try = w.cfg.Preview.CreateEntry
+		if err := w.try(ctx, e); err != nil {
+			return err
 		}
-		_, err := try(ctx, e)
-		if err = api.FromStatus(err); isSideEffect(err) || errors.Is(err, identity.ErrUnavailable) {
-			return fmt.Errorf("checking the entries: %w", err)
-		}
+	}
+	return nil
+}
+
+// try returns an error if the members would refuse the write for a side effect, or cannot be asked.
+func (w *entryWriter) try(ctx context.Context, e *adminv1.Entry) error {
+	preview := w.cfg.Preview.UpdateEntry
+	if e.Id == "" {
+		preview = w.cfg.Preview.CreateEntry
+	}
+	_, err := preview(ctx, e)
+	if err = api.FromStatus(err); isSideEffect(err) || errors.Is(err, identity.ErrUnavailable) {
+		return fmt.Errorf("checking the entries: %w", err)
 	}
 	return nil
 }
@@ -70,6 +78,10 @@ func (w *entryWriter) withdraw(ctx context.Context, have []*identity.Entry, want
 			continue
 		}
 		if kept != nil {
+			ctx := ctx
+			if h.ProcessesOnly() { // its tombstone looks like a new entry for pods, although it matches none
+				ctx = accepting(ctx, []string{string(warning.DefaultIDLost)})
+			}
 			err := w.update(ctx, kept)
 			if err == nil || errors.Is(err, identity.ErrUnavailable) {
 				errs = append(errs, err)
@@ -113,8 +125,7 @@ func tombstone(stored *identity.Entry, want []*adminv1.Entry) *adminv1.Entry {
 		return nil
 	}
 
-	selectors := append(podSelectors(stored), string(identity.Withdrawn))
-	slices.Sort(selectors)
+	selectors := selectorTexts(identity.SortSelectors(append(podSelectors(stored), identity.Withdrawn)))
 	return &adminv1.Entry{
 		Id: stored.ID, SpiffeId: stored.SPIFFEID, Selectors: selectors, ManagedBy: stored.ManagedBy,
 		KeepDefault: stored.KeepDefault,
@@ -122,9 +133,14 @@ func tombstone(stored *identity.Entry, want []*adminv1.Entry) *adminv1.Entry {
 }
 
 // podSelectors returns the selectors of an entry, or those that a tombstone had before.
-func podSelectors(e *identity.Entry) []string {
-	return slices.DeleteFunc(selectorTexts(e.Selectors), func(s string) bool { return s == string(identity.Withdrawn) })
+func podSelectors(e *identity.Entry) []identity.Selector {
+	return slices.DeleteFunc(slices.Clone(e.Selectors), func(s identity.Selector) bool {
+		return s == identity.Withdrawn
+	})
 }
+
+// isLive reports whether an entry is not a tombstone.
+func isLive(e *identity.Entry) bool { return !slices.Contains(e.Selectors, identity.Withdrawn) }
 
 // withdrawnFrom returns a stored registration without what a refused one takes away. It has the refused one's keys and
 // ways of verifying, because replacing those is how a stolen key is withdrawn.

@@ -408,7 +408,7 @@ func pairEntries(have []*identity.Entry, want []*adminv1.Entry) (writes []*admin
 				continue
 			}
 			i := slices.IndexFunc(have, func(h *identity.Entry) bool {
-				return fits(podSelectors(h), e.Selectors)
+				return fits(selectorTexts(podSelectors(h)), e.Selectors)
 			})
 			if i < 0 {
 				continue

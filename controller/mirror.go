@@ -340,7 +340,7 @@ func (m *mirror) within(p identity.Pattern) (out []*identity.Entry) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	add := func(e *identity.Entry) {
-		if !slices.Contains(e.Selectors, identity.Withdrawn) {
+		if isLive(e) {
 			out = append(out, e)
 		}
 	}

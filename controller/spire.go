@@ -84,6 +84,7 @@ type spireResources struct {
 	bundles      map[string]bool   // the last result of knownBundles
 
 	stuckSince map[string]time.Time // by owner: since when creating its entries has failed
+	allowedIDs map[string]string    // by owner: the last declaration.id that the members did not refuse
 }
 
 func newSPIREResources(cfg *Config, reader, live client.Reader, watch func(context.Context, client.Object) error,
@@ -93,7 +94,7 @@ func newSPIREResources(cfg *Config, reader, live client.Reader, watch func(conte
 		live: live, kube: kubeClusters(cfg.Admin, keep),
 		partner: newFederations(cfg, federationsOf(cfg.Federation, min(keep, statusEvery)), live),
 		pinned:  map[types.UID]string{}, said: map[string]string{}, failing: map[string]error{},
-		stuckSince: map[string]time.Time{},
+		stuckSince: map[string]time.Time{}, allowedIDs: map[string]string{},
 	}
 	if _, err := r.translate(nil, nil); err != nil { // it checks the parents
 		return nil, fmt.Errorf("%w: %s", identity.ErrInvalid, inChartTerms(importer.Reason(err)))
@@ -262,11 +263,11 @@ func (r *spireResources) putNamespace(ctx context.Context, name string) error {
 	for _, resource := range r.names {
 		owners = append(owners, owner(resource))
 	}
-	accepted := map[string][]string{}
+	declared := map[string]declaration{}
 	for _, s := range plan.selecting {
-		accepted[owner(s.object.GetName())] = acceptedBy(s.object)
+		declared[owner(s.object.GetName())] = declaration{s.SPIFFEIDTemplate, acceptedBy(s.object)}
 	}
-	refused, err := r.sync(ctx, owners, plan.entries, accepted)
+	refused, err := r.sync(ctx, owners, plan.entries, declared)
 	for _, s := range plan.selecting {
 		if fault := cmp.Or(plan.faults[s], refused[owner(s.object.GetName())]); fault != nil {
 			r.say(s.object, name, corev1.EventTypeWarning, reasonRefused, "Countersign: "+importer.Reason(fault))
@@ -316,26 +317,35 @@ func (r *spireResources) planNamespace(ctx context.Context, name string) (*names
 }
 
 // sync makes want the entries of these owners. It deletes last, so that a pod whose entry is replaced by another always
-// has one. It returns the members' first refusal for each owner, and an error if trying again may help. accepted has
-// each owner's accepted warnings.
+// has one. It returns the members' first refusal for each owner, and an error if trying again may help. declared lacks
+// the owners whose resource is gone.
 func (r *spireResources) sync(ctx context.Context, owners []string, want []*identity.Entry,
-	accepted map[string][]string) (refused map[string]error, failure error) {
+	declared map[string]declaration) (refused map[string]error, failure error) {
 	if err := r.entries.fresh(ctx); err != nil {
 		return nil, err
 	}
+	for _, owner := range owners {
+		defer r.entries.holdChanges(owner)()
+	}
+	refused, err := r.holdNewIDs(ctx, owners, want, declared)
+	if err != nil {
+		return nil, err
+	}
+	isHeld := func(owner string) bool { _, held := refused[owner]; return held }
+	owners = slices.DeleteFunc(slices.Clone(owners), isHeld)
+	want = slices.DeleteFunc(slices.Clone(want), func(e *identity.Entry) bool { return isHeld(e.ManagedBy) })
+
 	key := func(e *identity.Entry) string { return fmt.Sprintf("%s %q", e.SPIFFEID, e.Selectors) }
 	unwanted, byKey := map[string]bool{}, map[string]*identity.Entry{}
 	for _, owner := range owners {
-		defer r.entries.holdChanges(owner)()
 		for _, e := range r.entries.of(owner) {
 			unwanted[e.ID], byKey[key(e)] = true, e
 		}
 	}
-	refused = map[string]error{}
 	stuck, outdated := map[string]bool{}, map[string]bool{} // by owner, and by entry ID
 	for _, e := range want {
 		var err error
-		ctx := accepting(ctx, accepted[e.ManagedBy])
+		ctx := accepting(ctx, declared[e.ManagedBy].accepted)
 		next, old := api.EntryToWire(e), byKey[key(e)]
 		if old == nil {
 			err = r.create(ctx, next)

@@ -80,14 +80,14 @@ func (r *spireResources) putStaticEntries(ctx context.Context, objects []*unstru
 	}
 	rivals, owners := r.foreignRivals(hints), r.entries.owners(kindStatic.owner(r.cfg.Cluster, ""))
 	var want []*identity.Entry
-	accepted := map[string][]string{}
+	declared := map[string]declaration{}
 	for i, s := range all {
-		accepted[s.owner] = acceptedBy(s.object)
+		declared[s.owner] = declaration{s.SPIFFEID, acceptedBy(s.object)}
 		want = append(want, r.allowedEntries(s, results[i].Entries, allowed[i].Entries, rivals[s.Hint])...)
 		owners = append(owners, s.owner)
 	}
 	slices.Sort(owners)
-	refused, err := r.sync(ctx, slices.Compact(owners), want, accepted)
+	refused, err := r.sync(ctx, slices.Compact(owners), want, declared)
 	if err != nil {
 		return err
 	}
