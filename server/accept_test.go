@@ -2,15 +2,18 @@ package server
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/servertest"
 )
@@ -61,6 +64,43 @@ func TestPinningIsOneAuditedTransaction(t *testing.T) {
 			return slices.Contains(e.Details, audit.Detail{Key: "accepted", Value: "any-cluster"})
 		})
 	})
+}
+
+func TestMembersOwnClusterGainsNoEarlierEntry(t *testing.T) {
+	const shop, east = identity.Selector("k8s:ns:shop"), identity.Selector("k8s:cluster:east")
+	w := newWorld(t, (&fakeHome{}).at())
+	_, err := w.state.PutKubeCluster(t.Context(), identity.KubeCluster{
+		Name: "east", Issuer: "https://east", Audience: "a", JWKS: idptest.New(t).JWKS(),
+	}, false)
+	w.state.Must(err)
+
+	entries := []struct {
+		name, managedBy string
+		selectors       []identity.Selector
+		wantPinned      bool
+	}{
+		{"by-hand", "", []identity.Selector{shop}, true},
+		{"from-a-file", "team", []identity.Selector{shop}, true},
+		{"from-a-resource", "clusterstaticentry/east/web", []identity.Selector{shop}, false},
+		{"twins", "", []identity.Selector{shop}, false},
+		{"twins", "", []identity.Selector{east, shop}, true},
+	}
+	for i, e := range entries {
+		w.state.Must(servertest.ErrOf(w.state.CreateEntry(t.Context(), time.Now(), identity.Entry{
+			ID: fmt.Sprint("e", i), SPIFFEID: secretsTD + "/" + e.name, Selectors: e.selectors, ManagedBy: e.managedBy,
+		})))
+	}
+
+	w.start(t)
+	servertest.Eventually(t, "the members' cluster is registered", func() bool {
+		_, ok := w.state.KubeCluster("main")
+		return ok
+	})
+	for i, want := range entries {
+		if e, _ := w.state.Entry(fmt.Sprint("e", i)); slices.Contains(e.Selectors, east) != want.wantPinned {
+			t.Errorf("%s has the selectors %v, want it pinned: %t", want.name, e.Selectors, want.wantPinned)
+		}
+	}
 }
 
 func TestConcurrentDeniesAddUp(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/protocol/callmeta"
@@ -227,7 +228,9 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	switch {
 	case err != nil:
 	case req.PinEntriesTo != "":
-		kept, warnings, err = s.registerPinning(ctx, *kind, req.PinEntriesTo, old, k)
+		kept, warnings, err = s.registerPinning(ctx, *kind, req.PinEntriesTo, isUnmanaged, old, k)
+	case !ok && authn.ByMember(ctx):
+		kept, warnings, err = s.registerOwn(ctx, kind, k)
 	default:
 		kept, warnings, err = write.Commit(ctx, s.cfg.Writes, kind, old, k)
 	}
