@@ -78,6 +78,8 @@ type spireResources struct {
 	failing map[string]error     // by request
 	blocked atomic.Bool          // somebody else's entry stands in the way of one of ours
 
+	sideEffect bool // the members have refused an entry of the current request for a side effect
+
 	hints        sync.Map          // its keys are the hints that resources have had
 	staticRivals []*identity.Entry // only hint, selectors and owner; nil until the ClusterStaticEntries have been read
 	caughtUp     bool              // the cache has once had the same ClusterFederatedTrustDomains as the API server
@@ -126,6 +128,7 @@ func (r *spireResources) Reconcile(ctx context.Context, req ctrl.Request) (resul
 		clear(r.said)
 		r.saidAt = time.Now()
 	}
+	r.sideEffect = false
 	switch req.Name {
 	case requestSPIFFEIDs:
 		result, err = r.follow(ctx, kindSPIFFEID, r.putSPIFFEIDs)
@@ -140,6 +143,9 @@ func (r *spireResources) Reconcile(ctx context.Context, req ctrl.Request) (resul
 		}
 	default:
 		err = r.putNamespace(ctx, req.Name)
+	}
+	if r.sideEffect { // no event says that somebody has added or deleted a deny
+		result.RequeueAfter = r.cfg.Resync
 	}
 	if delete(r.failing, req.Name); err != nil {
 		r.failing[req.Name], result = err, ctrl.Result{}
@@ -368,6 +374,7 @@ func (r *spireResources) sync(ctx context.Context, owners []string, want []*iden
 			refused[e.ManagedBy] = cmp.Or(refused[e.ManagedBy], err)
 		}
 	}
+	r.sideEffect = slices.ContainsFunc(slices.Collect(maps.Values(refused)), isSideEffect)
 	for _, owner := range owners {
 		if !r.awaitsReplacement(owner, stuck[owner]) {
 			continue

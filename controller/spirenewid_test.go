@@ -65,6 +65,9 @@ func TestEditedTemplateKeepsDenies(t *testing.T) {
 			if said := w.has("/db" + pods + withdrawn); !strings.Contains(said, "a deny is lifted") {
 				t.Errorf("events = %s, want the refusal", said)
 			}
+			if result, err := w.r.Reconcile(t.Context(), requestFor("shop")); err != nil || result.RequeueAfter == 0 {
+				t.Errorf("the result is %+v (%v), want another attempt later", result, err)
+			}
 			w.restart()
 			w.has("/db" + pods + withdrawn)
 

@@ -4,9 +4,12 @@ package kube
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
+
+	rbacv1 "k8s.io/api/rbac/v1"
 
 	"countersign.io/countersign/integration/internal/harness"
 )
@@ -55,6 +58,61 @@ func TestResourceAcceptsByAnnotation(t *testing.T) {
 	}
 	becomes(w.World, w.k, "workloadidentities", "web", "True", "Ready")
 	w.is(token, "/apps/shop/web")
+}
+
+// TestEditedSPIRETemplateKeepsDenies edits a template that has an entry for each pod, and then replaces the pod.
+func TestEditedSPIRETemplateKeepsDenies(t *testing.T) {
+	t.Parallel()
+	const resources, byLabel = "/apis/spire.spiffe.io/v1alpha1/clusterspiffeids", `/{{ index .PodMeta.Labels "app" }}`
+	k := harness.NewKubeAPI(t)
+	k.Apply("the definition", []byte(spireDefinition("ClusterSPIFFEID", "clusterspiffeids")))
+	k.Terminal().OK("until kubectl get clusterspiffeids; do sleep 1; done")
+	k.Namespace("countersign")
+	config := k.Kubeconfig("members", append(chartRules(t),
+		rbacv1.PolicyRule{
+			APIGroups: []string{"spire.spiffe.io"}, Resources: []string{"clusterspiffeids"},
+			Verbs: []string{"list", "watch"},
+		},
+		rbacv1.PolicyRule{
+			APIGroups: []string{"events.k8s.io"}, Resources: []string{"events"}, Verbs: []string{"create", "patch"},
+		})...)
+	w := harness.NewWorld(t, 1, fmt.Sprintf(
+		"kubernetes: {cluster: kube, kubeconfig: %s, namespace: countersign, spire: {enabled: true}}\n", config))
+	w.MustAdmin("kube", "add", "kube", "--replace", "--issuer", harness.KubeIssuer, "--no-default-id", "--token-review",
+		"--kubeconfig", config)
+	world := &resourcesWorld{w, k, asker(w)}
+
+	start := func(name string) (harness.KubePod, string) {
+		pod := k.Pod("shop", name, "web", "node-1")
+		k.Label(pod, map[string]any{"app": "web"})
+		return pod, k.Token(pod, "countersign")
+	}
+	first, token := start("first")
+	k.Must(http.MethodPost, resources, object{
+		"apiVersion": "spire.spiffe.io/v1alpha1", "kind": "ClusterSPIFFEID", "metadata": object{"name": "apps"},
+		"spec": object{"spiffeIDTemplate": id("/old" + byLabel)},
+	}, nil)
+	world.is(token, "/old/web")
+	w.MustAdmin("intention", "create", "--from", id("/old/web"), "--to", id("/db"), "--deny")
+
+	if err := k.Patch(resources+"/apps", object{"spec": object{"spiffeIDTemplate": id("/new" + byLabel)}}); err != nil {
+		t.Fatal(err)
+	}
+	w.Eventually("an event reports the refusal", func() error {
+		if events := k.Terminal().OK("kubectl get events -A"); !strings.Contains(events, "accept: id-changed") {
+			return fmt.Errorf("the events are:\n%s", events)
+		}
+		return nil
+	})
+	if entries := w.MustAdmin("entry", "list"); strings.Contains(entries, "/new/") ||
+		!strings.Contains(entries, "withdrawn") {
+		t.Errorf("want only the withdrawn entry, but there are:\n%s", entries)
+	}
+
+	k.Delete(first)
+	w.MustAdmin("intention", "create", "--from", id("/new/web"), "--to", id("/db"), "--deny")
+	_, token = start("second")
+	world.is(token, "/new/web")
 }
 
 // TestSwitchBetweenResources takes the manual's steps from one WorkloadIdentity to another.

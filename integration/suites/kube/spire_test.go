@@ -17,9 +17,9 @@ import (
 
 const spireGuide = "migrate/from-spire.md"
 
-// defineSPIREKind defines a kind without a schema, and waits until the API server serves it.
-func defineSPIREKind(p *harness.Play, kind, plural string) {
-	p.Apply(fmt.Sprintf(`
+// spireDefinition returns the definition of a kind without a schema.
+func spireDefinition(kind, plural string) string {
+	return fmt.Sprintf(`
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: %s.spire.spiffe.io}
@@ -29,7 +29,12 @@ spec:
   names: {kind: %s, plural: %[1]s}
   versions:
   - {name: v1alpha1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}
-`, plural, kind))
+`, plural, kind)
+}
+
+// defineSPIREKind defines a kind, and waits until the API server serves it.
+func defineSPIREKind(p *harness.Play, kind, plural string) {
+	p.Apply(spireDefinition(kind, plural))
 	shellSays(p.Terminal(), "kubectl get --raw /apis/spire.spiffe.io/v1alpha1 || true", func(out string) bool {
 		return strings.Contains(out, plural)
 	})
