@@ -322,14 +322,20 @@ func copiesOnlyHarmlessSettings(w *harness.DBWorld, actAsGroup bool) {
 	w.Must(s.Drop(w.Ctx, earlier))
 	w.Db.Ask(root, "ALTER ROLE app IN DATABASE shop RESET ALL")
 
-	// Only a setting that the login could give itself may reach other databases.
+	// Only a setting that the login could give itself may reach other databases. The library auto_explain is not
+	// loaded, so the server does not say that its settings are a superuser's.
 	w.Db.Ask(root, `ALTER ROLE app RESET ALL; ALTER ROLE app SET log_lock_waits = on;
+		GRANT SET ON PARAMETER auto_explain.log_min_duration TO broker;
+		ALTER ROLE app IN DATABASE shop SET auto_explain.log_min_duration = -1;
 		ALTER ROLE app IN DATABASE shop SET log_lock_waits = off; ALTER ROLE app IN DATABASE shop SET TimeZone = 'CET'`)
 	scoped := create()
 	everywhere := w.Db.Ask(root, `SELECT string_agg(c, ' ' ORDER BY lower(c)) FROM pg_db_role_setting,
 		unnest(setconfig) c WHERE setrole = '`+dblogin.Username(scoped)+`'::regrole AND setdatabase = 0 AND c !~ '^role='`)
 	if want := "log_lock_waits=on TimeZone=CET"; everywhere != want {
 		w.T.Errorf("in other databases, the login has the settings %s, want %s", everywhere, want)
+	}
+	if got := settingsOf(dblogin.Username(scoped)); !strings.Contains(got, "auto_explain.log_min_duration=-1") {
+		w.T.Errorf("the login has the settings %s, want that of auto_explain among them", got)
 	}
 	if got, err := s.Compare(w.Ctx, scoped); err != nil || got != none {
 		w.T.Errorf("that login has the difference %q (%v), want none", got, err)

@@ -128,10 +128,9 @@ func (p *postgres) groupSettings(ctx context.Context) ([]setting, error) {
 }
 
 // isUserSetting is the SQL condition that any session may change the setting whose name, in lower case, is in the
-// column "name". pg_settings lists neither an application's own settings, whose names have a dot, nor those that only a
-// superuser may read.
-const isUserSetting = `coalesce((SELECT context = 'user' FROM pg_settings known(listed) WHERE lower(listed) = name),
-	strpos(name, '.') > 0)`
+// column "name". A setting that pg_settings does not list never counts. It may be an application's own, but it may as
+// well be a superuser's setting of a library that this session has not loaded, such as pgaudit.log.
+const isUserSetting = `EXISTS (SELECT FROM pg_settings known(listed) WHERE lower(listed) = name AND context = 'user')`
 
 // loginSettings returns the settings that a new login gets.
 func (p *postgres) loginSettings(ctx context.Context) ([]setting, error) {
