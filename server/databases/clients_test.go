@@ -125,7 +125,7 @@ func TestLossIsReportedWhateverOthersGet(t *testing.T) {
 		for range 3 { // the limit for one identity, towards which the lost login must not count
 			w.clientLogin()
 		}
-		w.pass(30 * time.Minute)
+		w.pass(23 * time.Hour)
 		w.wantFinding(true, "connection refused")
 		w.wantFinding(false, "cannot be dropped")
 		w.wantFailing(1)
@@ -148,7 +148,7 @@ func TestLossEndsWithItsHolder(t *testing.T) {
 			_, err := w.DeleteDatabase(w.t.Context(), &adminv1.DeleteDatabaseRequest{Name: "shop"})
 			w.must(err)
 		},
-		"an hour passes": func(w *world, _ string) { w.pass(time.Hour) },
+		"a day passes": func(w *world, _ string) { w.pass(24 * time.Hour) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, func(t *testing.T, w *world) {
@@ -167,6 +167,28 @@ func TestLossEndsWithItsHolder(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestLostLeasesAreBounded(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		first, _ := w.state.Lease("shop", w.loseLoginInOutage())
+		for range maxLost - 2 {
+			another := *first
+			another.ID, another.Revision = dblogin.NewID(), 0
+			_, err := w.state.PutLease(t.Context(), another)
+			w.must(err)
+		}
+
+		for _, wantKept := range []bool{true, false} {
+			id := w.clientLogin().Id
+			w.loseLogin(id)
+			w.pass(time.Minute)
+			if _, kept := w.state.Lease("shop", id); kept != wantKept {
+				t.Errorf("the lost lease is kept: %t, want %t", kept, wantKept)
+			}
+		}
+		w.wantFinding(true, lossWarning)
+	})
 }
 
 func TestMissingLoginOfAClientIsReported(t *testing.T) {

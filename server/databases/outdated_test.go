@@ -140,7 +140,7 @@ func TestRefusedRenewalIsReportedAtOnce(t *testing.T) {
 			w.wantFailing(1)
 			w.pass(20 * time.Minute)
 			w.wantFinding(true, "has already expired")
-			w.pass(58 * time.Minute)
+			w.pass(24*time.Hour - 2*time.Minute)
 			w.wantFinding(true, string(reason))
 			w.wantFailing(1)
 			w.pass(2 * time.Minute)

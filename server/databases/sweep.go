@@ -19,6 +19,9 @@ import (
 
 const (
 	sweepBatch = 100
+	// maxLost bounds the leases that a database keeps only for a warning. They count towards MaxLeases, so a client
+	// that loses one login after another could otherwise keep out the workloads of every database.
+	maxLost = 1000
 	// settleTime lets a session appear that had passed the password check when its login was disabled.
 	settleTime = 100 * time.Millisecond
 	// reportEvery bounds the writes about a trouble whose text keeps changing, such as by a port number.
@@ -210,7 +213,10 @@ func (w *sweeper) dropAll(ctx context.Context, session Session, due []*secret.Le
 	if engine == dblogin.PostgreSQL {
 		longestPause = retryMost
 	}
-	lost := w.unextendedByID(w.name)
+	var lost map[string]*secret.Lease
+	if kept := len(w.cfg.State.Leases(w.name)) - len(w.Service.logins(w.name)); kept < maxLost {
+		lost = w.unextendedByID(w.name)
+	}
 	for _, l := range due {
 		var waitsFor string
 		var err error

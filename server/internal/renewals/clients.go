@@ -23,8 +23,9 @@ import (
 // A new login ends no finding, not even one for the same SPIFFE ID. It may be another instance's, and Spring Cloud
 // Vault reads a new login without passing it to the connection pool.
 
-// LossTime is how long after its expiry the loss of a Vault client's login is reported.
-const LossTime = time.Hour
+// LossTime is how long after its expiry the loss of a Vault client's login is reported. Nothing shows that
+// a client without a pod has recovered, so the report must end by itself, but not before somebody has seen it.
+const LossTime = 24 * time.Hour
 
 // RecordUnstored keeps a lease whose Refusal or Failure could not be stored, because the cluster has no leader or is
 // held at feature level 9.
