@@ -2,6 +2,7 @@ package kube
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -369,7 +370,7 @@ func (a *apiServer) owners(ctx context.Context, namespace string, o owner, want 
 	set := a.replicaSets.get(o.uid.Value(), want, a.cfg.Now())
 	if set == nil {
 		m, err := a.getObject(ctx, client, "replicasets", namespace, o.name.Value())
-		if apierrors.IsNotFound(err) || err == nil && string(m.UID) != o.uid.Value() {
+		if saysAbsent(err, o.name.Value()) || (err == nil && string(m.UID) != o.uid.Value()) {
 			return nil, nil
 		}
 		if err != nil {
@@ -382,6 +383,18 @@ func (a *apiServer) owners(ctx context.Context, namespace string, o owner, want 
 		out = append(out, set.owner.selector())
 	}
 	return out, nil
+}
+
+// saysAbsent reports whether an API server has answered that the named object does not exist. A proxy in front of it
+// answers 404 too when it has lost its route, with a page of its own or a status about something else. Believing that
+// would take the identities that pods have by their owner.
+func saysAbsent(err error, name string) bool {
+	status, ok := errors.AsType[*apierrors.StatusError](err)
+	if !ok || !apierrors.IsNotFound(err) || apierrors.IsUnexpectedServerError(err) {
+		return false
+	}
+	details := status.Status().Details
+	return details != nil && details.Name == name
 }
 
 // getObject requests one object. It reports a finished pod as not found.

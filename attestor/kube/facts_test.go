@@ -3,6 +3,7 @@ package kube
 import (
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -187,6 +188,33 @@ func TestFactsOfNamespacesAndOwners(t *testing.T) {
 	api.replicaSets.set("web-abd", podUID(201), controlledBy("apps/v1", "Deployment", "web", podUID(300)))
 	r.awaitKnown(t, changed, 3, "k8s:ns-label:env:test", "k8s:ns-label-key:env", "k8s:pod-owner:ReplicaSet:web-abc",
 		"k8s:pod-owner:Deployment:web")
+}
+
+func TestOnlyTheAPIServerCanSayThatAnOwnerIsGone(t *testing.T) {
+	api := newFakeAPI(t)
+	api.addPod("web-0", podUID(0))
+	api.changePod(podUID(0), controlledBy("apps/v1", "ReplicaSet", "web-abc", podUID(200)))
+	r := newRig(t, time.Now)
+	r.set(t, api.watched(t, jwksOf(t, newIssuer(t, "key-1", time.Now))))
+	r.SetInterest(interestIn(identity.Interest{Owners: true}))
+	if got, err := r.Facts(t.Context(), claimsOf(0)); err != nil || len(got) != 0 {
+		t.Errorf("without the ReplicaSet: got %v and %v, want no owners", got, err)
+	}
+
+	for name, proxy := range map[string]http.HandlerFunc{
+		"a page":                        http.NotFound,
+		"a status about another object": notFound("clusters", "east"),
+		"a status without details": func(w http.ResponseWriter, _ *http.Request) {
+			api.status(w, http.StatusNotFound, metav1.StatusReasonNotFound, "no such cluster")
+		},
+	} {
+		api.replicaSets.mu.Lock()
+		api.replicaSets.proxy = proxy
+		api.replicaSets.mu.Unlock()
+		if got, err := r.Facts(t.Context(), claimsOf(0)); !errors.Is(err, identity.ErrUnavailable) {
+			t.Errorf("after a proxy's 404 with %s: got %v and %v, want it to be unavailable", name, got, err)
+		}
+	}
 }
 
 // TestFactsAreAskedFor: a new pod must not miss its entry because the watch is late, and unknown facts are not guessed.

@@ -6,7 +6,9 @@ import (
 	"strconv"
 	"sync"
 
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/types"
 )
 
@@ -16,6 +18,7 @@ type fakeObjects struct {
 	all      map[string]metav1.PartialObjectMetadata // by name
 	revision int
 	streams  map[chan podEvent]bool
+	proxy    http.HandlerFunc // if set, it answers the requests for one object
 }
 
 // set adds or changes one.
@@ -99,11 +102,26 @@ func (o *fakeObjects) serveOne(f *fakeAPI, what string) http.HandlerFunc {
 		}
 		o.mu.Lock()
 		defer o.mu.Unlock()
+		if o.proxy != nil {
+			o.proxy(w, r)
+			return
+		}
 		if m, ok := o.all[r.PathValue("name")]; ok {
 			w.Header().Set("Content-Type", "application/json")
 			json.NewEncoder(w).Encode(m)
 			return
 		}
-		f.status(w, http.StatusNotFound, metav1.StatusReasonNotFound, "no such object")
+		notFound(what, r.PathValue("name"))(w, r)
+	}
+}
+
+// notFound answers as an API server does for an object that does not exist.
+func notFound(resource, name string) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		status := apierrors.NewNotFound(schema.GroupResource{Resource: resource}, name).Status()
+		status.TypeMeta = metav1.TypeMeta{Kind: "Status", APIVersion: "v1"}
+		w.Header().Set("Content-Type", "application/json")
+		w.WriteHeader(http.StatusNotFound)
+		json.NewEncoder(w).Encode(status)
 	}
 }
