@@ -164,6 +164,7 @@ type fakeAPI struct {
 	token string // bearer that it wants
 
 	jwksFetches, reviews, lists, gets atomic.Int64
+	revisionChecks                    atomic.Int64  // lists of one pod, which are not among lists
 	silent, endless                   atomic.Bool   // watches tell nothing; lists go on for ever
 	sparse                            atomic.Bool   // before each page of a list comes one without objects
 	watching                          chan struct{} // one per watch that has begun
@@ -473,7 +474,11 @@ func (f *fakeAPI) servePods(w http.ResponseWriter, r *http.Request) {
 
 // serveList gives pages of two, whatever was asked for, so that paging is always tried.
 func (f *fakeAPI) serveList(w http.ResponseWriter, r *http.Request) {
-	f.lists.Add(1)
+	if r.URL.Query().Get("limit") == "1" {
+		defer f.revisionChecks.Add(1)
+	} else {
+		f.lists.Add(1)
+	}
 	if !f.allowed(w, r, "list pods") {
 		return
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
@@ -13,6 +14,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/util/resourceversion"
 	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/metadata"
 
@@ -233,8 +235,8 @@ func listAndWatch[T metav1.Object](ctx context.Context, a *apiServer, resource s
 		return false, a.failure(client, "listing the "+resource, "list on "+resource, err, "")
 	}
 	throttled := retry.Backoff{Min: a.cfg.RetryInterval, Max: 32 * a.cfg.RetryInterval}
-	for {
-		next, err := follow(ctx, a, from, selector, revision, to)
+	for resumed := false; ; resumed = true {
+		next, err := follow(ctx, a, from, selector, revision, resumed, to)
 		if next != revision {
 			progress = true
 			throttled.Reset()
@@ -332,9 +334,13 @@ func readPage[T metav1.Object](ctx context.Context, from source,
 	return items, page, err
 }
 
-// follow watches from the revision until the API server closes the watch, and returns the last revision seen.
-func follow[T metav1.Object](ctx context.Context, a *apiServer, from source, selector, revision string,
+// follow watches from the revision until the API server closes the watch, and returns the last revision seen. resumed
+// says that the revision is from an earlier watch.
+func follow[T metav1.Object](ctx context.Context, a *apiServer, from source, selector, revision string, resumed bool,
 	to tableOf[T]) (string, error) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+
 	// The duration is random, so that members do not all reconnect at once. We enforce it ourselves as well: an API
 	// server that stays silent and ignores the timeout would make us believe that no pod ends.
 	last := a.cfg.WatchTime + rand.N(a.cfg.WatchTime)
@@ -348,8 +354,23 @@ func follow[T metav1.Object](ctx context.Context, a *apiServer, from source, sel
 		return revision, err
 	}
 	defer w.Stop()
+
+	var ahead atomic.Bool
+	if resumed {
+		start := revision
+		wg.Go(func() { // the request may have to wait behind TokenReviews, which must delay no event
+			if isAhead(ctx, from, start) {
+				ahead.Store(true)
+				w.Stop()
+			}
+		})
+	}
+
 	to.setState(true, nil)
 	for ev := range w.ResultChan() {
+		if ahead.Load() { // stopping the watch may cause an error event, which is no fault of the API server
+			break
+		}
 		if ev.Type == watch.Error {
 			return revision, apierrors.FromObject(ev.Object)
 		}
@@ -368,5 +389,20 @@ func follow[T metav1.Object](ctx context.Context, a *apiServer, from source, sel
 			to.put(m)
 		}
 	}
+	if ahead.Load() {
+		return revision, apierrors.NewResourceExpired("the API server's revision has gone back")
+	}
 	return revision, nil
+}
+
+// isAhead reports whether the API server has not reached the revision, as after a restore of etcd. It accepts a watch
+// from such a revision, and silently leaves out every event until it gets there. If the request fails, only the watch's
+// deadline ends that silence.
+func isAhead(ctx context.Context, from source, revision string) bool {
+	_, page, err := readPage[metav1.Object](ctx, from, metav1.ListOptions{Limit: 1})
+	if err != nil {
+		return false
+	}
+	order, err := resourceversion.CompareResourceVersion(revision, page.GetResourceVersion())
+	return err == nil && order > 0
 }

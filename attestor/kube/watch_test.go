@@ -120,6 +120,52 @@ func TestWatchTellsDeletedPod(t *testing.T) {
 	}
 }
 
+// Behind a load balancer, client-go resumes a watch across the API server's restart without any error.
+func TestWatchAfterARestoreOfEtcd(t *testing.T) {
+	api := newFakeAPI(t)
+	r := newRig(t, time.Now)
+	r.set(t, api.watched(t, jwksOf(t, newIssuer(t, "key-1", time.Now))))
+	gone := r.run(t)
+	await(t, api.watching, "the watch")
+	restart := func(pod int, restore func()) {
+		api.addPod("brief", podUID(pod))
+		api.deletePod(podUID(pod))
+		await(t, gone, "the deletion")
+
+		api.mu.Lock()
+		defer api.mu.Unlock()
+		restore()
+		for c := range api.streams {
+			close(c)
+			delete(api.streams, c)
+		}
+	}
+
+	lists := api.lists.Load()
+	restart(8, func() {})
+	await(t, api.watching, "the resumed watch")
+	for end := time.Now().Add(deadline); api.revisionChecks.Load() == 0; time.Sleep(time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatal("the revision was not checked")
+		}
+	}
+	api.addPod("phantom", podUID(1))
+	api.addPod("marker", podUID(2))
+	api.deletePod(podUID(2))
+	await(t, gone, "the deletion")
+	if got := api.lists.Load(); got != lists {
+		t.Errorf("%d requests for lists after an ordinary restart, want none", got-lists)
+	}
+
+	restart(9, func() {
+		api.revision -= 5
+		delete(api.pods, podUID(1))
+	})
+	if got, want := await(t, gone, "the list"), "east/"+podUID(1); got != want {
+		t.Errorf("gone = %s, want %s", got, want)
+	}
+}
+
 // A finished pod still exists but runs nothing, so its token can only come from someone else.
 func TestWatchTellsFinishedPod(t *testing.T) {
 	for _, review := range []bool{false, true} {
