@@ -98,7 +98,7 @@ func TestEndedKeyIsRemovedThoughItsSuccessorCannotBeWritten(t *testing.T) {
 	must(t, err)
 	r.feed.OnX509ContextUpdate(&workloadapi.X509Context{SVIDs: m.answer.SVIDs[1:], Bundles: m.x509})
 	r.until("the key is gone", func() bool { return r.read("key") == "" })
-	must(t, os.RemoveAll(r.dir+"/cert.next"))
+	must(t, os.Rename(r.dir+"/cert.next", r.dir+"/aside")) // in one step, because the keeper is retrying
 	r.untilHealth(200, "ready")
 }
 

@@ -26,7 +26,7 @@ func blockWrites(t *testing.T, file string) (unblock func()) {
 		t.Fatal(err)
 	}
 	return func() {
-		if err := os.RemoveAll(obstacle); err != nil {
+		if err := os.Rename(obstacle, obstacle+".aside"); err != nil { // in one step, because keep is retrying
 			t.Fatal(err)
 		}
 	}
