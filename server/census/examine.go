@@ -22,10 +22,12 @@ import (
 const (
 	// ackTime is how long an agent may take to acknowledge a bundle.
 	ackTime = 5 * time.Second
-	// absentTime is how long an agent may be away: nodes restart.
+	// absentTime is how long an agent may be away without a warning: nodes restart.
 	absentTime = 10 * time.Minute
-	// maxUnseen is how many agents the notice after a member's restart names.
-	maxUnseen = 5
+	// reconnectTime is how long an agent may be away without a notice.
+	reconnectTime = time.Minute
+	// maxAbsentNotices is how many absent agents get a notice of their own.
+	maxAbsentNotices = 5
 	// theftTime is how long after the revocation of a tainted authority a downstream cluster must not lag at all.
 	theftTime = 24 * time.Hour
 )
@@ -88,7 +90,7 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 		return
 	}
 	instances := 0
-	var unseen []string // since a member's recent restart
+	var notices []finding.Finding
 	superseded := x509pop.Superseded(agents)
 	for _, a := range agents {
 		if a.Banned || c.Parties[a.ID].Connected || superseded[a.ID] {
@@ -99,24 +101,30 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 			last = seen
 		}
 		// A member does not know whom it saw before its start, so the agent may have been connected until then.
-		beforeStart := c.Oldest.After(last)
-		if beforeStart {
+		if c.Oldest.After(last) {
 			last = c.Oldest
 		}
 
-		recent := x.Now.Sub(last) <= absentTime
-		switch {
-		case recent && !beforeStart:
+		absent := "the agent has not been connected to any member since " + last.UTC().Format(time.RFC3339) +
+			" or earlier"
+		switch away := x.Now.Sub(last); {
+		case away <= reconnectTime:
 		case a.Provider != "": // most of them were terminated, which needs nobody's attention
 			instances++
-		case recent:
-			unseen = append(unseen, describeAgent(&a))
+		case away <= absentTime:
+			notices = append(notices, finding.Finding{
+				Severity: checkup.Notice,
+				Subject:  place.Agent(a.ID),
+				Problem:  absent + ", so new workloads on its node get no identities",
+				Remedy: "if its node is restarting, no action is needed. Otherwise, start the agent. If it is " +
+					"running, " + examineAgentAdvice + ". This becomes a warning after ten minutes",
+				Command: "countersign agent show " + a.ID,
+			})
 		default:
 			x.Put(finding.Finding{
 				Severity: checkup.Warning,
 				Subject:  place.Agent(a.ID),
-				Problem: "the agent has not been connected to any member since " + last.UTC().Format(time.RFC3339) +
-					" or earlier",
+				Problem:  absent,
 				Remedy: "start the agent. If it is running, " + examineAgentAdvice + s.adviceAfterLoss(x) +
 					". Only if its node is permanently gone, run: `countersign agent evict " +
 					shellword.Quote(a.ID) + "`",
@@ -124,7 +132,21 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 			})
 		}
 	}
-	reportUnseen(x, unseen, c.Oldest)
+
+	// A restart of many nodes must not fill the report, because omitted findings cause a warning.
+	for _, f := range notices[:min(len(notices), maxAbsentNotices)] {
+		x.Put(f)
+	}
+	if others := len(notices) - maxAbsentNotices; others > 0 {
+		x.Put(finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.General("absent agents"),
+			Problem: prose.Count(others, "more agent has", "more agents have") +
+				" not been connected to any member for over a minute",
+			Remedy:  "check what their nodes have in common, such as the network to the members",
+			Command: "countersign agent list",
+		})
+	}
 	if instances > 0 {
 		x.Put(finding.Finding{
 			Severity: checkup.Notice,
@@ -139,35 +161,6 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 
 const examineAgentAdvice = "read its log, check its node's clock, and check the network from its node to the " +
 	"members (DNS, routes and firewalls)"
-
-func describeAgent(a *identity.Agent) string {
-	if a.Name == "" {
-		return a.ID
-	}
-	return fmt.Sprintf("%s (%s)", a.ID, a.Name)
-}
-
-// reportUnseen lists the agents that have not connected since a member's recent start. They share one notice, because
-// a restart can disconnect all agents, and too many findings would cause a warning.
-func reportUnseen(x *checkup.Report, agents []string, started time.Time) {
-	if len(agents) == 0 {
-		return
-	}
-
-	listed := strings.Join(agents[:min(len(agents), maxUnseen)], ", ")
-	if more := len(agents) - maxUnseen; more > 0 {
-		listed += fmt.Sprintf(" and %d more", more)
-	}
-	x.Put(finding.Finding{
-		Severity: checkup.Notice,
-		Subject:  place.General("absent agents"),
-		Problem: fmt.Sprintf("%s not been connected to any member since a member started at %s: %s",
-			prose.Count(len(agents), "agent has", "agents have"), started.UTC().Format(time.RFC3339), listed),
-		Remedy: "check again, because agents may still be reconnecting. If an agent stays away, start it. If it is " +
-			"running, " + examineAgentAdvice + ". This becomes a warning ten minutes after the member's start",
-		Command: "countersign agent list",
-	})
-}
 
 // laggards are the connected agents that have not acknowledged the present bundle.
 func (s *Service) laggards(ctx context.Context) (map[string]uint64, Result) {

@@ -117,16 +117,24 @@ func TestAbsentAgentsAfterARestart(t *testing.T) {
 		return x.Findings
 	}
 
-	r.Now = started.Add(time.Minute)
+	r.Now = started.Add(reconnectTime)
+	if got := examine(connected(present.ID)); len(got) > 0 {
+		t.Errorf("just after the restart, the findings are %v, want none", got)
+	}
+
+	r.Now = r.Now.Add(time.Second)
 	got := examine(connected(present.ID))
-	if len(got) != 1 || got[0].Severity != checkup.Notice || !strings.Contains(got[0].What, away.ID) ||
-		strings.Contains(got[0].What, present.ID) {
-		t.Errorf("just after the restart, the findings are %v, want one notice about %s", got, away.ID)
+	if len(got) != 1 || got[0].Severity != checkup.Notice || got[0].Subject.Key != away.ID {
+		t.Errorf("a minute after the restart, the findings are %v, want one notice about %s", got, away.ID)
 	}
 
 	seen := &memberv1.ReportResponse_Party{Id: away.ID, SeenAt: api.TimeToWire(r.Now)}
 	if got := examine(connected(present.ID), seen); len(got) > 0 {
-		t.Errorf("for an agent that was seen since the restart, the findings are %v, want none", got)
+		t.Errorf("for an agent that was just seen, the findings are %v, want none", got)
+	}
+	r.Now = r.Now.Add(2 * time.Minute)
+	if got := examine(connected(present.ID), seen); len(got) != 1 || got[0].Severity != checkup.Notice {
+		t.Errorf("for an agent that was seen two minutes ago, the findings are %v, want one notice", got)
 	}
 
 	r.Now = started.Add(absentTime + time.Minute)
@@ -139,7 +147,9 @@ func TestAbsentAgentsAfterARestart(t *testing.T) {
 	}
 	r.Now = r.Now.Add(time.Minute)
 	started = r.Now
-	if got := examine(); len(got) != 1 || !strings.Contains(got[0].What, " more") {
-		t.Errorf("with many absent agents, the findings are %v, want one notice that counts them", got)
+	r.Now = r.Now.Add(2 * time.Minute)
+	got = examine()
+	if len(got) != maxAbsentNotices+1 || !strings.HasPrefix(got[maxAbsentNotices].What, "37 more agents") {
+		t.Errorf("with many absent agents, the findings are %v, want a few notices, and one that counts the rest", got)
 	}
 }
