@@ -54,6 +54,9 @@ func decisionMetrics() []metrics.Def {
 			Help: "Records of proxies' traffic that this member has written with a folded source or path."},
 		{Name: "countersign_connect_records_waiting",
 			Help: "Records of proxies' traffic that wait for their agent's budget or for the audit log."},
+		{Name: "countersign_workloads_failing",
+			Help: "Calls, identities and secrets that worked in the last day and have only failed for two minutes, " +
+				"in the whole cluster. 0 on a member that sees no failure itself."},
 		{Name: "countersign_kube_clusters", Help: "Registered Kubernetes clusters."},
 		{Name: "countersign_kube_cluster_faults",
 			Help: "Registered Kubernetes clusters with a fault: tokens (none can be verified), " +
@@ -92,6 +95,7 @@ func collectDecisions(set metrics.Sink, s *server.Stats, n store.Counts) {
 	set("countersign_connect_records_total", float64(s.Connects.Written))
 	set("countersign_connect_records_folded_total", float64(s.Connects.Folded))
 	set("countersign_connect_records_waiting", float64(s.Connects.Waiting))
+	set("countersign_workloads_failing", float64(s.Failing))
 	for code, n := range s.Refused {
 		set("countersign_refused_total", float64(n), code.String())
 	}

@@ -227,7 +227,7 @@ func (c *credentials) clientConfig(own *Proxy, to destination) *tls.Config {
 		VerifyConnection: func(s tls.ConnectionState) error {
 			p, err := own.verifyUnrevoked(c, s.PeerCertificates)
 			if err == nil && !slices.Contains(to.ids, p.id.String()) {
-				return fmt.Errorf("the destination presented the SPIFFE ID %s, expected %s", p.id, to.names())
+				return otherIDError{shown: p.id, expected: to.names()}
 			}
 			return err
 		},

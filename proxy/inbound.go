@@ -69,17 +69,23 @@ func (p *Proxy) serveInbound(r route, s *socket) {
 	}
 	client.row = c.row
 	d, shadow := p.admit(c)
-	c.record(identity.TrafficConnection, nil, d, shadow)
 	if d.Verdict == intention.Denied {
+		c.record(identity.TrafficConnection, nil, d, shadow)
 		s.reset()
 		c.logDenial("refused a connection", d)
 		return
 	}
 	if c.parsed {
+		c.record(identity.TrafficConnection, nil, d, shadow)
 		go c.serveHTTP(client)
 		return
 	}
+	// The record follows the dial, because the members take an allowed connection for a call that has worked.
 	program, err := c.dialProgram()
+	if err != nil && !errors.Is(err, net.ErrClosed) {
+		d.Reason = identity.FailedProgram
+	}
+	c.record(identity.TrafficConnection, nil, d, shadow)
 	if err != nil {
 		c.programFailed(err)
 		c.finish(false)
@@ -170,6 +176,7 @@ func (c *conn) programFailed(err error) {
 		return // the proxy itself has ended the connection
 	}
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
+	c.countProgramFailure()
 	// The errors of net/http can quote a request or an answer, which may hold secrets.
 	text := "the program closed the connection, or does not speak the client's version of HTTP"
 	if network, ok := errors.AsType[*net.OpError](err); ok {

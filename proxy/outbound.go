@@ -108,6 +108,7 @@ func (c *conn) connect(to destination, dials chan struct{}) (_ *secure, reached 
 	}
 	if err != nil {
 		to.call.handshakeFailed(err)
+		c.countCallFailure(to, handshakeFailure(err), err)
 		c.row.add(func(s *ServiceStats) { s.HandshakeFailures++ })
 		c.logOutbound("could not verify the destination's identity", to, err,
 			to.handshakeHint(err)+c.p.largeHelloHint(err))
@@ -165,6 +166,7 @@ func (p *Proxy) largeHelloHint(err error) string {
 
 func (c *conn) destinationFailed(to destination, err error) {
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
+	c.countCallFailure(to, identity.FailedUnreachable, err)
 	hint := "check the address, and that the destination's proxy is running"
 	if to.serverName == mesh.ServerName && !to.fixed {
 		hint = "check that the destination's proxy is running, and that its program listens on the pod's address, " +
@@ -189,6 +191,7 @@ func (c *conn) explainEnd(to destination, heard bool, err error) {
 	c.row.add(func(s *ServiceStats) { s.TargetFailures++ })
 	hint := "no intention allows the connection, or the destination's program is down. " + explain
 	if alert, ok := errors.AsType[*net.OpError](err); ok && alert.Op == "remote error" {
+		c.countCallFailure(to, identity.FailedRejected, err)
 		hint = "the destination does not accept this proxy's SVID. Check that it federates with this trust domain, " +
 			"and that both clocks are correct"
 	}

@@ -71,6 +71,17 @@ func (t *traffic) take() []identity.Traffic {
 
 func (t *traffic) add(f identity.Flow, client net.Addr, now time.Time) { t.addMany(f, client, now, 1) }
 
+// addFailure drops a failure rather than have the flows for the audit log folded.
+func (t *traffic) addFailure(f identity.Flow, now time.Time) {
+	t.mu.Lock()
+	hasRoom := len(t.counts) < maxExactFlows/2
+	t.mu.Unlock()
+
+	if hasRoom {
+		t.add(f, nil, now)
+	}
+}
+
 func (t *traffic) addMany(f identity.Flow, client net.Addr, now time.Time, n uint64) {
 	now = now.Round(0)
 	t.mu.Lock()
@@ -185,6 +196,8 @@ func (c *conn) record(kind identity.TrafficKind, r *intention.Request, d, shadow
 	seen := &c.row.allowed
 	if d.Verdict == intention.Denied {
 		f.Denied, f.Reason, seen = true, d.Reason, &c.row.denied
+	} else if d.Reason == identity.FailedProgram {
+		f.Reason = d.Reason
 	}
 	if shadow.Rule != nil && shadow.Rule.Shadow {
 		f.ShadowRule, f.ShadowDenied = shadow.Rule.ID, shadow.Verdict == intention.Denied

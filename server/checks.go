@@ -49,6 +49,7 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("attestation", member(s.refused.Examine), member(s.nodeCerts.Examine)),
 		checks.New("refused-agents", member(s.refused.ExamineAgents)),
 		checks.New("refused-workloads", checks.OfMembersRecords(s.refused.ExamineWorkloads)),
+		checks.New("failing-workloads", records(s.failing.Examine)),
 		checks.New("nodes", member(func(_ context.Context, x *checkup.Report) { s.push.ExamineNodes(x) })),
 		checks.New("sds", member(s.push.ExamineSDS)),
 		checks.New("name-constraint", cluster(s.authority.ExamineConstraint)),

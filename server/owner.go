@@ -23,6 +23,7 @@ import (
 type Stats struct {
 	Agents       int // that have a Sync stream with this member
 	Connects     push.RecordStats
+	Failing      int // see refused.Failing.Warnings
 	Refused      map[codes.Code]uint64
 	Reasons      [identity.Refusals]uint64
 	Authority    authority.Stats
@@ -34,6 +35,7 @@ func (s *Server) Stats() Stats {
 	return Stats{
 		Agents: s.push.ConnectedAgents(), Refused: s.rpc.Refusals(), Attestations: s.admission.Attestations(),
 		Connects: s.push.RecordStats(), Reasons: s.rpc.Reasons(), Authority: s.authority.Stats(),
+		Failing: s.failing.Warnings(),
 	}
 }
 

@@ -24,6 +24,16 @@ func (s *Server) newRefused(m *missingParts) *refused.Tracker {
 	}))
 }
 
+func (s *Server) newFailing(m *missingParts) *refused.Failing {
+	c := &s.cfg
+	return refused.NewFailing(demand(m, refused.FailingConfig{
+		Self: c.Self, State: c.State, Cluster: c.Cluster.View(), Worked: s.worked,
+		HasIdentity: s.hasIdentity, HasSecret: s.hasSecret,
+		HasProxy:  func(id string) bool { return s.push.HasProxy(id) },
+		IsWaiting: func(ids []string, name string) bool { return s.secrets.IsWaiting(ids, name) },
+	}))
+}
+
 func (s *Server) hasIdentity(sel []identity.Selector) bool {
 	ids, _ := s.issuance.Rehearse(sel) // if there are IDs, the error is about another entry
 	return len(ids) > 0
@@ -50,6 +60,7 @@ type trackedAudit struct {
 
 func (a trackedAudit) Note(kind string, e audit.Event) {
 	a.server.refused.Note(kind, &e)
+	a.server.failing.NoteEvent(kind, &e)
 	a.Audit.Note(kind, e)
 }
 
@@ -60,6 +71,8 @@ func (a trackedAudit) Record(ctx context.Context, events ...audit.Event) error {
 
 	for i := range events {
 		a.server.worked.Note(&events[i])
+		a.server.refused.Note("", &events[i])
+		a.server.failing.NoteEvent("", &events[i])
 	}
 	return nil
 }

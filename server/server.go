@@ -91,6 +91,7 @@ type Server struct {
 	copies     *copies.Service
 	gather     *gather.Service
 	refused    *refused.Tracker
+	failing    *refused.Failing
 	worked     *worked.Memory
 	nodeCerts  *nodecerts.Checker
 	transit    *transit.Service
@@ -190,6 +191,7 @@ func (s *Server) Run(ctx context.Context) error {
 	})
 	g.Go(func() error { s.anchors.Run(ctx); return nil })
 	g.Go(func() error { s.worked.Run(ctx); return nil })
+	g.Go(func() error { s.failing.Run(ctx); return nil })
 	g.Go(func() error { endStart(ctx, s.Ready, s.started); return nil })
 	g.Go(func() error {
 		<-ctx.Done()
@@ -234,6 +236,7 @@ func (s *Server) applyChanges(changes []identity.Change) {
 	var reset, banned, bundle, clusters, rotation, facts, members bool
 	s.membership.Apply(changes)
 	s.ledger.Apply(changes)
+	s.failing.Apply(changes)
 	for _, c := range changes {
 		reset = reset || c.Reset
 		bundle = bundle || c.Bundle || c.Reset

@@ -93,6 +93,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		TrustDomain: c.TrustDomain, State: c.State, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
 	}))
 	s.worked = worked.New(demand(m, worked.Config{Now: c.Now, ReadLog: s.readOwnLog}))
+	s.failing = s.newFailing(m)
 	tracked := trackedAudit{c.Audit, s}
 	s.rpc, err = rpc.New(demand(m, rpc.Config{
 		Policy: s.access, Audit: tracked, ReadBarrier: cluster.ReadBarrier, Revision: c.State.Revision,
@@ -158,6 +159,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Ready: s.readyAfterStart, Pods: c.Pods,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
 		CheckProvided: s.providers.CheckWorkload,
+		CallFailed:    s.failing.NoteTraffic,
 		AgentHello:    s.losses.Hear, InQuorum: s.hearsLeader,
 	}))
 	s.nodeCerts = &nodecerts.Checker{
@@ -462,6 +464,7 @@ func (s *Server) registerServices() {
 		memberv1.RegisterSecretReadsServer(g, secretAPIs{secretCalls: s.secrets})
 		memberv1.RegisterCopiesServer(g, s.copies)
 		memberv1.RegisterGatherServer(g, s.gather)
+		memberv1.RegisterOutcomesServer(g, s.failing)
 		memberv1.RegisterAuditLogServer(g, auditAPIs{exportCalls: s.export})
 		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.insight})
 		memberv1.RegisterACMEPeersServer(g, s.accounts)

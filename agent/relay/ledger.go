@@ -60,7 +60,8 @@ type ledger struct {
 	reporters []origin           // the last report of each, the most recent last
 	denials   []identity.Traffic // to be sent at once
 	sums      tally
-	peers     tally   // the sums of the flows with a Peer
+	peers     tally // the sums of the flows with a Peer
+	failures  failures
 	pending   *report // sent until a member answers
 	flushTo   int64   // the sums up to this minute need not wait
 	quota     denialQuota
@@ -116,7 +117,9 @@ func (r *Relay) Report(svid *identity.X509SVID, reporter string, sequence uint64
 	l.proofs.offer(svid, r.holderName(), now)
 	if l.isNew(origin{reporter, sequence}) {
 		for _, t := range traffic {
-			if t.Denied && l.hasRoomForDenial(&t.Flow) && l.quota.allow(t, minuteOf(now)) {
+			if t.Kind == identity.TrafficFailed {
+				l.failures.add(t)
+			} else if t.Denied && l.hasRoomForDenial(&t.Flow) && l.quota.allow(t, minuteOf(now)) {
 				l.denials = append(l.denials, t)
 			} else {
 				l.tallyOf(&t.Flow).add(t, minuteOf(t.Last))
@@ -219,7 +222,9 @@ func (l *ledger) run() {
 	keep.Run(r.ctx, func(ctx context.Context, healthy func()) error {
 		for ctx.Err() == nil && !l.removeIfEnded(refusal != "") {
 			stopping, k := r.stopping.Load(), r.link.Load()
+			failuresWait := l.sendFailures(ctx, k, stopping)
 			m, wait := l.nextReport(k, stopping)
+			wait = min(wait, failuresWait)
 			saved := l.save() // before the report is sent, so that a restart sends it under the same ID
 			if saved {
 				healthy()
@@ -273,12 +278,17 @@ func (l *ledger) nextReport(k *Link, stopping bool) (m *nodev1.Report, wait time
 			return nil, wait
 		}
 	}
+	return l.toWire(k, l.pending), 0
+}
+
+// toWire needs l.mu.
+func (l *ledger) toWire(k *Link, r *report) *nodev1.Report {
 	l.proofs.sign(k.holder)
-	m = &nodev1.Report{Id: l.pending.ID, Proofs: l.proofs.toWire()}
-	for i := range l.pending.Traffic {
-		m.Traffic = append(m.Traffic, api.TrafficToWire(&l.pending.Traffic[i]))
+	m := &nodev1.Report{Id: r.ID, Proofs: l.proofs.toWire()}
+	for i := range r.Traffic {
+		m.Traffic = append(m.Traffic, api.TrafficToWire(&r.Traffic[i]))
 	}
-	return m, 0
+	return m
 }
 
 // cutReport moves what is due into pending, and returns when more will be.

@@ -62,6 +62,8 @@ type Relay struct {
 	clock hostclock.Clock // decides when rules expire
 	// delay is how long after its end a minute's counts are sent. It is random, to spread the agents.
 	delay time.Duration
+
+	proxies proxyCounts
 	// peerBudget keeps the plaintext flows of all destinations within a part of what a member takes from an agent.
 	peerBudget *rate.Limiter
 

@@ -49,6 +49,7 @@ type subscription struct {
 	backoff  retry.Backoff
 	refused  string // why the last attempt failed
 	unacked  bool
+	lastAck  *nodev1.RulesAck // on link; nil: none
 }
 
 // partialSet is a set whose parts are arriving.
@@ -115,6 +116,7 @@ func (s *subscription) run() {
 		}
 		s.subscribeIfDue()
 		saved = s.publish(!saved)
+		s.tellOfProxies()
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		wait := min(checkClockEvery, s.proofs.until().Sub(s.relay.clock.Now()))
@@ -154,7 +156,7 @@ func (s *subscription) subscribeIfDue() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if k := s.relay.link.Load(); k != s.link {
-		s.link, s.due, s.unacked = k, time.Now(), false
+		s.link, s.due, s.unacked, s.lastAck = k, time.Now(), false, nil
 		s.dropPartial()
 		s.backoff.Reset()
 		s.changed.Notify() // the member may know this agent by another name
@@ -187,11 +189,65 @@ func (s *subscription) publish(saveAgain bool) (saved bool) {
 	s.served = set
 	s.changed.Notify()
 	if ack {
-		s.link.post(slot{"ack", s.id}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RulesAck{
-			RulesAck: &nodev1.RulesAck{SpiffeId: s.id, Revision: set.Revision},
-		}})
+		s.acknowledge(set.Revision)
 	}
 	return s.saved != nil
+}
+
+// acknowledge needs s.mu.
+func (s *subscription) acknowledge(revision uint64) {
+	s.lastAck = &nodev1.RulesAck{SpiffeId: s.id, Revision: revision, ProxyRunning: s.relay.proxies.has(s.id)}
+	s.link.post(slot{"ack", s.id}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RulesAck{RulesAck: s.lastAck}})
+}
+
+// tellOfProxies acknowledges the rules again if their first proxy has come, or their last one has gone.
+func (s *subscription) tellOfProxies() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if s.lastAck != nil && s.lastAck.ProxyRunning != s.relay.proxies.has(s.id) {
+		s.acknowledge(s.lastAck.Revision)
+	}
+}
+
+// proxyCounts counts the running proxies by their SPIFFE ID. The zero value is empty.
+type proxyCounts struct {
+	mu   sync.Mutex
+	byID map[string]int
+}
+
+func (p *proxyCounts) has(id string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.byID[id] > 0
+}
+
+func (p *proxyCounts) add(id string, n int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.byID == nil {
+		p.byID = map[string]int{}
+	}
+	p.byID[id] += n
+	if p.byID[id] == 0 {
+		delete(p.byID, id)
+	}
+}
+
+// ProxyRuns tells the members that a proxy with the SPIFFE ID is running, until gone is called.
+func (r *Relay) ProxyRuns(id string) (gone func()) {
+	count := func(n int) {
+		r.proxies.add(id, n)
+
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if s := r.subs[id]; s != nil {
+			s.wake.Notify()
+		}
+	}
+	count(1)
+	return sync.OnceFunc(func() { count(-1) })
 }
 
 // receive applies a member's message. After any fault the agent subscribes again.

@@ -91,29 +91,41 @@ func (r *Reporter) newReport() *meshv1.ReportRequest {
 	return req
 }
 
-// takeBatch moves the proxy's counts into new reports, the denials first.
+// takeBatch moves the proxy's counts into new reports, the denials first. Failures get reports of their own, because an
+// agent that does not know their kind would reject the other counts with them.
 func (r *Reporter) takeBatch() {
-	batch := r.source.TakeTraffic()
+	var denied, allowed, failed []identity.Traffic
+	for _, t := range r.source.TakeTraffic() {
+		switch {
+		case t.Kind == identity.TrafficFailed:
+			failed = append(failed, t)
+		case t.Denied:
+			denied = append(denied, t)
+		default:
+			allowed = append(allowed, t)
+		}
+	}
+
+	r.enqueue(append(denied, allowed...))
+	r.enqueue(failed)
+}
+
+func (r *Reporter) enqueue(batch []identity.Traffic) {
 	var req *meshv1.ReportRequest
 	room := 0
-	for _, denied := range []bool{true, false} {
-		for i := range batch {
-			if batch[i].Denied != denied {
-				continue
-			}
-			t, err := identity.NormalizeTraffic(batch[i], time.Now())
-			if err != nil { // the agent would refuse the whole report for it
-				r.giveUp(batch[i].Count, err)
-				continue
-			}
-			w := api.TrafficToWire(&t)
-			size := proto.Size(w) + 4 // with its tag and length
-			if size > room {
-				req, room = r.newReport(), maxReportBytes
-			}
-			req.Traffic = append(req.Traffic, w)
-			room -= size
+	for i := range batch {
+		t, err := identity.NormalizeTraffic(batch[i], time.Now())
+		if err != nil { // the agent would refuse the whole report for it
+			r.giveUp(occurrencesOf(api.TrafficToWire(&batch[i])), err)
+			continue
 		}
+		w := api.TrafficToWire(&t)
+		size := proto.Size(w) + 4 // with its tag and length
+		if size > room {
+			req, room = r.newReport(), maxReportBytes
+		}
+		req.Traffic = append(req.Traffic, w)
+		room -= size
 	}
 }
 
@@ -146,6 +158,9 @@ func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 			case code == codes.Unavailable, code == codes.DeadlineExceeded, code == codes.Canceled:
 				return err
 			}
+			if occurrences(req) == 0 { // only failures, which must not hold up the counts behind them
+				return nil
+			}
 			// A refusal is not a failure of the task, which would log every refused report.
 			refusals++
 			if refusals == maxRefusals {
@@ -160,6 +175,10 @@ func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 }
 
 func (r *Reporter) giveUp(count uint64, err error) {
+	if count == 0 {
+		return
+	}
+
 	total := r.Lost.Add(count)
 	r.logLimit.Do(func() {
 		r.log.Error("a traffic report was rejected, so the audit log lacks connections", "total", total, "error", err)
@@ -169,8 +188,16 @@ func (r *Reporter) giveUp(count uint64, err error) {
 func occurrences(reports ...*meshv1.ReportRequest) (n uint64) {
 	for _, req := range reports {
 		for _, t := range req.Traffic {
-			n += t.Count
+			n += occurrencesOf(t)
 		}
 	}
 	return n
+}
+
+// occurrencesOf is what the audit log lacks if a count is lost. It records no failures.
+func occurrencesOf(t *meshv1.Traffic) uint64 {
+	if t.Kind == string(identity.TrafficFailed) {
+		return 0
+	}
+	return t.Count
 }

@@ -56,6 +56,8 @@ type subscription struct {
 	dirty    bool // the agent is owed a set or a confirmation
 	active   bool // it is in the queue, with a sender, or resting
 
+	proxyRunning bool // as the agent last said; one of release 0.10.0 never does
+
 	transfer *transfer // owned by the sender that has the subscription; nil between sets
 }
 
@@ -179,7 +181,7 @@ func (c *channel) handleRulesAck(m *nodev1.RulesAck) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if sub := c.subs[m.GetSpiffeId()]; sub != nil {
-		sub.interest.acked = revision
+		sub.interest.acked, sub.proxyRunning = revision, m.GetProxyRunning()
 	}
 }
 

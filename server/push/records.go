@@ -80,12 +80,19 @@ func (c *channel) handleReport(m *nodev1.Report) error {
 	return nil
 }
 
-// recordReport returns nil once the report's records are durable.
+// recordReport returns nil once the report's records are durable. Failed calls get no records.
 func (s *Service) recordReport(ctx context.Context, sess *Session, h *holder, m *nodev1.Report) error {
 	traffic, err := s.checkReport(sess, h, m)
 	if err != nil {
 		return err
 	}
+	if traffic[0].Kind == identity.TrafficFailed {
+		for i := range traffic {
+			s.cfg.CallFailed(&traffic[i])
+		}
+		return nil
+	}
+
 	to, cost := traffic[0].To, api.TrafficCost(traffic...)
 	eventOf, rereads := audit.ConnectEvent, traffic[0].Kind == identity.TrafficReread
 	if rereads {
@@ -152,6 +159,12 @@ func (s *Service) checkReport(sess *Session, h *holder, m *nodev1.Report) ([]ide
 	for i, w := range m.Traffic {
 		if w.GetTo() != to {
 			return nil, fmt.Errorf("%w: the agent's traffic report for %s contains traffic to another destination. "+
+				"This is probably a bug in the agent",
+				identity.ErrInvalid, to)
+		}
+		failed := string(identity.TrafficFailed)
+		if (w.GetKind() == failed) != (m.Traffic[0].GetKind() == failed) {
+			return nil, fmt.Errorf("%w: the agent's traffic report for %s mixes failed calls with other traffic. "+
 				"This is probably a bug in the agent",
 				identity.ErrInvalid, to)
 		}

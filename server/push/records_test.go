@@ -3,6 +3,7 @@ package push
 import (
 	"crypto/rand"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"countersign.io/countersign/api"
@@ -82,5 +83,41 @@ func TestReportsBeyondTheBudgetWait(t *testing.T) {
 		wantSet(t, loud.subscribe(db, nil), 0)
 		wantRecorded(t, quiet.report(reportOf(1, quiet.proofs(db))))
 		wantRecorded(t, (<-loud.out).GetRecorded())
+	})
+}
+
+func TestFailedCallsAreProvenAndNotRecorded(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		var told []identity.Traffic
+		r.cfg.CallFailed = func(t *identity.Traffic) { told = append(told, *t) }
+		p := r.connect("a")
+		failures := func(n int, prover string) *nodev1.Report {
+			m := reportOf(n, p.proofs(prover))
+			m.Traffic[0].Kind = string(identity.TrafficFailed)
+			return m
+		}
+
+		wantRefused(t, p.report(failures(1, web)), "for a different ID")
+		wantRefused(t, p.report(failures(2, db)), "mixes failed calls")
+		wantRecorded(t, p.report(failures(1, db)))
+		if records := r.member.Audit.Find(audit.Connect, audit.OK); len(told) != 1 || len(records) > 0 {
+			t.Errorf("the check was told %v, and the records are %v, want one failure and no record", told, records)
+		}
+	})
+}
+
+func TestProxyRunsOnlyWhileItsAgentSaysSo(t *testing.T) {
+	withRig(t, func(t *testing.T, r *rig) {
+		p := r.connect("a")
+		p.subscribe(db, nil)
+		for _, running := range []bool{false, true, false} {
+			ack := &nodev1.RulesAck{SpiffeId: db, ProxyRunning: running}
+			p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RulesAck{RulesAck: ack}}
+			synctest.Wait()
+			if r.HasProxy(db) != running || r.HasProxy(web) {
+				t.Errorf("HasProxy is %t for db and %t for web, want %t and false",
+					r.HasProxy(db), r.HasProxy(web), running)
+			}
+		}
 	})
 }

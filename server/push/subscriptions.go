@@ -237,3 +237,19 @@ func (s *Service) RuleDelivery(to identity.Pattern, revision uint64) []usage.Del
 		return cmp.Compare(a.Agent, b.Agent)
 	})
 }
+
+// HasProxy reports whether an agent or a sidecar of this member says that a proxy with the SPIFFE ID is running.
+func (s *Service) HasProxy(id string) bool {
+	x := &s.rules
+	x.mu.Lock()
+	defer x.mu.Unlock()
+
+	if d := x.byID[id]; d != nil {
+		for in := range d.interests {
+			if slices.ContainsFunc(in.subs, func(sub *subscription) bool { return sub.proxyRunning }) {
+				return true
+			}
+		}
+	}
+	return false
+}

@@ -59,6 +59,9 @@ type Source interface {
 	Revoked() (*api.Revoked, <-chan struct{})
 	// Report takes normalized traffic to the SVID's identity. It must count a reporter's sequence number once.
 	Report(svid *identity.X509SVID, reporter string, sequence uint64, traffic []identity.Traffic, last bool) error
+	// ProxyRuns tells members that a proxy is running, until gone is called. Unlike CountProxy, it is only for a proxy
+	// whose end the agent notices at once.
+	ProxyRuns(id string) (gone func())
 }
 
 type service struct {
@@ -165,6 +168,7 @@ type watcher struct {
 
 func (w *watcher) run(ctx context.Context) error {
 	defer w.source.CountProxy(w.request.SpiffeId, w.request.TakesRevocations)()
+	defer w.source.ProxyRuns(w.request.SpiffeId)()
 	for ctx.Err() == nil {
 		// A proxy dials once it has the revoked authorities, and rules let callers in. Hence this order.
 		var revoked *api.Revoked

@@ -156,6 +156,8 @@ func (n *node) Revocations() (*delta.Held, <-chan struct{}) {
 
 func (*node) CountProxy(string, bool) func() { return func() {} }
 
+func (*node) ProxyRuns(string) func() { return func() {} }
+
 func TestRevocationsComeBeforeAllElse(t *testing.T) {
 	n := newNode(t)
 	w := must(n.public.WatchRules(n.ctx,

@@ -32,8 +32,9 @@ Every member checks the permissions of its files, and whether its certificates a
 own machine, the command reads the configuration (-c) and checks those files even if the member is down. It also checks
 whether an agent on that machine could read the member's keys.
 
-Notices name the workloads and agents that the members keep refusing. Anybody can cause a refusal, and many are
-intended, so they do not change the exit code.
+A call, an identity or a secret that worked in the last day, and has only failed for two minutes, is a warning. Notices
+name the other workloads and agents that keep being refused. Anybody can cause such a refusal, and many are intended,
+so they do not change the exit code.
 
 Every member also tries its dependencies, such as the upstream CA, its keys and the databases. A service that has been
 failing for 30 seconds is a warning. With -o wide, the output lists every dependency and its last success.

@@ -119,6 +119,16 @@ groups:
           command: countersign check -o wide
           runbook: docs/RUNBOOKS.md#countersigndependencyfails
 
+      # The members have waited for two minutes already, and leave out the access that was taken away on purpose.
+      - alert: CountersignWorkloadsFail
+        expr: max by (job) (countersign_workloads_failing) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Calls, identities or secrets that worked in the last day keep failing.
+          command: countersign check
+          runbook: docs/RUNBOOKS.md#countersignworkloadsfail
+
       # The member has waited already, and with the default --ttl a replacement may have only five minutes left.
       - alert: CountersignDatabaseLoginsFail
         expr: max by (job) (countersign_database_logins_failing) > 0

@@ -259,3 +259,14 @@ tests:
       - {eval_time: 10m, expr: *firing, exp_samples: []}
       - {eval_time: 31m, expr: *firing, exp_samples: [{labels: '{alertname="CountersignDatabaseLoginsFail"}', value: 1}]}
       - {eval_time: 41m, expr: *firing, exp_samples: []}
+
+  - name: one member sees calls fail, first briefly and then for ten minutes
+    interval: 1m
+    input_series:
+      - *ready
+      - {series: 'countersign_workloads_failing{job="m", instance="a"}', values: 0x9 1 0x18 2x9 0x20}
+      - {series: 'countersign_workloads_failing{job="m", instance="b"}', values: 0x60}
+    promql_expr_test:
+      - {eval_time: 10m, expr: *firing, exp_samples: []}
+      - {eval_time: 31m, expr: *firing, exp_samples: [{labels: '{alertname="CountersignWorkloadsFail"}', value: 1}]}
+      - {eval_time: 41m, expr: *firing, exp_samples: []}

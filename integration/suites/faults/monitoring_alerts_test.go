@@ -137,11 +137,12 @@ func TestAlertsInFaults(t *testing.T) {
 		secretExpires    = "CountersignSecretExpires"
 		dependency       = "CountersignDependencyFails"
 		databaseLogins   = "CountersignDatabaseLoginsFail"
+		workloadsFail    = "CountersignWorkloadsFail"
 		shorterLifetimes = "x509_ttl: 1m\n"
 	)
 	made := []string{
 		care, authority, fails, spare, leader, cannot, workload, proxy, diverged, noAgent, noProxy, secretExpires,
-		dependency, databaseLogins,
+		dependency, databaseLogins, workloadsFail,
 	}
 	_, rules := shippedRules(t)
 	for _, r := range rules {
@@ -228,6 +229,22 @@ func TestAlertsInFaults(t *testing.T) {
 		w.firing(databaseLogins)
 		w.runbook(databaseLogins, w.Members[0], "keeps failing.*lock timeout")
 		d.Db.Ask(admin, "ROLLBACK")
+		w.firing()
+	})
+
+	t.Run("a caller's route has a wrong ID", func(t *testing.T) {
+		t.Parallel()
+		ww := newWatchedWorld(t, 1, "")
+		ww.addProxies()
+		w := ww.watchAlerts()
+		w.callAPI("web", "/orders")
+		w.callers["typo"] = w.ProxyOf("web", "--outbound", w.api.Address+","+w.IDOf("apl"))
+		for range 30 { // the passing of time is part of the fault
+			w.callAPI("typo", "/orders")
+			<-time.After(5 * time.Second)
+		}
+		w.firing(workloadsFail)
+		w.runbook(workloadsFail, w.Members[0], "apl on port .* has the SPIFFE ID "+w.IDOf("api"))
 		w.firing()
 	})
 

@@ -56,8 +56,9 @@ type watchedWorld struct {
 	prometheus string              // its address
 	began      time.Time
 	callers    map[string]*harness.ProxyProcess // outbound proxies to api
-	scraper    *harness.ProxyProcess            // the proxy through which Prometheus reads api's named metrics
-	endpoints  map[string]string                // by address, the port's name that the operator adds as a label
+	api        *harness.ProxyProcess
+	scraper    *harness.ProxyProcess // the proxy through which Prometheus reads api's named metrics
+	endpoints  map[string]string     // by address, the port's name that the operator adds as a label
 }
 
 func newWatchedWorld(t *testing.T, members int, serverYAML string, edits ...func(*cluster.Cluster)) *watchedWorld {
@@ -80,6 +81,7 @@ func (w *watchedWorld) addProxies() {
 	byService := harness.FreeAddress(w.T)
 	api := w.ProxyOf("api", "--inbound", program.Listener.Addr().String(),
 		"--metrics", byService, "--metrics-reader", w.IDOf("prometheus"))
+	w.api = api
 	w.callers, w.targets["proxies"] = map[string]*harness.ProxyProcess{}, []string{api.Health}
 	for _, name := range []string{"web", "cart", "other"} {
 		w.callers[name] = w.ProxyOf(name, "--outbound", api.Address+","+w.IDOf("api"))

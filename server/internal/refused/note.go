@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/text/reasontext"
 )
 
 // Note takes an event on its way to the audit log, before the log limits its rate. code is the name of its gRPC code.
@@ -31,6 +32,8 @@ func (t *Tracker) Note(code string, e *audit.Event) {
 		} else {
 			t.noteWorkload(code, e)
 		}
+	case audit.Connect:
+		t.noteUnverifiedCall(e)
 	case audit.FollowPod:
 		if len(e.Subjects) == 0 { // otherwise only one message of the stream was refused
 			t.noteWorkload(code, e)
@@ -50,6 +53,20 @@ func (t *Tracker) refusalOf(e *audit.Event) refusal {
 		r.agent = e.Who.ID
 	}
 	return r
+}
+
+// noteUnverifiedCall takes a call that a proxy has denied. Failing has those whose caller proved a SPIFFE ID.
+func (t *Tracker) noteUnverifiedCall(e *audit.Event) {
+	call, ok := audit.TrafficOf(e)
+	from, err := netip.ParseAddrPort(call.Address)
+	if !ok || err != nil || call.From != "" || call.Kind != identity.TrafficConnection {
+		return
+	}
+
+	// The destination is the source of the topic, because its proxy could report any number of addresses.
+	r := refusal{addr: from.Addr().Unmap(), reason: quote(reasontext.Reword(call.Reason))}
+	r.topic = topic{call.To, byAddress(r.addr).source}
+	t.callers.add(r, t.cfg.Uptime())
 }
 
 func (t *Tracker) noteSecret(code string, e *audit.Event) {

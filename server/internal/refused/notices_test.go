@@ -314,3 +314,20 @@ func TestEvictedMachineIsOneProblem(t *testing.T) {
 		t.Errorf("got the causes %q, %q and %q, want only the first two to be equal", agent, same, other)
 	}
 }
+
+func TestCallerThatAProxyCannotVerifyIsListedByItsAddress(t *testing.T) {
+	w := newNoticeWorld(t)
+	denial := func(from, address string) audit.Event {
+		flow := identity.Flow{Kind: identity.TrafficConnection, From: from, To: apiID, Port: 80, Denied: true}
+		return audit.ConnectEvent(identity.Traffic{Flow: flow, Count: 1, Address: address})
+	}
+	w.note(codes.OK, denial("", "192.0.2.9:5"), denial(webID, "192.0.2.10:5"))
+	w.wantPlaces("after denials with and without an ID", w.tracker.ExamineWorkloads, "address 192.0.2.9")
+
+	for pattern, want := range map[identity.Pattern]int{apiID: 1, webID: 0} {
+		ctx := scope.With(t.Context(), scope.Set{{IDs: []identity.Pattern{pattern}}})
+		if found := notices(ctx, t, w.tracker.ExamineWorkloads); len(found) != want {
+			t.Errorf("the scope of %s gets %v, want %d notices", pattern, found, want)
+		}
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
@@ -48,10 +49,15 @@ func (t *Tracker) ExamineWorkloads(ctx context.Context, x *checkup.Report) {
 		"more requests for secrets keep failing",
 		func(r refusal) finding.Finding { return withoutSecret(r, !limited || set.HasSecret(r.detail)) })
 
+	// The unverified callers of members and of proxies share a limit, so that all notices fit into the report.
+	unverified := slices.DeleteFunc(t.callers.current(now), func(r refusal) bool {
+		return limited && !set.HasID(r.source)
+	})
 	if !limited {
-		list(ctx, x, t.strangers.current(now), maxAddresses, "more address has callers with rejected credentials",
-			"more addresses have callers with rejected credentials", unverifiedWorkload)
+		unverified = append(t.strangers.current(now), unverified...)
 	}
+	list(ctx, x, unverified, maxAddresses, "more address has callers with rejected credentials",
+		"more addresses have callers with rejected credentials", unverifiedWorkload)
 }
 
 // lacksSecret reports whether a workload still wants the secret, and the state shows no repair. A workload that waits
@@ -113,6 +119,7 @@ func withoutIdentity(r refusal, limited bool) finding.Finding {
 	}
 	return finding.Finding{
 		Severity: checkup.Notice, Subject: where, Problem: problem, Remedy: remedy, Command: explainCommand(r, limited),
+		Cause: cause.EffectOf(r.causeKey()),
 	}
 }
 
@@ -207,10 +214,23 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 		Problem:  "the workload asks for the secret " + quote(name) + ", but does not get it. The error is " + r.reason,
 		Remedy:   remedy + ". If the workload does not need the secret, no action is needed",
 		Command:  command,
+		Cause:    cause.EffectOf(r.causeKey()),
 	}
 }
 
 func unverifiedWorkload(r refusal) finding.Finding {
+	if destination := r.source; isID(destination) {
+		return finding.Finding{
+			Severity: checkup.Notice,
+			Subject:  place.General("address " + r.addr.String()),
+			Problem: "a caller at this address keeps connecting to " + destination + ", whose proxy rejects it " +
+				"before it has proven a SPIFFE ID. The reason is " + r.reason,
+			Remedy: "the caller is not verified, so first find out whose it is. If it is your workload, check that " +
+				"it calls through its own proxy or with a current SVID, and that its trust domain is federated",
+			Command: "countersign intention traffic --denied --since 1h --to " + shellword.Quote(destination),
+		}
+	}
+
 	return finding.Finding{
 		Severity: checkup.Notice,
 		Subject:  place.General("address " + r.addr.String()),

@@ -125,7 +125,11 @@ func (m *Memory) noteCall(t *identity.Traffic) {
 
 	s := Success{Allowed: t.Last, Grant: t.Rule}
 	accepted := t.Kind != identity.TrafficRequest && t.Reason != identity.FailedProgram
-	if accepted || t.Responses.Total() > t.Responses.Failed {
+	switch answers := t.Responses.Total() - t.Responses.Failed; {
+	case answers == 1 && t.Responses.Failed > 0:
+		// A response is reported with the next request, so this is probably the last one before the failures.
+		s.Answered = t.First
+	case answers > 0 || accepted:
 		s.Answered = t.Last
 	}
 

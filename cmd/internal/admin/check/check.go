@@ -34,6 +34,8 @@ type Report struct {
 
 	Dependencies []Dependency `json:"dependencies,omitempty"`
 	received     []*adminv1.Dependency
+
+	ignoresFailures bool // an ignored finding is about a failing workload, which the verdict names all the same
 }
 
 // Finding is one problem, with its remedy.
@@ -131,6 +133,7 @@ func (r *Report) SortAndFilter(ignore []string) {
 		out := slices.Contains(ignore, f.Check)
 		if out {
 			r.Ignored++
+			r.ignoresFailures = r.ignoresFailures || isFailingWorkload(f)
 		}
 		return out
 	})
@@ -161,6 +164,9 @@ func (r *Report) Summary() string {
 		line = "Healthy: no errors or warnings, " + r.counts(Notice)
 	}
 	line += r.breakdown()
+	if r.ignoresFailures || slices.ContainsFunc(r.Findings, isFailingWorkload) {
+		line += " (workloads are failing)"
+	}
 
 	// A member skips the check members only for a caller with a scoped role, who must not conclude that the cluster is
 	// well. It asks no other member for such a caller, and each member knows only whom it has refused itself.
@@ -175,6 +181,8 @@ func (r *Report) Summary() string {
 	}
 	return line
 }
+
+func isFailingWorkload(f Finding) bool { return f.Check == "failing-workloads" }
 
 // breakdown counts the notices that may explain why something does not work now. Anybody can cause a refusal, and many
 // are intended, so they must not change the verdict. But "Healthy" alone would send the reader away.

@@ -67,7 +67,7 @@ var Kinds = []Kind{
 			"member; a key file that overrides the cluster's backup key; a backup target that cannot be used"},
 	{"agents", "countersign agent list",
 		"agents that lack the current bundle, cannot apply updates, were cloned, have the name of a later agent, " +
-			"or have been disconnected for ten minutes (a notice if they are absent since a member's recent start); " +
+			"or have been disconnected for ten minutes (a notice after one minute); " +
 			"changes that were lost when the cluster was restored from a backup or snapshot"},
 	{"attestation", "",
 		"agents that keep failing node attestation, although their credentials are valid; agents whose machine " +
@@ -76,7 +76,11 @@ var Kinds = []Kind{
 		"callers that keep failing to connect as agents, such as evicted, banned or wiped machines, and those with " +
 			"a wrong CA pin"},
 	{"refused-workloads", "countersign audit query --outcome refused --since 15m",
-		"workloads and Vault clients that keep asking, and get no identity or no secret"},
+		"workloads and Vault clients that keep asking, and get no identity or no secret; callers that a proxy " +
+			"keeps rejecting before they have proven a SPIFFE ID"},
+	{"failing-workloads", "countersign audit query --outcome refused --since 15m",
+		"calls, identities and secrets that worked in the last day and have only failed for two minutes (a notice " +
+			"if access was taken away on purpose, or if a call never worked)"},
 	{"nodes", "", "agents that lack something on their node, such as the container engine or a privilege"},
 	{"sds", "", "agents that rejected a call from Envoy or Istio in the last ten minutes, because it lacked the " +
 		"SPIFFE header"},

@@ -1,0 +1,66 @@
+package proxy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+)
+
+// A call can fail although no intention denies it. Only a proxy sees that, so it tells the members, whose check then
+// names the call. See identity.TrafficFailed.
+
+// maxOtherID is the length of the longest SPIFFE ID that fits into the reason of a traffic record.
+const maxOtherID = 200
+
+// otherIDError is the error of a handshake with a destination that has a valid SVID, but not the expected one.
+type otherIDError struct {
+	shown    spiffeid.ID
+	expected string
+}
+
+func (e otherIDError) Error() string {
+	return fmt.Sprintf("the destination presented the SPIFFE ID %s, expected %s", e.shown, e.expected)
+}
+
+// countProgramFailure counts an allowed call that the program behind this proxy did not take.
+func (c *conn) countProgramFailure() {
+	if c.plain == nil && !c.service.Outbound {
+		c.countFailure(c.service.Peer, c.service.Port, identity.FailedProgram)
+	}
+}
+
+// countCallFailure counts a call of this proxy's program that did not get through. If the destination may have one of
+// several IDs, nobody can tell which of them the call was for.
+func (c *conn) countCallFailure(to destination, reason string, err error) {
+	endedHere := errors.Is(err, net.ErrClosed) || errors.Is(err, context.Canceled)
+	if len(to.ids) == 1 && !endedHere {
+		c.countFailure(to.ids[0], portOf(to.target), reason)
+	}
+}
+
+func (c *conn) countFailure(peer string, port uint16, reason string) {
+	if c.own == "" || peer == "" || port == 0 {
+		return
+	}
+
+	f := identity.Flow{Kind: identity.TrafficFailed, From: peer, To: c.own, Port: port, Reason: reason}
+	c.p.traffic.addFailure(f, c.p.cfg.Now())
+}
+
+// handshakeFailure returns the reason to report for the error of an outbound handshake.
+func handshakeFailure(err error) string {
+	if other, ok := errors.AsType[otherIDError](err); ok && len(other.shown.String()) <= maxOtherID {
+		return identity.FailedOtherID + other.shown.String()
+	}
+	for _, known := range []error{errNotFederated, errRevoked, errRevokedSVID, errBadSVID} {
+		if errors.Is(err, known) {
+			return identity.FailedHandshake + ": " + known.Error()
+		}
+	}
+	return identity.FailedHandshake
+}

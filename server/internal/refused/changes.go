@@ -1,0 +1,313 @@
+package refused
+
+import (
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/egress"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/internal/worked"
+)
+
+const (
+	// maxChanges is how many changes of entries and intentions a member remembers.
+	maxChanges = 4096
+	// replaceTime is the longest time between a deletion and a creation that together are an edit. That is how apply
+	// edits a record without a name.
+	replaceTime = time.Minute
+)
+
+// changeKind says what has happened before a use began to fail.
+type changeKind int
+
+const (
+	noChange changeKind = iota // none is known
+	edited
+	expired
+	renamed   // an entry's edit has given the caller another SPIFFE ID
+	otherPort // the calls used to go to another port
+	unchanged // the entry is as it was, so the workload's selectors have changed
+
+	deleted
+	denied
+	revoked
+	stopped // no proxy of the destination is running
+)
+
+// isDeliberate reports whether failures are the purpose of such a change. An edit or an expiry may have that purpose
+// too, but it is also how access is lost by mistake.
+func (k changeKind) isDeliberate() bool { return k >= deleted }
+
+// change is what came before the failures. At most one of its records is set.
+type change struct {
+	kind changeKind
+	at   time.Time // zero: unknown
+
+	record    string              // the record's kind and name, as in "intention web-to-api"
+	intention *identity.Intention // as it is now, or as it was last
+	entry     *identity.Entry     // likewise
+	policy    string              // a key
+}
+
+// changeLog holds the latest changes of entries and intentions since this member's start, the oldest first.
+type changeLog struct {
+	mu      sync.Mutex
+	all     []*loggedChange
+	renames map[string]*loggedChange // those of all that gave an entry another SPIFFE ID, by the new one
+}
+
+type loggedChange struct {
+	identity.Change
+	at time.Time
+}
+
+// Apply remembers the changes that may explain a later failure.
+func (f *Failing) Apply(changes []identity.Change) {
+	l := &f.changes
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	for _, c := range changes {
+		if c.OldEntry == nil && c.NewEntry == nil && c.OldIntention == nil && c.NewIntention == nil {
+			continue
+		}
+
+		logged := &loggedChange{c, f.cfg.Now()}
+		l.all = append(l.all, logged)
+		if c.OldEntry != nil && c.NewEntry != nil && c.OldEntry.SPIFFEID != c.NewEntry.SPIFFEID {
+			if l.renames == nil {
+				l.renames = map[string]*loggedChange{}
+			}
+			l.renames[c.NewEntry.SPIFFEID] = logged
+		}
+
+		if len(l.all) > maxChanges {
+			oldest := l.all[0]
+			if oldest.NewEntry != nil && l.renames[oldest.NewEntry.SPIFFEID] == oldest {
+				delete(l.renames, oldest.NewEntry.SPIFFEID)
+			}
+			l.all = l.all[1:]
+		}
+	}
+}
+
+// renaming returns the edit of an entry that gave it this SPIFFE ID, or nil.
+func (l *changeLog) renaming(id string) *loggedChange {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.renames[id]
+}
+
+// latest returns the latest change that matches, or nil.
+func (l *changeLog) latest(matches func(*loggedChange) bool) *loggedChange {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	for _, c := range slices.Backward(l.all) {
+		if matches(c) {
+			return c
+		}
+	}
+	return nil
+}
+
+// timeOf returns the zero time for a change that is not known.
+func timeOf(c *loggedChange) time.Time {
+	if c == nil {
+		return time.Time{}
+	}
+	return c.at
+}
+
+// changeBefore compares the record that allowed the last success with what has become of it.
+func (f *Failing) changeBefore(h *harm, e *evidence) change {
+	ids := append(strings.Fields(h.use.By), h.use.Of, h.success.ID)
+	if f.isBlocked(ids...) || (h.isCall() && isRevocation(h.reason)) {
+		return change{kind: revoked}
+	}
+
+	if h.use.Kind != worked.Identity && h.hasWorked() && !slices.Contains(ids, h.precedent.By) {
+		for _, id := range strings.Fields(h.use.By) {
+			if c := f.changes.renaming(id); c != nil && h.reason != intention.ReasonDenied {
+				return change{kind: renamed, at: c.at, record: "entry " + c.NewEntry.ID, entry: c.NewEntry}
+			}
+		}
+	}
+
+	switch h.use.Kind {
+	case worked.Identity:
+		return f.changeOfIdentity(h)
+	case worked.Secret:
+		return f.changeOfSecret(h)
+	}
+	return f.changeOfCall(h, e)
+}
+
+// isRevocation recognizes the reasons of proxies. They are in signed audit logs, so they cannot change.
+func isRevocation(reason string) bool {
+	reason = strings.TrimPrefix(reason, identity.FailedHandshake+": ")
+	return reason == "the peer's SVID is revoked" || reason == "the peer's authority is revoked"
+}
+
+func (f *Failing) changeOfCall(h *harm, e *evidence) change {
+	switch {
+	case !h.hasWorked() && h.reason != intention.ReasonDenied:
+		return change{}
+	case h.cause == causeOtherID:
+		if c := f.changes.renaming(h.otherID); c != nil && c.OldEntry.SPIFFEID == h.use.Of {
+			return change{kind: edited, at: c.at, record: "entry " + c.NewEntry.ID, entry: c.NewEntry}
+		}
+		if h.precedent.Of == h.use.Of && !e.running[h.use.Of] && f.isRetired(h.use.Of) {
+			return change{kind: stopped} // and another service has its address
+		}
+		return change{}
+	case h.cause == causeUnreachable || h.cause == causeHandshake:
+		if !e.running[h.use.Of] {
+			return change{kind: stopped}
+		}
+		return change{}
+	case h.cause != causeDenied:
+		return change{}
+	}
+
+	switch h.reason {
+	case intention.ReasonDenied:
+		deny, _ := f.cfg.State.Intention(h.rule)
+		return change{kind: denied, record: "intention " + h.rule, intention: deny, at: f.timeOfIntention(h.rule)}
+	case intention.ReasonNoRule, intention.ReasonNotHTTP, egress.ReasonNotListed:
+		if h.precedent.Kind == worked.Pair {
+			return change{kind: otherPort}
+		}
+		return f.changeOfIntention(h.success.Grant)
+	}
+	return change{}
+}
+
+// isRetired reports whether an entry for the SPIFFE ID has been deleted.
+func (f *Failing) isRetired(id string) bool {
+	return f.changes.latest(func(c *loggedChange) bool {
+		return c.OldEntry != nil && c.NewEntry == nil && c.OldEntry.SPIFFEID == id
+	}) != nil
+}
+
+func (f *Failing) timeOfIntention(id string) time.Time {
+	return timeOf(f.changes.latest(func(c *loggedChange) bool {
+		return c.NewIntention != nil && c.NewIntention.ID == id
+	}))
+}
+
+// changeOfIntention takes the ID of an allow that no longer allows the call.
+func (f *Failing) changeOfIntention(id string) change {
+	if id == "" || id == identity.Folded {
+		return change{}
+	}
+
+	out := change{kind: deleted, record: "intention " + id}
+	if current, ok := f.cfg.State.Intention(id); ok {
+		out.kind, out.at, out.intention = edited, f.timeOfIntention(id), current
+		if current.Expired(f.cfg.Now()) {
+			out.kind, out.at = expired, current.ExpiresAt
+		}
+		return out
+	}
+
+	removal := f.changes.latest(func(c *loggedChange) bool { return c.OldIntention != nil && c.OldIntention.ID == id })
+	if removal == nil {
+		return out
+	}
+	old := removal.OldIntention
+	out.at, out.intention = removal.at, old
+	if old.Expired(removal.at) {
+		out.kind, out.at = expired, old.ExpiresAt
+		return out
+	}
+
+	successor := f.changes.latest(func(c *loggedChange) bool {
+		next := c.NewIntention
+		return c.OldIntention == nil && next != nil && next.ID != id && c.at.Sub(removal.at).Abs() <= replaceTime &&
+			next.Revision > old.Revision && next.Action == old.Action && next.From == old.From && next.To == old.To
+	})
+	if successor != nil {
+		if current, ok := f.cfg.State.Intention(successor.NewIntention.ID); ok {
+			out.kind, out.intention = edited, current
+		}
+	}
+	return out
+}
+
+func (f *Failing) changeOfIdentity(h *harm) change {
+	id := h.success.Grant
+	if (&identity.Entry{ID: id}).IsDefault() { // it is no stored entry
+		return change{}
+	}
+
+	last := f.changes.latest(func(c *loggedChange) bool { return c.OldEntry != nil && c.OldEntry.ID == id })
+	out := change{kind: deleted, at: timeOf(last), record: "entry " + id}
+	if current, ok := f.cfg.State.Entry(id); ok {
+		out.kind, out.entry = edited, current
+		switch {
+		case current.Expired(f.cfg.Now()):
+			out.kind, out.at = expired, current.ExpiresAt
+		case current.Revision == h.success.GrantRevision && h.cause == causeNoEntry:
+			out.kind, out.at = unchanged, time.Time{}
+		case current.Revision == h.success.GrantRevision:
+			return change{}
+		}
+		return out
+	}
+
+	if last == nil {
+		return out
+	}
+	old := last.OldEntry
+	out.entry = old
+	if old.Expired(last.at) {
+		out.kind, out.at = expired, old.ExpiresAt
+		return out
+	}
+
+	successor := f.changes.latest(func(c *loggedChange) bool {
+		next := c.NewEntry
+		return c.OldEntry == nil && next != nil && next.Revision > old.Revision && next.SPIFFEID == old.SPIFFEID &&
+			c.at.Sub(last.at).Abs() <= replaceTime
+	})
+	if successor != nil {
+		if current, ok := f.cfg.State.Entry(successor.NewEntry.ID); ok {
+			out.kind, out.entry = edited, current
+		}
+	}
+	return out
+}
+
+func (f *Failing) changeOfSecret(h *harm) change {
+	name := h.use.Of
+	if d := f.cfg.State.DecideSecret(strings.Fields(h.use.By), name, secret.Read); !d.Allowed {
+		if d.Policy != nil && d.Policy.Deny {
+			return change{kind: denied, record: "the secret policy " + quote(d.Policy.Key()), policy: d.Policy.Key()}
+		}
+
+		key := h.success.Grant
+		if key == "" { // only rereads are known, which name no policy
+			return change{kind: deleted, record: "the secret policy that allowed it"}
+		}
+		out := change{kind: deleted, record: "the secret policy " + quote(key), policy: key}
+		if _, ok := f.cfg.State.SecretPolicy(policyOf(key)); ok {
+			out.kind = edited
+		}
+		return out
+	}
+
+	if h.cause != causeMissing {
+		return change{}
+	}
+	if stored, err := f.cfg.State.Secret(name); err == nil && !secret.Reserved(name) {
+		if newest := stored.Newest(); newest.Expired(f.cfg.Now()) {
+			return change{kind: expired, at: newest.ExpiresAt, record: "the secret's newest version"}
+		}
+	}
+	return change{kind: deleted, record: "the secret, or the version that the workload asks for,"}
+}
