@@ -70,8 +70,10 @@ func TestEditedSPIRETemplateKeepsDenies(t *testing.T) {
 	k.Namespace("countersign")
 	config := k.Kubeconfig("members", append(chartRules(t),
 		rbacv1.PolicyRule{
-			APIGroups: []string{"spire.spiffe.io"}, Resources: []string{"clusterspiffeids"},
-			Verbs: []string{"list", "watch"},
+			APIGroups: []string{"spire.spiffe.io", "discovery.k8s.io"}, Verbs: []string{"list", "watch"},
+			Resources: []string{
+				"clusterspiffeids", "clusterstaticentries", "clusterfederatedtrustdomains", "endpointslices",
+			},
 		},
 		rbacv1.PolicyRule{
 			APIGroups: []string{"events.k8s.io"}, Resources: []string{"events"}, Verbs: []string{"create", "patch"},
