@@ -44,6 +44,7 @@ import (
 	"countersign.io/countersign/agent/internal/state"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/relay"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
@@ -146,9 +147,10 @@ type Agent struct {
 	clockJumped      retry.Broadcast
 	unusedCredential atomic.Pointer[string] // a note for the operator; nil: none
 
-	nodeFaults      atomic.Pointer[[]string]  // see ReportNodeFaults
-	reportChanged   retry.Signal              // something that an Ack reports for the check has changed
-	missingHeaderAt atomic.Pointer[time.Time] // see ReportMissingHeader; nil: never
+	nodeFaults      atomic.Pointer[[]string]           // see ReportNodeFaults
+	heldSecrets     atomic.Pointer[nodev1.HeldSecrets] // see ReportHeldSecrets
+	reportChanged   retry.Signal                       // something that an Ack reports for the check has changed
+	missingHeaderAt atomic.Pointer[time.Time]          // see ReportMissingHeader; nil: never
 
 	lateLogged atomic.Bool // the log has reported that pods' tokens are being refused
 	skew       clock.Skew

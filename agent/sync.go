@@ -33,6 +33,7 @@ type syncStream struct {
 
 	loading     atomic.Bool                            // the node's certificate is being read
 	certificate atomic.Pointer[nodev1.NodeCertificate] // to be sent; nil: none
+	sentSecrets *nodev1.HeldSecrets                    // belongs to Agent.send
 
 	ackMu    sync.Mutex // guards what follows
 	acks     bool       // there is something to acknowledge
@@ -141,7 +142,7 @@ func (a *Agent) send(s *syncStream) error {
 				return s.sendFailed()
 			}
 		}
-		for _, m := range append(s.relay.Take(), s.takeCertificate()...) {
+		for _, m := range slices.Concat(s.relay.Take(), s.takeCertificate(), a.takeHeldSecrets(s)) {
 			if err := s.Stream.Send(m); err != nil {
 				return s.sendFailed()
 			}

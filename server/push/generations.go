@@ -8,7 +8,7 @@ import "countersign.io/countersign/identity"
 // outdate makes the next comparison find that the workload must ask again.
 func (w *watch) outdate() {
 	for i := range w.held {
-		w.held[i] = held{id: w.held[i].id}
+		w.held[i] = held{id: w.held[i].id, notAfter: w.held[i].notAfter}
 	}
 }
 

@@ -29,6 +29,8 @@ type hub struct {
 	policiesOf func(id string) ([]*secret.Policy, bool)
 	// entry looks up an entry by its ID.
 	entry func(id string) (*identity.Entry, bool)
+	// hasAgent reports whether an agent is on record.
+	hasAgent func(id string) bool
 	// generations holds what kubeClusters returned last, and is guarded by mu.
 	kubeClusters func() []identity.KubeCluster
 	generations  map[string]uint64
@@ -52,13 +54,17 @@ type hub struct {
 	displaced map[string][]displaced
 	// federating are the streams that get the bundle of a trust domain, see watch.federates
 	federating map[string]map[*Session]struct{}
-	sidecars   map[string]int // how many sessions are of pods without an agent, by kube cluster
-	line       line
-	tainted    []string // every tainted X.509 authority that followTaints has seen
-	flood      flood
-	provided   providedCount
-	pods       int   // how many sessions are of pods without an agent
-	ended      error // set: no new session
+	// see heldsecrets.go
+	endedReports   map[string]endedReports
+	sweepReportsAt int
+
+	sidecars map[string]int // how many sessions are of pods without an agent, by kube cluster
+	line     line
+	tainted  []string // every tainted X.509 authority that followTaints has seen
+	flood    flood
+	provided providedCount
+	pods     int   // how many sessions are of pods without an agent
+	ended    error // set: no new session
 }
 
 // posting is the workloads that have a selector. Each selector's text is kept once, here.
@@ -88,6 +94,7 @@ type held struct {
 	digest   entrydigest.Digest // unknown unless the agent has reported it, or the hub has seen that revision
 	expired  bool               // the SVID has expired, and the agent serves only the others
 	idSum    uint32             // see sumOfID; zero unless the hub has seen the entry, and for the first SVID
+	notAfter int64              // of the SVID, in Unix seconds; zero if the agent does not tell
 }
 
 func (x held) isDefault() bool { return (&identity.Entry{ID: x.id}).IsDefault() }
@@ -119,7 +126,7 @@ func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now fu
 		sessions: map[*Session]struct{}{}, byAgent: map[string][]*Session{}, postings: map[identity.Selector]*posting{},
 		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]departure{},
-		displaced: map[string][]displaced{}, sidecars: map[string]int{},
+		displaced: map[string][]displaced{}, sidecars: map[string]int{}, endedReports: map[string]endedReports{},
 	}
 }
 
@@ -188,6 +195,7 @@ func (h *hub) removeLocked(s *Session) {
 	for _, w := range s.watches {
 		h.dropWatch(w)
 	}
+	h.rememberHeldSecrets(s)
 	h.endTurn(s)
 	h.line.remove(&s.place)
 	delete(h.flood.waiting, s)

@@ -121,6 +121,10 @@ func New(cfg Config) *Service {
 		return s.cfg.State.SecretPoliciesOverlapping(secret.Root, identity.Pattern(id), maxPolicies)
 	}
 	s.hub.entry = cfg.State.Entry
+	s.hub.hasAgent = func(id string) bool {
+		_, ok := cfg.State.Agent(id)
+		return ok
+	}
 	s.hub.outdatePods()
 	s.revocations.state, s.revocations.ids = s.cfg.State, s.cfg.Issuer
 	s.revocations.seen = s.revocations.current()

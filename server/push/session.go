@@ -40,8 +40,10 @@ type Session struct {
 	watches map[uint64]*watch // guarded by hub.mu
 	weight  int               // of watches; guarded by hub.mu
 	holding int               // how many of watches have an identity; guarded by hub.mu
-	place   place
-	missing missingPods // guarded by hub.mu
+	// heldSecrets is the last report, or nil. It is guarded by hub.mu, and replaced but never modified.
+	heldSecrets *nodev1.HeldSecrets
+	place       place
+	missing     missingPods // guarded by hub.mu
 	// missingHeaderAt is a steady time, or nil. See noteMissingHeader.
 	missingHeaderAt atomic.Pointer[time.Time]
 	// See usage.Party.

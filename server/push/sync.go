@@ -228,6 +228,9 @@ func (s *Service) HandleAck(sess *Session, a *nodev1.Ack) error {
 // HandleWatch validates and applies an agent's changes to its workloads.
 func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 	defer s.hub.proceed()
+	if w.GetSecrets() != nil {
+		s.hub.setHeldSecrets(sess, w.Secrets)
+	}
 	for _, handle := range w.GetUnset() {
 		s.hub.unsetWatch(sess, handle)
 	}
@@ -258,7 +261,7 @@ func (s *Service) HandleWatch(sess *Session, w *nodev1.Watch) error {
 			}
 			holds[i] = held{
 				id: e.GetId(), revision: e.GetRevision(), digest: entrydigest.FromWire(e.GetDigest()),
-				expired: e.GetExpired(),
+				expired: e.GetExpired(), notAfter: e.GetNotAfter(),
 			}
 		}
 		if err := s.hub.setWatch(sess, wl.Handle, identity.SortSelectors(identity.WithoutFacts(sel)),

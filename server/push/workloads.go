@@ -4,10 +4,14 @@ import (
 	"iter"
 	"maps"
 	"slices"
+	"time"
 
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/server/usage"
 )
+
+// maxUnixTime is the end of the year 9999. One later time from an agent would keep a whole answer from being printed.
+const maxUnixTime = 253402300799
 
 // Workloads yields the workloads of a connected agent, or of all agents and sidecars if agentID is empty. It copies one
 // agent's at a time, so that notifications do not wait for the caller.
@@ -37,12 +41,31 @@ func (h *hub) workloadsOf(agentID string) (out []usage.Workload) {
 	if len(all) == 0 {
 		return nil
 	}
-	for _, w := range all[len(all)-1].watches {
-		one := usage.Workload{Selectors: w.selectors(), Entries: w.entryIDs()}
+	newest := all[len(all)-1]
+	for _, w := range newest.watches {
+		one := usage.Workload{Selectors: w.selectors(), Entries: w.entryIDs(), SVIDs: w.svids()}
+		if newest.proven == nil {
+			one.Agent, one.Hostname = agentID, newest.hostname
+		}
 		slices.Sort(one.Entries)
 		out = append(out, one)
 	}
 	return out
+}
+
+// svids returns those that have not expired.
+func (w *watch) svids() (all []usage.SVID) {
+	for _, x := range w.held {
+		if x.expired {
+			continue
+		}
+		svid := usage.SVID{Entry: x.id}
+		if 0 < x.notAfter && x.notAfter <= maxUnixTime {
+			svid.NotAfter = time.Unix(x.notAfter, 0)
+		}
+		all = append(all, svid)
+	}
+	return all
 }
 
 // LiveWorkloads returns for how many workloads the connected agents and sidecars hold an SVID.

@@ -17,8 +17,16 @@ type AgentStatus struct {
 
 // Workload is one that a connected agent serves, as that agent reports it.
 type Workload struct {
-	Selectors []identity.Selector // sorted, without facts
-	Entries   []string            // that its SVIDs were issued by; none: it was refused a moment ago
+	Selectors       []identity.Selector // sorted, without facts
+	Entries         []string            // that its SVIDs were issued by; none: it was refused a moment ago
+	SVIDs           []SVID              // that have not expired
+	Agent, Hostname string              // empty for a pod without an agent
+}
+
+// SVID is an X.509-SVID that a workload holds.
+type SVID struct {
+	Entry    string
+	NotAfter time.Time // zero: the agent does not tell
 }
 
 // Merge combines two members' reports about one party.

@@ -32,6 +32,8 @@ const (
 	reportPause = 250 * time.Millisecond
 )
 
+type holdStream = grpc.BidiStreamingServer[secretv1.HoldRequest, secretv1.HoldResponse]
+
 // keeper is one call of Hold. Store.mu guards it.
 type keeper struct {
 	caller caller
@@ -40,19 +42,34 @@ type keeper struct {
 
 // Hold counts the caller as a holder until it ends the stream. The stream outlasts the caller's identity, because the
 // program's environment does too.
-func (s *service) Hold(stream grpc.BidiStreamingServer[secretv1.HoldRequest, secretv1.HoldResponse]) error {
+func (s *service) Hold(stream holdStream) error {
 	ctx := stream.Context()
 	attest, err := s.sockets.Attest(ctx)
 	if err != nil {
 		return err
 	}
 	c, err := s.store.identify(ctx, attest)
+	s.sockets.ChargeMemberCall(ctx, errors.Is(err, identity.ErrDenied))
 	if err != nil {
 		return exact(err)
 	}
 
 	k := &keeper{caller: c}
+	s.store.addKeeper(k)
 	defer s.store.release(k)
+
+	// Recv blocks until this handler returns, and must not hold up an agent that stops.
+	ended := make(chan error, 1)
+	go func() { ended <- s.receiveHeld(stream, k) }()
+	select {
+	case err := <-ended:
+		return err
+	case <-s.store.reportsEnded:
+		return exact(fmt.Errorf("%w: the agent is stopping", identity.ErrUnavailable))
+	}
+}
+
+func (s *service) receiveHeld(stream holdStream, k *keeper) error {
 	for {
 		req, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -87,6 +104,12 @@ func checkHold(req *secretv1.HoldRequest) error {
 	return nil
 }
 
+func (s *Store) addKeeper(k *keeper) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.keepers[k] = struct{}{}
+}
+
 func (s *Store) hold(k *keeper, held []*nodev1.HeldSecret) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -97,7 +120,6 @@ func (s *Store) hold(k *keeper, held []*nodev1.HeldSecret) {
 				&nodev1.HeldSecret{Name: h.Name, VersionId: h.VersionId, Version: h.Version, Place: h.Place})
 		}
 	}
-	s.keepers[k] = struct{}{}
 	s.heldChanged.Notify()
 }
 
@@ -108,8 +130,10 @@ func (s *Store) release(k *keeper) {
 	s.heldChanged.Notify()
 }
 
-// ReportHeld calls report with what the workloads hold, at once and after each change, until ctx ends.
+// ReportHeld calls report with what the workloads hold, at once and after each change, until ctx ends. That must
+// be no later than the sockets close. Call it once.
 func (s *Store) ReportHeld(ctx context.Context, report func(*nodev1.HeldSecrets)) error {
+	defer close(s.reportsEnded)
 	started := time.NewTimer(startingTime)
 	defer started.Stop()
 
@@ -117,6 +141,9 @@ func (s *Store) ReportHeld(ctx context.Context, report func(*nodev1.HeldSecrets)
 	for starting := true; ; {
 		now := s.heldSecrets()
 		now.Starting = starting
+		if ctx.Err() != nil { // the callers that a stopping agent has disconnected still have their secrets
+			return nil
+		}
 		if last == nil || !proto.Equal(now, last) {
 			report(now)
 			last = now

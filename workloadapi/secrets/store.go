@@ -65,7 +65,8 @@ type Store struct {
 	edited retry.Signal  // the followed names have changed
 	checks chan struct{} // a semaphore for checkHeld
 
-	heldChanged retry.Signal // see holders.go
+	heldChanged  retry.Signal  // see holders.go
+	reportsEnded chan struct{} // closed by ReportHeld
 
 	mu       sync.Mutex
 	keepers  map[*keeper]struct{}
@@ -82,7 +83,7 @@ type Store struct {
 func New(source Source, log *slog.Logger) *Store {
 	return &Store{
 		source: source, log: log, needed: make(chan struct{}), edited: retry.NewSignal(),
-		heldChanged: retry.NewSignal(), keepers: map[*keeper]struct{}{},
+		heldChanged: retry.NewSignal(), reportsEnded: make(chan struct{}), keepers: map[*keeper]struct{}{},
 		checks:  make(chan struct{}, maxChecks),
 		perID:   quota{entries: 1024, bytes: 16 << 20, calls: 8},
 		total:   newAccount("all workloads", quota{entries: 16384, bytes: 64 << 20, calls: 32}),

@@ -112,6 +112,7 @@ func (w *Workload) toWire() *nodev1.Watch_Workload {
 	for i := range svids {
 		s := &svids[i]
 		entries[i] = &nodev1.Watch_EntryRef{Id: s.EntryID, Revision: s.EntryRevision, Digest: s.EntryDigest}
+		entries[i].NotAfter = s.NotAfter.Unix()
 		entries[i].Expired = w.beforeExpiry != nil && !w.holdsEntry(s.EntryID)
 	}
 	return &nodev1.Watch_Workload{Handle: w.handle, Selectors: w.selectors.unpack(), Entries: entries}

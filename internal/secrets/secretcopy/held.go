@@ -14,3 +14,11 @@ func HeldBytes(name, spiffeID, versionID string) int {
 	const numbersAndFraming = 64
 	return len(name) + len(spiffeID) + len(versionID) + numbersAndFraming
 }
+
+// These are the states of a holder in the admin API.
+const (
+	Current = "current" // It has the newest version.
+	Old     = "old"     // It has another version.
+	Silent  = "silent"  // Its agent has stopped reporting.
+	Unknown = "unknown" // It has read the secret, but nothing reports what it has now.
+)

@@ -180,6 +180,7 @@ func Run(ctx context.Context, c *config.Agent, o Options) error {
 	}
 	g.Go(func() error { return serveBrokers(ctx) })
 	g.Go(func() error { return held.Run(ctx) })
+	g.Go(func() error { return held.ReportHeld(ctx, a.ReportHeldSecrets) })
 	g.Go(func() error { return authz.Run(ctx) })
 	go runNodeProbes(ctx, nodeProbes(c, workloads, driver), o.Log, a.ReportNodeFaults) // a stuck device delays no exit
 	g.Go(func() error { return programs.run(ctx) })

@@ -106,6 +106,7 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 	g.Go(func() error { return a.Run(ctx) })
 	g.Go(func() error { return api.Run(ctx) })
 	g.Go(func() error { return held.RunWithoutChanges(ctx) })
+	g.Go(func() error { return held.ReportHeld(ctx, a.ReportHeldSecrets) })
 	g.Go(func() error { return authz.Run(ctx) })
 	if c.Ready != nil {
 		c.Ready()

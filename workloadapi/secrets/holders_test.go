@@ -1,0 +1,130 @@
+package secrets
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	nodev1 "countersign.io/countersign/api/node/v1"
+	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/internal/secrets/secretcopy"
+	"countersign.io/countersign/workloadapi"
+)
+
+func describeHeld(report *nodev1.HeldSecrets) string {
+	var all []string
+	for _, h := range report.Held {
+		all = append(all, fmt.Sprintf("%s=%s %v x%d", h.Name, h.VersionId, h.Place, h.Count))
+	}
+	return strings.Join(all, "; ")
+}
+
+func TestFollowersAreReported(t *testing.T) {
+	bubble(t, func(r *rig) {
+		t := r.t
+		put := func(value string) {
+			r.put("a", value, 0)
+			r.with(func() { r.values["a"].Receipt = secretcopy.Receipt{ID: value}.String() })
+		}
+		var last atomic.Pointer[nodev1.HeldSecrets]
+		want := func(when, want string) {
+			t.Helper()
+			time.Sleep(2 * reportPause)
+			synctest.Wait()
+			if got := describeHeld(last.Load()); got != want {
+				t.Errorf("%s: the report is %q, want %q", when, got, want)
+			}
+		}
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		go r.ReportHeld(ctx, last.Store)
+
+		put("one")
+		first, second := r.watch("w", "a"), r.watch("w", "a")
+		r.watchAs("w", Request{Names: []string{"a"}, CallsHold: true})
+		want("with two watches and an exec", "a=one PLACE_WATCH x2")
+		if !last.Load().Starting {
+			t.Error("an agent that has just started claims to know all its programs")
+		}
+
+		put("two")
+		r.tell("a")
+		second.leave()
+		want("after a new version", "a=two PLACE_WATCH x1")
+		time.Sleep(startingTime)
+		if last.Load().Starting {
+			t.Error("the agent is still starting")
+		}
+
+		old := r.watchAs("w", Request{Names: []string{"a"}, Uses: []*secretv1.Use{{Name: "a", Variable: true}}})
+		want("with a variable of unknown age", "a= PLACE_ENVIRONMENT x1; a=two PLACE_WATCH x1")
+		old.leave()
+		want("after that program", "a=two PLACE_WATCH x1")
+
+		stop()
+		first.leave()
+		want("while the agent stops", "a=two PLACE_WATCH x1")
+	})
+}
+
+func TestHold(t *testing.T) {
+	dir := must(os.MkdirTemp("", "s")) // short enough for a socket
+	defer os.RemoveAll(dir)
+	r := &rig{t: t, svidEnd: time.Now().Add(time.Hour)}
+	store := New(r, slog.New(slog.DiscardHandler))
+	sockets := must(workloadapi.New(workloadapi.Config{Path: filepath.Join(dir, "a"), Source: steady{}, Pod: as("w")}))
+	Register(sockets, store)
+	go sockets.Run(t.Context())
+	running, stop := context.WithCancel(t.Context())
+	defer stop()
+	go store.ReportHeld(running, func(*nodev1.HeldSecrets) {})
+	conn := must(grpc.NewClient(sockets.Address(), grpc.WithTransportCredentials(insecure.NewCredentials())))
+	defer conn.Close()
+
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "workload.spiffe.io", "true")
+	hold := func(held ...*nodev1.HeldSecret) (secretv1.Secrets_HoldClient, error) {
+		stream := must(secretv1.NewSecretsClient(conn).Hold(ctx))
+		_ = stream.Send(&secretv1.HoldRequest{Held: held})
+		_, err := stream.Recv()
+		return stream, err
+	}
+	for name, bad := range map[string][]*nodev1.HeldSecret{
+		"a bad name": {{Name: "../a"}}, "too many": make([]*nodev1.HeldSecret, MaxNames+1),
+		"a long ID": {{Name: "a", VersionId: strings.Repeat("x", secretcopy.MaxVersionID+1)}},
+	} {
+		if _, err := hold(bad...); status.Code(err) != codes.InvalidArgument {
+			t.Errorf("%s: %v, want InvalidArgument", name, err)
+		}
+	}
+
+	claim := &nodev1.HeldSecret{Name: "a", VersionId: "one", SpiffeId: "spiffe://example.org/other", Count: 9}
+	stream := must(hold(claim, &nodev1.HeldSecret{Name: "database/a"}))
+	got := store.heldSecrets()
+	if describeHeld(got) != "a=one PLACE_WATCH x1" || got.Held[0].SpiffeId == claim.SpiffeId {
+		t.Errorf("the report is %v, want one copy of a, under the caller's own ID", got)
+	}
+	_ = stream.CloseSend()
+	_, _ = stream.Recv()
+	if got := store.heldSecrets(); len(got.Held) > 0 {
+		t.Errorf("after the stream the report is %v, want nothing", got)
+	}
+
+	stream = must(hold(claim))
+	stop()
+	if _, err := stream.Recv(); status.Code(err) != codes.Unavailable {
+		t.Errorf("when the agent stops: %v, want Unavailable", err)
+	}
+}
