@@ -29,6 +29,8 @@ type Client struct {
 	secretv1.SecretsClient
 	conn *grpc.ClientConn
 	uses []*secretv1.Use // what the caller of Follow needs of each version
+
+	callsHold bool // see held.go
 }
 
 // Dial takes unix:///PATH or tcp://IP:PORT. It connects at the first call.
@@ -110,7 +112,7 @@ func (c *Client) watch(ctx context.Context, req *secretv1.WatchRequest, logins m
 	send func(secrets.State)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	req.Have = map[string]string{}
+	req.Have, req.CallsHold = map[string]string{}, c.callsHold
 	for name, login := range logins {
 		req.Have[name] = login.Id
 	}

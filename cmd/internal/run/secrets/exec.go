@@ -50,6 +50,7 @@ type Supply struct {
 	client         *Client
 	replacedEnded  chan string // see postpone
 	outdatedEnded  chan string // see watchOutdated
+	held           *heldVersions
 
 	// Start owns these, then the goroutine that it starts, and then Close.
 	env                *secrets.Set
@@ -116,7 +117,7 @@ func parse(f Flags) (*Supply, error) {
 	if f.Spread != 0 && !slices.ContainsFunc(s.distinctReactions(), (*reaction).reachesProgram) {
 		return nil, fmt.Errorf("%w: --spread requires --on-change exit or --on-change signal:NAME", identity.ErrInvalid)
 	}
-	s.stopping = make(chan struct{})
+	s.stopping, s.held = make(chan struct{}), newHeldVersions()
 	s.replacedEnded, s.outdatedEnded = make(chan string), make(chan string)
 	s.newest, s.outdated = map[string]heldVersion{}, map[string]context.CancelFunc{}
 	s.env = secrets.NewSet(s.inEnv)
@@ -172,7 +173,7 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	if err != nil {
 		return nil, err
 	}
-	client.uses = s.uses()
+	client.uses, client.callsHold = s.uses(), true
 	following, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	s.log, s.cancel, s.client = log, cancel, client
 	states := make(chan secrets.State)
@@ -199,6 +200,7 @@ func (s *Supply) Start(ctx context.Context, endpoint string, log *slog.Logger) (
 	}
 	s.given = s.values()
 	s.noteGivenVersions()
+	s.running.Go(func() { s.held.tell(following, client) })
 	s.running.Go(func() { s.keep(following, states) })
 	return env, nil
 }

@@ -56,6 +56,7 @@ func (s *Supply) apply(st secrets.State, started bool) {
 	s.env.Apply(st)
 	s.folder.Apply(st)
 	s.trackLogin(st, started)
+	s.held.note(st)
 	for _, r := range s.distinctReactions() {
 		r.spread.noteError(st, time.Now())
 	}
@@ -72,6 +73,7 @@ func (s *Supply) noteGivenVersions() {
 			r.spread.last[name] = s.newest[name]
 		}
 	}
+	s.updateHeld()
 }
 
 // syncFiles updates and repairs the files, and returns when to call it again.
