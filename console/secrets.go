@@ -70,6 +70,9 @@ type secretUses struct {
 	listing[*adminv1.SecretUse]
 	Name  string
 	Since time.Duration
+
+	Holders     []*adminv1.SecretHolder
+	MoreHolders int
 }
 
 // loadSecretUses does not need the secret, so an auditor also sees who read one that has been destroyed.
@@ -86,5 +89,7 @@ func loadSecretUses(ctx context.Context, r request) (any, error) {
 		&adminv1.ListSecretUsesRequest{Name: name, Since: durationpb.New(since)})
 	rows, next := window(res.GetUses(), r.field("skip"), pageRows)
 	uses := listing[*adminv1.SecretUse]{Rows: rows, Pager: r.pager("secret", "skip", next), Gaps: res.GetGaps()}
-	return secretUses{uses, name, since}, err
+	uses.Gaps = append(uses.Gaps, res.GetSilent()...)
+	holders, _ := window(res.GetHolders(), "", pageRows)
+	return secretUses{uses, name, since, holders, len(res.GetHolders()) - len(holders)}, err
 }

@@ -45,6 +45,7 @@ import (
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
+	"countersign.io/countersign/server/internal/secretholders"
 	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
@@ -182,6 +183,7 @@ type State interface {
 	census.State
 	clock.State
 	copies.State
+	secretholders.State
 	databases.State
 	directory.State
 	effects.State

@@ -51,6 +51,7 @@ import (
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
+	"countersign.io/countersign/server/internal/secretholders"
 	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/issuance"
@@ -89,6 +90,7 @@ type Server struct {
 	rules      *rules.Service
 	secrets    *secrets.Service
 	copies     *copies.Service
+	holdings   *secretholders.Service
 	gather     *gather.Service
 	refused    *refused.Tracker
 	failing    *refused.Failing

@@ -50,6 +50,7 @@ import (
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
+	"countersign.io/countersign/server/internal/secretholders"
 	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/syncs"
 	"countersign.io/countersign/server/internal/worked"
@@ -213,12 +214,16 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents,
 	}))
 	s.copies = copies.New(demand(m, copies.Config{Self: c.Self, State: c.State, Cluster: cluster}))
+	s.holdings = secretholders.New(demand(m, secretholders.Config{
+		Self: c.Self, State: c.State, Cluster: cluster, Reports: s.push.HeldSecrets,
+		CurrentMember: admitted.CurrentMember,
+	}))
 	s.secrets = secrets.New(demand(m, secrets.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
 		Writes:   writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
-		ProveForVault: s.issuance.ProveForVault, ProveHeld: s.push.ProveHeld,
+		ProveForVault: s.issuance.ProveForVault, ProveHeld: s.push.ProveHeld, AddHolders: s.holdings.AddHolders,
 		Reserved: demand(m, secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
 				req *secretv1.TransitRequest) (*secretv1.TransitResponse, error) {
@@ -287,7 +292,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}
 	s.insight = insight.New(demand(m, insight.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: admitted, Census: s.census.Take,
-		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance,
+		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance, ACME: s.accounts.Certificates,
 		CheckSecret: s.secrets.CheckSecretAccess,
 		Logs:        logs, Credentials: s.access.Credentials(),
 	}))
@@ -463,6 +468,7 @@ func (s *Server) registerServices() {
 		memberv1.RegisterRulesServer(g, rulesAPIs{ruleCalls: s.rules})
 		memberv1.RegisterSecretReadsServer(g, secretAPIs{secretCalls: s.secrets})
 		memberv1.RegisterCopiesServer(g, s.copies)
+		memberv1.RegisterSecretHoldersServer(g, s.holdings)
 		memberv1.RegisterGatherServer(g, s.gather)
 		memberv1.RegisterOutcomesServer(g, s.failing)
 		memberv1.RegisterAuditLogServer(g, auditAPIs{exportCalls: s.export})

@@ -49,12 +49,19 @@ func (s *Service) DescribeIdentity(ctx context.Context, req *adminv1.DescribeIde
 			&adminv1.ListEventsRequest{Identity: id, Outcome: string(audit.Refused), Limit: maxEvents}, nil)
 	})
 	d := &description{Id: id, MemberId: s.cfg.MemberID}
+	if d.Holders, d.Gaps, err = s.holdersOf(ctx, id); err != nil {
+		return nil, err
+	}
+	s.addAgents(d)
 	if err := s.describeFromState(ctx, d); err != nil {
 		return nil, err
 	}
 	wg.Wait()
 	// The records of an agent's calls name it too, but those SVIDs are its workloads'.
 	d.Svids = slices.DeleteFunc(svids.Events, func(e *adminv1.Event) bool { return !slices.Contains(e.Subjects, id) })
+	for _, e := range d.Svids {
+		e.Withdrawn = s.whyWithdrawn(id, e)
+	}
 	d.Refusals = refusals.Events
 	d.Gaps = append(d.Gaps, svids.Gaps...)
 	for _, gap := range refusals.Gaps {
@@ -99,9 +106,6 @@ func (s *Service) describeFromState(ctx context.Context, d *description) error {
 		d.Blocked = err.Error()
 	} else {
 		d.Pods = first(d, "pods", s.servedPods(d, pods))
-	}
-	for _, a := range first(d, "agents", s.agentsOf(d, pods)) {
-		d.Agents = append(d.Agents, api.AgentToWire(a))
 	}
 	s.addRules(d)
 	local := strings.HasPrefix(d.Id, s.cfg.TrustDomain.IDString()+"/") // no policy applies to a partner's ID
@@ -236,34 +240,6 @@ func podsOf(id string, clusters []*directory.Inventory, sources []*source) (out 
 		return cmp.Or(cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Namespace, b.Namespace),
 			cmp.Compare(a.Name, b.Name))
 	})
-	return out
-}
-
-// agentsOf returns the agent with the ID, those of the pods' nodes, and those that the entries' selectors name.
-func (s *Service) agentsOf(d *description, pods []*pod) (out []*identity.Agent) {
-	nodes := map[[2]string]bool{}
-	for _, p := range pods {
-		nodes[[2]string{p.Cluster, p.Node}] = true
-	}
-	var named [][]string
-	for _, x := range d.Sources {
-		of := slices.DeleteFunc(slices.Clone(x.Entry.GetSelectors()), func(s string) bool {
-			return !strings.HasPrefix(s, "agent:")
-		})
-		if len(of) > 0 {
-			named = append(named, of)
-		}
-	}
-	for a := range s.cfg.State.AllAgents() {
-		lacks := func(s string) bool {
-			return s != "agent:id:"+a.ID && !slices.Contains(a.Selectors, identity.Selector(s))
-		}
-		if a.ID == d.Id || nodes[[2]string{a.KubeCluster, a.KubeNode}] ||
-			slices.ContainsFunc(named, func(of []string) bool { return !slices.ContainsFunc(of, lacks) }) {
-			out = append(out, a)
-		}
-	}
-	slices.SortFunc(out, func(a, b *identity.Agent) int { return strings.Compare(a.ID, b.ID) })
 	return out
 }
 

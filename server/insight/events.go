@@ -257,5 +257,8 @@ func eventToWire(r *audit.Record) *adminv1.Event {
 	for _, d := range r.Details {
 		e.Details[d.Key] = d.Value
 	}
+	if r.Revision != 0 && !r.NotAfter.IsZero() {
+		e.Details[revisionKey] = strconv.FormatUint(r.Revision, 10)
+	}
 	return e
 }

@@ -17,12 +17,14 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/usage"
 )
 
 const (
@@ -46,6 +48,8 @@ type Config struct {
 	Inventories func(context.Context) (all []*directory.Inventory, gaps []string)
 	Agents      Agents
 	Issuer      Issuer
+	// ACME is accounts.Service.Certificates.
+	ACME func(context.Context) (byID map[string][]usage.Holding, gaps []string)
 	// Logs gives the other names of people.
 	Logs *logsearch.Logs
 	// CheckSecret is secrets.Service.CheckSecretAccess.
@@ -58,6 +62,8 @@ type Config struct {
 type State interface {
 	recordScanner
 	policyReader
+	withdrawalReader
+	Entry(id string) (*identity.Entry, bool)
 	Agent(id string) (*identity.Agent, bool)
 	Bundle() *identity.Bundle
 	Members() []identity.Member
@@ -72,6 +78,11 @@ type recordScanner interface {
 	AllAgents() iter.Seq[*identity.Agent]
 	KubeClusters() []identity.KubeCluster
 	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
+}
+
+type withdrawalReader interface {
+	Authorities() []identity.Authority
+	Revocations() *revocation.Set
 }
 
 type policyReader interface {

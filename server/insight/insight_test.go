@@ -45,7 +45,8 @@ func newWorld(t *testing.T) *world {
 		t.Fatal(err)
 	}
 	w.Service = New(Config{
-		Self: w.m.Self, State: w.m.State, Cluster: w, Audit: w.log, Access: w, Issuer: served{},
+		Self: w.m.Self, State: w.m.State, Cluster: w, Audit: w.log, Access: w, Issuer: served{}, Agents: served{},
+		ACME:        func(context.Context) (map[string][]usage.Holding, []string) { return nil, nil },
 		Credentials: authn.New(authn.Config{TrustDomain: w.m.TD, Now: w.m.Self.Now, State: w.m.State}),
 		CheckSecret: func(context.Context,
 			*adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error) {
@@ -162,8 +163,11 @@ func TestDescribeIdentity(t *testing.T) {
 	w.record(audit.ReadSecret, audit.Refused, id)
 	d, err := w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: "/ns/shop/sa/web"})
 	if err != nil || len(d.Sources) != 2 || d.Sources[0].Name != "plain" || d.Sources[1].Name != "fits" ||
-		len(d.Pods) != 1 || len(d.Agents) != 1 || len(d.Svids) != 1 || len(d.Refusals) != 1 ||
-		!slices.Equal(d.Gaps, []string{"member m2 (no answer): its records are missing"}) {
+		len(d.Pods) != 1 || len(d.Agents) != 0 || len(d.Svids) != 1 || len(d.Refusals) != 1 ||
+		!slices.Equal(d.Gaps, []string{
+			"member m2 (no answer): its agents and workloads are not shown",
+			"member m2 (no answer): its records are missing",
+		}) {
 		t.Errorf("%v, %v", d, err)
 	}
 	for i := range maxItems {

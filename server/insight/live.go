@@ -101,11 +101,22 @@ func (s *Service) ListIdentities(ctx context.Context,
 	silent, err := s.askShares(ctx, &memberv1.ShareRequest{Identities: req}, func(p *share) {
 		page.more = page.more || p.Identities.GetNext() != ""
 		for _, row := range p.Identities.GetIdentities() {
-			page.row(row.Id).Workloads += row.Workloads
+			sum := page.row(row.Id)
+			sum.Workloads += row.Workloads
+			sum.ExpiresAt = earlier(sum.ExpiresAt, row.ExpiresAt)
 		}
 	})
 	if err != nil {
 		return nil, err
+	}
+	ordered, missing := s.cfg.ACME(ctx)
+	silent = append(silent, missing...)
+	for id, certificates := range ordered {
+		for _, h := range certificates {
+			row := page.row(id)
+			row.AcmeClients++
+			row.ExpiresAt = earlier(row.ExpiresAt, api.TimeToWire(h.NotAfter))
+		}
 	}
 	clusters, gaps := s.cfg.Inventories(ctx)
 	if err := s.stateScans.take(ctx); err != nil {
@@ -234,7 +245,7 @@ func (s *Service) sendShare(ctx context.Context, req *memberv1.ShareRequest, sen
 		for _, id := range req.Holders.Entries {
 			out.Holders.Workloads = append(out.Holders.Workloads, uint64(s.cfg.Agents.CountHolders(id)))
 		}
-	case req.Identities != nil, req.Workloads != nil, req.Surplus:
+	case req.Identities != nil, req.Workloads != nil, req.HoldersOf != "", req.Surplus:
 		if err := s.stateScans.take(ctx); err != nil {
 			return err
 		}
@@ -243,6 +254,8 @@ func (s *Service) sendShare(ctx context.Context, req *memberv1.ShareRequest, sen
 			out.Identities = s.ownIdentities(ctx, req.Identities)
 		case req.Workloads != nil:
 			out.Workloads = s.ownWorkloads(ctx, req.Workloads)
+		case req.HoldersOf != "":
+			out.HoldersOf, out.HoldersTotal = s.ownHolders(ctx, req.HoldersOf)
 		default:
 			out.Surplus = s.ownSurplus(ctx)
 		}
@@ -262,8 +275,10 @@ func (s *Service) ownIdentities(ctx context.Context,
 		if ctx.Err() != nil {
 			break
 		}
-		for _, id := range s.idsOf(w) {
-			page.row(id).Workloads++
+		for _, held := range s.heldIDs(w) {
+			row := page.row(held.id)
+			row.Workloads++
+			row.ExpiresAt = earlier(row.ExpiresAt, api.TimeToWire(held.expires))
 		}
 	}
 	return page.response()

@@ -37,7 +37,11 @@ func (served) Rehearse(sel []identity.Selector) ([]string, error) {
 }
 
 func podOf(name, account string, entries ...string) usage.Workload {
-	return usage.Workload{Entries: entries, Selectors: []identity.Selector{
+	var svids []usage.SVID
+	for _, id := range entries {
+		svids = append(svids, usage.SVID{Entry: id})
+	}
+	return usage.Workload{Entries: entries, SVIDs: svids, Selectors: []identity.Selector{
 		"k8s:cluster:main", "k8s:ns:shop", identity.Selector("k8s:pod-name:" + name),
 		identity.Selector("k8s:sa:" + account),
 	}}

@@ -51,6 +51,10 @@ var secretCalls = map[string]Row{
 		By:     Member,
 		Action: "member.seen_reads", Mode: AuditByHandler,
 	},
+	memberv1.SecretHolders_ListAgentHoldings_FullMethodName: {
+		By:     Member,
+		Action: "member.seen_holders", Mode: AuditByHandler,
+	},
 	memberv1.Copies_ListCopyReports_FullMethodName: {
 		By:     Member,
 		Action: "member.seen_copies", Mode: AuditByHandler,

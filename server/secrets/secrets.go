@@ -7,6 +7,7 @@ import (
 	"context"
 	"time"
 
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
@@ -45,8 +46,10 @@ type Config struct {
 	// Ready must return an error while this member may not issue.
 	Ready func() error
 	// ScanLog is that of rules.Service.
-	ScanLog  func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
-	Reserved Reserved
+	ScanLog func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
+	// AddHolders is that of secretholders.Service. Only ListSecretUses needs it.
+	AddHolders func(ctx context.Context, name string, to *adminv1.ListSecretUsesResponse) error
+	Reserved   Reserved
 	// MaxTTL is the longest lifetime of a new version. If it is zero, a version need not expire.
 	MaxTTL time.Duration
 }

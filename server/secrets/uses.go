@@ -133,13 +133,28 @@ func checkUses(req *adminv1.ListSecretUsesRequest) error {
 	return secret.CheckName(req.Name)
 }
 
-// ListSecretUses adds up the recorded reads of all members. A read that failed after its record counts too, so the
-// answer errs towards naming a reader.
+// ListSecretUses lists the reads of a secret, and then its holders.
 func (s *Service) ListSecretUses(ctx context.Context,
-	req *adminv1.ListSecretUsesRequest) (*adminv1.ListSecretUsesResponse, error) {
+	req *adminv1.ListSecretUsesRequest) (resp *adminv1.ListSecretUsesResponse, err error) {
 	if err := checkUses(req); err != nil {
 		return nil, err
 	}
+	resp = &adminv1.ListSecretUsesResponse{}
+	if !req.OnlyReported {
+		if resp, err = s.listReads(ctx, req); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.cfg.AddHolders(ctx, req.Name, resp); err != nil {
+		return nil, err
+	}
+	return resp, nil
+}
+
+// listReads adds up the recorded reads of all members. A read that failed after its record counts too, so the answer
+// errs towards naming a reader.
+func (s *Service) listReads(ctx context.Context,
+	req *adminv1.ListSecretUsesRequest) (*adminv1.ListSecretUsesResponse, error) {
 	select {
 	case s.collections <- struct{}{}:
 		defer func() { <-s.collections }()
@@ -172,7 +187,11 @@ func (s *Service) ListSecretUses(ctx context.Context,
 	}
 	slices.Sort(gaps)
 	uses, omitted := all.result()
-	return &adminv1.ListSecretUsesResponse{Uses: uses, Gaps: append(slices.Compact(gaps), omitted...)}, nil
+	resp := &adminv1.ListSecretUsesResponse{Uses: uses, Gaps: append(slices.Compact(gaps), omitted...)}
+	if len(silent) > 0 || len(omitted) > 0 {
+		resp.Silent = []string{"some reads are missing, so a reader whose agent is disconnected may not be listed"}
+	}
+	return resp, nil
 }
 
 // SeenReads tells another member the sums of this member's records.

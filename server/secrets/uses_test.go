@@ -29,6 +29,7 @@ func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
 	}
 	s := New(Config{
 		Self: m.Self, Cluster: m.Cluster.View(),
+		AddHolders: func(context.Context, string, *adminv1.ListSecretUsesResponse) error { return nil },
 		ScanLog: func(_ context.Context, q rules.Scan) ([]string, *memberv1.LogPosition) { // one record a turn
 			i := q.After.GetSequence()
 			if int(i) == len(log) {

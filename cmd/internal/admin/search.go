@@ -56,13 +56,14 @@ kubeconfig; in one with more than 1,000 pods they may be 30 seconds old. The val
 
 // identityCommand returns the group "identity".
 func identityCommand(a *admin) *cobra.Command {
-	group := &cobra.Command{Use: "identity", Short: "See everything about one SPIFFE ID"}
+	group := &cobra.Command{Use: "identity", Short: "See which SPIFFE IDs are in use, and everything about one"}
 	a.flags(group)
-	group.AddCommand(&cobra.Command{
-		Use: "show ID", Short: "Show which workloads get an ID, and its SVIDs, intentions, policies and denials",
-		Long: `Show the entries and templates that give a SPIFFE ID, its pods and agents, the intentions and secret
-policies that name it, and its newest SVIDs and refusals in the audit logs of all members. A path stands for the ID in
-this trust domain. Intentions are listed, not evaluated. To test a call, use "countersign intention check".`,
+	group.AddCommand(a.identityList(), &cobra.Command{
+		Use: "show ID", Short: "Show which workloads hold an ID, and its SVIDs, intentions, policies and denials",
+		Long: `Show the entries and templates that give a SPIFFE ID, the workloads and ACME clients that hold it now, the pods
+that can get it, the intentions and secret policies that name it, and its newest SVIDs and refusals in the audit logs of
+all members. An SVID is marked if it is revoked, or if its root was removed. A path stands for the ID in this trust
+domain. Intentions are listed, not evaluated. To test a call, use "countersign intention check".`,
 		Example: "  countersign identity show /ns/shop/sa/web",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -96,6 +97,9 @@ func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
 		}
 		addRow(&t, label, x.Kind+" "+x.Name+": "+x.Why)
 	}
+	for _, h := range d.Holders {
+		addRow(&t, "held by", holderText(h))
+	}
 	for _, p := range d.Pods {
 		addRow(&t, "pod", p.Namespace+"/"+p.Name+" on node "+p.Node+" of Kubernetes cluster "+p.Cluster)
 	}
@@ -125,8 +129,12 @@ func identityTable(d *adminv1.DescribeIdentityResponse) (t cli.Table) {
 		}
 	}
 	for _, e := range d.Svids {
-		addRow(&t, "SVID", fmt.Sprintf("%s %s by member %s, until %s, %s", timeCell(e.Time), e.Action,
-			e.Member, timeCell(e.NotAfter), cmp.Or(e.Serial, "for "+strings.Join(e.Audience, " "))))
+		text := fmt.Sprintf("%s %s by member %s, until %s, %s", timeCell(e.Time), e.Action,
+			e.Member, timeCell(e.NotAfter), cmp.Or(e.Serial, "for "+strings.Join(e.Audience, " ")))
+		if e.Withdrawn != "" {
+			text += " (" + e.Withdrawn + ")"
+		}
+		addRow(&t, "SVID", text)
 	}
 	for _, e := range d.Refusals {
 		label := "denied"

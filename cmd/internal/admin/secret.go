@@ -4,11 +4,9 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
-	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client"
@@ -195,40 +193,6 @@ The command asks for the secret's name, unless --confirm gives it.`,
 		prompt: &namePrompt{kind: "secret", before: warnOfLoss}, dryRun: memberTries, addToPreview: a.addReaders,
 	})
 	cmd.Flags().Uint64Var(&version, "version", 0, "destroy only this version")
-	return cmd
-}
-
-func (a *admin) secretUses() *cobra.Command {
-	var since time.Duration
-	cmd := a.namesSecret(&cobra.Command{
-		Use: "uses NAME", Short: "Show who read which version of a secret, and when",
-		Long: `Show who read which version of a secret, and when. The answer comes from the audit logs of all members.
-If a part of them cannot be read, the command says so on standard error. The reads include those that an agent served
-from its memory, which it reports within two minutes.`,
-		Example: "  countersign secret uses shop/db-password --since 24h",
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if since <= 0 {
-				return fmt.Errorf("%w: --since %v must be a positive duration, such as 24h", identity.ErrInvalid, since)
-			}
-			return a.callSecrets(cmd, func(ctx context.Context, c adminv1.SecretsClient) error {
-				res, err := c.ListSecretUses(ctx,
-					&adminv1.ListSecretUsesRequest{Name: args[0], Since: durationpb.New(since)})
-				if err != nil {
-					return err
-				}
-				warn(cmd, res.Gaps...)
-				t := cli.Table{Header: []string{"READER", "VIA", "VERSION", "READS", "FIRST", "LAST"}}
-				for _, u := range res.Uses {
-					t.Rows = append(t.Rows, []string{
-						u.Reader, orDash(u.Via), number(u.Version), number(u.Count), timeCell(u.First),
-						timeCell(u.Last),
-					})
-				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return t })
-			})
-		},
-	})
-	cmd.Flags().DurationVar(&since, "since", 7*24*time.Hour, "how far back to look")
 	return cmd
 }
 

@@ -27,7 +27,7 @@ func reads() []sequence {
 		all("entry list"), all("entry list -o json"), all("entry list -s k8s:ns:t7"), all("entry list --id $NS/*"),
 		one("entry show $NS/sa/a3"),
 		one("entry explain -s k8s:cluster:main -s k8s:ns:t7 -s k8s:sa:zz").as("entry explain"),
-		one("identity show /ns/t7/sa/a0"),
+		all("identity list"), one("identity show /ns/t7/sa/a0"),
 		all("identity show /ns/t0/sa/a8").as("identity show: a service that every team calls"),
 		one("x509 mint --id $NS/sa/a2 --write minted"), one("jwt mint --id $NS/sa/a2 --audience x"),
 

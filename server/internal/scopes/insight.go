@@ -77,6 +77,13 @@ func (s *Service) describeIdentity(set scope.Set, req *adminv1.DescribeIdentityR
 		return nil, err
 	}
 	d.Agents = nil
+	for _, h := range d.Holders {
+		h.Agent, h.AgentName = "", ""
+		if !hasWorkload(set, h.Selectors) { // as in ListWorkloads
+			h.Selectors = nil
+		}
+		only(&h.Selectors, func(sel string) bool { return !strings.HasPrefix(sel, "agent:") })
+	}
 	only(&d.Outbound, func(r *meshv1.Intention) bool { return seesRule(set, r) })
 	only(&d.SecretPolicies, func(p *adminv1.SecretPolicy) bool { return seesPolicy(set, p) })
 	only(&d.Overruled, func(o *adminv1.DescribeIdentityResponse_Overruled) bool {

@@ -1,0 +1,144 @@
+// Package secretholders says which workloads have which version of a secret now. Agents report that to their members,
+// which keep it in memory. This package asks all members, and judges their answers. docs/dev/SECRETS.md has the design.
+package secretholders
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/rpc"
+)
+
+const (
+	// askTime is how long the leader, and then the other members, are waited for.
+	askTime = 2 * time.Second
+	// partBytes ends a message. One more report of the largest size still fits into gRPC's limit of 4 MiB.
+	partBytes = 256 << 10
+)
+
+type part = memberv1.ListAgentHoldingsResponse
+
+// Config is what a Service needs.
+type Config struct {
+	peers.Self
+	State   State
+	Cluster Cluster
+	// Reports is push.Service.HeldSecrets.
+	Reports func(name string) []*memberv1.AgentHoldings
+	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
+	CurrentMember func(context.Context, rpc.Caller) (string, error)
+}
+
+// State is the replicated state; package store documents the methods.
+type State interface {
+	Secret(name string) (*secret.Secret, error)
+	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
+	Agent(id string) (*identity.Agent, bool)
+	AllAgents() iter.Seq[*identity.Agent]
+}
+
+// Cluster reaches the leader and the other members. peers.View implements it.
+type Cluster interface {
+	peers.Asked
+	ReadBarrier(ctx context.Context) error
+}
+
+// Service serves the members' SecretHolders API.
+type Service struct {
+	memberv1.UnsafeSecretHoldersServer
+	cfg Config
+}
+
+// New starts nothing.
+func New(cfg Config) *Service { return &Service{cfg: cfg} }
+
+// AddHolders completes an answer about a secret, in which the reads are already listed.
+func (s *Service) AddHolders(ctx context.Context, name string, resp *adminv1.ListSecretUsesResponse) error {
+	if secret.Reserved(name) { // logins have no versions, and transit keys never leave the members
+		return nil
+	}
+
+	// A member that lags behind a put would take the old version for the newest.
+	if !s.isCurrent(ctx) {
+		resp.Silent = append(resp.Silent, "member "+s.cfg.MemberID+" cannot reach a leader, so the secret may have a "+
+			"newer version")
+	}
+	found, err := s.cfg.State.Secret(name)
+	if err != nil && !errors.Is(err, identity.ErrNotFound) {
+		return err
+	}
+
+	reports, silent := s.collect(ctx, name)
+	for _, member := range silent {
+		resp.Silent = append(resp.Silent, "member "+member+": the holders that its agents report are missing")
+	}
+	j := judge{state: s.cfg.State, name: name, secret: found, now: s.cfg.Now()}
+	j.answer(reports, resp)
+	return nil
+}
+
+func (s *Service) isCurrent(ctx context.Context) bool {
+	ctx, cancel := peers.WithinDeadline(ctx, askTime)
+	defer cancel()
+	return s.cfg.Cluster.ReadBarrier(ctx) == nil
+}
+
+// collect returns the reports of all members, by agent.
+func (s *Service) collect(ctx context.Context,
+	name string) (reports map[string][]*memberv1.AgentHoldings, silent []string) {
+	ctx, cancel := peers.WithinDeadline(ctx, askTime)
+	defer cancel()
+
+	reports = map[string][]*memberv1.AgentHoldings{}
+	silent = peers.Question[part]{
+		Own: func(_ *part, send func(*part) error) error { return s.sendReports(name, send) },
+		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
+			req := &memberv1.ListAgentHoldingsRequest{Name: name}
+			return memberv1.NewSecretHoldersClient(c).ListAgentHoldings(ctx, req)
+		},
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, p *part) {
+		for _, r := range p.Reports {
+			reports[r.Agent] = append(reports[r.Agent], r)
+		}
+	})
+	return reports, silent
+}
+
+// ListAgentHoldings tells another member what this member's agents have reported.
+func (s *Service) ListAgentHoldings(req *memberv1.ListAgentHoldingsRequest,
+	stream grpc.ServerStreamingServer[part]) error {
+	ctx := stream.Context()
+	if _, err := s.cfg.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
+		return err
+	}
+	if err := secret.CheckName(req.Name); err != nil {
+		return err
+	}
+	return s.sendReports(req.Name, stream.Send)
+}
+
+func (s *Service) sendReports(name string, send func(*part) error) error {
+	out, size := &part{}, 0
+	for _, r := range s.cfg.Reports(name) {
+		out.Reports = append(out.Reports, r)
+		size += proto.Size(r)
+		if size < partBytes {
+			continue
+		}
+		if err := send(out); err != nil {
+			return err
+		}
+		out, size = &part{}, 0
+	}
+	return send(out)
+}

@@ -1,0 +1,218 @@
+package secretholders
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secret"
+	"countersign.io/countersign/server/peers"
+)
+
+var now = time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
+
+// world has the secret "key" in the versions 2 and 3, which only "web" may read.
+type world struct {
+	agents   map[string]*identity.Agent
+	members  []peers.MemberStatus
+	noLeader error
+	reports  []*memberv1.AgentHoldings
+}
+
+func newWorld(reports ...*memberv1.AgentHoldings) *world {
+	return &world{
+		agents:  map[string]*identity.Agent{"a": {ID: "a"}, "banned": {ID: "banned", Banned: true}},
+		reports: reports,
+	}
+}
+
+func (*world) Secret(name string) (*secret.Secret, error) {
+	if name != "key" {
+		return nil, identity.ErrNotFound
+	}
+	return &secret.Secret{Versions: []secret.Version{{Number: 2, ID: "two"}, {Number: 3, ID: "three"}}}, nil
+}
+
+func (*world) DecideSecret(ids []string, _ string, _ secret.Capability) secret.Decision {
+	return secret.Decision{Allowed: ids[0] == "web"}
+}
+
+func (w *world) Agent(id string) (*identity.Agent, bool) { return w.agents[id], w.agents[id] != nil }
+func (w *world) AllAgents() iter.Seq[*identity.Agent]    { return maps.Values(w.agents) }
+func (w *world) Members() []peers.MemberStatus           { return w.members }
+func (w *world) ReadBarrier(context.Context) error       { return w.noLeader }
+
+func (*world) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
+	return nil, identity.ErrUnavailable
+}
+
+func (w *world) ask(t *testing.T, name string, reads ...*adminv1.SecretUse) *adminv1.ListSecretUsesResponse {
+	t.Helper()
+	s := New(Config{
+		Self:  peers.Self{MemberID: "m1", Now: func() time.Time { return now }, Log: slog.New(slog.DiscardHandler)},
+		State: w, Cluster: w, Reports: func(string) []*memberv1.AgentHoldings { return w.reports },
+	})
+	resp := &adminv1.ListSecretUsesResponse{Uses: reads}
+	if err := s.AddHolders(t.Context(), name, resp); err != nil {
+		t.Fatal(err)
+	}
+	return resp
+}
+
+func has(id, versionID string) *nodev1.HeldSecret {
+	return &nodev1.HeldSecret{Name: "key", SpiffeId: id, VersionId: versionID, Count: 1}
+}
+
+func open(held ...*nodev1.HeldSecret) *memberv1.AgentHoldings {
+	return &memberv1.AgentHoldings{Agent: "a", Secrets: &nodev1.HeldSecrets{Held: held}}
+}
+
+func ended(ago time.Duration, held ...*nodev1.HeldSecret) *memberv1.AgentHoldings {
+	r := open(held...)
+	r.EndedAt = api.TimeToWire(now.Add(-ago))
+	return r
+}
+
+func starting(r *memberv1.AgentHoldings) *memberv1.AgentHoldings {
+	r.Secrets.Starting = true
+	return r
+}
+
+func read(id, via string, ago time.Duration) *adminv1.SecretUse {
+	return &adminv1.SecretUse{Reader: id, Via: via, Last: api.TimeToWire(now.Add(-ago))}
+}
+
+func TestHolders(t *testing.T) {
+	type reports = []*memberv1.AgentHoldings
+	old, current := has("web", "two"), has("web", "three")
+	remade := &nodev1.HeldSecret{SpiffeId: "web", VersionId: "destroyed", Version: 3, Count: 1}
+	truncated, ofBanned := open(current), ended(time.Hour, old)
+	truncated.Secrets.Truncated, ofBanned.Agent = true, "banned"
+
+	for name, c := range map[string]struct {
+		reports reports
+		read    *adminv1.SecretUse
+		want    string
+		silent  string
+	}{
+		"old ones come first": {reports: reports{open(current, old)}, want: "web old 2 x1; web current 3 x1"},
+		"a read does not hide an old version": {
+			reports: reports{open(old)}, read: read("web", "a", 0), want: "web old 2 x1",
+		},
+		"an agent at two members counts once": {
+			reports: reports{open(current), open(current)}, want: "web current 3 x1",
+		},
+		"the same number of an earlier secret": {reports: reports{open(remade)}, want: "web old 3 x1"},
+		"a holder that has lost its access":    {reports: reports{open(has("job", "two"))}, want: "job old 2 x1"},
+		"a workload that never had the secret": {reports: reports{open(has("job", "guessed"))}},
+		"an exec that does not tell": {
+			reports: reports{open(has("web", ""))}, want: "web unknown 0 x1", silent: "does not report which version",
+		},
+		"a Vault client": {read: read("web", "vault", 0), want: "web unknown 0 x0"},
+		"a one-off read": {reports: reports{open()}, read: read("web", "a", 0), want: "web unknown 0 x0"},
+		"a disconnected agent": {
+			reports: reports{ended(1000*time.Hour, current)}, want: "web silent 3 x1", silent: "not connected",
+		},
+		"a disconnected agent that held nothing": {
+			reports: reports{ended(time.Hour)}, read: read("web", "a", 2*time.Hour), want: "web unknown 0 x0",
+		},
+		"a read after the last report": {
+			reports: reports{ended(time.Hour)}, read: read("web", "a", time.Minute), want: "web unknown 0 x0",
+			silent: "not connected",
+		},
+		"an agent that the members have forgotten": {
+			read: read("web", "a", time.Hour), want: "web unknown 0 x0", silent: "not connected",
+		},
+		"an agent that has moved on": {
+			reports: reports{ended(time.Hour, old), open(current)}, want: "web current 3 x1",
+		},
+		"a later report at another member": {reports: reports{ended(2*time.Hour, old), ended(time.Hour)}},
+		"an agent that has just handed over": {
+			reports: reports{ended(time.Second, old), open()}, want: "web silent 2 x1", silent: "just started",
+		},
+		"a restarted agent before its programs are back": {
+			reports: reports{ended(time.Hour, old), starting(open())}, want: "web silent 2 x1", silent: "just started",
+		},
+		"a restarted agent with one of its programs": {
+			reports: reports{starting(open(current))}, want: "web current 3 x1", silent: "just started",
+		},
+		"an agent that crashed while it started": {
+			reports: reports{ended(time.Hour, old), starting(ended(time.Minute))}, want: "web silent 2 x1",
+			silent: "not connected",
+		},
+		"a report that was cut": {reports: reports{truncated}, want: "web current 3 x1", silent: "more secrets"},
+		"a banned agent":        {reports: reports{ofBanned}, read: read("web", "banned", 0), want: "web unknown 0 x0"},
+	} {
+		var reads []*adminv1.SecretUse
+		if c.read != nil {
+			reads = append(reads, c.read)
+		}
+		resp := newWorld(c.reports...).ask(t, "key", reads...)
+
+		var rows []string
+		for _, h := range resp.Holders {
+			rows = append(rows, fmt.Sprintf("%s %s %d x%d", h.Id, h.State, h.Version, h.Count))
+		}
+		if got := strings.Join(rows, "; "); got != c.want || resp.NewestVersion != 3 {
+			t.Errorf("%s: holders = %q and newest version = %d, want %q and 3", name, got, resp.NewestVersion, c.want)
+		}
+		silent := strings.Join(resp.Silent, "; ")
+		if (silent == "") != (c.silent == "") || !strings.Contains(silent, c.silent) {
+			t.Errorf("%s: silent = %q, want %q", name, silent, c.silent)
+		}
+	}
+}
+
+func TestAnswerSaysWhatItLacks(t *testing.T) {
+	w := newWorld(open())
+	if resp := w.ask(t, "key"); len(resp.Silent) > 0 || resp.UnheardAgents {
+		t.Errorf("with everybody reporting: %v, want nothing missing", resp)
+	}
+
+	w.members, w.noLeader = []peers.MemberStatus{{ID: "m1"}, {ID: "m2"}}, identity.ErrUnavailable
+	w.agents["b"] = &identity.Agent{ID: "b"}
+	want := []string{
+		"member m1 cannot reach a leader, so the secret may have a newer version",
+		"member m2 (no answer): the holders that its agents report are missing",
+	}
+	if resp := w.ask(t, "key"); !slices.Equal(resp.Silent, want) || !resp.UnheardAgents {
+		t.Errorf("got %v, want unheard agents and %q", resp, want)
+	}
+}
+
+func TestHolderOfADestroyedSecretIsOld(t *testing.T) {
+	resp := newWorld(open(has("web", "three"))).ask(t, "gone")
+	if resp.NewestVersion != 0 || len(resp.Holders) != 1 || resp.Holders[0].State != "old" {
+		t.Errorf("got %v, want one old holder and no newest version", resp)
+	}
+}
+
+func TestLargeAnswerKeepsItsOldHolder(t *testing.T) {
+	w := newWorld()
+	for i := range 30_000 {
+		r := ended(time.Hour, has("web", "three"))
+		r.Agent = fmt.Sprint("agent-", i)
+		w.reports = append(w.reports, r)
+	}
+	w.reports = append(w.reports, open(has("web", "two")))
+
+	resp := w.ask(t, "key")
+	if size := proto.Size(resp); size > 512<<10 || resp.Holders[0].State != "old" || len(resp.Gaps) != 1 {
+		t.Errorf("%d bytes, first holder %v, gaps %q: want a bounded list that begins with the old holder, and a gap",
+			size, resp.Holders[0], resp.Gaps)
+	}
+}
