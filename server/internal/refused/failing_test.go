@@ -205,15 +205,17 @@ func TestAllowedCallOfADeadProgramIsNoSuccess(t *testing.T) {
 	w.want("")
 }
 
-func TestWhatACallerWasNeverAllowedIsNoWarning(t *testing.T) {
+func TestWhatNeverWorkedForAKnownCallerIsNoWarning(t *testing.T) {
 	for name, failure := range map[string]func(*identity.Traffic){
-		"path": request("/admin", unallowed), "port": func(t *identity.Traffic) { unallowed(t); t.Port = 22 },
+		"path":        request("/admin", unallowed),
+		"denied port": func(t *identity.Traffic) { unallowed(t); t.Port = 22 },
+		"closed port": func(t *identity.Traffic) { programDown(t); t.Port = 22 },
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newTwoMembers(t)
 			w.keep(time.Minute, func() { w.a.report(failure) })
 			w.a.report(func(t *identity.Traffic) { t.Parsed = true })
-			w.a.report(request("/orders", allowed))
+			w.a.report(request("/orders", func(t *identity.Traffic) { t.Responses.Observe(0, false) }))
 			w.keep(5*time.Minute, func() { w.a.report(failure) })
 			w.want(checkup.Notice)
 		})

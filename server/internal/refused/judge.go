@@ -85,7 +85,7 @@ func (f *Failing) judge(r *run, e *evidence) *harm {
 		}
 
 		// A caller that goes on calling one port has never had to get through to another.
-		triesOtherPort := r.cause == causeDenied && u.Kind == worked.Pair && at.After(r.times[0])
+		triesOtherPort := r.use.Kind == worked.Port && u.Kind == worked.Pair && at.After(r.times[0])
 		if at.IsZero() || triesOtherPort {
 			continue
 		}

@@ -92,31 +92,38 @@ func (r reader) sees(h *harm) bool {
 	return r.scopes.HasID(u.By) || r.scopes.HasID(u.Of)
 }
 
+// wording holds the parts of a finding that depend on the kind of use.
+type wording struct {
+	subject                  place.Place
+	problem, remedy, command string
+	cause                    cause.Link
+}
+
 func (r reader) describe(h *harm) finding.Finding {
-	var out finding.Finding
+	var w wording
 	switch h.use.Kind {
 	case worked.Identity:
-		out = r.describeIdentity(h)
+		w = r.describeIdentity(h)
 	case worked.Secret:
-		out = r.describeSecret(h)
+		w = r.describeSecret(h)
 	default:
-		out = r.describeCall(h)
+		w = r.describeCall(h)
 	}
 
 	if text := r.describeChange(h); text != "" {
-		out.Problem += ". " + text
+		w.problem += ". " + text
 	}
 
-	out.Severity = checkup.Notice
-	switch {
-	case h.isWarning():
-		out.Severity = checkup.Warning
-	case h.change.kind.isDeliberate():
-		out.Remedy = "if that was intended, no action is needed. Otherwise, " + out.Remedy
-	default:
-		out.Remedy = "if the calls should work, " + out.Remedy
+	severity, condition := checkup.Notice, "if the calls should work, "
+	if h.isWarning() {
+		severity, condition = checkup.Warning, ""
+	} else if h.change.kind.isDeliberate() {
+		condition = "if that was intended, no action is needed. Otherwise, "
 	}
-	return out
+	return finding.Finding{
+		Severity: severity, Subject: w.subject, Problem: w.problem, Remedy: condition + w.remedy,
+		Command: w.command, Cause: w.cause,
+	}
 }
 
 // history says how long the use has failed, and when it last worked.
@@ -128,58 +135,58 @@ func (r reader) history(h *harm) string {
 	return text + " (last success " + prose.Ago(h.workedAt, r.now) + ")"
 }
 
-func (r reader) describeCall(h *harm) finding.Finding {
+func (r reader) describeCall(h *harm) wording {
 	u := h.use
 	what := fmt.Sprintf("all calls from %s to %s on port %d", u.By, u.Of, u.Port)
 	if u.Kind == worked.Request {
 		what = fmt.Sprintf("all requests %s from %s to %s on port %d", quote(u.Detail), u.By, u.Of, u.Port)
 	}
 
-	out := finding.Finding{
-		Subject: place.General("workload " + u.By),
-		Command: "countersign intention traffic --since 1h",
+	out := wording{
+		subject: place.General("workload " + u.By),
+		command: "countersign intention traffic --since 1h",
 	}
 	if u.Kind == worked.Pair { // the audit log has nothing of a call that never reached its destination
-		out.Command = "countersign identity show " + shellword.Quote(u.Of)
+		out.command = "countersign identity show " + shellword.Quote(u.Of)
 	} else if isID(u.Of) {
-		out.Command += " --to " + shellword.Quote(u.Of)
+		out.command += " --to " + shellword.Quote(u.Of)
 	}
 
 	var why string
 	switch h.cause {
 	case causeDenied:
-		why, out.Remedy = "They are denied, and the reason is "+quote(reasontext.Reword(h.reason)), "fix that cause"
+		why, out.remedy = "They are denied, and the reason is "+quote(reasontext.Reword(h.reason)), "fix that cause"
 		if h.reason == intention.ReasonNoRule || h.reason == intention.ReasonDenied {
-			why, out.Remedy = "They are denied, because "+reasontext.Reword(h.reason), "correct the intentions, "+
+			why, out.remedy = "They are denied, because "+reasontext.Reword(h.reason), "correct the intentions, "+
 				"which name the caller's SPIFFE ID and the port of the program behind the proxy"
 			if isID(u.By) && isID(u.Of) {
-				out.Command = fmt.Sprintf("countersign intention explain --from %s --to %s --port %d",
+				out.command = fmt.Sprintf("countersign intention explain --from %s --to %s --port %d",
 					shellword.Quote(u.By), shellword.Quote(u.Of), u.Port)
 			}
 		}
 	case causeProgram:
 		why = "They are allowed, but the program behind the destination's proxy does not answer"
-		out.Subject = place.General("workload " + u.Of)
-		out.Remedy = "start that program, or correct the address that its proxy forwards to (--inbound)"
+		out.subject = place.General("workload " + u.Of)
+		out.remedy = "start that program, or correct the address that its proxy forwards to (--inbound)"
 	case causeOtherID:
 		why = "The destination that the caller's proxy reaches has the SPIFFE ID " + h.otherID + " instead"
-		out.Remedy = "correct the SPIFFE ID or the address in the route of the caller's proxy (--outbound), or the " +
+		out.remedy = "correct the SPIFFE ID or the address in the route of the caller's proxy (--outbound), or the " +
 			"destination's entry"
 	case causeUnreachable:
 		why = "The caller's proxy cannot connect to the destination"
-		out.Remedy = "check that the destination's proxy is running, the address in the route of the caller's proxy " +
+		out.remedy = "check that the destination's proxy is running, the address in the route of the caller's proxy " +
 			"(--outbound), and the network between them. The log of the caller's proxy has the error"
 	default:
 		why = "The caller's proxy reports " + quote(h.reason)
-		out.Remedy = "check that the caller's route (--outbound) leads to the destination's proxy, and that both " +
+		out.remedy = "check that the caller's route (--outbound) leads to the destination's proxy, and that both " +
 			"clocks are correct. The logs of both proxies have the error"
 	}
 
-	out.Problem = what + " have failed " + r.history(h) + ". " + why
+	out.problem = what + " have failed " + r.history(h) + ". " + why
 	return out
 }
 
-func (r reader) describeIdentity(h *harm) finding.Finding {
+func (r reader) describeIdentity(h *harm) wording {
 	failure := refusal{
 		topic: workloadTopic(h.agent, h.selectors), agent: h.agent, selectors: h.selectors,
 		noEntry: h.cause == causeNoEntry,
@@ -198,41 +205,42 @@ func (r reader) describeIdentity(h *harm) finding.Finding {
 	}
 	denied := " has been denied " + what + " " + r.history(h)
 
-	out := finding.Finding{
-		Subject: where,
-		Problem: who + denied + ". The error is " + h.reason,
-		Remedy:  "fix the cause of the error",
-		Cause:   cause.OriginOf(failure.causeKey()),
+	out := wording{
+		subject: where,
+		problem: who + denied + ". The error is " + h.reason,
+		remedy:  "fix the cause of the error",
+		cause:   cause.OriginOf(failure.causeKey()),
 	}
 	if failure.noEntry {
-		out.Problem = who + denied + ". No entry matches it"
-		out.Remedy = "create or correct the workload's entry"
+		out.problem = who + denied + ". No entry matches it"
+		out.remedy = "create or correct the workload's entry"
 		if !r.limited || r.scopes.HasWorkload(h.selectors) {
-			out.Command = explainCommand(failure, r.limited)
+			out.command = explainCommand(failure, r.limited)
 		}
 	}
 	if r.limited && !r.scopes.HasWorkload(h.selectors) { // only its ID is the reader's
-		out.Subject = place.General("workload " + h.success.ID)
-		out.Problem = "a workload that had the SPIFFE ID " + h.success.ID + denied
+		out.subject = place.General("workload " + h.success.ID)
+		out.problem = "a workload that had the SPIFFE ID " + h.success.ID + denied
 	}
 	return out
 }
 
-func (r reader) describeSecret(h *harm) finding.Finding {
+func (r reader) describeSecret(h *harm) wording {
 	name, ids := h.use.Of, strings.Fields(h.use.By)
 	failure := refusal{topic: topic{h.use.By, name}, ids: ids, missing: h.cause == causeMissing}
 
-	out := withoutSecret(failure, !r.limited || r.scopes.HasSecret(name))
-	out.Problem = strings.Join(ids[:min(len(ids), maxIDs)], " or ") + " has been unable to read the secret " +
+	notice := withoutSecret(failure, !r.limited || r.scopes.HasSecret(name))
+	out := wording{subject: notice.Subject, command: notice.Command}
+	out.problem = strings.Join(ids[:min(len(ids), maxIDs)], " or ") + " has been unable to read the secret " +
 		quote(name) + " " + r.history(h) + ". The error is " + h.reason
-	out.Cause = cause.OriginOf(failure.causeKey())
+	out.cause = cause.OriginOf(failure.causeKey())
 	switch {
 	case failure.missing && !secret.Reserved(name):
-		out.Remedy = "put a new version of the secret"
+		out.remedy = "put a new version of the secret"
 	case h.change.kind == noChange || failure.missing:
-		out.Remedy = "fix the cause of the error"
+		out.remedy = "fix the cause of the error"
 	default:
-		out.Remedy = "let a policy allow the workload's present SPIFFE ID to read the secret"
+		out.remedy = "let a policy allow the workload's present SPIFFE ID to read the secret"
 	}
 	return out
 }
