@@ -179,7 +179,7 @@ func serverGroup(pkg string) int {
 	switch {
 	case within(name, "rpc mtls peers rollcall crosscert"):
 		return serverCalls
-	case within(name, "access clock usage holders copies refused checkup checks logsearch nodenames nodecerts"),
+	case within(name, "access clock usage holders copies worked refused checkup checks logsearch nodenames nodecerts"),
 		within(name, "dependencies distinct rootban entrydigest defaultid"):
 		return serverSupport
 	case within(name, "view effects write gather census losses joined"):
