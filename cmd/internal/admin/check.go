@@ -32,6 +32,10 @@ Every member checks the permissions of its files, and whether its certificates a
 own machine, the command reads the configuration (-c) and checks those files even if the member is down. It also checks
 whether an agent on that machine could read the member's keys.
 
+If an agent is set up on this machine, the command also examines the machine: the agent and its connection, the
+Workload API's sockets, and the enabled services for proxies and files. That needs no admin role. With -c, those
+findings are notices. If no member or login is configured there, only the machine is examined, and not the cluster.
+
 A call, an identity or a secret that worked in the last day, and has only failed for two minutes, is a warning. Notices
 name the other workloads and agents that keep being refused. Anybody can cause such a refusal, and many are intended,
 so they do not change the exit code.
@@ -43,24 +47,33 @@ Each finding has a severity (error, warning or notice), and says what is wrong a
 cause are shown together. Use -o wide to see all their details and the checks that ran, or -o json for a flat list. To
 hide findings that you accept, pass the name shown in brackets to --ignore.
 
-The last line gives the verdict. The exit code is 1 if there is an error or a warning, 5 if no member answers, and
-otherwise 0. If this machine's server.yaml is not the one that the package installed, the command never falls back to
-"countersign dev", so it fails while that member is down.`,
+The last line gives the verdict, and says what was examined. The exit code is 1 if there is an error or a warning, 5 if
+a member should answer and none does, and otherwise 0. If this machine's server.yaml is not the one that the package
+installed, the command never falls back to "countersign dev", so it fails while that member is down.`,
 		Example: `  countersign check
   countersign check -c /etc/countersign/server.yaml -o json
   countersign check --member ca-1.example.org:8443 --ignore kek,backups`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			r := &check.Report{Examined: []string{}, Findings: []check.Finding{}}
-			if err := r.ExamineLocal(file, len(a.target.Remote()) > 0); err != nil {
-				return err
-			}
 			if !cmd.Flag("timeout").Changed {
 				a.timeout = time.Minute // the check waits for members that are down, and for agents
 			}
 			a.target.MemberFile = cmp.Or(file, config.DefaultServerFile)
-			stop := working(cmd.ErrOrStderr(), "checking")
-			asked := a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error { return r.AskMember(ctx, c) })
-			stop()
+
+			r := &check.Report{Examined: []string{}, Findings: []check.Finding{}}
+			r.ExamineMachine(cmd.Context(), file != "")
+			var asked error
+			// An agent's machine has the package's server.yaml too, but that names no member whose files matter.
+			if !r.ExaminedMachine || file != "" || a.target.ExpectsMember() {
+				if err := r.ExamineLocal(file, len(a.target.Remote()) > 0); err != nil {
+					return err
+				}
+				stop := working(cmd.ErrOrStderr(), "checking")
+				asked = a.connect(cmd, func(ctx context.Context, c *grpc.ClientConn) error {
+					return r.AskMember(ctx, c)
+				})
+				stop()
+			}
+
 			for _, name := range ignore {
 				if !r.IsCheck(name) {
 					cli.Messagef(cmd.ErrOrStderr(), "Note: --ignore %q has no effect, because no check has that name. "+
@@ -103,8 +116,8 @@ func findingsTable(r *check.Report, wide bool) (t cli.Table) {
 		lines = append(lines, dependencyLines(r.Dependencies)...)
 		lines = append(lines, wrap("Checks run: ", "  ", strings.Join(r.Examined, ", "))...)
 	}
-	if r.Member != "" { // otherwise no member has answered, and the error that says so is the verdict
-		lines = append(lines, r.Summary())
+	if last := r.LastLine(); last != "" {
+		lines = append(lines, oneLine(last))
 	}
 	for _, line := range lines {
 		t.Rows = append(t.Rows, []string{line})

@@ -5,9 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net"
-	"net/http"
 	"net/netip"
 	"net/url"
 	"os"
@@ -18,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/localsocket"
 	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -78,12 +77,12 @@ func healthCommand() *cobra.Command {
 }
 
 func checkHealth(ctx context.Context, cmd *cobra.Command, addr string) *healthReport {
-	ready, text, err := askReady(ctx, addr)
+	ready, text, err := localsocket.AskReady(ctx, addr)
 	if errors.Is(err, syscall.ECONNREFUSED) && !cmd.Flags().Changed("address") {
 		if dev := devHealthAddress(config.DefaultAgentSocket, "/etc/countersign/agent.yaml"); dev != "" {
 			addr = dev
 			cli.Linef(cmd.ErrOrStderr(), `Checking the agent of "countersign dev" at %s`, addr)
-			ready, text, err = askReady(ctx, addr)
+			ready, text, err = localsocket.AskReady(ctx, addr)
 		}
 	}
 
@@ -103,22 +102,6 @@ func checkHealth(ctx context.Context, cmd *cobra.Command, addr string) *healthRe
 		}
 	}
 	return report
-}
-
-func askReady(ctx context.Context, addr string) (ready bool, text string, err error) {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/ready", nil)
-	if err != nil {
-		return false, "", err
-	}
-	client := http.Client{Timeout: 5 * time.Second}
-	res, err := client.Do(req)
-	if err != nil {
-		return false, "", err
-	}
-	defer res.Body.Close()
-
-	body, err := io.ReadAll(io.LimitReader(res.Body, 64<<10))
-	return res.StatusCode == http.StatusOK, strings.TrimSpace(string(body)), err
 }
 
 // devHealthAddress returns the health address of the agent that the other commands would use, if that is the agent of

@@ -41,8 +41,13 @@ func show(ctx context.Context, unitName string) unit {
 	if err != nil {
 		return nil
 	}
+	return parseUnit(string(out))
+}
+
+// parseUnit reads what "systemctl show" prints for one unit.
+func parseUnit(text string) unit {
 	u := unit{}
-	for line := range strings.Lines(string(out)) {
+	for line := range strings.Lines(text) {
 		key, value, _ := strings.Cut(strings.TrimSpace(line), "=")
 		u[key] = value
 	}

@@ -24,6 +24,12 @@ func TestPackage(t *testing.T) {
 	runPackageSteps(t, "deb", "migration", "deb")
 }
 
+// TestCheckOnAgentMachine breaks the agent and the services of a machine without a member, and has an ordinary user run
+// check there.
+func TestCheckOnAgentMachine(t *testing.T) {
+	runPackageSteps(t, "deb", "agent_machine")
+}
+
 // TestPackageOtherFormats goes on with the tarball, the .rpm, and a member that joins.
 func TestPackageOtherFormats(t *testing.T) {
 	harness.Slow(t, "apt:rpm")

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"countersign.io/countersign/cmd/internal/admin/setup"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/network/peercred"
 )
@@ -18,7 +19,7 @@ import (
 // because a drop-in or a pending restart can make that differ from the package's unit.
 func examineAgent(r *Report, c *config.Server) {
 	socket := config.DefaultAgentSocket
-	if agent, err := config.LoadAgent("/etc/countersign/agent.yaml"); err == nil {
+	if agent, err := config.LoadAgent(setup.AgentFile); err == nil {
 		socket = agent.Socket
 	}
 	conn, err := net.DialTimeout("unix", socket, time.Second)

@@ -1,5 +1,6 @@
 // Package check examines an installation for countersign check and the console. It joins the findings of a member with
-// those of the caller's machine: its clock, and the files of a member that is installed on it, which may be down.
+// those of the caller's machine: its clock, the files of a member that is installed on it, which may be down, and its
+// agent and services.
 package check
 
 import (
@@ -31,6 +32,9 @@ type Report struct {
 	Examined    []string  `json:"examined"`
 	Findings    []Finding `json:"findings"`
 	Ignored     int       `json:"ignored,omitempty"`
+
+	ExaminedCluster bool `json:"examined_cluster"` // a member has answered
+	ExaminedMachine bool `json:"examined_machine"` // the caller's machine has an agent
 
 	Dependencies []Dependency `json:"dependencies,omitempty"`
 	received     []*adminv1.Dependency
@@ -85,7 +89,7 @@ func (r *Report) AskMember(ctx context.Context, conn grpc.ClientConnInterface) e
 	if err != nil {
 		return err
 	}
-	r.TrustDomain, r.Member = res.TrustDomain, res.MemberId
+	r.TrustDomain, r.Member, r.ExaminedCluster = res.TrustDomain, res.MemberId, true
 	r.Examined = append(r.Examined, res.Examined...)
 	r.merge(res.Findings)
 	r.setDependencies(res.Dependencies)
@@ -192,6 +196,8 @@ func (r *Report) breakdown() string {
 	for _, kind := range []struct{ check, about string }{
 		{"refused-workloads", "refused workloads"}, {"refused-agents", "refused agents"},
 		{"agent-labels", "missing agent labels"}, {"unloaded-settings", "unloaded settings"},
+		{"machine-agent", "this machine's agent"}, {"machine-services", "this machine's services"},
+		{"machine-sockets", "this machine's sockets"},
 	} {
 		n := 0
 		for _, p := range problems {

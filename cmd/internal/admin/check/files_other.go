@@ -3,6 +3,7 @@
 package check
 
 import (
+	"context"
 	"fmt"
 
 	"countersign.io/countersign/identity"
@@ -16,3 +17,6 @@ func (r *Report) ExamineLocal(file string, _ bool) error {
 	}
 	return nil
 }
+
+// ExamineMachine has nothing to examine on a system where no agent runs.
+func (r *Report) ExamineMachine(context.Context, bool) {}

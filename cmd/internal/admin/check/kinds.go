@@ -62,6 +62,13 @@ var Kinds = []Kind{
 			"beside the backups"},
 	{"files", "", "a member's files that other users of its machine can read or change"},
 	{"agent-here", "", "an agent on this machine that could read the member's keys"},
+	{"machine-agent", "",
+		"an agent on this machine that is down, reaches no member, or is degraded; mistakes in its `agent.yaml`"},
+	{"machine-services", "",
+		"services `countersign-proxy@USER` and `countersign-files@USER` on this machine that are enabled or started, " +
+			"but are stopped, not ready or degraded"},
+	{"machine-sockets", "",
+		"Workload API sockets in `agent.yaml` or `SPIFFE_ENDPOINT_SOCKET` that you cannot connect to"},
 	{"backups", "countersign status",
 		"backups that are old or missing, lack a key or a revocation, or depend on a key that is lost with its " +
 			"member; a key file that overrides the cluster's backup key; a backup target that cannot be used"},

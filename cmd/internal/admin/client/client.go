@@ -193,6 +193,12 @@ func AdminSocket(explicit string) (string, error) {
 	if found, ok := localsocket.Find(candidates); ok {
 		return found, nil
 	}
+	// A member that somebody starts on an agent's machine would create a CA of its own, and answer for the cluster.
+	if agentConfigured() && !memberConfigured(config.DefaultServerFile) {
+		return "", fmt.Errorf("%w: no admin socket found at %s, because this machine is set up as an agent. Run the "+
+			"command on a member's machine, or connect to the cluster with \"countersign login\" or --member",
+			identity.ErrUnavailable, typed.Or(candidates))
+	}
 	return "", fmt.Errorf("%w: no admin socket found at %s. Start a member, or give the path of its socket with "+
 		"--socket",
 		identity.ErrUnavailable, typed.Or(candidates))

@@ -26,6 +26,22 @@ func (t Target) localSocket() (string, error) {
 	return socket, nil
 }
 
+// ExpectsMember reports whether a member should answer: a flag, a variable or a login names one, MemberFile configures
+// one, or one runs on this machine. It is also true if those settings are wrong, which Dial reports.
+func (t Target) ExpectsMember() bool {
+	login, err := t.ContextName()
+	flags := cmp.Or(t.Socket, t.SVID, t.Key, t.Bundle, t.As) != "" || len(t.Members) > 0
+	if err != nil || login != "" || flags || MemberVariable() != "" || memberConfigured(t.MemberFile) {
+		return true
+	}
+
+	socket, err := AdminSocket("")
+	if socket == config.FormerAdminSocket { // the agent has that directory too, so a closed one shows no member
+		_, err = os.Stat(socket)
+	}
+	return err == nil && mayListen(socket)
+}
+
 func isMissing(path string) bool {
 	_, err := os.Stat(path)
 	return errors.Is(err, fs.ErrNotExist)

@@ -4,3 +4,5 @@ package client
 
 // memberConfigured is false, because members run only on Linux.
 func memberConfigured(string) bool { return false }
+
+func agentConfigured() bool { return false }

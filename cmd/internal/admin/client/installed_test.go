@@ -89,3 +89,33 @@ func TestStartAdvice(t *testing.T) {
 		}
 	}
 }
+
+func TestExpectsMember(t *testing.T) {
+	if !isMissing(defaultSocket()) {
+		t.Skip("a member runs on this machine")
+	}
+	variables := []string{"COUNTERSIGN_ADMIN_SOCKET", "COUNTERSIGN_MEMBER", ContextVariable}
+	for _, name := range append(variables, "XDG_CONFIG_HOME") {
+		t.Setenv(name, "")
+	}
+	t.Setenv("HOME", t.TempDir())
+
+	packaged, edited, _ := memberFiles(t)
+	if (Target{MemberFile: packaged}).ExpectsMember() {
+		t.Error("the package's server.yaml counts as a member")
+	}
+	for _, target := range []Target{
+		{MemberFile: edited}, {Socket: "absent"}, {Members: []string{"ca-1"}}, {Context: "prod"}, {SVID: "dir"},
+	} {
+		if !target.ExpectsMember() {
+			t.Errorf("%+v expects no member", target)
+		}
+	}
+	for _, name := range variables {
+		t.Setenv(name, "x")
+		if !(Target{}).ExpectsMember() {
+			t.Errorf("no member is expected with $%s", name)
+		}
+		t.Setenv(name, "")
+	}
+}

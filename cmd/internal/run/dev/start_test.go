@@ -167,7 +167,7 @@ func TestCheckPassesAfterATaintingRotation(t *testing.T) {
 	})
 
 	// The manual's table comes from check.Kinds, which must name exactly the checks that exist.
-	made := append(r.Examined, "agent-here") // of a member's own machine
+	made := append(r.Examined, "agent-here", "machine-agent", "machine-services", "machine-sockets") // of the command
 	var listed []string
 	for _, k := range check.Kinds {
 		listed = append(listed, k.Name)
