@@ -11,8 +11,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	meshstatus "countersign.io/countersign/cmd/internal/mesh/status"
+	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/internal/task/idle"
 )
 

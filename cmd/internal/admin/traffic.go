@@ -16,10 +16,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/mesh/callers"
-	"countersign.io/countersign/cmd/internal/mesh/simulate"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/internal/mesh/simulate"
 )
 
 // trafficTimeout replaces the default of --timeout, because members read a day of their audit logs.

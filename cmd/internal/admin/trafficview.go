@@ -7,8 +7,8 @@ import (
 
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/mesh/simulate"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/simulate"
 	"countersign.io/countersign/internal/text/auditwords"
 )
 

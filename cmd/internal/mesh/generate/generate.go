@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/api/words"
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/callers"
 )
 
 // Why a call gets no intention. Each is the heading of a list in the file.

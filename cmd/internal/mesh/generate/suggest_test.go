@@ -4,8 +4,8 @@ import (
 	"regexp"
 	"testing"
 
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/callers"
 )
 
 func TestPlaintextCallersAreOnlySuggested(t *testing.T) {

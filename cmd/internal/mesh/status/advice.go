@@ -8,8 +8,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/mesh"
 )
 

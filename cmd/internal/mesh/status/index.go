@@ -9,8 +9,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/internal/mesh/hostnames"
 )
 

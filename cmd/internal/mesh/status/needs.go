@@ -5,9 +5,9 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/callers"
 )
 
 // This file reports the plaintext calls whose next connection uses mutual TLS.

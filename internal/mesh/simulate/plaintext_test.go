@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/callers"
 )
 
 func TestNextConnectionOfAPlaintextCaller(t *testing.T) {

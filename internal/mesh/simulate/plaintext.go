@@ -3,8 +3,8 @@ package simulate
 import (
 	"slices"
 
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/callers"
 )
 
 const whyCaller = "the caller's SPIFFE ID is unknown, because it has no pod now or is outside your scope"

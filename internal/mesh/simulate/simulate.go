@@ -8,9 +8,9 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
+	"countersign.io/countersign/internal/mesh/callers"
 )
 
 // Why the records cannot tell.

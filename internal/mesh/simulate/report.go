@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/cmd/internal/mesh/callers"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/internal/mesh/rulefile"
 )
 
