@@ -419,8 +419,8 @@ func TestControllersGetNoWarnings(t *testing.T) {
 }
 
 func TestExamineFindsStoredRecords(t *testing.T) {
-	w := newWorld(t, store.Level, "entry good web k8s:ns:a", "rule good allow web db", "secret shop/key",
-		"policy shop/ web allow read")
+	w := newWorld(t, store.Level, "entry good web k8s:ns:a", "entry db db k8s:ns:b", "rule good allow web db",
+		"secret shop/key", "policy shop/ web allow read")
 	examine := func() (out []string) {
 		for _, run := range []func(context.Context, *checkup.Report){
 			w.ExamineEntries, w.ExamineRules, w.ExaminePolicies,

@@ -21,11 +21,12 @@ const maxFindings = 7
 type findings struct {
 	*plan
 	report *checkup.Report
-	counts map[string]int // by severity
+	counts map[string]int            // by severity
+	issued map[identity.Pattern]bool // a cache of isIssued
 }
 
 func (p *Planner) newFindings(ctx context.Context, x *checkup.Report) *findings {
-	f := &findings{p.newPlan(), x, map[string]int{}}
+	f := &findings{p.newPlan(), x, map[string]int{}, map[identity.Pattern]bool{}}
 	f.scopes, _ = scope.From(ctx)
 	return f
 }
@@ -95,7 +96,7 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 	f.reportCrossing(ctx, crossing)
 }
 
-// ExamineRules reports the stored intentions that have no effect, or that override others.
+// ExamineRules reports the stored intentions that have no effect, that override others, or that allow an unissued ID.
 func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 	f := p.newFindings(ctx, x)
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
@@ -104,7 +105,12 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 			if !f.enforced(r) || f.skips(r) {
 				continue
 			}
-			if f.examineRule(r); len(f.Warnings) > 0 {
+			f.examineRule(r)
+			if r.Action == identity.Allow {
+				f.noteUnissued("intention", r.From)
+				f.noteUnissued("intention", r.To)
+			}
+			if len(f.Warnings) > 0 {
 				f.flush(ctx, r,
 					todo(r.ManagedBy, "if that is not intended, update or delete the intention. Use --dry-run to see "+
 						"who would gain access"), "countersign intention show "+r.ID)
@@ -115,7 +121,7 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 	f.summarize(ctx, "intentions")
 }
 
-// ExaminePolicies reports the stored secret policies that have no effect, or that override others.
+// ExaminePolicies is ExamineRules for the stored secret policies.
 func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
 	f := p.newFindings(ctx, x)
 	for _, policy := range p.cfg.State.SecretPolicies() {
@@ -125,7 +131,11 @@ func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
 		if f.skips(&policy) {
 			continue
 		}
-		if f.examinePolicy(&policy); len(f.Warnings) > 0 {
+		f.examinePolicy(&policy)
+		if !policy.Deny {
+			f.noteUnissued("policy", policy.ID)
+		}
+		if len(f.Warnings) > 0 {
 			f.flush(ctx, &policy,
 				"if that is not intended, set the correct policy first, and then delete this one. Use --dry-run to "+
 					"see who would gain access",

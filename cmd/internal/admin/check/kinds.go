@@ -99,9 +99,11 @@ var Kinds = []Kind{
 	{"scopes", "countersign scope list",
 		"orphaned records, which still apply although no team can manage them any more"},
 	{"intentions", "countersign intention list",
-		"intentions that have no effect or override others, and limits that are nearly reached"},
+		"intentions that have no effect, override others or allow an ID that nothing issues, and limits that are " +
+			"nearly reached"},
 	{"secrets", "countersign secret list",
-		"secret policies that have no effect or override others, limits that are nearly reached, secrets that " +
+		"secret policies that have no effect, override others or allow an ID that nothing issues, " +
+			"limits that are nearly reached, secrets that " +
 			"have expired or will soon, versions that exceed max_secret_ttl, " +
 			"cached values served after an error, and lost versions of Kubernetes " +
 			"encryption keys"},
