@@ -38,6 +38,7 @@ import (
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/internal/inuse"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
@@ -190,6 +191,7 @@ type State interface {
 	export.State
 	home.State
 	insight.State
+	inuse.State
 	issuance.State
 	joined.State
 	losses.State

@@ -42,6 +42,7 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/internal/inuse"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
@@ -92,6 +93,7 @@ type Server struct {
 	copies     *copies.Service
 	holdings   *secretholders.Service
 	gather     *gather.Service
+	inUse      *inuse.Service
 	refused    *refused.Tracker
 	failing    *refused.Failing
 	worked     *worked.Memory

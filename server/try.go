@@ -143,6 +143,7 @@ func (s *Server) addSecretTrials(t trials) {
 			}
 			return "secret " + r.Name + " would be destroyed, with all its versions"
 		})
+	s.addReadersToDestroy(t)
 	addTrial(t, adminv1.Transit_CreateTransitKey_FullMethodName, s.transit.CreateTransitKey,
 		says[*adminv1.CreateTransitKeyRequest]("transit key %s would be created"))
 	addTrial(t, adminv1.Transit_RotateTransitKey_FullMethodName, s.transit.RotateTransitKey,

@@ -40,6 +40,7 @@ import (
 	"countersign.io/countersign/server/internal/debugging"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
+	"countersign.io/countersign/server/internal/inuse"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/kubedrift"
 	"countersign.io/countersign/server/internal/logsearch"
@@ -180,11 +181,15 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.gather = gather.New(demand(m, gather.Config{
 		Self: c.Self, Cluster: cluster, Workloads: s.push, Checks: s.checksForOtherMember, Probes: c.Probes.Monitor,
 	}))
+	s.inUse = inuse.New(demand(m, inuse.Config{
+		Self: c.Self, Cluster: cluster, State: c.State, Worked: s.worked, Workloads: s.push.WorkloadsWith,
+		IssuerFor: s.issuerFor,
+	}))
 	s.planner = effects.New(demand(m, effects.Config{
 		Self: c.Self, State: c.State, Count: s.gather.Count, Federation: s.partners.EntryWarnings,
 		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier, Development: c.Development,
 		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
-		Leases:         c.State.Leases,
+		Leases:         c.State.Leases, InUse: s.inUse.Assess,
 		ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
 			return s.databases.ListLeases(ctx, r)
 		},
@@ -471,6 +476,7 @@ func (s *Server) registerServices() {
 		memberv1.RegisterSecretHoldersServer(g, s.holdings)
 		memberv1.RegisterGatherServer(g, s.gather)
 		memberv1.RegisterOutcomesServer(g, s.failing)
+		memberv1.RegisterInUseServer(g, s.inUse)
 		memberv1.RegisterAuditLogServer(g, auditAPIs{exportCalls: s.export})
 		memberv1.RegisterEventsServer(g, insightAPIs{insightCalls: s.insight})
 		memberv1.RegisterACMEPeersServer(g, s.accounts)

@@ -184,7 +184,7 @@ func serverGroup(pkg string) int {
 		return serverSupport
 	case within(name, "view effects write gather census losses joined"):
 		return serverChanges
-	case within(name, "secrets databases transit accounts apply insight kubedrift"):
+	case within(name, "secrets databases transit accounts apply insight inuse kubedrift"):
 		return serverCompound
 	case name == "server":
 		return serverWiring

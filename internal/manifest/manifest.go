@@ -35,6 +35,19 @@ type Record struct {
 	Accept []string // the names of its warnings that do not stop a strict change; it is not stored
 }
 
+// maxPlace bounds the place of a record in a member's answers and audit records, in bytes.
+const maxPlace = 256
+
+// ShortPlace returns a place as a member repeats it: printable, and of a long one only the end, which has the file's
+// name and the line.
+func ShortPlace(place string) string {
+	place = identity.Printable(place)
+	if over := len(place) - maxPlace; over > 0 {
+		return "..." + strings.ToValidUTF8(place[over+len("..."):], "")
+	}
+	return place
+}
+
 // Kind describes the file form of one type of record.
 type Kind struct {
 	Name string // of its list in a file

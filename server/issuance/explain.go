@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// This file answers package insight with the steps of issuance itself.
+// This file answers packages insight and inuse with the steps of issuance itself.
 
 // ServedIDs is ExpectedIDs without the IDs that a block withholds.
 func (s *Service) ServedIDs(sel []identity.Selector) []string {
@@ -52,4 +52,11 @@ func (s *Service) Withheld(e *identity.Entry, id spiffeid.ID) error {
 		return surplus
 	}
 	return s.cfg.CA.CheckNames(g.issuance())
+}
+
+// With returns a Service that only decides, and goes by other records, such as those after a planned change.
+func (s *Service) With(state State, access Access, providers Providers) *Service {
+	cfg := s.cfg
+	cfg.State, cfg.Access, cfg.Providers = state, access, providers
+	return &Service{cfg: cfg}
 }

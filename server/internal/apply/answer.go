@@ -2,6 +2,7 @@ package apply
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"regexp"
@@ -13,6 +14,7 @@ import (
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/view"
 )
 
 // describe copies the report of a checked change into the answer, and marks the warnings that are accepted.
@@ -99,6 +101,18 @@ func (x *run) answer(err error) *adminv1.ApplyResponse {
 		out.Changes = append(out.Changes, c.RecordChange)
 	}
 	return out
+}
+
+// inUse says what the changes of a diff would cut. A reader may send records of any scope. Those outside the reader's
+// own are left out, because their effects would show which selectors and intentions other teams' workloads have.
+func (x *run) inUse(ctx context.Context) *adminv1.InUse {
+	var changes []view.Change
+	for _, c := range x.changes {
+		if c.records.New == nil || x.sees(c.records.New) {
+			changes = append(changes, c.records)
+		}
+	}
+	return x.cfg.Planner.InUse(ctx, x.cfg.Writes.View(changes))
 }
 
 // randomKey matches the keys that a member chooses.

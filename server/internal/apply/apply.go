@@ -252,6 +252,9 @@ func (s *Service) runInTurn(ctx context.Context, memory *lease, options *adminv1
 			rpc.About(ctx, "", x.details()...)
 		}
 		answer := x.answer(err)
+		if dry && len(answer.GetChanges()) > 0 {
+			answer.InUse = x.inUse(ctx)
+		}
 		// The next call begins while this one sends, for as long as its client takes.
 		sending := received + answerCost(answer)
 		memory.shrinkTo(sending)
@@ -292,7 +295,7 @@ func receive(stream applyStream, memory *lease) (options *adminv1.ApplyOptions, 
 			if err != nil {
 				return nil, nil, fmt.Errorf("%s: %w", rpc.ShortText(w.Place), err)
 			}
-			r.Place = shortPlace(r.Place)
+			r.Place = manifest.ShortPlace(r.Place)
 			records = append(records, r)
 		}
 	}
@@ -302,14 +305,6 @@ func receive(stream applyStream, memory *lease) (options *adminv1.ApplyOptions, 
 			identity.ErrInvalid)
 	}
 	return options, records, checkOptions(options)
-}
-
-// shortPlace keeps the end of a long place, which has the file's name and the line.
-func shortPlace(place string) string {
-	if over := len(place) - rpc.MaxText; over > 0 {
-		place = "..." + place[over+len("..."):]
-	}
-	return rpc.ShortText(place)
 }
 
 func checkOptions(o *adminv1.ApplyOptions) (err error) {
@@ -360,5 +355,6 @@ func send(stream applyStream, answer *adminv1.ApplyResponse) error {
 		return err
 	}
 	m.Unchanged, m.Revision, m.UnlistedKnown = answer.Unchanged, answer.Revision, answer.UnlistedKnown
+	m.InUse = answer.InUse
 	return stream.Send(m)
 }

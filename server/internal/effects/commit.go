@@ -13,8 +13,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/gather"
@@ -96,10 +98,22 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 		ctx = txn.Require(ctx, slices.Concat(txn.Required(ctx), report.Basis))
 	}
 	err := write(stranded.With(ctx, report.Stranded))
+	if tried && errors.Is(err, txn.ErrTried) {
+		report.InUse = p.InUse(ctx, v)
+	}
 	if mode != "" && (err == nil || errors.Is(err, txn.ErrTried)) {
 		send(ctx, report)
 	}
 	return err
+}
+
+// InUse says what the changes of a view would cut, if the caller has asked for that. Only a preview may call it. A real
+// change must not wait for other members, and what runs at the moment must not decide whether it is made.
+func (p *Planner) InUse(ctx context.Context, v *view.View) *adminv1.InUse {
+	if !callmeta.AsksInUse(ctx) {
+		return nil
+	}
+	return p.cfg.InUse(ctx, v)
 }
 
 // RefuseIfStrict returns the error of a strict change that has warnings, and otherwise nil. A change that takes another

@@ -38,6 +38,8 @@ type Config struct {
 	State State
 	// Count counts running workloads at all members.
 	Count func(context.Context, gather.Query) gather.Counts
+	// InUse says what workloads use, and would lose by the changes of a view. It returns nil if they take nothing away.
+	InUse func(context.Context, *view.View) *adminv1.InUse
 	// Federation returns the parts of an entry's federates_with that have no effect.
 	Federation func(*identity.Entry) []string
 	// Providers returns what is wrong with an entry for an identity provider's tokens.

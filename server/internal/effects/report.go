@@ -62,6 +62,8 @@ type Report struct {
 	Basis []txn.Record
 	// Stranded is stored with the change, so that check goes on reporting these records.
 	Stranded []stranded.Note
+	// InUse is set only in a preview: see Planner.InUse.
+	InUse *adminv1.InUse
 }
 
 // sentence formats a text. It cuts out the middle of one that is too long, because advice comes last.
@@ -221,7 +223,7 @@ func (r *Report) texts(wanted func(Warning) bool) (out []string) {
 func (r *Report) Response(summary ...string) *adminv1.PreviewResponse {
 	out := &adminv1.PreviewResponse{
 		Effects: slices.Concat(summary, r.Summary, r.Gains, r.Losses), Gains: r.Gains, Losses: r.Losses,
-		Warnings: r.Texts(),
+		Warnings: r.Texts(), InUse: r.InUse,
 	}
 	for _, w := range r.Warnings {
 		out.NamedWarnings = append(out.NamedWarnings, &adminv1.Warning{

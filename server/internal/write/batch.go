@@ -68,6 +68,7 @@ func (b *Batch) Add(ctx context.Context, t *txn.Txn, c *Change, strict, offline 
 }
 
 // Judge authorizes changes that are neither checked nor written, and sets their reports. One without records has none.
+// The first report also says what all changes together would cut.
 func (p *Path) Judge(ctx context.Context, changes []*Change) error {
 	records := make([]view.Change, len(changes))
 	for i, c := range changes {
@@ -82,6 +83,9 @@ func (p *Path) Judge(ctx context.Context, changes []*Change) error {
 			return fmt.Errorf("change %d: %w", i+1, err)
 		}
 		c.Report = b.judge(c.Change)
+	}
+	if len(changes) > 0 {
+		changes[0].Report.InUse = p.cfg.Planner().InUse(ctx, b.view)
 	}
 	return nil
 }
