@@ -56,6 +56,23 @@ func (in *Input) Read(name string, data []byte) {
 	}
 }
 
+// HasOtherKinds reports whether a file has a list that package rulefile cannot read, such as entries.
+func HasOtherKinds(data []byte) (found bool) {
+	keys := []string{"$schema"}
+	for _, k := range Kinds() {
+		if k != &intentions {
+			keys = append(keys, k.Name)
+		}
+	}
+
+	// The reader that the caller chooses reports the faults.
+	p := &yamlfile.Reader{Faults: &yamlfile.Faults{}}
+	p.Documents(data, func(n *yaml.Node) {
+		found = found || slices.ContainsFunc(keys, func(key string) bool { return yamlfile.HasKey(n, key) })
+	})
+	return found
+}
+
 // countRecords counts the keys that each entry and each intention has once. The parser needs some 1.5 KiB for a record
 // before it can count them.
 func countRecords(data []byte) (n int) {

@@ -83,6 +83,8 @@ func diffCommand(a *admin) *cobra.Command {
 		Long: `Show what apply would change, and who would gain or lose access. The role reader is enough, and the output names the
 role that a change needs if you could not apply it. The exit code is 0 if nothing would change, and 7 if something would.
 
+The output also names the identities, calls and secrets that are in use and would be cut. That never stops a change.
+
 With -o markdown, the output suits a comment on a pull request. docs/admin/apply.md is the guide.
 
 ` + manifestHelp,
@@ -128,11 +130,8 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		o.AsApply = isDryRun(cmd)
 		dry := diff || o.AsApply
-		switch {
-		case strings.Contains(o.Owner, "@"):
-			return manifest.CheckOwner(o.Owner)
-		case scope != "":
-			o.Owner += "@" + scope
+		if err := limitToScope(o, scope); err != nil {
+			return err
 		}
 		in, err := readFiles(cmd, paths, o.AllowEmpty)
 		if err != nil {
@@ -141,6 +140,9 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 		if len(in.Faults.Lines) > 0 {
 			return a.reportFaults(cmd, append(in.Faults.Lines, a.furtherFaults(cmd, in.Records, o)...),
 				identity.ErrInvalid)
+		}
+		if diff {
+			askInUse(cmd)
 		}
 		answer, err := a.sendManifests(cmd, in.Records, o, dry)
 		if len(answer.GetFaults()) > 0 {
@@ -153,6 +155,17 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 		return err
 	}
 	return cmd
+}
+
+// limitToScope adds the value of --scope, which may be empty, to the options.
+func limitToScope(o *adminv1.ApplyOptions, scope string) error {
+	switch {
+	case strings.Contains(o.Owner, "@"):
+		return manifest.CheckOwner(o.Owner)
+	case scope != "":
+		o.Owner += "@" + scope
+	}
+	return nil
 }
 
 // fileFlags adds what all commands that read the files have. The command must have -o already.

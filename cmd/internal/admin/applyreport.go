@@ -207,6 +207,9 @@ func (r *report) table(to io.Writer) error {
 	for _, line := range r.unlisted() {
 		cli.Linef(w, "Not in the files: %s", line)
 	}
+	for _, line := range inUseLines(r.GetInUse()) {
+		cli.Linef(w, "%s", line)
+	}
 	cli.Linef(w, "%s", r.summary(r.dry))
 	return w.Flush()
 }
@@ -234,6 +237,7 @@ func (r *report) markdown(w io.Writer, refused bool) error {
 	return cli.Markdown(w, title,
 		cli.Section{Title: "Side effects that stop `apply`", Syntax: "text", Lines: messageLines(r.refusing)},
 		cli.Section{Title: "Warnings that stop `--strict`", Syntax: "text", Lines: messageLines(r.blocking)},
+		cli.Section{Title: "What is in use", Syntax: "text", Lines: inUseLines(r.GetInUse())},
 		cli.Section{Title: "Changes", Syntax: "diff", Lines: changes},
 		cli.Section{Title: "Warnings that the files accept", Syntax: "text", Lines: messageLines(r.accepted)},
 		cli.Section{Title: "Other warnings", Syntax: "text", Lines: messageLines(r.others)},

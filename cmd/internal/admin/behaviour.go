@@ -120,6 +120,9 @@ func (a *admin) carryOut(cmd *cobra.Command, args []string, b behaviour, own run
 		}
 	}
 
+	if isDryRun(cmd) {
+		askInUse(cmd)
+	}
 	call := func() error {
 		if callsStrictly(cmd) {
 			a.judge = b.strict

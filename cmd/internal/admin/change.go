@@ -77,7 +77,7 @@ func (a *admin) printChange(cmd *cobra.Command, out outcome, effects *adminv1.Pr
 	warn(cmd, *out.warnings...)
 	if !out.preview {
 		who := whoChanges{effects.GetGains(), effects.GetLosses(), effects.GetNamedWarnings()}
-		out.value = cli.Merged{out.value, who}
+		out.value = withInUse(cli.Merged{out.value, who}, effects.GetInUse())
 	}
 	if out.table == nil {
 		err = a.printIfJSON(cmd, out.value)

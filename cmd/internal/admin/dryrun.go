@@ -50,7 +50,7 @@ func previewTable(res *adminv1.PreviewResponse) cli.Table {
 			t.Rows = append(t.Rows, []string{line})
 		}
 	}
-	t.Rows = append(t.Rows, []string{nothingChanged})
+	t.Rows = append(t.Rows, endOfDryRun(res.InUse)...)
 	return t
 }
 

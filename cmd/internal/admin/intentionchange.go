@@ -210,7 +210,7 @@ func intentionOutcome(cmd *cobra.Command, res *rulefile.Result, conn *client.Rep
 			for _, line := range slices.Concat(conn.Effects.GetGains(), conn.Effects.GetLosses()) {
 				t.Rows = append(t.Rows, []string{line})
 			}
-			t.Rows = append(t.Rows, []string{nothingChanged})
+			t.Rows = append(t.Rows, endOfDryRun(conn.Effects.GetInUse())...)
 		}
 		return t
 	}}

@@ -87,27 +87,47 @@ type rulePlan struct {
 }
 
 // withRulePlan reads a file, compares it with the member's rules, and calls f on the same connection.
-func (a *admin) withRulePlan(cmd *cobra.Command, path string, replaceAll bool,
+func (a *admin) withRulePlan(cmd *cobra.Command, path string,
 	f func(context.Context, *grpc.ClientConn, rulePlan) error) error {
 	data, err := readRuleFile(cmd, path)
 	if err != nil {
 		return err
 	}
+	return a.planRuleFile(cmd, nameOfInput(path), data, false, f)
+}
+
+// nameOfInput returns what messages call the file at a path.
+func nameOfInput(path string) string {
 	if path == "-" {
-		path = "stdin"
+		return "stdin"
 	}
+	return path
+}
+
+// askTrustDomain returns the member's trust domain.
+func (a *admin) askTrustDomain(ctx context.Context, conn *grpc.ClientConn) (spiffeid.TrustDomain, error) {
+	ctx, cancel := a.oneCall(ctx)
+	defer cancel()
+	status, err := adminv1.NewAdminClient(conn).Status(ctx, &adminv1.Empty{})
+	if err != nil {
+		return spiffeid.TrustDomain{}, err
+	}
+	td, err := spiffeid.TrustDomainFromString(status.TrustDomain)
+	if err != nil {
+		return td, fmt.Errorf("reading the member's trust domain: %w", err)
+	}
+	return td, nil
+}
+
+// planRuleFile is withRulePlan for a file that has been read.
+func (a *admin) planRuleFile(cmd *cobra.Command, name string, data []byte, replaceAll bool,
+	f func(context.Context, *grpc.ClientConn, rulePlan) error) error {
 	return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-		statusCtx, cancel := a.oneCall(ctx)
-		defer cancel()
-		status, err := adminv1.NewAdminClient(conn).Status(statusCtx, &adminv1.Empty{})
+		td, err := a.askTrustDomain(ctx, conn)
 		if err != nil {
 			return err
 		}
-		td, err := spiffeid.TrustDomainFromString(status.TrustDomain)
-		if err != nil {
-			return fmt.Errorf("reading the member's trust domain: %w", err)
-		}
-		file, err := rulefile.Parse(td, path, data)
+		file, err := rulefile.Parse(td, name, data)
 		if err != nil {
 			return err
 		}
@@ -135,7 +155,7 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string) (err error) {
 	if err != nil {
 		return err
 	}
-	return a.withRulePlan(cmd, path, false, func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
+	return a.withRulePlan(cmd, path, func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
 		dry := isDryRun(cmd)
 		if err := a.judgeFile(ctx, cmd, conn, p, callsStrictly(cmd)); err != nil {
 			return err
@@ -156,19 +176,21 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string) (err error) {
 				warn(cmd, c.Place+": "+w)
 			}
 		}
+		var inUse *adminv1.InUse
 		switch {
 		case len(p.steps) == 0:
 			t = cli.Table{Rows: [][]string{{"Nothing to change. Intentions that are not in the file are kept"}}}
 		case dry:
-			t.Rows = append(t.Rows, cells(nothingChanged))
+			inUse = p.steps[0].Effects.GetInUse()
+			t.Rows = append(t.Rows, endOfDryRun(inUse)...)
 		case err != nil:
 			err = fmt.Errorf("%w. At least %d of %d changes were made. Run the command again to make the rest",
 				err, len(done), len(p.steps))
 		default:
 			a.confirm("Changed %s", prose.Count(len(done), "intention", "intentions"))
 		}
-		return cmp.Or(err, a.out.Print(cmd.OutOrStdout(), map[string]any{"changes": done, "warnings": p.warnings},
-			func() cli.Table { return t }))
+		value := withInUse(map[string]any{"changes": done, "warnings": p.warnings}, inUse)
+		return cmp.Or(err, a.out.Print(cmd.OutOrStdout(), value, func() cli.Table { return t }))
 	})
 }
 

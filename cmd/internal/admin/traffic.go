@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/mesh/callers"
-	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/mesh/simulate"
 )
 
@@ -108,45 +107,6 @@ In the mesh, (plaintext) marks a caller without a proxy, and (outside) a destina
 	f.add(a, cmd)
 	cmd.Flags().BoolVar(&denied, "denied", false, "only calls that were denied, or that a shadow intention or strict "+
 		"mode would deny")
-	return cmd
-}
-
-func intentionSimulate(a *admin) *cobra.Command {
-	var f trafficFlags
-	cmd := &cobra.Command{
-		Use: "simulate", Short: "Show how a file of intentions would affect the recorded traffic",
-		Args: cobra.NoArgs,
-		Long: `Evaluate the recorded traffic against the intentions, with and without the changes in the file.
-Print the decisions that differ, and those that the records have too little detail for.
-This command changes nothing. To apply the file, use "countersign intention create -f".
-
-` + ruleFileHelp,
-		Example: `  countersign intention simulate -f change.yaml
-  countersign intention simulate -f all.yaml --replace-all --since 168h`,
-	}
-	f.add(a, cmd)
-	path := ruleFileFlag(cmd)
-	replaceAll := cmd.Flags().Bool("replace-all", false,
-		"treat intentions that are not in the file as deleted")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return a.withRulePlan(cmd, *path, *replaceAll,
-			func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
-				seen, needs, err := a.fetchSimulated(ctx, cmd, conn, f)
-				if err != nil {
-					return err
-				}
-				report, err := simulate.Plan(ctx, p.current, p.steps, seen.Traffic, needs, seen.Gaps)
-				if err != nil {
-					return err
-				}
-				if slices.ContainsFunc(p.steps, func(s rulefile.Step) bool { return s.Place == "" }) {
-					warn(cmd,
-						"\"intention create -f\" keeps intentions that are not in the file. To get the simulated "+
-							"result, list them under \"delete\" in the file")
-				}
-				return a.out.Print(cmd.OutOrStdout(), report, func() cli.Table { return simulationTable(&report) })
-			})
-	}
 	return cmd
 }
 

@@ -3,10 +3,15 @@ package simulate
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/internal/mesh/rulefile"
 )
@@ -19,6 +24,51 @@ type Report struct {
 	Result
 	Gaps []string `json:"gaps"`
 }
+
+// StepsOfDiff returns the changes of intentions in a member's diff of the records, and counts its other changes. The
+// member has paired the records with the stored ones, so the steps are those that apply would make. Unlisted intentions
+// count as deleted.
+func StepsOfDiff(td spiffeid.TrustDomain, current []*identity.Intention, records []manifest.Record,
+	diff *adminv1.ApplyResponse) (steps []rulefile.Step, others int, _ error) {
+	kind := manifest.KindOf((*identity.Intention)(nil)).Name
+	stored, written := map[string]*identity.Intention{}, map[string]*identity.Intention{}
+	for _, r := range current {
+		stored[r.ID] = r
+	}
+	for _, r := range records {
+		if rule, ok := r.Value.(*identity.Intention); ok {
+			written[manifest.ShortPlace(r.Place)] = rule
+		}
+	}
+
+	for _, c := range diff.Changes {
+		if c.Kind != kind {
+			others++
+			continue
+		}
+		step := rulefile.Step{Old: stored[c.Key], Place: c.Place}
+		if (step.Old == nil) != (c.Change == "create") {
+			return nil, 0, errChangedMeanwhile
+		}
+		if c.Change != "delete" {
+			next, err := identity.NormalizeIntention(td, *cmp.Or(written[c.Place], &identity.Intention{}))
+			if err != nil {
+				return nil, 0, fmt.Errorf("%s: %w", c.Place, err)
+			}
+			next.ID, step.New = c.Key, &next
+		}
+		steps = append(steps, step)
+	}
+	for _, u := range diff.Unlisted {
+		if u.Kind == kind && stored[u.Key] != nil {
+			steps = append(steps, rulefile.Step{Old: stored[u.Key]})
+		}
+	}
+	return steps, others, nil
+}
+
+var errChangedMeanwhile = fmt.Errorf("%w: the intentions were changed during the simulation. Try again",
+	identity.ErrUnavailable)
 
 // Plan simulates the steps of a rule file. gaps say what the recorded traffic lacks.
 func Plan(ctx context.Context, current []*identity.Intention, steps []rulefile.Step, traffic []identity.Traffic,
