@@ -56,6 +56,7 @@ func ManualDuties() []Duty {
 		of("TestEnrol", "docs/admin/automate.md", "ca-1.example.org:8443,ca-2.example.org:8443,ca-3.example.org:8443 "+
 			"example.org unix:user:enrol /run/countersign/agent.sock bin/enrol AGENT-ID web-1 2m 120", ""),
 		of("TestApplyManual", "docs/admin/apply.md", "", "countersign"),
+		of("TestRetireService", "docs/admin/retire-service.md", "", ""),
 		of("TestMigrateFromSPIRE", "docs/migrate/from-spire.md", "", "countersign", "spire-server", "mkdir", "rm"),
 		of("TestIstioMove", "docs/migrate/from-istio.md", "", ""),
 		of("TestMoveFromVault", "docs/migrate/from-vault.md", "", ""),
