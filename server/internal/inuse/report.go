@@ -23,8 +23,8 @@ const (
 	// maxCuts is how many cuts of each kind are listed, so that one kind cannot hide the others.
 	maxCuts = 50
 	// neverSeen is what no member can know.
-	neverSeen = "calls without a proxy, transit keys, workloads whose agent is away, and uses in the last two minutes " +
-		"or more than a day ago"
+	neverSeen = "calls without a proxy or in the last two minutes, transit keys, workloads whose agent is away, " +
+		"and what was last used more than a day ago"
 )
 
 type cut = adminv1.InUse_Cut
