@@ -183,7 +183,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}))
 	s.inUse = inuse.New(demand(m, inuse.Config{
 		Self: c.Self, Cluster: cluster, State: c.State, Worked: s.worked, Workloads: s.push.WorkloadsWith,
-		IssuerFor: s.issuerFor,
+		HeldSecrets: s.push.SecretsHeldNow, IssuerFor: s.issuerFor,
 	}))
 	s.planner = effects.New(demand(m, effects.Config{
 		Self: c.Self, State: c.State, Count: s.gather.Count, Federation: s.partners.EntryWarnings,

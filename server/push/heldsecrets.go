@@ -107,6 +107,16 @@ func (s *Service) HeldSecrets(name string) []*memberv1.AgentHoldings {
 	return all
 }
 
+// SecretsHeldNow returns what the connected agents report that their workloads hold. The caller must not modify it.
+func (s *Service) SecretsHeldNow() (held []*nodev1.HeldSecret) {
+	for _, r := range s.hub.reports() {
+		if r.EndedAt == nil {
+			held = append(held, r.Secrets.Held...)
+		}
+	}
+	return held
+}
+
 func (h *hub) reports() (all []*memberv1.AgentHoldings) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

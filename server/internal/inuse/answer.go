@@ -118,7 +118,13 @@ func isID(name string) bool {
 }
 
 func (s *Service) addSecrets(ctx context.Context, out *answer, wanted selection) {
-	for u, success := range s.cfg.Worked.Successes(worked.Secret) {
+	// A program reads a secret once and may then hold it for months, so a secret that is held counts as used now.
+	uses, now := s.cfg.Worked.Successes(worked.Secret), s.cfg.Now()
+	for _, held := range s.cfg.HeldSecrets() {
+		uses[worked.Use{Kind: worked.Secret, By: held.SpiffeId, Of: held.Name}] = worked.Success{Allowed: now}
+	}
+
+	for u, success := range uses {
 		if !wanted.has(u.By, u.Of) {
 			continue
 		}

@@ -1,8 +1,8 @@
 // Package inuse tells a diff or a dry run which identities, calls and secrets are in use, and would be cut by a change.
 //
 // It remembers nothing itself, and has no rules of its own. It works out which uses the change can reach (reach.go),
-// and asks all members for those (ask.go), which answer from their live workloads and package worked (answer.go). It
-// then decides each use before and after the change, with the code that decides for issuance (identities.go), for
+// and asks all members for those (ask.go), which answer from their agents' reports and package worked (answer.go).
+// It then decides each use before and after the change, with the code that decides for issuance (identities.go), for
 // proxies (calls.go) and for secrets (secrets.go).
 //
 // The answer is advice. It depends on what runs at the moment, and on what agents report, so it never refuses a change.
@@ -15,6 +15,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/secret"
@@ -32,6 +33,8 @@ type Config struct {
 	Worked  *worked.Memory
 	// Workloads must return the selectors of each of this member's live workloads that has all selectors of a list.
 	Workloads func(lists [][]identity.Selector) [][]identity.Selector
+	// HeldSecrets must return what the agents of this member report that their workloads hold now.
+	HeldSecrets func() []*nodev1.HeldSecret
 	// IssuerFor returns an Issuer that decides by the records of a view.
 	IssuerFor func(*view.View) Issuer
 }

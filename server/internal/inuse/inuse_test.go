@@ -11,6 +11,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/mesh"
@@ -160,6 +161,11 @@ func TestSentences(t *testing.T) {
 	w.Now = w.Now.Add(24 * time.Hour)
 	if got := brief(w.Assess(t.Context(), w.view("-entry w"))); got != "identity worker" {
 		t.Errorf("cuts after a day = %q, want only the identity", got)
+	}
+
+	w.held = []*nodev1.HeldSecret{{Name: "shop/key", SpiffeId: home + "worker"}}
+	if got := brief(w.Assess(t.Context(), w.view("-entry w"))); got != "identity worker; secret worker shop/key" {
+		t.Errorf("cuts after a day = %q, want the identity, and the secret that the worker still holds", got)
 	}
 }
 

@@ -98,7 +98,7 @@ func (r *report) result() *adminv1.InUse {
 	}
 
 	for _, c := range out.Cuts {
-		if c.Last != nil {
+		if c.Last != nil && c.Last.AsTime().Before(r.now.Add(-time.Minute)) {
 			c.Text += " (last used " + prose.Ago(c.Last.AsTime(), r.now) + ")"
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
@@ -31,7 +32,8 @@ type world struct {
 	*servertest.Member
 	running   [][]identity.Selector
 	labels    map[string][]identity.Selector // by the pod's UID; absent: they are not cached
-	others    []peers.MemberStatus           // none of them answers
+	held      []*nodev1.HeldSecret
+	others    []peers.MemberStatus // none of them answers
 	rehearsed int
 }
 
@@ -47,6 +49,7 @@ func newWorld(t *testing.T, lines string) *world {
 	issuer := issuance.New(issuance.Config{Self: w.Self, CA: w.CA, Pods: cachedLabels{w: w}})
 	w.Service = New(Config{
 		Self: w.Self, Cluster: w, State: w.State, Worked: memory, Workloads: w.workloadsWith,
+		HeldSecrets: func() []*nodev1.HeldSecret { return w.held },
 		IssuerFor: func(v *view.View) Issuer {
 			return issuer.With(viewedState{v, storedState{w.State}}, grantsAll{w: w}, nil)
 		},
