@@ -5,6 +5,7 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -112,7 +113,8 @@ func TestMemberKeysOnRecord(t *testing.T) {
 	self := w.srv.cfg.MemberID
 	record := func(key []byte) {
 		t.Helper()
-		if err := w.state.AdmitMember(t.Context(), identity.Member{ID: self, Address: "m1:1", Key: key}); err != nil {
+		m := identity.Member{ID: self, Address: "m1:1", Key: key}
+		if err := w.state.AdmitMember(t.Context(), m, time.Now()); err != nil {
 			t.Fatal(err)
 		}
 	}

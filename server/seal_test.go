@@ -167,7 +167,7 @@ func TestKeyringIsForMembersOnly(t *testing.T) {
 	w.ahead.Store(0)
 	// Removed.
 	w.state.Must(w.state.PutMember(t.Context(), identity.Member{ID: "m2", Address: "m2:1"}))
-	w.state.Must(w.state.RemoveMember(t.Context(), "m1"))
+	w.state.Must(w.state.RemoveMember(t.Context(), "m1", time.Now()))
 	_, err = memberv1.NewMemberClient(conn).Keyring(servertest.Context(t), &memberv1.KeyringRequest{})
 	servertest.WantCode(t, err, codes.PermissionDenied, "not on the list")
 	if strings.Contains(w.log.String(), "the keyring") && strings.Contains(w.log.String(), "keyring=") {

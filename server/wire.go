@@ -213,10 +213,11 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 			},
 		}),
 	}))
+	logs := &logsearch.Logs{TrustDomain: c.TrustDomain, Now: c.Now, HasLogins: s.people.HasLogins}
 	s.rules = rules.New(demand(m, rules.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CurrentMember: admitted.CurrentMember,
 		Planner: s.planner, Writes: writes, Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
-		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents,
+		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents, Logs: logs,
 	}))
 	s.copies = copies.New(demand(m, copies.Config{Self: c.Self, State: c.State, Cluster: cluster}))
 	s.holdings = secretholders.New(demand(m, secretholders.Config{
@@ -227,7 +228,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: admitted,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
-		Writes:   writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL,
+		Writes:   writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL, Logs: logs,
 		ProveForVault: s.issuance.ProveForVault, ProveHeld: s.push.ProveHeld, AddHolders: s.holdings.AddHolders,
 		Reserved: demand(m, secrets.Reserved{
 			Transit: func(ctx context.Context, p secrets.Principal,
@@ -253,12 +254,11 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		TrustDomain: c.TrustDomain, Now: c.Now, State: c.State, Gate: s.secrets, Records: s.secrets, Copies: s.copies,
 		ReadBarrier: cluster.ReadBarrier,
 	}))
-	logs := &logsearch.Logs{TrustDomain: c.TrustDomain, Now: c.Now, HasLogins: s.people.HasLogins}
 	s.export = export.New(demand(m, export.Config{
 		Self: c.Self, Audit: c.Audit, Cluster: cluster, CurrentMember: admitted.CurrentMember, Backup: c.Backup,
 		State: c.State, Logs: logs,
 	}))
-	logs.Query = s.export.QueryCluster
+	logs.Query, logs.KnownGaps = s.export.QueryCluster, s.export.KnownGaps
 	s.anchors = anchors.New(demand(m, anchors.Config{
 		Self: c.Self, State: c.State, Files: c.Audit, ReadBarrier: cluster.ReadBarrier,
 	}))

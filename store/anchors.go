@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -32,6 +33,12 @@ var auditLogTable = table[anchor.Log]{
 	sample: `{"number":1,"member":"m","key":"0a","loss":{"found_at":"2027-01-31T12:00:00Z"},"heads":[{"seq":7,` +
 		`"hash":"0000000000000000000000000000000000000000000000000000000000000000","time":"2027-01-31T11:00:00Z"}]}`,
 	check: (*anchor.Log).Check,
+	needs: func(r *anchor.Log) uint32 {
+		if !r.EndedAt.IsZero() {
+			return level10
+		}
+		return level5
+	},
 }
 
 func auditLogKey(number uint64) string { return fmt.Sprintf("%020d", number) }
@@ -125,15 +132,13 @@ func (a *applier) recordAuditHead(d *auditHeadData) (any, error) {
 	d.Head.Time = d.Head.Time.UTC()
 	next, begins := current, current == nil || d.Lost
 	if begins {
-		next = &anchor.Log{Number: 1, Member: d.Member, Key: d.Key}
-		if len(logs) > 0 {
-			next.Number = logs[len(logs)-1].Number + 1
-		}
+		next = nextAuditLog(logs, d.Member, d.Key)
 	} else if d.Head.Seq <= current.Last().Seq {
 		return nil, fmt.Errorf("%w: the latest audit log hash of member %s was not saved, because the cluster already "+
 			"has the same or a newer one. No action is needed", identity.ErrPrecondition, d.Member)
 	}
 	next.Add(d.Head)
+	next.EndedAt = time.Time{} // a member whose removal failed halfway is registered again, with the same key
 	if err := next.Check(); err != nil {
 		return nil, err
 	}
@@ -152,6 +157,42 @@ func (a *applier) recordAuditHead(d *auditHeadData) (any, error) {
 		}
 	}
 	return nil, auditLogTable.put(a, next)
+}
+
+func nextAuditLog(logs []anchor.Log, member, key string) *anchor.Log {
+	next := &anchor.Log{Number: 1, Member: member, Key: key}
+	if len(logs) > 0 {
+		next.Number = logs[len(logs)-1].Number + 1
+	}
+	return next
+}
+
+// endAuditLog notes that a member's log is no longer part of the cluster, so that searches can say what they lack.
+func (a *applier) endAuditLog(m *identity.Member) error {
+	if a.level < level10 || a.now.IsZero() {
+		return nil
+	}
+	all, err := auditLogTable.all(a.state)
+	if err != nil {
+		return err
+	}
+
+	logs, key := values(all), anchor.KeyName(m.Key)
+	ended := anchor.Current(logs, m.ID, key)
+	if ended == nil {
+		ended = nextAuditLog(logs, m.ID, key)
+		if len(logs) >= maxAuditLogs {
+			err = a.forgetAuditLog(logs)
+		}
+	}
+	if errors.Is(err, identity.ErrExhausted) { // a table full of alarms must not prevent the removal of a member
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	ended.EndedAt = a.now
+	return auditLogTable.put(a, ended)
 }
 
 func (a *applier) forgetAuditLog(logs []anchor.Log) error {

@@ -25,7 +25,7 @@ func TestBelowLevel3(t *testing.T) {
 	withKey.Key = lastingKey(t)
 	_, errAgent := w.PutAgent(ctx, withKey)
 	for name, err := range map[string]error{
-		"admit member":   w.AdmitMember(ctx, identity.Member{ID: "m", Address: "m:1", Key: withKey.Key}),
+		"admit member":   w.AdmitMember(ctx, identity.Member{ID: "m", Address: "m:1", Key: withKey.Key}, now),
 		"put member":     w.PutMember(ctx, identity.Member{ID: "m", Address: "m:1", Key: withKey.Key}),
 		"put agent":      errAgent,
 		"put agent key":  w.PutAgentKey(ctx, withKey.ID, withKey.Key),
@@ -66,11 +66,11 @@ func TestMemberKey(t *testing.T) {
 	is("b:1", first)
 	put("b:1", second)
 	is("b:1", first)
-	if err := w.AdmitMember(ctx, identity.Member{ID: "m", Address: "c:1", Key: second}); err != nil {
+	if err := w.AdmitMember(ctx, identity.Member{ID: "m", Address: "c:1", Key: second}, now); err != nil {
 		t.Fatal(err)
 	}
 	is("c:1", second)
-	wantErr(t, w.AdmitMember(ctx, identity.Member{ID: "m", Address: "c:1", Key: []byte("x")}),
+	wantErr(t, w.AdmitMember(ctx, identity.Member{ID: "m", Address: "c:1", Key: []byte("x")}, now),
 		identity.ErrInvalid, "persistent key")
 	checkConsistent(t, s)
 }

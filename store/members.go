@@ -43,17 +43,18 @@ func (w *Writer) PutMember(ctx context.Context, m identity.Member) error {
 	return w.do(ctx, putMember, time.Time{}, m)
 }
 
-// RemoveMember removes a member's registration, or returns ErrNotFound.
-func (w *Writer) RemoveMember(ctx context.Context, id string) error {
-	return w.do(ctx, removeMember, time.Time{}, keyData{id})
+// RemoveMember removes a member's registration, or returns ErrNotFound. Its audit log ends at now.
+func (w *Writer) RemoveMember(ctx context.Context, id string, now time.Time) error {
+	return w.do(ctx, removeMember, now, keyData{id})
 }
 
-// AdmitMember registers a newly admitted member with its lasting key, replacing any member of that name.
-func (w *Writer) AdmitMember(ctx context.Context, m identity.Member) error {
+// AdmitMember registers a newly admitted member with its lasting key, replacing any member of that name, whose audit
+// log then ends at now.
+func (w *Writer) AdmitMember(ctx context.Context, m identity.Member, now time.Time) error {
 	if err := w.checkMember(&m); err != nil {
 		return err
 	}
-	return w.doAtLevel(ctx, admitMember, time.Time{}, m)
+	return w.doAtLevel(ctx, admitMember, now, m)
 }
 
 func levelOfMember(m *identity.Member) uint32 {
@@ -84,8 +85,15 @@ func (a *applier) putMember(m *identity.Member) (any, error) {
 }
 
 func (a *applier) removeMember(d *keyData) (any, error) {
-	if !memberTable.has(a.state, d.Key) {
+	old, err := memberTable.get(a.state, d.Key)
+	if err != nil {
+		return nil, err
+	}
+	if old == nil {
 		return nil, fmt.Errorf("%w: member %s", identity.ErrNotFound, d.Key)
+	}
+	if err := a.endAuditLog(old); err != nil {
+		return nil, err
 	}
 	if err := memberTable.remove(a, d.Key); err != nil {
 		return nil, err
@@ -99,5 +107,15 @@ func (a *applier) admitMember(m *identity.Member) (any, error) {
 	if err := checkKey("member ID", m.ID); err != nil {
 		return nil, err
 	}
-	return nil, memberTable.save(a, m)
+	old, err := memberTable.get(a.state, m.ID)
+	if err != nil {
+		return nil, err
+	}
+	if err := memberTable.save(a, m); err != nil {
+		return nil, err
+	}
+	if old == nil || len(old.Key) == 0 || bytes.Equal(old.Key, m.Key) {
+		return nil, nil
+	}
+	return nil, a.endAuditLog(old)
 }

@@ -506,10 +506,10 @@ func TestMembers(t *testing.T) {
 		[]identity.Member{{ID: "a", Address: "h:2"}, {ID: "b", Address: "h:3"}}; !reflect.DeepEqual(got, want) {
 		t.Errorf("members %+v", got)
 	}
-	if err := w.RemoveMember(ctx, "a"); err != nil {
+	if err := w.RemoveMember(ctx, "a", now); err != nil {
 		t.Fatal(err)
 	}
-	wantErr(t, w.RemoveMember(ctx, "a"), identity.ErrNotFound, "a")
+	wantErr(t, w.RemoveMember(ctx, "a", now), identity.ErrNotFound, "a")
 	wantErr(t, w.PutMember(ctx, identity.Member{ID: "a/b"}), identity.ErrInvalid, "a/b")
 	checkConsistent(t, s)
 }

@@ -145,7 +145,7 @@ func TestRemovedMemberHoldsNothing(t *testing.T) {
 	}
 	next, _ := startWatch(t, s)
 	next() // the reset
-	if err := w.RemoveMember(ctx, "b"); err != nil {
+	if err := w.RemoveMember(ctx, "b", now); err != nil {
 		t.Fatal(err)
 	}
 	if notified := next(); len(notified) != 2 || !notified[0].Members || !notified[1].Seal {
@@ -153,7 +153,7 @@ func TestRemovedMemberHoldsNothing(t *testing.T) {
 	}
 	putMembers(t, w, "b")
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "are running: b")
-	if err := w.RemoveMember(ctx, "b"); err != nil {
+	if err := w.RemoveMember(ctx, "b", now); err != nil {
 		t.Fatal(err)
 	}
 	if err := w.ActivateSealTerm(ctx, 1); err != nil {

@@ -73,7 +73,7 @@ func TestWatchTellsWhatChanged(t *testing.T) {
 	w.PutMember(ctx, identity.Member{ID: "m", Address: "h:1"})
 	check("member", func(c identity.Change) bool { return c.Members && !c.Bundle })
 	w.PutMember(ctx, identity.Member{ID: "m", Address: "h:1"}) // nothing changes
-	w.RemoveMember(ctx, "m")
+	w.RemoveMember(ctx, "m", now)
 	check("member gone", func(c identity.Change) bool { return c.Members })
 	if err := s.Restore(bytes.NewReader(snapshotOf(t, s))); err != nil {
 		t.Fatal(err)

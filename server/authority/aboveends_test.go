@@ -191,7 +191,7 @@ func TestGivenUpRootEnds(t *testing.T) {
 	r.Other("m2", func(self *memberv1.ReportResponse_Self) { self.SignsUnder = old.ID })
 	r.Now = r.Now.Add(givenUpWait)
 	trusted("while a member has something below it", true)
-	if err := r.State.RemoveMember(t.Context(), "m2"); err != nil {
+	if err := r.State.RemoveMember(t.Context(), "m2", time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	r.Now = r.Now.Add(2 * givenUpWait)

@@ -58,7 +58,8 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 	})
 	people := s.cfg.Logs.Aliases(ctx, q.Who, q.Subject)
 	people.AddTo(&q.Filter)
-	m.out.Warnings = append(s.knownGaps(req), people.Gaps...)
+	m.out.Warnings = people.Gaps
+	m.warnOfGaps(q.Since, s.KnownGaps)
 	own := m.add(s.cfg.MemberID)
 	q.Cursor = &audit.Cursor{} // it checks the hash chain
 	readers.Go(func() {

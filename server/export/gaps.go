@@ -29,22 +29,20 @@ const (
 
 func searchesPast(q *adminv1.AuditQuery) bool { return q.GetTail() == 0 && !q.GetFollow() }
 
-// knownGaps describes the logs in the replicated state that a search cannot read whole.
-func (s *Service) knownGaps(q *adminv1.AuditQuery) (warnings []string) {
-	if !searchesPast(q) {
-		return nil
-	}
+// KnownGaps describes the logs in the replicated state that a search cannot read whole. since is the start of the
+// search's period, or zero if it has none. Its end does not matter, because the state does not say when a log began.
+func (s *Service) KnownGaps(since time.Time) (warnings []string) {
 	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
 		return []string{"cannot tell whether a log has lost records: " + rpc.ShortText(err.Error())}
 	}
-	since := s.cfg.Now().Add(-usualRetention)
-	if q.GetSince() != nil {
-		since = q.Since.AsTime()
+	hasStart := !since.IsZero()
+	if !hasStart {
+		since = s.cfg.Now().Add(-usualRetention)
 	}
 	for i, l := range logs {
 		if l.Loss != nil {
-			if q.GetSince() != nil && since.Before(l.Loss.FoundAt) || q.GetSince() == nil && l.Alarms() {
+			if (hasStart && since.Before(l.Loss.FoundAt)) || (!hasStart && l.Alarms()) {
 				warnings = append(warnings, "member "+l.Member+": "+l.DescribeLoss())
 			}
 		} else if end, ended := s.endOf(&l, logs[i+1:], s.cfg.State.Members()); ended && since.Before(end) {
@@ -56,24 +54,34 @@ func (s *Service) knownGaps(q *adminv1.AuditQuery) (warnings []string) {
 	return warnings
 }
 
-// endOf says until when a log that has ended may have gone on. Its last head does not tell after a restore, which
-// forgets the heads since the backup. So the end is the beginning of the member's next log, if the member is back.
+// endOf says until when a log that has ended may have gone on.
+//
+// From feature level 10 on, the state has that time. For a log that ended earlier it is estimated. The last head does
+// not tell after a restore, which forgets the heads since the backup. So the end is then the beginning of the member's
+// next log, if the member is back.
 func (s *Service) endOf(l *anchor.Log, later []anchor.Log, registered []identity.Member) (end time.Time, ended bool) {
-	end = l.Last().Time.Add(headInterval)
-	if i := slices.IndexFunc(later, func(next anchor.Log) bool { return next.Member == l.Member }); i >= 0 {
-		if heads := later[i].Heads; len(heads) > 0 {
-			end = heads[0].Time
-		}
-		return end, true
-	}
-	hasNewKey := func(m identity.Member) bool {
+	next := slices.IndexFunc(later, func(next anchor.Log) bool { return next.Member == l.Member })
+	hasNewKey := slices.ContainsFunc(registered, func(m identity.Member) bool {
 		return m.ID == l.Member && len(m.Key) > 0 && anchor.KeyName(m.Key) != l.Key
-	}
-	if slices.ContainsFunc(registered, hasNewKey) { // its next log has no head yet
+	})
+	isMember := l.Member == s.cfg.MemberID ||
+		slices.ContainsFunc(s.cfg.Cluster.Members(), func(m peers.MemberStatus) bool { return m.ID == l.Member })
+	hasOldKey := slices.ContainsFunc(registered, func(m identity.Member) bool {
+		return m.ID == l.Member && anchor.KeyName(m.Key) == l.Key
+	})
+
+	switch {
+	case !l.EndedAt.IsZero(): // the clock of the member that removed it may be behind
+		isBack := next < 0 && isMember && hasOldKey
+		return slices.MaxFunc([]time.Time{l.EndedAt, l.Last().Time}, time.Time.Compare), !isBack
+	case next >= 0 && len(later[next].Heads) > 0:
+		return later[next].Heads[0].Time, true
+	case next >= 0:
+		return later[next].EndedAt, true
+	case hasNewKey: // its next log has no head yet
 		return s.cfg.Now(), true
 	}
-	return end, l.Member != s.cfg.MemberID &&
-		!slices.ContainsFunc(s.cfg.Cluster.Members(), func(m peers.MemberStatus) bool { return m.ID == l.Member })
+	return l.Last().Time.Add(headInterval), !isMember
 }
 
 // lateStart returns a warning if a log has lost its beginning, as by retention, and the search starts before the rest.

@@ -119,3 +119,35 @@ func TestSearchWarnsAfterRestore(t *testing.T) {
 		c.searchSince(time.Time{}).want(t, "")
 	})
 }
+
+// A member that was cut off from the leader, or lived only briefly, has records beyond its last head.
+func TestSearchWarnsUntilTheRemoval(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, removed := newCluster(t, "a", "b"), time.Now().Add(-time.Hour)
+		old, key := []anchor.Head{{Seq: 5, Time: removed.Add(-24 * time.Hour)}}, anchor.KeyName([]byte("same"))
+		c.members["a"].cfg.State = stateWithLogs{
+			members: []identity.Member{{ID: "b", Key: []byte("same")}},
+			logs: []anchor.Log{
+				{Member: "b", Key: key, EndedAt: removed}, // its removal has failed, and it is back
+				{Member: "c", EndedAt: removed},
+				{Member: "d", Heads: old, EndedAt: removed},
+			},
+		}
+		gap := ": it was removed, replaced or restored, so its records until about " +
+			removed.UTC().Format(time.RFC3339)
+		c.searchSince(time.Time{}).want(t, "", "member c"+gap, "member d"+gap)
+		c.searchSince(removed.Add(-time.Second)).want(t, "", "member c"+gap, "member d"+gap)
+		c.searchSince(removed).want(t, "")
+
+		c.mint("a1 b1")
+		tail := func(n uint32) *answer {
+			a, q := &answer{ctx: t.Context()}, &adminv1.AuditQuery{Actions: []string{"mint."}, Tail: n}
+			if err := c.members["a"].QueryCluster(q, a); err != nil {
+				t.Fatal(err)
+			}
+			return a
+		}
+		tail(2).want(t, "a1 b1")
+		tail(3).want(t, "a1 b1", "member c"+gap, "member d"+gap)
+	})
+}

@@ -119,12 +119,37 @@ type merge struct {
 	tail   int      // how many of the old records are wanted; 0: all, or they have been sent
 	newest []string // the candidates for those
 
+	// These two are for the warnings of a tail, whose period is known only when its records are.
+	since     time.Time
+	knownGaps func(since time.Time) []string
+
 	out      *adminv1.ClusterRecords
 	outBytes int
 }
 
 func newMerge(tail int, send func(*adminv1.ClusterRecords) error) *merge {
 	return &merge{updates: make(chan update), send: send, tail: tail, out: &adminv1.ClusterRecords{}}
+}
+
+// warnOfGaps adds the warnings about logs that cannot be read. It must be called before run.
+func (m *merge) warnOfGaps(since time.Time, knownGaps func(since time.Time) []string) {
+	m.since, m.knownGaps = since, knownGaps
+	if m.tail == 0 {
+		m.out.Warnings = append(knownGaps(since), m.out.Warnings...)
+	}
+}
+
+// emitTail sends the newest of the old records. If there are as many as were wanted, no earlier one is missed.
+func (m *merge) emitTail() error {
+	since := m.since
+	if len(m.newest) == m.tail {
+		since = audit.TimeOf(m.newest[0])
+	}
+	m.out.Warnings = append(m.out.Warnings, m.knownGaps(since)...)
+
+	err := m.emit(m.newest...)
+	m.tail, m.newest = 0, nil
+	return err
 }
 
 func (m *merge) add(member string) *source {
@@ -202,8 +227,7 @@ func (m *merge) drain() (due <-chan time.Time, err error) {
 			m.newest = append(m.newest, first.pop())
 			m.newest = m.newest[max(0, len(m.newest)-m.tail):]
 		case m.tail > 0:
-			err = m.emit(m.newest...)
-			m.tail, m.newest = 0, nil
+			err = m.emitTail()
 		case first == nil:
 			return nil, nil
 		case waitFor == live && time.Since(first.queue[0].arrived) < reorderWindow:

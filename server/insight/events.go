@@ -143,7 +143,11 @@ func (s *Service) collectEvents(ctx context.Context, req *adminv1.ListEventsRequ
 		answers[member] = part
 	})
 	resp := merge(answers, q.Limit)
-	resp.Gaps = append(resp.Gaps, people.Gaps...)
+	since := q.Since
+	if resp.NextPageToken != "" { // the later pages say what they lack themselves
+		since = resp.SearchedTo.AsTime()
+	}
+	resp.Gaps = slices.Concat(resp.Gaps, people.Gaps, s.cfg.Logs.Missing(since))
 	names := nodenames.New(s.cfg.State)
 	_, limited := scope.From(ctx) // it may not see agents
 	for _, e := range resp.Events {

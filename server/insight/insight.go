@@ -50,7 +50,7 @@ type Config struct {
 	Issuer      Issuer
 	// ACME is accounts.Service.Certificates.
 	ACME func(context.Context) (byID map[string][]usage.Holding, gaps []string)
-	// Logs gives the other names of people.
+	// Logs gives the other names of people, and the gaps that removed members have left.
 	Logs *logsearch.Logs
 	// CheckSecret is secrets.Service.CheckSecretAccess.
 	CheckSecret func(context.Context, *adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error)

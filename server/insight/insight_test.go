@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -236,6 +237,24 @@ func TestListEventsPages(t *testing.T) {
 	} {
 		if _, err := w.ListEvents(t.Context(), req); !errors.Is(err, identity.ErrInvalid) {
 			t.Errorf("%.60v: %v", req, err)
+		}
+	}
+}
+
+func TestEachPageNamesTheGapsOfItsPeriod(t *testing.T) {
+	w := newWorld(t)
+	w.record(audit.IssueJWT, audit.Refused, "a")
+	w.record(audit.IssueJWT, audit.Refused, "b")
+	w.cfg.Logs = &logsearch.Logs{KnownGaps: func(since time.Time) []string {
+		if since.IsZero() {
+			return []string{"long ago"}
+		}
+		return nil
+	}}
+	for limit, want := range map[uint32]bool{1: false, 3: true} {
+		resp, err := w.ListEvents(t.Context(), &adminv1.ListEventsRequest{Outcome: "refused", Limit: limit})
+		if err != nil || slices.Contains(resp.Gaps, "long ago") != want {
+			t.Errorf("a page of %d has the gaps %q (%v), want the old gap: %t", limit, resp.GetGaps(), err, want)
 		}
 	}
 }

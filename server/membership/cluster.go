@@ -209,7 +209,8 @@ func (s *Service) forgetMember(ctx context.Context, id string) error {
 		return fmt.Errorf("cannot finish removing the member, because this member cannot update its record of "+
 			"unexpired SVIDs: %w", err)
 	}
-	if err := s.cfg.State.RemoveMember(ctx, id); err != nil && !errors.Is(err, identity.ErrNotFound) {
+	err := s.cfg.State.RemoveMember(ctx, id, s.cfg.Now())
+	if err != nil && !errors.Is(err, identity.ErrNotFound) {
 		return err
 	}
 	return nil

@@ -22,7 +22,7 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 		}
 		return nil
 	}
-	err := s.cfg.State.AdmitMember(ctx, m)
+	err := s.cfg.State.AdmitMember(ctx, m, s.cfg.Now())
 	if err == nil {
 		s.cfg.Log.Info(keyRecorded, "member", m.ID)
 		return nil
@@ -45,7 +45,7 @@ func (s *Service) registerMember(ctx context.Context, m identity.Member) error {
 func (s *Service) RecordMemberKeys(ctx context.Context) error {
 	if own, lost := s.lostKey(); lost && s.cfg.Clock.Alone() { // there is no other member to deceive
 		own.Key = s.cfg.Key
-		if err := s.cfg.State.AdmitMember(ctx, own); err != nil {
+		if err := s.cfg.State.AdmitMember(ctx, own, s.cfg.Now()); err != nil {
 			return fmt.Errorf("this member: %w", err)
 		}
 		s.cfg.Log.Info(keyRecorded, "member", own.ID)

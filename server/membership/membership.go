@@ -59,9 +59,9 @@ type memberWriter interface {
 	// PutMember must store a persistent key only if the member has none.
 	PutMember(ctx context.Context, m identity.Member) error
 	// AdmitMember replaces the record, including the key.
-	AdmitMember(ctx context.Context, m identity.Member) error
+	AdmitMember(ctx context.Context, m identity.Member, now time.Time) error
 	// RemoveMember must wrap identity.ErrNotFound for an unknown member.
-	RemoveMember(ctx context.Context, id string) error
+	RemoveMember(ctx context.Context, id string, now time.Time) error
 	// SetLevel must never lower the level.
 	SetLevel(ctx context.Context, level uint32) error
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
@@ -157,7 +158,7 @@ func TestSealDropsByItself(t *testing.T) {
 	}
 	// Not while somebody might need one.
 	s.members[2].Dead = true
-	s.state.Must(s.state.RemoveMember(t.Context(), "m3")) // or nothing would rotate
+	s.state.Must(s.state.RemoveMember(t.Context(), "m3", time.Now())) // or nothing would rotate
 	if _, _, err := s.members[0].beginRotation(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -7,6 +7,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -21,6 +22,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/oldtext"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -122,6 +124,18 @@ func TestTrafficOfAllMembers(t *testing.T) {
 		if !strings.Contains(gap, want[i]) {
 			t.Errorf("got %q, want %q", gap, want[i])
 		}
+	}
+}
+
+func TestTrafficNamesRemovedMembers(t *testing.T) {
+	w := newWorld(t)
+	w.record(w.Service, t.TempDir(), 25*time.Hour, oneConnection())
+	w.cfg.Logs = &logsearch.Logs{KnownGaps: func(since time.Time) []string {
+		return []string{w.now.Sub(since).String()}
+	}}
+	a := &answer{ctx: t.Context()}
+	if err := w.ListTraffic(lastDay(), a); err != nil || !slices.Contains(a.all.Gaps, "24h0m0s") {
+		t.Errorf("got the gaps %q (%v), want the known gaps of the last day", a.all.Gaps, err)
 	}
 }
 

@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -48,6 +49,7 @@ type Config struct {
 	Cluster Cluster
 	Planner *effects.Planner
 	Writes  *write.Path
+	Logs    *logsearch.Logs
 	// CurrentMember refuses a caller that is not a member now. After it, State has every acknowledged write.
 	CurrentMember func(context.Context, rpc.Caller) (string, error)
 	// Delivery lists this member's agents that serve a proxy under the pattern.

@@ -89,6 +89,7 @@ func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficR
 	for _, member := range silent {
 		gaps = append(gaps, "member "+member+": its agents' traffic reports are missing")
 	}
+	gaps = append(gaps, s.cfg.Logs.Missing(s.cfg.Now().Add(-ask.Since.AsDuration()))...)
 	slices.Sort(gaps)
 	return all, slices.Compact(gaps)
 }

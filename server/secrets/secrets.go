@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -37,6 +38,7 @@ type Config struct {
 	Clock    Clock
 	Planner  *effects.Planner
 	Writes   *write.Path
+	Logs     *logsearch.Logs
 	Copies   *copies.Service
 	Envelope secret.Envelope
 	// ProveForVault is that of issuance.Service. Only VaultPrincipal needs it.

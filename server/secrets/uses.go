@@ -185,6 +185,7 @@ func (s *Service) listReads(ctx context.Context,
 	for _, member := range silent {
 		gaps = append(gaps, "member "+member+": the reads that it served are missing")
 	}
+	gaps = append(gaps, s.cfg.Logs.Missing(s.cfg.Now().Add(-req.Since.AsDuration()))...)
 	slices.Sort(gaps)
 	uses, omitted := all.result()
 	resp := &adminv1.ListSecretUsesResponse{Uses: uses, Gaps: append(slices.Compact(gaps), omitted...)}

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rules"
 )
@@ -30,6 +31,7 @@ func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
 	s := New(Config{
 		Self: m.Self, Cluster: m.Cluster.View(),
 		AddHolders: func(context.Context, string, *adminv1.ListSecretUsesResponse) error { return nil },
+		Logs:       &logsearch.Logs{KnownGaps: func(time.Time) []string { return []string{"member m0: removed"} }},
 		ScanLog: func(_ context.Context, q rules.Scan) ([]string, *memberv1.LogPosition) { // one record a turn
 			i := q.After.GetSequence()
 			if int(i) == len(log) {
@@ -49,7 +51,7 @@ func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
 	}
 	if want := []string{
 		"web by node: v3 x2 1-4", "uid 0 by operator: v3 x1 3-3",
-		"member m1: damaged", "member m2 (no answer): the reads that it served are missing",
+		"member m0: removed", "member m1: damaged", "member m2 (no answer): the reads that it served are missing",
 	}; !slices.Equal(append(got, resp.Gaps...), want) {
 		t.Errorf("got %q and %q, want %q", got, resp.Gaps, want)
 	}

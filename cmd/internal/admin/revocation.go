@@ -238,11 +238,16 @@ func reportRows(kind string, cutOff bool, r *adminv1.RevocationReport) (rows [][
 	for _, h := range r.Holders {
 		add("action needed", "%s: %s", h.Who, h.Action)
 	}
-	if r.SecretsSince != nil {
+	if r.SecretsSince != nil && r.SecretsIncomplete {
+		add("secrets read", "unknown; the audit logs show %d since %s", len(r.Secrets), timeCell(r.SecretsSince))
+	} else if r.SecretsSince != nil {
 		add("secrets read", "%d since %s", len(r.Secrets), timeCell(r.SecretsSince))
 	}
 	for _, name := range r.Secrets {
 		add("replace secret", "%s", name)
+	}
+	for _, name := range r.ReadableSecrets {
+		add("replace secret", "%s (may have been read)", name)
 	}
 	if r.SecretsIncomplete {
 		add("not listed", "an attacker may have read more secrets. To see who may read which, run: `countersign "+

@@ -32,6 +32,9 @@ type Log struct {
 	Key    string `json:"key"`   // see KeyName
 	Heads  []Head `json:"heads"` // oldest first; see Add
 	Loss   *Loss  `json:"loss,omitempty"`
+	// EndedAt is when the member was removed or replaced. The heads cannot tell that, because a member stores none in
+	// its first minute or while it is cut off from the leader. So a log that has ended may have no heads at all.
+	EndedAt time.Time `json:"ended_at,omitzero"`
 }
 
 // Loss says that the member found its files without the log's last head.

@@ -88,6 +88,8 @@ func (s *Service) GetAnchors(context.Context, *adminv1.Empty) (*adminv1.AnchorSe
 	if err != nil {
 		return nil, fmt.Errorf("cannot read the saved hashes of the audit logs: %w", err)
 	}
+	// A log that has ended without a head confirms nothing, and audit verify would take it for a present member's.
+	logs = slices.DeleteFunc(logs, func(l anchor.Log) bool { return len(l.Heads) == 0 })
 	set.Logs = append([]anchor.Log{}, logs...)
 	for _, m := range s.cfg.State.Members() {
 		if key := anchor.KeyName(m.Key); anchor.Current(logs, m.ID, key) == nil {

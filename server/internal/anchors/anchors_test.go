@@ -64,7 +64,7 @@ func newKey(t *testing.T) (*ecdsa.PrivateKey, []byte) {
 // admit gives the member a new lasting key, as a join or a restore does.
 func (w *world) admit() {
 	_, w.key = newKey(w.t)
-	w.state.Must(w.state.AdmitMember(w.t.Context(), identity.Member{ID: "m1", Address: "h:1", Key: w.key}))
+	w.state.Must(w.state.AdmitMember(w.t.Context(), identity.Member{ID: "m1", Address: "h:1", Key: w.key}, time.Now()))
 }
 
 func (w *world) start() {

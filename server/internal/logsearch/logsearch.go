@@ -28,8 +28,19 @@ type Logs struct {
 	Now         func() time.Time
 	// Query is export.Service.QueryCluster.
 	Query func(*adminv1.AuditQuery, grpc.ServerStreamingServer[adminv1.ClusterRecords]) error
+	// KnownGaps is export.Service.KnownGaps.
+	KnownGaps func(since time.Time) []string
 	// HasLogins reports whether people can log in.
 	HasLogins func() bool
+}
+
+// Missing describes the records since a time that no present member has, such as those of a removed member. A service
+// that asks the members by itself, and not through Search, must add this to its answer. Nil Logs miss nothing.
+func (l *Logs) Missing(since time.Time) []string {
+	if l == nil {
+		return nil
+	}
+	return l.KnownGaps(since)
 }
 
 // searchKey marks the context of a search, whose texts are never names of people.

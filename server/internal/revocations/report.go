@@ -43,11 +43,13 @@ type findings struct {
 	people  []string
 	history *history
 	exposed exposure
-	sameKey []string // the IDs of the siblings that are not revoked
-	gaps    []string // what any of the searches may have missed
-	cutOff  bool     // a list has reached maxListed
+	// readable has the further secrets that the policies allow, if the logs cannot show that they were not read.
+	readable []string
+	sameKey  []string // the IDs of the siblings that are not revoked
+	gaps     []string // what any of the searches may have missed
+	cutOff   bool     // a list has reached maxListed
 
-	hiddenSecrets, hiddenIDs int // how many restrictTo has removed from exposed and sameKey
+	hiddenSecrets, hiddenReadable, hiddenIDs int // how many restrictTo has removed from exposed, readable and sameKey
 }
 
 // investigate searches the audit logs, and meanwhile asks the members and the other clusters.
@@ -74,6 +76,11 @@ func (s *Service) investigate(ctx context.Context, r *revocation.Record) *findin
 
 	f.limits, f.nameAlone = s.limits(r), s.blocksNameAlone(r)
 	f.gaps = slices.Concat(peopleGaps, f.history.gaps, f.exposed.gaps, siblingGaps)
+	if len(f.gaps) > 0 && r.ID != "" {
+		var gaps []string
+		f.readable, gaps = s.readable(ctx, append([]string{r.ID}, f.exposed.ids...), f.exposed.secrets)
+		f.gaps = append(f.gaps, gaps...)
+	}
 	f.cutOff = len(f.exposed.secrets) == maxListed || len(f.history.holders) == maxListed
 	return f
 }
@@ -84,15 +91,19 @@ func (f *findings) restrictTo(set scope.Set) {
 	f.enforcers.Behind, f.outsiders = nil, nil
 	f.hiddenIDs, f.sameKey = len(f.sameKey), nil
 
-	var visible []string
-	for _, name := range f.exposed.secrets {
-		if set.HasSecret(name) {
-			visible = append(visible, name)
-		}
-	}
-	f.hiddenSecrets, f.exposed.secrets = len(f.exposed.secrets)-len(visible), visible
+	f.exposed.secrets, f.hiddenSecrets = secretsWithin(set, f.exposed.secrets)
+	f.readable, f.hiddenReadable = secretsWithin(set, f.readable)
 
 	for i := range f.downstreams {
 		f.downstreams[i].Name = fmt.Sprintf("%d of %d", i+1, len(f.downstreams))
 	}
+}
+
+func secretsWithin(set scope.Set, names []string) (visible []string, hidden int) {
+	for _, name := range names {
+		if set.HasSecret(name) {
+			visible = append(visible, name)
+		}
+	}
+	return visible, len(names) - len(visible)
 }

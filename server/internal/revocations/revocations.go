@@ -52,6 +52,7 @@ type State interface {
 	table
 	grants
 	clusterFacts
+	policies
 	Agent(id string) (*identity.Agent, bool)
 	ACMEAccounts() []identity.ACMEAccount
 	Foreign() []identity.Foreign

@@ -28,6 +28,7 @@ var byIDAlone = []string{"workload", "resource"}
 type exposure struct {
 	secrets []string  // sorted
 	since   time.Time // when the first of them was read, or the first covered SVID was issued
+	ids     []string  // the holders' other SPIFFE IDs, sorted
 	gaps    []string
 }
 
@@ -110,7 +111,7 @@ func (s *Service) exposure(ctx context.Context, r *revocation.Record, h *history
 		gaps = append(gaps, "there are too many workloads to find all secrets that they read. Use \"countersign "+
 			"audit query\"")
 	}
-	out.secrets, out.gaps = slices.Sorted(maps.Keys(names)), gaps
+	out.secrets, out.ids, out.gaps = slices.Sorted(maps.Keys(names)), slices.Sorted(maps.Keys(ids)), gaps
 	return out
 }
 

@@ -28,6 +28,7 @@ func (f *findings) toWire() *adminv1.RevocationReport {
 		People:            f.people,
 		ServedWorkloads:   uint32(len(f.history.served)),
 		Secrets:           f.exposed.secrets,
+		ReadableSecrets:   f.readable,
 		SecretsSince:      api.TimeToWire(f.exposed.since),
 		SecretsIncomplete: len(f.gaps) > 0 || f.cutOff || f.record.ID == "", // a serial number of an unknown holder
 	}
@@ -59,6 +60,10 @@ func (f *findings) warnings() []string {
 	if n := f.hiddenSecrets; n > 0 {
 		warnings = append(warnings, fmt.Sprintf("%s outside your scopes %s read too. Tell an operator with a "+
 			"cluster-wide role", prose.Count(n, "secret", "secrets"), prose.Plural(n, "was", "were")))
+	}
+	if n := f.hiddenReadable; n > 0 {
+		warnings = append(warnings, fmt.Sprintf("%s outside your scopes may have been read too. Tell an operator with "+
+			"a cluster-wide role", prose.Count(n, "secret", "secrets")))
 	}
 	gaps := slices.Clone(f.gaps)
 	if f.cutOff {
