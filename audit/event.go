@@ -94,10 +94,21 @@ type Who struct {
 	Address string `json:"addr,omitempty"`   // host:port of its connection
 	UID     string `json:"uid,omitempty"`    // of an operator, in decimal
 	Role    string `json:"role,omitempty"`   // of an admin, at that time
+	// LoginUID is the user who logged in and then became the operator, as by sudo. It is for writers only. The format
+	// of a line admits no new field, so it is recorded and read as the detail LoginUIDKey.
+	LoginUID string `json:"-"`
 }
 
 // proven reports whether the caller is authenticated, so that its records can be limited by its identity.
 func (w *Who) proven() bool { return w.Kind != "guest" && w.Kind != "workload" && w.Kind != "" }
+
+// The keys of the details that many actions have.
+const (
+	LoginUIDKey = "login_uid" // see Who.LoginUID
+	BeforeKey   = "before"    // the version of a record that a change has replaced or deleted
+	AfterKey    = "after"     // the version that it has stored
+	partKey     = "part"      // as in "2 of 3"
+)
 
 // Detail is an additional attribute of an event.
 type Detail struct{ Key, Value string }

@@ -70,7 +70,8 @@ func (f *Filter) Match(r *Record) bool {
 // hasUID reports whether a text such as "uid 0" names the user who acted.
 func (e *Event) hasUID(text string) bool {
 	uid, ok := strings.CutPrefix(text, "uid ")
-	return ok && uid != "" && (e.Who.UID == uid || slices.Contains(e.Workload, "unix:uid:"+uid))
+	return ok && uid != "" &&
+		(e.Who.UID == uid || e.Details.Get(LoginUIDKey) == uid || slices.Contains(e.Workload, "unix:uid:"+uid))
 }
 
 var printedDigits = regexp.MustCompile(`^(?:[[:xdigit:]]{6,}|[[:xdigit:]]{2}(?::[[:xdigit:]]{2}){2,})$`)
@@ -100,7 +101,7 @@ func spellings(text string, others []string) []string {
 // actors returns all that names who acted. The caller of many actions is an agent that speaks for a workload, or a
 // guest who gets its name from the action.
 func (e *Event) actors() []string {
-	names := []string{e.Who.ID, e.Who.Serial, e.Who.Address, e.Who.UID, e.Who.Kind}
+	names := []string{e.Who.ID, e.Who.Serial, e.Who.Address, e.Who.UID, e.Who.Kind, e.Details.Get(LoginUIDKey)}
 	switch group, _, _ := strings.Cut(string(e.Action), "."); {
 	case e.Action == Connect && len(e.Subjects) == 2:
 		names = append(names, e.Subjects[0])

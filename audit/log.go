@@ -283,6 +283,9 @@ func (c *call) addWith(l *Log, e *Event, cp *Checkpoint, r *redactor) {
 		e.Time = l.cfg.Now()
 	}
 	clean := r.redacted(*e) // before a long field is divided
+	if uid := clean.Who.LoginUID; uid != "" {
+		clean.Details = append(slices.Clip(clean.Details), Detail{LoginUIDKey, uid})
+	}
 	if e = &clean; e.fitsOneRecord() {
 		c.put(l, e, cp, max(1, e.Count))
 		return

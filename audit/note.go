@@ -87,7 +87,8 @@ type floodCount struct {
 func (f *flood) init() { f.counts = map[floodKey]*floodCount{} }
 
 func keyOf(kind string, e *Event) floodKey {
-	k := floodKey{who: Who{Kind: e.Who.Kind, ID: e.Who.ID, UID: e.Who.UID}, action: e.Action, kind: kind}
+	who := Who{Kind: e.Who.Kind, ID: e.Who.ID, UID: e.Who.UID, LoginUID: e.Who.LoginUID}
+	k := floodKey{who: who, action: e.Action, kind: kind}
 	if !e.Who.proven() {
 		k.who = Who{Kind: e.Who.Kind, Address: hostOf(e.Who.Address)}
 	}

@@ -16,6 +16,8 @@ const (
 	// maxPieces and maxParts limit the cost of one event. No request is large enough to reach them.
 	maxPieces = 99
 	maxParts  = 32
+	// partFormat takes the number of a part, from 1, and the number of parts.
+	partFormat = "%d of %d"
 )
 
 // fitsOneRecord reports whether an event needs only one record. A refusal always does: it quotes arbitrary input from
@@ -44,27 +46,28 @@ func (e *Event) parts() []Event {
 		}
 	}
 	details.sort()
-	var all Details
+	var all, inEach Details
 	for _, d := range details {
+		if d.Key == LoginUIDKey { // a search for that user must find every part
+			inEach = append(inEach, d)
+			continue
+		}
 		if fits(d.Value, maxDetail) {
 			all = append(all, d)
 			continue
 		}
 		for i, p := range pieces(d.Value, maxDetail-cutRoom) {
-			key := d.Key
-			if i > 0 {
-				key = fmt.Sprintf("%s_%02d", d.Key, i+1)
-			}
 			if i == maxPieces {
 				all[len(all)-1].Value += "…"
 				break
 			}
-			all = append(all, Detail{key, p})
+			all = append(all, Detail{pieceKey(d.Key, i), p})
 		}
 	}
 	n := max(1, (len(e.Subjects)+maxSubjects-1)/maxSubjects)
-	if len(all) > maxDetails {
-		n = max(n, (len(all)+maxDetails-2)/(maxDetails-1)) // one detail per record holds the part number
+	room := maxDetails - len(inEach) - 1 // one detail per record holds the part number
+	if len(all)+len(inEach) > maxDetails {
+		n = max(n, (len(all)+room-1)/room)
 	}
 	n = min(n, maxParts)
 	out := make([]Event, n)
@@ -73,13 +76,20 @@ func (e *Event) parts() []Event {
 		if len(e.Subjects) > maxSubjects {
 			p.Subjects = chunk(e.Subjects, i, n, maxSubjects)
 		}
-		if p.Details = all; n > 1 {
-			p.Details = append(slices.Clone(chunk(all, i, n, maxDetails-1)),
-				Detail{"part", fmt.Sprintf("%d of %d", i+1, n)})
+		if p.Details = slices.Concat(chunk(all, i, n, room), inEach); n > 1 {
+			p.Details = append(p.Details, Detail{partKey, fmt.Sprintf(partFormat, i+1, n)})
 		}
 		out[i] = p
 	}
 	return out
+}
+
+// pieceKey returns the key of the i-th piece of a detail, from 0.
+func pieceKey(key string, i int) string {
+	if i == 0 {
+		return key
+	}
+	return fmt.Sprintf("%s_%02d", key, i+1)
 }
 
 // chunk is the i-th of n parts of a list; the last has what is left.

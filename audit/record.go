@@ -61,6 +61,12 @@ func Parse(line []byte) (*Record, error) {
 	return &r, nil
 }
 
+// Line is the inverse of Parse. The line of a record that was changed since no longer fits into the hash chain.
+func (r *Record) Line() string {
+	prev, _ := parseHash(r.Prev) // Parse has checked it
+	return string(appendBody(appendPrefix(nil, r.Seq, &prev), r.Member, &r.Event, r.Checkpoint))
+}
+
 func parseHash(s string) (h [sha256.Size]byte, err error) {
 	if len(s) != 2*len(h) {
 		return h, errors.New("not a hash")

@@ -37,13 +37,13 @@ type applyWorld struct {
 	conn *grpc.ClientConn
 }
 
-func newApplyWorld(t *testing.T) applyWorld {
-	w := newSecretsWorld(t, func(c *Config) { // no member lags, so an admin entry counts at once
+func newApplyWorld(t *testing.T, edits ...func(*Config)) applyWorld {
+	w := newSecretsWorld(t, append(edits, func(c *Config) { // no member lags, so an admin entry counts at once
 		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
 			m1 := peers.MemberStatus{ID: "m1"}
 			return []peers.MemberHealth{{MemberStatus: m1, Reachable: true, Applied: 1 << 40}}, nil
 		}
-	})
+	})...)
 	return applyWorld{w, dialWith(t, w.socket, insecure.NewCredentials())}
 }
 

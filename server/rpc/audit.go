@@ -131,7 +131,7 @@ func (s *Server) auditWho(c Caller) audit.Who {
 		w.ID = c.ID.String()
 	}
 	if !c.Addr.IsValid() {
-		w.UID = strconv.FormatUint(uint64(c.uid), 10)
+		w.UID, w.LoginUID = strconv.FormatUint(uint64(c.uid), 10), c.login
 		return w
 	}
 	w.Address = c.address

@@ -62,6 +62,7 @@ type Caller struct {
 	address string  // of its TLS connection, with the port
 	shared  *shared // nil without Chain
 	uid     uint32  // on the Unix socket
+	login   string  // see audit.Who.LoginUID
 	request string  // the ID of the current call, for the log; empty outside a call
 
 	probation *probation // of a guest that may become an agent on this connection; nil for others

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"strconv"
 
 	"google.golang.org/grpc/credentials"
 
@@ -60,6 +61,9 @@ func (l localPeer) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, 
 		return nil, nil, err
 	}
 	who := Caller{uid: cred.Uid}
+	if login, known := peercred.LoginUID(cred); known && login != cred.Uid {
+		who.login = strconv.FormatUint(uint64(login), 10)
+	}
 	if l.operator(cred.Uid) {
 		who.Kind = Local
 	}

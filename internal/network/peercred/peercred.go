@@ -4,7 +4,10 @@ package peercred
 import (
 	"errors"
 	"fmt"
+	"math"
 	"net"
+	"os"
+	"strconv"
 
 	"golang.org/x/sys/unix"
 )
@@ -36,4 +39,16 @@ func Of(c net.Conn) (unix.Ucred, error) {
 		return unix.Ucred{}, fmt.Errorf("reading the caller's credentials: %w", err)
 	}
 	return *cred, nil
+}
+
+// LoginUID returns the user whose login session a peer belongs to. The kernel keeps it across sudo and su, and unlike
+// SUDO_USER it is not the process's own statement. It is not known for a service, which has no session, nor for a
+// process that /proc does not show, such as one in another PID namespace.
+func LoginUID(peer unix.Ucred) (uid uint32, known bool) {
+	raw, err := os.ReadFile(fmt.Sprintf("/proc/%d/loginuid", peer.Pid))
+	if err != nil {
+		return 0, false
+	}
+	n, err := strconv.ParseUint(string(raw), 10, 32)
+	return uint32(n), err == nil && n != math.MaxUint32
 }

@@ -36,4 +36,7 @@ const (
 	BackupKey = 10
 	// LeaseDetails adds to a lease whether a Vault client holds it, why it is not extended, and its role's OID.
 	LeaseDetails = 10
+	// AuditVersions adds both versions of a changed record to its audit record. An older member would show them to a
+	// reader in whose scope they are not.
+	AuditVersions = 10
 )

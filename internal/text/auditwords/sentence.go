@@ -44,10 +44,10 @@ type Names struct {
 // Callers choose many of the names, so one that could pass for a part of the sentence is in quotes.
 func (n Names) Sentence(e *audit.Event) string {
 	if t, ok := audit.TrafficOf(e); ok {
-		return n.traffic(&t) + ", reported by " + n.caller(&e.Who)
+		return n.traffic(&t) + ", reported by " + n.caller(e)
 	}
 	actors, objects := splitSubjects(e)
-	who, through := n.caller(&e.Who), ""
+	who, through := n.caller(e), ""
 	if len(actors) > 0 {
 		if e.Who.ID != "" && !slices.Contains(actors, e.Who.ID) {
 			through = " through " + who
@@ -229,10 +229,13 @@ func times(n uint64) string {
 	return strconv.FormatUint(n, 10) + " times"
 }
 
-func (n Names) caller(w *audit.Who) string {
+func (n Names) caller(e *audit.Event) string {
+	w, login := &e.Who, e.Details.Get(audit.LoginUIDKey)
 	switch {
 	case w.Kind == "self":
 		return "the member"
+	case w.UID != "" && login != "":
+		return "a local admin (uid " + Quote(w.UID) + ", logged in as uid " + Quote(login) + ")"
 	case w.UID != "":
 		return "a local admin (uid " + Quote(w.UID) + ")"
 	case w.Role != "":

@@ -360,7 +360,12 @@ func (x *run) commit(ctx context.Context) (err error) {
 	events := make([]audit.Event, len(x.changes))
 	for i, c := range x.changes {
 		e := x.event(ctx, c)
-		e.Details = slices.Concat(e.Details, c.details, c.write.Replaced())
+		described := x.cfg.Writes.Describe(c.write)
+		versionBytes := len(described.Get(audit.BeforeKey)) + len(described.Get(audit.AfterKey))
+		if err := x.memory.grow(int64(versionBytes)); err != nil {
+			return err
+		}
+		e.Details = slices.Concat(e.Details, c.details, described)
 		if c.Place != "" {
 			e.Details = append(e.Details, audit.Detail{Key: "file", Value: c.Place})
 		}

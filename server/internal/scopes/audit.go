@@ -42,20 +42,41 @@ func seesEvent(set scope.Set, e *adminv1.Event) bool {
 		(e.WhoKind != "admin" && !strings.HasPrefix(e.Action, "admin.") && set.HasID(e.Who))
 }
 
-// seesLine is false for a damaged line.
-func seesLine(set scope.Set, line string) bool {
+// lineFor returns a line as a scope may see it. sees is false for a damaged line.
+func lineFor(set scope.Set, line string) (shown string, sees bool) {
 	r, err := audit.Parse([]byte(line))
 	if err != nil {
-		return false
+		return "", false
 	}
 	details := make(map[string]string, len(r.Details))
 	for _, d := range r.Details {
 		details[d.Key] = d.Value
 	}
-	return seesEvent(set, &adminv1.Event{
+	if !seesEvent(set, &adminv1.Event{
 		Action: string(r.Action), Who: r.Who.ID, WhoKind: r.Who.Kind, Subjects: r.Subjects, Workload: r.Workload,
 		Outcome: string(r.Outcome), Details: details,
-	})
+	}) {
+		return "", false
+	}
+
+	if !withholdVersions(set, details) {
+		return line, true
+	}
+	r.Details = nil
+	for key, value := range details {
+		r.Details = append(r.Details, audit.Detail{Key: key, Value: value})
+	}
+	return r.Line(), true
+}
+
+// linesFor returns a new slice, because the handler may use its own again.
+func linesFor(set scope.Set, lines []string) (shown []string) {
+	for _, line := range lines {
+		if line, sees := lineFor(set, line); sees {
+			shown = append(shown, line)
+		}
+	}
+	return shown
 }
 
 // queries is the rule for a stream of audit lines. For the newest lines of a scope, it reads as many of the newest of
@@ -67,9 +88,9 @@ func queries[Resp any](linesOf func(*Resp) *[]string) scope.Rule {
 			return err
 		}
 		send := func(m any) error {
-			set, lines := current(), linesOf(m.(*Resp))
-			*lines = slices.Clone(*lines) // the handler may use its slice again
-			if only(lines, func(line string) bool { return seesLine(set, line) }); proto.Size(m.(proto.Message)) == 0 {
+			lines := linesOf(m.(*Resp))
+			*lines = linesFor(current(), *lines)
+			if proto.Size(m.(proto.Message)) == 0 {
 				return nil
 			}
 			return s.SendMsg(m)
@@ -87,7 +108,7 @@ func queries[Resp any](linesOf func(*Resp) *[]string) scope.Rule {
 				if at := audit.TimeOf(line); at.After(reached) {
 					reached = at
 				}
-				if seesLine(set, line) {
+				if _, sees := lineFor(set, line); sees { // send withholds the versions
 					newest = append(newest, line)
 					newest = newest[max(0, len(newest)-int(req.Tail)):]
 				}
@@ -136,6 +157,9 @@ func listEvents(set scope.Set, req *adminv1.ListEventsRequest,
 			}
 		}
 		only(&page.Events, sees)
+		for _, e := range page.Events {
+			withholdVersions(set, e.Details)
+		}
 		found = append(found, page.Events...)
 		if len(found) >= limit || page.NextPageToken == "" || round == rounds {
 			page.Events = found[:min(len(found), limit)]

@@ -45,7 +45,7 @@ func TestSeesEvent(t *testing.T) {
 			t.Errorf("%v: want %v", e, want)
 		}
 	}
-	if seesLine(shop, `{"on":["`+ours) {
+	if _, sees := lineFor(shop, `{"on":["`+ours); sees {
 		t.Error("a damaged line is shown")
 	}
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // seesChange reports whether an event has changed a record that the scopes' lists show, or showed before it. It asks
-// the functions that filter those lists. write.Change.Replaced supplies the details about the old record.
+// the functions that filter those lists. write.Path.Describe supplies the details about the old record.
 func seesChange(set scope.Set, e *adminv1.Event) bool {
 	if e.Outcome != string(audit.OK) || len(e.Subjects) == 0 {
 		return false

@@ -6,11 +6,31 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/internal/state/featurelevel"
 )
 
-// Replaced returns what the audit record of an authorized change must say about the old record, so that the teams that
-// saw that record see the change.
-func (c *Change) Replaced() audit.Details {
+// Describe returns the details that the audit record of an authorized change has beyond those of its call.
+func (p *Path) Describe(c *Change) audit.Details { return p.describe(c, c.New) }
+
+// describe takes the new record as it was stored. A kind that export does not print has no versions.
+func (p *Path) describe(c *Change, stored any) audit.Details {
+	details := c.replaced()
+	if p.state.Level() < featurelevel.AuditVersions {
+		return details
+	}
+	if before := manifest.Version(c.Old); before != "" {
+		details = append(details, audit.Detail{Key: audit.BeforeKey, Value: before})
+	}
+	if after := manifest.Version(stored); after != "" {
+		details = append(details, audit.Detail{Key: audit.AfterKey, Value: after})
+	}
+	return details
+}
+
+// replaced returns what the audit record must say about the old record, so that the teams that saw that record see the
+// change.
+func (c *Change) replaced() audit.Details {
 	switch old := c.Old.(type) {
 	case *identity.Entry:
 		return audit.Details{

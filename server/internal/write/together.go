@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/view"
+	"countersign.io/countersign/server/rpc"
 )
 
 // auditChunk is how many audit records are written at once. Other calls' records go in between.
@@ -20,6 +21,9 @@ func CommitAfter[T any](ctx context.Context, p *Path, others []*Change, k *Kind[
 	old, next *T) (warnings []string, err error) {
 	c := k.Change(old, next)
 	err = p.commitTogether(ctx, c, others)
+	if err == nil {
+		rpc.About(ctx, "", p.Describe(c)...)
+	}
 	keepTried(ctx, c)
 	return c.Report.Texts(), err
 }
@@ -108,7 +112,7 @@ func (p *Path) audited(ctx context.Context, changes []*Change, commit func() (re
 	for i, c := range changes {
 		method, req := c.Call()
 		events[i] = server.EventOfPart(ctx, method, req)
-		events[i].Details = append(events[i].Details, c.Replaced()...)
+		events[i].Details = append(events[i].Details, p.Describe(c)...)
 	}
 	if err := record(ctx, events); err != nil {
 		return err

@@ -12,6 +12,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"reflect"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -102,6 +103,7 @@ type State interface {
 }
 
 type transactions interface {
+	Level() uint32
 	Revision() uint64
 	TryTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)
 	CommitTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)
@@ -139,7 +141,11 @@ func Commit[T any](ctx context.Context, p *Path, k *Kind[T], old, next *T) (kept
 	c := k.change(old, next, &kept)
 	err = p.commit(ctx, c)
 	if err == nil {
-		rpc.About(ctx, "", c.Replaced()...)
+		stored := c.New
+		if next != nil && !reflect.ValueOf(kept).IsZero() { // the store may have chosen its key
+			stored = &kept
+		}
+		rpc.About(ctx, "", p.describe(c, stored)...)
 	}
 	keepTried(ctx, c)
 	return kept, c.Report.Texts(), err
