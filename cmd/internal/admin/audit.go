@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/duration"
@@ -39,6 +40,7 @@ type auditFilter struct {
 	actions           []string
 	outcome, who, on  string
 	local, requireAll bool
+	changes           bool
 	overridden        []string // warnings about flags that were given twice
 }
 
@@ -92,6 +94,13 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, []string, error
 		Actions: f.actions, Outcome: f.outcome, Who: f.who, On: f.on,
 	}.Resolve(now)
 	q.Actions, q.Outcome, q.Who, q.Subject = r.Actions, r.Outcome, r.Who, r.On
+	if f.changes && q.Outcome == string(audit.Attempted) {
+		return nil, nil, fmt.Errorf("%w: --changes shows the outcome of each attempt, so it cannot be used with "+
+			"--outcome attempted", identity.ErrInvalid)
+	}
+	if f.changes && len(q.Actions) == 0 {
+		q.Actions = auditwords.ChangeActions()
+	}
 	return q, append(warnings, f.overridden...), nil
 }
 
@@ -133,6 +142,7 @@ func (a *admin) auditQuery() *cobra.Command {
 		Use: "query", Short: "Search the audit log by time, caller, action or object", Args: cobra.NoArgs,
 		Example: `  countersign audit query --since 24h --on spiffe://example.org/ns/prod/sa/web
   countersign audit query --action connect --outcome refused --since 10m
+  countersign audit query --changes --since 24h
   countersign audit query --local --action audit.
   countersign audit query --on 7cd1a05e        # find a certificate by part of its serial number
   countersign audit query --since 2027-01-31T00:00:00Z --until 2027-02-01T00:00:00Z --action admin. -o json`,
@@ -146,6 +156,8 @@ func (a *admin) auditQuery() *cobra.Command {
 		},
 	}
 	f.flags(cmd)
+	cmd.Flags().BoolVar(&f.changes, "changes", false,
+		"only changes to the configuration and to secrets, each on one line with the fields that changed")
 	cmd.Flags().StringVar(&f.since, "since", "", "start of the period: an RFC 3339 time, or how long ago, such as 2h")
 	cmd.Flags().StringVar(&f.until, "until", "", "end of the period (exclusive): an RFC 3339 time, or how long ago, "+
 		"such as 2h")
@@ -156,6 +168,9 @@ func (a *admin) auditQuery() *cobra.Command {
 func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *auditFilter) error {
 	progress := cli.NewStatusLine(cmd.ErrOrStderr())
 	p := &recordPrinter{to: cmd.OutOrStdout(), progress: progress, json: a.out.JSON(), withMember: !f.local}
+	if f.changes {
+		p.changes = auditwords.NewChanges(q.Outcome == string(audit.Refused))
+	}
 	own := func(m *adminv1.AuditRecords) error { return p.print(m) }
 	var incomplete error // with --require-all
 	missing := func(warnings ...string) {
@@ -178,7 +193,10 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 			warn(cmd, machineSearch{conn, f.local}.doubtsBeforeFollowing(ctx, q)...)
 		}
 		if f.local {
-			return ownRecords(ctx, conn, q, own)
+			if err := ownRecords(ctx, conn, q, own); err != nil {
+				return err
+			}
+			return p.finish()
 		}
 		stream, err := adminv1.NewAuditClient(conn).QueryCluster(ctx, q)
 		if err == nil {
@@ -190,6 +208,9 @@ func (a *admin) printRecords(cmd *cobra.Command, q *adminv1.AuditQuery, f *audit
 				}
 				return incomplete
 			})
+		}
+		if err == nil {
+			err = p.finish()
 		}
 		return cmp.Or(err, incomplete)
 	})

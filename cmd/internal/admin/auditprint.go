@@ -21,6 +21,7 @@ type recordPrinter struct {
 	progress         *cli.StatusLine
 	json, withMember bool
 	names            auditwords.Names
+	changes          *auditwords.Changes // nil: every record is printed
 	printed          bool
 }
 
@@ -36,12 +37,11 @@ func (p *recordPrinter) print(m records) error {
 	p.names = auditwords.Names{TrustDomain: cmp.Or(p.names.TrustDomain, m.GetTrustDomain()), Nodes: m.GetNodeNames()}
 	p.progress.Clear()
 
-	var text strings.Builder
+	var lines []string
 	for _, line := range m.GetLines() {
-		p.printed = true
-		text.WriteString(p.format(line) + "\n")
+		lines = append(lines, p.linesOf(line)...)
 	}
-	if _, err := io.WriteString(p.to, text.String()); err != nil {
+	if err := p.write(lines); err != nil {
 		return err
 	}
 
@@ -49,6 +49,34 @@ func (p *recordPrinter) print(m records) error {
 		p.progress.Show("Searching the audit log: reached " + reached.AsTime().Format(time.RFC3339))
 	}
 	return nil
+}
+
+// finish prints the changes that were waiting for further records.
+func (p *recordPrinter) finish() error {
+	if p.changes == nil {
+		return nil
+	}
+	p.progress.Clear()
+	return p.write(p.formatChanges(p.changes.Rest()))
+}
+
+func (p *recordPrinter) write(lines []string) error {
+	if len(lines) == 0 {
+		return nil
+	}
+	p.printed = true
+	_, err := io.WriteString(p.to, strings.Join(lines, "\n")+"\n")
+	return err
+}
+
+// linesOf returns what to print for one stored line. A damaged one is always printed, because it may be a change.
+func (p *recordPrinter) linesOf(line string) []string {
+	if p.changes != nil {
+		if r, err := audit.Parse([]byte(line)); err == nil {
+			return p.formatChanges(p.changes.Add(r))
+		}
+	}
+	return []string{p.format(line)}
 }
 
 func (p *recordPrinter) format(line string) string {
@@ -59,11 +87,14 @@ func (p *recordPrinter) format(line string) string {
 	if err != nil {
 		return fmt.Sprintf("Damaged record %q. Check the log with \"countersign audit verify\".", line)
 	}
-	text := recordLine(r, p.names)
-	if p.withMember {
-		text += "  at " + auditwords.Quote(r.Member)
+	return identity.Printable(recordLine(r, p.names) + p.origin(r))
+}
+
+func (p *recordPrinter) origin(r *audit.Record) string {
+	if !p.withMember {
+		return ""
 	}
-	return identity.Printable(text)
+	return "  at " + auditwords.Quote(r.Member)
 }
 
 // recordLine formats a record as one line. It quotes text from callers, which may contain any character.

@@ -50,30 +50,45 @@ func TestActionsPage(t *testing.T) {
 }
 
 func TestActionsOfCalls(t *testing.T) {
-	var all []string
+	var all, changes []string
 	for file := range protoregistry.GlobalFiles.RangeFiles {
 		for i := range file.Services().Len() {
-			all = append(all, actionsOf(file.Services().Get(i))...)
+			for _, row := range rowsOf(file.Services().Get(i)) {
+				if all = append(all, string(row.Action)); row.Mode == rpc.AuditChange {
+					changes = append(changes, string(row.Action))
+				}
+			}
 		}
 	}
-	slices.Sort(all)
-	if want := strings.Join(slices.Compact(all), "\n") + "\n"; *update {
-		if err := os.WriteFile("calls.txt", []byte(want), 0o644); err != nil {
-			t.Fatal(err)
+	checkList(t, "calls.txt", actionsOfCalls, all)
+	checkList(t, "changes.txt", actionsThatChange, changes)
+	for _, action := range changes {
+		if !strings.HasPrefix(action, "admin.") {
+			t.Errorf("ChangeActions does not select %s", action)
 		}
-	} else if want != actionsOfCalls {
-		t.Error("calls.txt is out of date: run go test ./internal/text/auditwords -run TestActionsOfCalls -update")
 	}
 }
 
-func actionsOf(service protoreflect.ServiceDescriptor) (actions []string) {
+func checkList(t *testing.T, file, embedded string, actions []string) {
+	t.Helper()
+	slices.Sort(actions)
+	if want := strings.Join(slices.Compact(actions), "\n") + "\n"; *update {
+		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	} else if want != embedded {
+		t.Errorf("%s is out of date: run go test ./internal/text/auditwords -run TestActionsOfCalls -update", file)
+	}
+}
+
+func rowsOf(service protoreflect.ServiceDescriptor) (rows []rpc.Row) {
 	for i := range service.Methods().Len() {
 		row := rpc.RowOf("/" + string(service.FullName()) + "/" + string(service.Methods().Get(i).Name()))
 		if row.Action != "" {
-			actions = append(actions, string(row.Action))
+			rows = append(rows, row)
 		}
 	}
-	return actions
+	return rows
 }
 
 // An action that is not known would get a false warning, and be missing from the page.
