@@ -76,7 +76,8 @@ func (e *Event) parts() []Event {
 		if len(e.Subjects) > maxSubjects {
 			p.Subjects = chunk(e.Subjects, i, n, maxSubjects)
 		}
-		if p.Details = slices.Concat(chunk(all, i, n, room), inEach); n > 1 {
+		p.Details = slices.Concat(chunk(all, i, n, room), inEach)
+		if n > 1 {
 			p.Details = append(p.Details, Detail{partKey, fmt.Sprintf(partFormat, i+1, n)})
 		}
 		out[i] = p

@@ -54,7 +54,8 @@ func TestActionsOfCalls(t *testing.T) {
 	for file := range protoregistry.GlobalFiles.RangeFiles {
 		for i := range file.Services().Len() {
 			for _, row := range rowsOf(file.Services().Get(i)) {
-				if all = append(all, string(row.Action)); row.Mode == rpc.AuditChange {
+				all = append(all, string(row.Action))
+				if row.Mode == rpc.AuditChange {
 					changes = append(changes, string(row.Action))
 				}
 			}
@@ -72,7 +73,8 @@ func TestActionsOfCalls(t *testing.T) {
 func checkList(t *testing.T, file, embedded string, actions []string) {
 	t.Helper()
 	slices.Sort(actions)
-	if want := strings.Join(slices.Compact(actions), "\n") + "\n"; *update {
+	want := strings.Join(slices.Compact(actions), "\n") + "\n"
+	if *update {
 		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
 			t.Fatal(err)
 		}
