@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
@@ -120,7 +121,7 @@ func (d *Driver) keepSecrets(v *volume) (*secretKeeper, error) {
 	}
 	folder.Log = k.log
 	k.wg.Go(func() { k.follow(unreported(ctx), d, v) })
-	k.wg.Go(func() { k.write(ctx) })
+	k.wg.Go(func() { k.write(ctx, d, v) })
 	return k, nil
 }
 
@@ -133,18 +134,24 @@ func (k *secretKeeper) edit(change func(*secrets.Set)) {
 	k.edited.Notify()
 }
 
-// follow feeds the Set. It retries when the identity ends, because the pod may get a new one.
-func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume) {
+// watchSecrets follows secrets on behalf of a volume's pod.
+func (d *Driver) watchSecrets(ctx context.Context, v *volume, req secrets.Request,
+	send func([]secrets.State) error) error {
 	identities := func(ctx context.Context, send func(*identity.Update) error) error {
 		return d.cfg.Source.Updates(ctx, v.attest, send)
 	}
+	return d.cfg.Secrets.Watch(ctx, v.attest, identities, req, send)
+}
+
+// follow feeds the Set. It retries when the identity ends, because the pod may get a new one.
+func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume) {
 	task.Task{ // write logs what the volume lacks
 		Name: "follow a volume's secrets", Backoff: retry.Backoff{Min: d.minRetry, Max: retryAtMost}, Wake: k.again,
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
 		k.mu.Lock()
 		req := k.folder.Request()
 		k.mu.Unlock()
-		err := d.cfg.Secrets.Watch(ctx, v.attest, identities, req, func(changed []secrets.State) (lost error) {
+		err := d.watchSecrets(ctx, v, req, func(changed []secrets.State) (lost error) {
 			healthy()
 			k.edit(func(s *secrets.Set) {
 				for _, st := range changed {
@@ -163,8 +170,27 @@ func (k *secretKeeper) follow(ctx context.Context, d *Driver, v *volume) {
 	})
 }
 
+// followOutdated tells the folder when a version ends that is still in a file.
+func (k *secretKeeper) followOutdated(ctx context.Context, d *Driver, v *volume, name, receipt string) {
+	req := secrets.Request{
+		Names: []string{name}, Receipts: map[string]string{name: receipt},
+		Uses: []*secretv1.Use{{Name: name, Pinned: true}},
+	}
+	task.Task{ // follow meets the same errors
+		Name: "follow a volume's outdated secret", Backoff: retry.Backoff{Min: d.minRetry, Max: retryAtMost},
+	}.Run(ctx, func(ctx context.Context, healthy func()) error {
+		return d.watchSecrets(ctx, v, req, func(changed []secrets.State) error {
+			healthy()
+			if err := changed[0].Err; err != nil && !secrets.Passing(err) {
+				k.edit(func(*secrets.Set) { k.folder.EndOutdated(name) })
+			}
+			return nil
+		})
+	})
+}
+
 // write keeps the files equal to the Set. Only a failed write is a failure of the agent, and a missing secret is not.
-func (k *secretKeeper) write(ctx context.Context) {
+func (k *secretKeeper) write(ctx context.Context, d *Driver, v *volume) {
 	const lacking = "a volume lacks a secret"
 	var logged string
 	complete := false // until then the mount's error tells what is missing
@@ -172,6 +198,9 @@ func (k *secretKeeper) write(ctx context.Context) {
 	save.Repeat(ctx, func(context.Context) (time.Duration, error) {
 		k.mu.Lock()
 		wait, err := k.folder.Sync()
+		k.folder.WatchOutdated(ctx, func(ctx context.Context, name, receipt string) {
+			k.wg.Go(func() { k.followOutdated(unreported(ctx), d, v, name, receipt) })
+		})
 		missing := k.folder.Missing()
 		k.problem = cmp.Or(err, missing)
 		k.mu.Unlock()

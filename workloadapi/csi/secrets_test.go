@@ -33,6 +33,9 @@ type broker struct {
 	values map[string]string // nil: it is away
 	asked  int
 	lease  string // a login that still counts
+
+	receipts bool   // the values come with receipts
+	ended    string // the value whose version has been destroyed
 }
 
 func (*broker) CountReread(*identity.X509SVID, string, uint64) {}
@@ -75,6 +78,16 @@ func (b *broker) Invoke(_ context.Context, _ string, in, out any, _ ...grpc.Call
 		resp.Secret, resp.Unchanged = &secretv1.Secret{Name: name, Id: have}, true
 	} else if v, ok := b.values[name]; ok {
 		resp.Secret = &secretv1.Secret{Name: name, Id: v, Value: []byte(v)}
+		if b.receipts {
+			resp.Secret.Receipt = "v1 " + v + " 7 9 0"
+		}
+		for _, held := range in.(*secretv1.ReadSecretRequest).Copies {
+			state := secretv1.CopyState_COPY_STATE_VALID
+			if strings.Fields(held.Receipt)[1] == b.ended {
+				state = secretv1.CopyState_COPY_STATE_ENDED
+			}
+			resp.Copies = append(resp.Copies, state)
+		}
 	} else {
 		resp.Refused = &workloadv1.Error{Code: uint32(codes.PermissionDenied), Message: "no policy allows it"}
 	}
@@ -141,6 +154,41 @@ func TestSecretsVolume(t *testing.T) {
 		}
 	}
 	w.wantNothing()
+}
+
+func TestOutdatedFileGoesWhenItsVersionIsDestroyed(t *testing.T) {
+	w, b := newWorld(t), &broker{receipts: true}
+	start := func() *node {
+		return w.start(func(d *Driver) {
+			b.source, d.cfg.Secrets = d.cfg.Source, secrets.New(b, slog.New(slog.DiscardHandler))
+		})
+	}
+	n := start()
+	req := w.request(1)
+	req.VolumeContext[secretsAttribute] = "shop/a, shop/b"
+	dir := filepath.Join(n.folder(req), secretsDir)
+	has := func(name, want string) bool { got, _ := os.ReadFile(dir + "/" + name); return string(got) == want }
+	b.set(map[string]string{"shop/a": "A1", "shop/b": "B1"})
+	if err := n.publish(req); err != nil {
+		t.Fatal(err)
+	}
+
+	if err := errors.Join(n.stop(), os.MkdirAll(dir+"/..data.next/in-the-way", 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	b.mu.Lock()
+	b.values, b.ended = map[string]string{"shop/a": "A2", "shop/b": "B2"}, "A1"
+	b.mu.Unlock()
+	start()
+	eventually(t, "the destroyed version is gone", func() bool { return has("a", "") })
+	if !has("b", "B1") {
+		t.Error("a version that was only replaced is gone too")
+	}
+
+	if err := os.Rename(dir+"/..data.next", dir+"/aside"); err != nil { // in one step, because the driver is retrying
+		t.Fatal(err)
+	}
+	eventually(t, "the new versions are there", func() bool { return has("a", "A2") && has("b", "B2") })
 }
 
 func TestSecretsVolumeWaits(t *testing.T) {

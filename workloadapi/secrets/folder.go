@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -53,8 +54,11 @@ type Folder struct {
 	pruneAt time.Time        // when the previous generation or the oldest link goes; zero: there is none
 
 	// These describe the last write, and so differ from the Set while writes fail.
-	delivered     map[string][]byte   // by key, without what has been withdrawn since
-	deliveredEnds map[string]Deadline // by name
+	delivered         map[string][]byte   // by key, without what has been withdrawn since
+	deliveredEnds     map[string]Deadline // by name
+	deliveredReceipts map[string]string   // by name
+
+	watches map[string]context.CancelFunc // by name; see WatchOutdated
 }
 
 func (f *Folder) directory() *files.Directory {
@@ -90,7 +94,11 @@ func (f *Folder) Restore() {
 	for _, name := range lost {
 		f.withdraw(name, nil)
 	}
-	f.delivered, f.deliveredEnds = f.Values(), maps.Clone(f.expires)
+	f.noteDelivery(f.Values())
+}
+
+func (f *Folder) noteDelivery(values map[string][]byte) {
+	f.delivered, f.deliveredEnds, f.deliveredReceipts = values, maps.Clone(f.expires), maps.Clone(f.receipts)
 }
 
 func (f *Folder) readEnds() (e ends, ok bool) {
@@ -105,6 +113,9 @@ func (f *Folder) Sync() (wait time.Duration, err error) {
 	wait = f.Expire()
 	if f.written != f.edits || !f.directory().IsCurrent() {
 		if err := f.write(); err != nil {
+			if !f.pruneAt.IsZero() && !time.Now().Before(f.pruneAt) {
+				_ = f.directory().Prune() // replaced versions must go all the same, and err says what is wrong
+			}
 			return min(wait, retryWrite), fmt.Errorf("writing the secrets' files: %w", err)
 		}
 		f.written, f.pruneAt = f.edits, time.Now().Add(readersTime)
@@ -137,7 +148,7 @@ func (f *Folder) write() error {
 	if err := f.publish(values); err != nil {
 		return errors.Join(withdrawErr, err, f.withdrawFiles(f.endedKeys()))
 	}
-	f.delivered, f.deliveredEnds = values, maps.Clone(f.expires)
+	f.noteDelivery(values)
 	return withdrawErr
 }
 
@@ -158,6 +169,28 @@ func (f *Folder) IsOutdated(name string) bool {
 		old, delivered := f.delivered[it.Key]
 		return it.Name == name && delivered && !bytes.Equal(old, f.values[it.Key])
 	})
+}
+
+// WatchOutdated calls start once for each version that stays in a file because its successor cannot be written. The
+// watch of all secrets has moved on to the successor, and would not tell of that version's destruction. So start must
+// begin a watch that is pinned to the receipt, whose end leads to EndOutdated. A later call cancels that watch's
+// context once the file has been replaced or removed.
+func (f *Folder) WatchOutdated(ctx context.Context, start func(ctx context.Context, name, receipt string)) {
+	if f.watches == nil {
+		f.watches = map[string]context.CancelFunc{}
+	}
+	for _, name := range f.Names() {
+		cancel, receipt := f.watches[name], f.deliveredReceipts[name]
+		switch outdated := f.IsOutdated(name); {
+		case outdated && cancel == nil && receipt != "":
+			var watching context.Context
+			watching, f.watches[name] = context.WithCancel(ctx)
+			start(watching, name, receipt)
+		case !outdated && cancel != nil:
+			cancel()
+			delete(f.watches, name)
+		}
+	}
 }
 
 // EndOutdated notes that the earlier version in a secret's files has been destroyed. The next Sync removes those files,

@@ -2,6 +2,7 @@ package secrets
 
 import (
 	"os"
+	"path/filepath"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -58,4 +59,27 @@ func TestOutdatedFileEndsWithItsVersion(t *testing.T) {
 			wantFiles(t, f, "b2", 1)
 		})
 	}
+}
+
+func TestReplacedVersionGoesThoughWritesFail(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFolder(t.TempDir())
+		f.Apply(state(`{"user":"a","port":1}`, time.Time{}))
+		wantFiles(t, f, "a1", 1)
+		replaced := must(filepath.EvalSymlinks(f.Dir + "/user"))
+		f.Apply(state(`{"user":"b","port":2}`, time.Time{}))
+		wantFiles(t, f, "b2", 2)
+
+		if err := os.MkdirAll(f.Dir+"/..data.next/in-the-way", 0o700); err != nil {
+			t.Fatal(err)
+		}
+		f.Apply(state(`{"user":"c","port":3}`, time.Time{}))
+		for _, want := range []string{"a", "b"} {
+			_, err := f.Sync()
+			if got, _ := os.ReadFile(replaced); err == nil || string(got) != want {
+				t.Errorf("the first version's path has %q, and the error is %v: want %q and an error", got, err, want)
+			}
+			time.Sleep(readersTime)
+		}
+	})
 }

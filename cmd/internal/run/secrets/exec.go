@@ -49,19 +49,18 @@ type Supply struct {
 	stopping       chan struct{}
 	client         *Client
 	replacedEnded  chan string // see postpone
-	outdatedEnded  chan string // see watchOutdated
+	outdatedEnded  chan string // see Folder.WatchOutdated
 	held           *heldVersions
 
 	// Start owns these, then the goroutine that it starts, and then Close.
 	env                *secrets.Set
 	folder             *secrets.Folder
-	lock               *os.File                      // of the folder; nil: there is none
-	given              map[string][]byte             // the values that the program was last told of
-	leases             map[string]lease              // the logins in the environment, by name
-	newest             map[string]heldVersion        // by name
-	outdated           map[string]context.CancelFunc // by name, of the watches of watchOutdated
-	writeFailureLogged time.Time                     // zero while the files can be written
-	stopped            error                         // why the program was told to end
+	lock               *os.File               // of the folder; nil: there is none
+	given              map[string][]byte      // the values that the program was last told of
+	leases             map[string]lease       // the logins in the environment, by name
+	newest             map[string]heldVersion // by name
+	writeFailureLogged time.Time              // zero while the files can be written
+	stopped            error                  // why the program was told to end
 
 	cancel  context.CancelFunc
 	running sync.WaitGroup
@@ -119,7 +118,7 @@ func parse(f Flags) (*Supply, error) {
 	}
 	s.stopping, s.held = make(chan struct{}), newHeldVersions()
 	s.replacedEnded, s.outdatedEnded = make(chan string), make(chan string)
-	s.newest, s.outdated = map[string]heldVersion{}, map[string]context.CancelFunc{}
+	s.newest = map[string]heldVersion{}
 	s.env = secrets.NewSet(s.inEnv)
 	s.folder = &secrets.Folder{Set: secrets.NewSet(s.inFiles), Mode: 0o600, DirMode: 0o700, Check: s.checkFolder}
 	return s, nil

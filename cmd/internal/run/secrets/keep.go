@@ -92,25 +92,10 @@ func (s *Supply) syncFiles(ctx context.Context) time.Duration {
 		s.writeFailureLogged = time.Time{}
 	}
 
-	s.watchOutdated(ctx)
+	s.folder.WatchOutdated(ctx, func(ctx context.Context, name, receipt string) {
+		s.running.Go(func() { s.watchReplaced(ctx, name, receipt, s.outdatedEnded) })
+	})
 	return min(wait, files.CheckInterval)
-}
-
-// watchOutdated watches each version that stays in a file because its successor cannot be written. The watch of all
-// secrets has moved on to the successor, and would not tell of that version's destruction.
-func (s *Supply) watchOutdated(ctx context.Context) {
-	for name, r := range s.reactions {
-		cancel, receipt := s.outdated[name], r.spread.last[name].receipt
-		switch outdated := s.folder.IsOutdated(name); {
-		case outdated && cancel == nil && receipt != "":
-			var watching context.Context
-			watching, s.outdated[name] = context.WithCancel(ctx)
-			s.running.Go(func() { s.watchReplaced(watching, name, receipt, s.outdatedEnded) })
-		case !outdated && cancel != nil:
-			cancel()
-			delete(s.outdated, name)
-		}
-	}
 }
 
 // values returns the newest values for the environment, and those that the files have.
