@@ -56,6 +56,7 @@ type Supply struct {
 	env                *secrets.Set
 	folder             *secrets.Folder
 	lock               *os.File               // of the folder; nil: there is none
+	pathOwners         []uint32               // of the folder and its parents, at the start
 	given              map[string][]byte      // the values that the program was last told of
 	leases             map[string]lease       // the logins in the environment, by name
 	newest             map[string]heldVersion // by name
@@ -254,7 +255,7 @@ func (s *Supply) environment() (env []string, err error) {
 	if s.lock, err = makeFolder(s.flags.Dir); err != nil {
 		return nil, err
 	}
-	s.folder.Dir, s.folder.Log = s.lock.Name(), s.log
+	s.folder.Dir, s.folder.Log, s.pathOwners = s.lock.Name(), s.log, ownersAlong(s.lock.Name())
 	for _, it := range onePerOutput(s.inFiles) {
 		env = append(env, variableOf(it)+"="+filepath.Join(s.folder.Dir, outputOf(it)))
 	}

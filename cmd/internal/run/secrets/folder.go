@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -71,6 +72,27 @@ func (s *Supply) checkFolder(root *os.Root) error {
 	s.lock.Close()
 	s.lock = lock
 	return nil
+}
+
+// isTaken reports whether the run's folder is gone, and its path now leads through something that belongs to a user who
+// had no part in it at the start. That user decides what the program reads.
+func (s *Supply) isTaken() bool {
+	if info, err := os.Lstat(s.folder.Dir); err == nil && isFile(s.lock, info) {
+		return false
+	}
+	return slices.ContainsFunc(ownersAlong(s.folder.Dir), func(uid uint32) bool {
+		return uid != 0 && !slices.Contains(s.pathOwners, uid)
+	})
+}
+
+// ownersAlong returns the owners of a path and of its parents, as far as they exist.
+func ownersAlong(path string) (owners []uint32) {
+	for ; path != filepath.Dir(path); path = filepath.Dir(path) {
+		if info, err := os.Lstat(path); err == nil {
+			owners = append(owners, info.Sys().(*syscall.Stat_t).Uid)
+		}
+	}
+	return owners
 }
 
 func isFile(f *os.File, want fs.FileInfo) bool {

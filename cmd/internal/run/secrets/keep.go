@@ -82,6 +82,11 @@ func (s *Supply) syncFiles(ctx context.Context) time.Duration {
 		return task.OnWake
 	}
 
+	if s.isTaken() { // the program cannot be told another path, but its next run gets one
+		s.stop(s.folder.Dir + " was removed, and another user has taken its place and could forge the secret files")
+		return task.OnWake
+	}
+
 	wait, err := s.folder.Sync()
 	switch {
 	case err != nil && time.Since(s.writeFailureLogged) >= writeFailureNotice:

@@ -214,3 +214,34 @@ func TestFolderThatTookThePlaceIsRejected(t *testing.T) {
 		})
 	}
 }
+
+func TestProgramIsStoppedIfAnotherUserTakesThePath(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("needs root")
+	}
+	for name, c := range map[string]struct{ parent, removed bool }{
+		"the folder":                 {removed: true},
+		"its parent":                 {parent: true, removed: true},
+		"root gives the parent away": {parent: true},
+	} {
+		s, path := inMemory(t)
+		dir := filepath.Dir(path)
+		if c.parent {
+			dir = filepath.Dir(dir)
+		}
+		var err error
+		if c.removed {
+			err = errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o755))
+		}
+		if err := errors.Join(err, os.Chown(dir, 1234, 1234)); err != nil {
+			t.Fatal(err)
+		}
+
+		s.syncFiles(t.Context())
+		_, err = os.Stat(path)
+		if (s.stopped != nil) != c.removed || (err != nil) != c.removed {
+			t.Errorf("%s: got the stop %v, and %v for the file. Want a stop and no file: %t",
+				name, s.stopped, err, c.removed)
+		}
+	}
+}
