@@ -32,8 +32,6 @@ type Directory struct {
 
 	// Plain writes regular files, which are renamed one by one, in place of generations.
 	Plain bool
-	// IgnoreAccess leaves the files' owners and modes out of the comparison, for a user whose own command sets them.
-	IgnoreAccess bool
 	// Wipe overwrites a withdrawn file for those who have it open. Nobody else may be able to write to the directory,
 	// because another user could put a link to any file there.
 	Wipe bool
@@ -45,6 +43,7 @@ type Directory struct {
 	synced     bool     // a write has succeeded
 	written    []record // the files of the last such write
 	generation access   // of the generation that has them
+	lent       int      // the loans of Lend that have not ended
 }
 
 // Sync makes the directory hold these files. It reports whether their content differs from that of the last successful
@@ -62,9 +61,12 @@ func (d *Directory) Sync(files []File) (changed bool, err error) {
 	}
 	defer root.Close()
 
-	changed = !d.synced || !slices.EqualFunc(d.written, files, record.hasContent)
-	if !changed && d.matches(root) {
-		return false, nil
+	changed = !d.synced || !slices.EqualFunc(d.written, files, hasContent)
+	if !changed {
+		if d.matches(root) {
+			return false, nil
+		}
+		files = d.withAdoptedAccess(files)
 	}
 
 	if err := errors.Join(d.withdraw(root, d.namesNotIn(files)), d.write(root, files)); err != nil {
@@ -95,6 +97,21 @@ func (d *Directory) IsCurrent() bool {
 	}
 	defer root.Close()
 	return d.synced && d.matches(root)
+}
+
+// Lend lets a command of the user's set the files' owners, modes and ACLs, until end is called. What it has set by then
+// counts as correct until the content changes, and a repair restores it.
+func (d *Directory) Lend() (end func()) {
+	count := func(n int) {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.lent += n
+	}
+	count(1)
+	return func() {
+		d.IsCurrent() // which adopts the command's last changes
+		count(-1)
+	}
 }
 
 // Withdraw removes files from every generation, also if an earlier process has written them. It needs no free space.
@@ -175,20 +192,34 @@ func (d *Directory) remember(root *os.Root, files []File) {
 	for _, f := range files {
 		d.written = append(d.written, record{
 			name: f.Name, size: int64(len(f.Data)), sum: sha256.Sum256(f.Data), access: accessOf(root, f.Name),
+			adopted: f.adopted,
 		})
 	}
 }
 
+// matches compares the disk with the last write. During a loan it adopts the owners and modes that it finds.
 func (d *Directory) matches(root *os.Root) bool {
-	if !d.Plain && !d.IgnoreAccess && accessOf(root, DataLink) != d.generation {
-		return false
+	lent := d.lent > 0
+	if lent {
+		d.generation = accessOf(root, DataLink)
 	}
-	for _, r := range d.written {
-		if !r.isOnDisk(root) || (!d.IgnoreAccess && accessOf(root, r.name) != r.access) {
-			return false
+
+	ok := d.Plain || accessOf(root, DataLink) == d.generation
+	for i := range d.written {
+		ok = d.written[i].matches(root, lent) && ok
+	}
+	return ok
+}
+
+// withAdoptedAccess returns the files of a repair, which are in the order of the last write.
+func (d *Directory) withAdoptedAccess(files []File) []File {
+	files = slices.Clone(files)
+	for i, r := range d.written {
+		if f, a := &files[i], r.adopted; a != nil {
+			f.adopted, f.Mode, f.UID, f.GID = a, a.mode.Perm(), a.uid, a.gid
 		}
 	}
-	return true
+	return files
 }
 
 func prune(root *os.Root) error {

@@ -61,17 +61,79 @@ func TestDamageIsRepairedAndIsNoChange(t *testing.T) {
 }
 
 func TestIntactFilesAreLeftAlone(t *testing.T) {
-	d := &Directory{Path: t.TempDir(), Plain: true, IgnoreAccess: true}
+	d := &Directory{Path: t.TempDir(), Plain: true}
 	if d.IsCurrent() {
 		t.Error("the directory counts as current before the first write")
 	}
 	wantSync(t, d, pair("c", "k"), true)
+	end := d.Lend()
 	must(t, os.Chmod(d.Path+"/key", 0o640))
+	end()
+	before, err := os.Stat(d.Path + "/key")
+	must(t, err)
 	wantSync(t, d, pair("c", "k"), false)
 	wantFile(t, d.Path+"/key", "k", 0o640)
+	if after, err := os.Stat(d.Path + "/key"); err != nil || !os.SameFile(before, after) {
+		t.Errorf("the key was written again (%v)", err)
+	}
 
 	wantSync(t, d, pair("c", "2"), true)
 	wantFile(t, d.Path+"/key", "2", 0o600)
+}
+
+func TestRepairRestoresWhatACommandHasSet(t *testing.T) {
+	for _, plain := range []bool{false, true} {
+		d := &Directory{Path: t.TempDir() + "/web", Plain: plain}
+		wantSync(t, d, pair("c", "k"), true)
+		end := d.Lend()
+		must(t, os.Chmod(d.Path+"/key", 0o440))
+		wantSync(t, d, pair("c", "k"), false)
+		wantFile(t, d.Path+"/key", "k", 0o440)
+		must(t, os.Chmod(d.Path+"/key", 0o640))
+		end()
+
+		must(t, os.Chmod(d.Path+"/key", 0o644))
+		wantSync(t, d, pair("c", "k"), false)
+		wantFile(t, d.Path+"/key", "k", 0o640)
+		must(t, os.RemoveAll(d.Path))
+		wantSync(t, d, pair("c", "k"), false)
+		wantFile(t, d.Path+"/key", "k", 0o640)
+	}
+}
+
+func TestRepairRestoresAnACL(t *testing.T) {
+	const acl = "\x02\x00\x00\x00" + // the version
+		"\x01\x00\x06\x00\xff\xff\xff\xff" + // user::rw-
+		"\x02\x00\x04\x00\xd2\x04\x00\x00" + // user:1234:r--
+		"\x04\x00\x00\x00\xff\xff\xff\xff" + // group::---
+		"\x10\x00\x04\x00\xff\xff\xff\xff" + // mask::r--
+		"\x20\x00\x00\x00\xff\xff\xff\xff" // other::---
+	d := &Directory{Path: t.TempDir() + "/web"}
+	wantSync(t, d, pair("c", "k"), true)
+	end := d.Lend()
+	if err := unix.Setxattr(d.Path+"/key", aclAttribute, []byte(acl), 0); err != nil {
+		t.Skipf("needs ACLs: %v", err)
+	}
+	end()
+
+	must(t, os.RemoveAll(d.Path))
+	wantSync(t, d, pair("c", "k"), false)
+	key, err := os.Open(d.Path + "/key")
+	must(t, err)
+	defer key.Close()
+	if got := aclOf(key); string(got) != acl {
+		t.Errorf("the restored key has the ACL %q, want %q", got, acl)
+	}
+}
+
+func TestPlantedFileIsNotAdopted(t *testing.T) {
+	d := &Directory{Path: t.TempDir(), Plain: true}
+	wantSync(t, d, pair("c", "k"), true)
+	end := d.Lend()
+	must(t, errors.Join(os.WriteFile(d.Path+"/key", []byte("x"), 0o600), os.Chmod(d.Path+"/key", 0o644)))
+	end()
+	wantSync(t, d, pair("c", "k"), false)
+	wantFile(t, d.Path+"/key", "k", 0o600)
 }
 
 // The file at the key's name may be a second name of any other file.

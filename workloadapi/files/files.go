@@ -23,6 +23,8 @@ import (
 	"strings"
 	"syscall"
 
+	"golang.org/x/sys/unix"
+
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/workloadapi/internal/generations"
 )
@@ -50,6 +52,8 @@ type File struct {
 	// InPlace is for a file that programs do not read. If only such files change, they are replaced within the newest
 	// generation, and the others keep their paths.
 	InPlace bool
+
+	adopted *adoption // set if Mode, UID and GID are what a command had given the file that is being repaired
 }
 
 // IsName reports whether a file may have this name.
@@ -151,12 +155,17 @@ func create(root *os.Root, name string, f File) error {
 	if _, err := out.Write(f.Data); err != nil {
 		return fmt.Errorf("writing %s: %w", f.Name, err)
 	}
-	inherited := f.Inherit || f.InheritOwner
+	inherited := f.Inherit || f.InheritOwner || f.adopted != nil
 	if f.GID != 0 {
 		if err := out.Chown(-1, f.GID); err != nil && !inherited {
 			return fmt.Errorf("setting the group of %s: %w", f.Name, err)
 		} else if err != nil {
 			f.Mode &^= 0o070 // those rights were meant for another group
+		}
+	}
+	if a := f.adopted; a != nil && a.acl != nil && f.Mode == a.mode.Perm() {
+		if err := unix.Fsetxattr(int(out.Fd()), aclAttribute, a.acl, 0); err != nil {
+			return fmt.Errorf("setting the ACL of %s: %w", f.Name, err)
 		}
 	}
 	if err := out.Chmod(f.Mode); err != nil {
@@ -186,7 +195,8 @@ func replace(root *os.Root, files []File) error {
 		if err == nil && info.IsDir() {
 			return fmt.Errorf("%w: %s is a directory. Move it away", identity.ErrExists, f.Name)
 		}
-		if err == nil && (f.Inherit || f.InheritOwner) && info.Mode().IsRegular() && !mayBePlanted(root, info) {
+		inherits := (f.Inherit || f.InheritOwner) && f.adopted == nil
+		if err == nil && inherits && info.Mode().IsRegular() && !mayBePlanted(root, info) {
 			st := info.Sys().(*syscall.Stat_t)
 			if f.UID, f.GID = int(st.Uid), int(st.Gid); f.Inherit {
 				f.Mode = info.Mode().Perm()

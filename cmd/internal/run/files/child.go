@@ -13,6 +13,7 @@ import (
 
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/workloadapi/files"
 )
 
 // child is spiffe-helper's cmd, which may be the program itself or a command that reloads it.
@@ -27,7 +28,7 @@ type child struct {
 
 // supervise starts the child when the files are first written, and returns when ctx and the child have ended. A child
 // that fails is started again after a backoff. One that exits with 0 has done a reload, and waits for the next change.
-func (c *child) supervise(ctx context.Context, log *slog.Logger, minRetry time.Duration) {
+func (c *child) supervise(ctx context.Context, dirs []*files.Directory, log *slog.Logger, minRetry time.Duration) {
 	restarts := task.Task{
 		Name: "run cmd", ReportedBy: reportedAtReady, Log: log, Message: "the program in cmd failed: starting it again",
 		Backoff: retry.Backoff{Min: minRetry, Max: retryAtMost}, Wake: c.changed,
@@ -36,6 +37,7 @@ func (c *child) supervise(ctx context.Context, log *slog.Logger, minRetry time.D
 		restarts.Run(ctx, func(ctx context.Context, healthy func()) error {
 			// A server may crash right after its start, so only one that lasts resets the backoff.
 			defer time.AfterFunc(retryAtMost, healthy).Stop()
+			defer lend(dirs)()
 			if err := c.runOnce(ctx, log); err != nil {
 				c.down.Store(true)
 				return err

@@ -62,11 +62,6 @@ func (d *folder) label() string {
 	return d.Path
 }
 
-// runsCommands reports whether a reload could change the files' owners and modes.
-func (d *folder) runsCommands() bool {
-	return d.child != nil || slices.ContainsFunc(d.Reload, func(h Hook) bool { return h.isCommand() })
-}
-
 type file struct {
 	Name         string   `yaml:"name"`
 	Format       string   `yaml:"format"`

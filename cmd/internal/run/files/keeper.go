@@ -87,10 +87,9 @@ func newKeeper(d *folder, f *feed, log *slog.Logger, interval time.Duration) *ke
 	}
 	slices.Sort(paths)
 	for _, path := range slices.Compact(paths) {
-		k.dirs = append(k.dirs, &files.Directory{
-			Path: path, Log: log, Plain: d.Layout == "plain", IgnoreAccess: d.runsCommands(),
-		})
+		k.dirs = append(k.dirs, &files.Directory{Path: path, Log: log, Plain: d.Layout == "plain"})
 	}
+	k.reloads.dirs = k.dirs
 	return k
 }
 

@@ -9,12 +9,14 @@ import (
 
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/workloadapi/files"
 )
 
 // reloader tells the programs of one directory that their files have changed.
 type reloader struct {
 	hooks    []Hook
-	child    *child // may be nil
+	child    *child             // may be nil
+	dirs     []*files.Directory // whose owners and modes the commands may set
 	log      *slog.Logger
 	minRetry time.Duration
 	wake     retry.Signal
@@ -52,7 +54,7 @@ func (r *reloader) run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	if r.child != nil {
-		running.Go(func() { r.child.supervise(ctx, r.log, r.minRetry) })
+		running.Go(func() { r.child.supervise(ctx, r.dirs, r.log, r.minRetry) })
 	}
 
 	var pending []Hook
@@ -85,7 +87,13 @@ func (r *reloader) run(ctx context.Context) {
 func (r *reloader) runHooks(ctx context.Context, hooks []Hook, first bool) (pending []Hook, _ error) {
 	var errs []error
 	for i, h := range hooks {
+		end := func() {}
+		if h.isCommand() {
+			end = lend(r.dirs)
+		}
 		err := h.run(ctx)
+		end()
+
 		switch {
 		case err == nil:
 			r.log.Info("reloaded the program")
@@ -97,4 +105,17 @@ func (r *reloader) runHooks(ctx context.Context, hooks []Hook, first bool) (pend
 		}
 	}
 	return pending, errors.Join(errs...)
+}
+
+// lend calls Directory.Lend for each directory.
+func lend(dirs []*files.Directory) (end func()) {
+	var ends []func()
+	for _, dir := range dirs {
+		ends = append(ends, dir.Lend())
+	}
+	return func() {
+		for _, end := range ends {
+			end()
+		}
+	}
 }

@@ -111,14 +111,18 @@ func TestModeThatAReloadCommandSetsStays(t *testing.T) {
 		return info.Mode()
 	}
 
-	r := folderRig(t, keyAndCert+", reload: [{command: [chmod, '640', DIR/key]}]")
+	r := folderRig(t, keyAndCert+", reload: [{command: [chmod, '640', DIR/key]}, {signal: USR1, pid_file: DIR/pid}]")
+	pid, reloads := server(t)
+	must(t, os.WriteFile(r.dir+"/pid", []byte(strconv.Itoa(pid)), 0o600))
 	r.start()
 	r.renew()
-	r.until("the command has run", func() bool { return mode(r) == 0o640 })
+	r.until("the command has ended", func() bool { return reloads() == 1 })
 	r.awaitComparison()
 	if mode(r) != 0o640 {
 		t.Errorf("the key has mode %v, want the one that the command has set", mode(r))
 	}
+	must(t, os.Chmod(r.dir+"/key", 0o644))
+	r.until("the command's mode is back", func() bool { return mode(r) == 0o640 })
 
 	r = folderRig(t, keyAndCert)
 	r.start()
