@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"net"
-	"os/user"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -46,8 +46,7 @@ type folder struct {
 	Files     []file `yaml:"files"`
 	Reload    []Hook `yaml:"reload"`
 
-	uid, gid int    // 0: this process's
-	child    *child // spiffe-helper's cmd
+	child *child // spiffe-helper's cmd
 
 	// These are for watch --write.
 	standard bool                           // the files are those of Standard, in place of Files
@@ -171,14 +170,8 @@ func (d *folder) complete(f *faults) {
 	}
 	f.oneOf("layout", &d.Layout, "links", "plain")
 	f.oneOf("when_ended", &d.WhenEnded, "keep", "remove")
-	owner, group := d.Owner, d.Group
-	if u, err := user.Lookup(owner); err == nil && owner != "" {
-		owner = u.Uid
-	}
-	if g, err := user.LookupGroup(group); err == nil && group != "" {
-		group = g.Gid
-	}
-	d.uid, d.gid = f.number("owner", owner), f.number("group", group)
+	f.nameOrNumber("owner", d.Owner)
+	f.nameOrNumber("group", d.Group)
 	if len(d.Files) == 0 {
 		f.add("files is missing. List at least one file to write")
 	}
@@ -196,12 +189,11 @@ func (d *folder) complete(f *faults) {
 	}
 }
 
-func (f *faults) number(key, text string) int {
-	n, err := strconv.ParseUint(cmp.Or(text, "0"), 10, 31)
-	if err != nil {
-		f.add("%s %q was not found on this machine. Give an existing name or a numeric ID", key, text)
+// nameOrNumber leaves a name to the keeper, because a dynamic user exists only while its service runs.
+func (f *faults) nameOrNumber(key, text string) {
+	if _, err := numberOf(text); err != nil && !isName(text) {
+		f.add("%s %q must be a name, or a numeric ID from 0 to %d", key, text, math.MaxInt32)
 	}
-	return int(n)
 }
 
 func (o *file) complete(f *faults) {

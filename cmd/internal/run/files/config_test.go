@@ -22,7 +22,7 @@ func must(t testing.TB, err error) {
 func TestLoad(t *testing.T) {
 	c, err := Load("testdata/files.yaml")
 	must(t, err)
-	if d := c.Folders[0]; d.uid != 1234 || d.Files[0].mode != 0o640 || d.Files[1].mode != 0o440 {
+	if d := c.Folders[0]; d.Owner != "1234" || d.Files[0].mode != 0o640 || d.Files[1].mode != 0o440 {
 		t.Errorf("%+v", d)
 	}
 	c, err = Load("testdata/helper.conf")
@@ -57,7 +57,8 @@ func TestYAMLFaults(t *testing.T) {
 		`files: [{name: a, format: jwt}]`:                            "audience",
 		`files: [{name: a, format: jwks}, {name: a, format: jwks}]`:  "twice",
 		`files: [{name: a, password: x}]`:                            "password_file",
-		`owner: no-such-user`:                                        "not found",
+		`owner: -1`:                                                  "must be a name, or a numeric ID",
+		`group: 4294967296`:                                          "must be a name, or a numeric ID",
 		`hint: ""`:                                                   "hint is empty",
 		`identity: web`:                                              "SPIFFE ID",
 		`reload: [{signal: HUP}]`:                                    "pid_file",

@@ -46,8 +46,12 @@ type keeper struct {
 	interval time.Duration      // between two comparisons with the disk
 	wake     retry.Signal       // the feed has news
 	inherit  bool               // a file keeps the owner of the one that it replaces, and an unconfigured mode
+	once     bool               // keep returns when the files are complete, or cannot be
+	lookUp   lookUpFunc
 
 	// Only keep uses these.
+	owner    ownership
+	failed   bool       // the last write has failed
 	made     []*content // by index of Files; nil until there is one
 	plan     plan
 	backoff  retry.Backoff            // for a plan that has an error
@@ -90,12 +94,14 @@ func newKeeper(d *folder, f *feed, log *slog.Logger, interval time.Duration) *ke
 		k.dirs = append(k.dirs, &files.Directory{Path: path, Log: log, Plain: d.Layout == "plain"})
 	}
 	k.reloads.dirs = k.dirs
+	k.owner.uid, _ = numberOf(d.Owner) // names are left to updateOwner
+	k.owner.gid, _ = numberOf(d.Group)
 	return k
 }
 
-// keep updates the files after every answer of the agent and at intervals, until ctx ends. With once it returns when
-// they are complete, or cannot be. Otherwise it calls cannotStart after each failure that startError reports.
-func (k *keeper) keep(ctx context.Context, once bool, cannotStart func()) {
+// keep updates the files after every answer of the agent and at intervals, until ctx ends. It calls cannotStart after
+// each failure that startError reports.
+func (k *keeper) keep(ctx context.Context, cannotStart func()) {
 	write := task.Task{
 		Name: "write the files", ReportedBy: reportedAtReady, Log: k.log,
 		Message: "could not update the files: trying again", Wake: k.wake,
@@ -103,6 +109,9 @@ func (k *keeper) keep(ctx context.Context, once bool, cannotStart func()) {
 	}
 	write.Every(ctx, k.interval, func(ctx context.Context) error {
 		err := k.update(ctx)
+		for errors.Is(err, errInterrupted) {
+			err = k.update(ctx)
+		}
 		if ctx.Err() != nil && err != nil {
 			return err
 		}
@@ -112,11 +121,11 @@ func (k *keeper) keep(ctx context.Context, once bool, cannotStart func()) {
 
 		hopeless := k.startError() != nil
 		switch {
-		case once && (err == nil || hopeless):
+		case k.once && (err == nil || hopeless):
 			return task.ErrFinished
 		case hopeless:
 			cannotStart()
-		case errors.Is(err, errWaiting):
+		case errors.Is(err, errWaiting) && k.owner.err == nil:
 			return nil // the feed has logged it
 		}
 		return err
@@ -137,26 +146,34 @@ func (k *keeper) startError() error {
 // restores the files of an identity that has ended.
 func (k *keeper) update(ctx context.Context) error {
 	m, err := k.feed.material(k.folder)
-	if errors.Is(err, errEnded) {
-		return errors.Join(err, k.identityEnded())
-	} else if err != nil {
-		return err
+
+	// The withdrawal comes first, also if the next SVID takes the place of the one that has ended.
+	var withdrawErr error
+	isLastWritten := func(s *x509svid.SVID) bool { return s.ID == k.id }
+	replaced := err == nil && !k.id.IsZero() && !slices.ContainsFunc(m.answer.SVIDs, isLastWritten)
+	if replaced || errors.Is(err, errEnded) {
+		withdrawErr = k.identityEnded()
 	}
 
-	if due := k.plan.renewAt; m != k.plan.from || (!due.IsZero() && !time.Now().Before(due)) {
-		k.makePlan(ctx, m)
+	var canWrite, isNew bool
+	if err == nil {
+		due := k.plan.renewAt
+		if isNew = m != k.plan.from || (!due.IsZero() && !time.Now().Before(due)); isNew {
+			k.makePlan(ctx, m)
+		}
+		canWrite, err = k.plan.files != nil, k.plan.err
 	}
-	err = k.plan.err
-	if k.plan.files != nil {
+
+	if k.namesOwner() {
+		isRetry := k.failed || k.owner.err != nil
+		if ownerErr := k.updateOwner(ctx, canWrite && (isNew || (!isRetry && !k.isOnDisk()))); ownerErr != nil {
+			canWrite, err = false, errors.Join(err, ownerErr)
+		}
+	}
+	if canWrite {
 		err = errors.Join(err, k.write())
 	}
-
-	// The next SVID has taken the place of one that has ended, but could not be written.
-	isLastWritten := func(s *x509svid.SVID) bool { return s.ID == k.id }
-	if !k.id.IsZero() && !slices.ContainsFunc(m.answer.SVIDs, isLastWritten) {
-		err = errors.Join(err, k.identityEnded())
-	}
-	return err
+	return errors.Join(err, withdrawErr)
 }
 
 // identityEnded does what when_ended says. It also removes what an earlier run has written.
@@ -232,7 +249,7 @@ func (k *keeper) addFiles(p *plan) {
 		path, c := filepath.Join(k.Path, f.Name), k.made[i]
 		dir := filepath.Dir(path)
 		p.files[dir] = append(p.files[dir], files.File{
-			Name: filepath.Base(path), Data: c.data, Mode: f.mode, UID: k.uid, GID: k.gid,
+			Name: filepath.Base(path), Data: c.data, Mode: f.mode,
 			Inherit: k.inherit && !f.modeSet, InheritOwner: k.inherit,
 		})
 
@@ -295,10 +312,18 @@ func (m material) lacksKey(keyID string) bool {
 func (k *keeper) write() error {
 	var errs []error
 	for _, dir := range k.dirs {
-		changed, err := dir.Sync(k.plan.files[dir.Path])
+		list := k.plan.files[dir.Path]
+		for i := range list {
+			list[i].UID, list[i].GID = k.owner.uid, k.owner.gid
+		}
+		changed, err := dir.Sync(list)
 		k.dirty, errs = k.dirty || changed, append(errs, err)
 	}
-	if err := errors.Join(errs...); err != nil {
+	if k.writes == 0 && k.namesOwner() && k.Layout == "links" && errs[0] == nil {
+		errs[0] = k.dirs[0].Prune() // an earlier run may have written for a number that the name has lost
+	}
+	err := errors.Join(errs...)
+	if k.failed = err != nil; k.failed {
 		return fmt.Errorf("%w: %w", errWriting, err)
 	}
 
@@ -336,6 +361,8 @@ func (k *keeper) problem() string {
 	switch {
 	case errors.Is(k.writeErr, errEnded):
 		return "this process does not have the requested identity"
+	case errors.Is(k.writeErr, errNoOwner):
+		return ownerMissing
 	case k.writes == 0:
 		return "the files are not written yet"
 	case !k.endsAt.IsZero() && time.Now().After(k.endsAt):
@@ -348,4 +375,7 @@ func (k *keeper) problem() string {
 	return ""
 }
 
-const reloadFailed = "a reload has failed"
+const (
+	reloadFailed = "a reload has failed"
+	ownerMissing = "the files' owner or group does not exist"
+)

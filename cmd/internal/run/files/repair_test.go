@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net"
 	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"testing"
@@ -100,6 +101,23 @@ func TestEndedKeyIsRemovedThoughItsSuccessorCannotBeWritten(t *testing.T) {
 	r.until("the key is gone", func() bool { return r.read("key") == "" })
 	must(t, os.Rename(r.dir+"/cert.next", r.dir+"/aside")) // in one step, because the keeper is retrying
 	r.untilHealth(200, "ready")
+}
+
+func TestEndedKeyLeavesThePreviousGeneration(t *testing.T) {
+	r := folderRig(t, keyAndCert+", when_ended: remove")
+	r.start()
+	r.renew()
+	r.untilHealth(200, "ready")
+	previous, err := filepath.EvalSymlinks(r.dir + "/key")
+	must(t, err)
+
+	m, err := r.feed.material(&r.Folders[0])
+	must(t, err)
+	r.feed.OnX509ContextUpdate(&workloadapi.X509Context{SVIDs: m.answer.SVIDs[1:], Bundles: m.x509})
+	r.until("the successor is written", func() bool { return r.writes() == 2 })
+	if _, err := os.Stat(previous); !errors.Is(err, os.ErrNotExist) || r.read("key") == "" {
+		t.Errorf("got %v for the ended identity's key, want only its successor's", err)
+	}
 }
 
 func TestModeThatAReloadCommandSetsStays(t *testing.T) {

@@ -22,6 +22,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/network/nameservice"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/workloadapi/files"
@@ -51,9 +52,10 @@ type runner struct {
 
 func newRunner(c *Config, client Client, log *slog.Logger, interval time.Duration) *runner {
 	r := &runner{Config: c, feed: &feed{client: client, log: log}}
+	names := nameservice.New()
 	for i := range c.Folders {
 		k := newKeeper(&c.Folders[i], r.feed, log, interval)
-		k.inherit = c.helper != nil
+		k.inherit, k.lookUp = c.helper != nil, names.ID
 		r.keepers, r.feed.wake = append(r.keepers, k), append(r.feed.wake, k.wake)
 	}
 	return r
@@ -98,7 +100,8 @@ func (r *runner) run(ctx context.Context) error {
 	}
 	var writers sync.WaitGroup
 	for _, k := range r.keepers {
-		writers.Go(func() { k.keep(ctx, r.Once, cannotStart) })
+		k.once = r.Once
+		writers.Go(func() { k.keep(ctx, cannotStart) })
 		if !r.Once {
 			background.Go(func() { k.reloads.run(ctx) })
 		}
@@ -144,11 +147,11 @@ func (d *folder) hasTokens() bool {
 	return slices.ContainsFunc(d.Files, func(f file) bool { return f.Format == "jwt" })
 }
 
-// written is readiness for the service manager. Unlike /ready, it ignores failed reloads, because the program that
-// they are meant for may be waiting for this service to start.
+// written is readiness for the service manager. Unlike /ready, it ignores failed reloads and a missing owner, because
+// the program may be waiting for this service to start, and a dynamic user exists only while its program runs.
 func (r *runner) written() error {
 	for _, k := range r.keepers {
-		if p := k.problem(); p != "" && p != reloadFailed {
+		if p := k.problem(); p != "" && p != reloadFailed && p != ownerMissing {
 			return errors.New(k.label() + ": " + p)
 		}
 	}
