@@ -23,7 +23,7 @@ import (
 
 const maxOutput = 2048 // bytes of a failed command's output that are logged
 
-// errNoProcess means that the program has left its PID file behind.
+// errNoProcess means that the program has left its PID file behind, or has not filled it yet.
 var errNoProcess = errors.New("there is no process")
 
 // Hook tells a program to read its files again, by a signal, a command or a request.
@@ -154,6 +154,9 @@ func (h *Hook) sendSignal() error {
 	n, err := strconv.ParseInt(strings.TrimSpace(line), 10, 32)     // the kernel would cut a longer number short
 	pid := int(n)
 	switch {
+	case line == "":
+		return fmt.Errorf("cannot send %s, because %s does not contain a process ID, so %w",
+			h.Signal, h.PIDFile, errNoProcess)
 	case err != nil || pid <= 0:
 		return fmt.Errorf("cannot send %s, because %s does not contain a process ID", h.Signal, h.PIDFile)
 	case pid == os.Getpid():

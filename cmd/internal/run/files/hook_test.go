@@ -64,3 +64,13 @@ func TestRootSignalsOnlyTheOwnersProcess(t *testing.T) {
 		t.Error("the process is not known as its user's")
 	}
 }
+
+func TestEmptyPIDFileMeansThatNothingRuns(t *testing.T) {
+	h := Hook{Signal: "HUP", PIDFile: t.TempDir() + "/pid"}
+	for content, want := range map[string]bool{"": true, "\n": true, "web": false} {
+		must(t, os.WriteFile(h.PIDFile, []byte(content), 0o600))
+		if err := h.run(t.Context()); err == nil || h.findsNobody(err) != want {
+			t.Errorf("%q: got %v, want an error that means a stopped program: %t", content, err, want)
+		}
+	}
+}
