@@ -127,7 +127,7 @@ func describeLosses(database string, leases []*secret.Lease, now time.Time) find
 			dblogin.Username(last.ID), last.Identity, Reason(last)),
 		Remedy: "fix any other finding on this database. Then restart those clients, unless they switch to a new " +
 			"login by themselves. The list of leases names them. This warning ends when their pods are deleted or " +
-			"their leases are revoked, or else in " + prose.Duration(last.ExpiresAt.Add(LossTime).Sub(now)),
+			"they revoke their leases, or else in " + prose.Duration(last.ExpiresAt.Add(LossTime).Sub(now)),
 		Command: "countersign database leases " + database,
 	}
 }
