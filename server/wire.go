@@ -141,6 +141,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Self: c.Self, Settings: c.ACME, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: writes,
 		Store: c.State,
+		Chain: func(a *identity.ACMEAccount) []string { return s.authority.AccountWarnings(a) },
 		CheckKey: func(ctx context.Context, id string, key crypto.PublicKey) error {
 			return s.revoking.CheckACMEKey(ctx, id, key)
 		},
@@ -190,6 +191,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier, Development: c.Development,
 		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
 		Leases:         c.State.Leases, InUse: s.inUse.Assess,
+		Chain:          func(e *identity.Entry) []string { return s.authority.EntryWarnings(e) },
 		ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
 			return s.databases.ListLeases(ctx, r)
 		},

@@ -138,6 +138,22 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 	}
 }
 
+// EntryWarnings says which libraries would reject an entry's X.509-SVIDs under the active authority's chain.
+func (s *Service) EntryWarnings(e *identity.Entry) []string {
+	if active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive); ok {
+		return s.trial.EntryWarnings(active, e)
+	}
+	return nil
+}
+
+// AccountWarnings is EntryWarnings for the certificates of an ACME account.
+func (s *Service) AccountWarnings(a *identity.ACMEAccount) []string {
+	if active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive); ok {
+		return s.trial.AccountWarnings(active, a)
+	}
+	return nil
+}
+
 // holdFinding describes a failure for which the prepared authority waits.
 func (s *Service) holdFinding(active, fresh *identity.Authority, b chaintrial.Breakage) finding.Finding {
 	discard, force := "countersign bundle revoke "+fresh.ID, "countersign bundle activate --ignore "+newChain

@@ -76,6 +76,7 @@ type CompanyPKI struct {
 	rootKey    *ecdsa.PrivateKey
 	Ahead      time.Duration // how far its clock is ahead
 	Age        time.Duration // added to the age of new certificates
+	Addresses  []*net.IPNet  // the IP ranges that new certificates permit; none: all
 }
 
 func NewCompanyPKI(t *testing.T) *CompanyPKI {
@@ -105,7 +106,7 @@ func (p *CompanyPKI) sign(name string, length int, left time.Duration, parent *x
 		NotBefore:             now.Add(-time.Hour - p.Age),
 		NotAfter:              now.Add(left),
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
-		BasicConstraintsValid: true, IsCA: true, MaxPathLen: length,
+		BasicConstraintsValid: true, IsCA: true, MaxPathLen: length, PermittedIPRanges: p.Addresses,
 	}
 	if parent == nil {
 		parent, by = tmpl, key

@@ -43,6 +43,8 @@ type Config struct {
 	Ledger     *usage.Ledger
 	Writes     *write.Path
 	Seal, Open func(text, ad []byte) ([]byte, error)
+	// Chain is authority.Service.AccountWarnings.
+	Chain func(*identity.ACMEAccount) []string
 	// CheckKey is revocations.Service.CheckACMEKey.
 	CheckKey func(ctx context.Context, id string, key crypto.PublicKey) error
 }

@@ -73,8 +73,8 @@ func (s *Service) toWire(a *identity.ACMEAccount) *adminv1.ACMEAccount {
 	return out
 }
 
-// examine tells whoever sets an account's names what they may not have meant. Neither case is refused, because
-// a wildcard can be in both and still allow useful names.
+// examine tells whoever sets an account's names what they may not have meant. No case is refused, because
+// a wildcard can cause each and still allow useful names.
 func (s *Service) examine(r *effects.Report, a *identity.ACMEAccount) {
 	names := identity.Issuance{IPAddresses: a.IPAddresses, CommonName: a.CommonName}
 	for _, name := range a.DNSNames {
@@ -83,6 +83,7 @@ func (s *Service) examine(r *effects.Report, a *identity.ACMEAccount) {
 	if err := s.cfg.Issuer.CheckNames(names); err != nil {
 		r.Warn(warning.NamesRefused, "some orders will be rejected: %v", err)
 	}
+	r.WarnAll(warning.NamesRefused, s.cfg.Chain(a))
 	if u, err := url.Parse(s.cfg.Directory); err == nil && mayPoseAs(a, u.Hostname()) {
 		r.Warn(warning.NamesACMEPort, "the account's names include %s, so its clients could impersonate the ACME "+
 			"server and give other hosts false roots. Narrow the names, or change acme_server.url", u.Hostname())

@@ -32,7 +32,7 @@ const (
 	maxNamed = 5
 )
 
-// Config is what a Planner needs. All but Providers is required.
+// Config is what a Planner needs. All but Providers and Chain is required.
 type Config struct {
 	peers.Self
 	State State
@@ -44,6 +44,8 @@ type Config struct {
 	Federation func(*identity.Entry) []string
 	// Providers returns what is wrong with an entry for an identity provider's tokens.
 	Providers func(*identity.Entry) []string
+	// Chain says which libraries would reject an entry's certificates under the CA's name constraints.
+	Chain func(*identity.Entry) []string
 	// KubernetesKeys returns the transit keys of KMS providers that a policy's prefix covers.
 	KubernetesKeys func(prefix string) []string
 	// Leases is that of the store, and the other two are those of databases.Service. They may all be nil.

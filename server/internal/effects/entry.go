@@ -40,6 +40,9 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	p.compareDefaultAccess(old, e)
 	Examine(&p.Report, old, e, p.examineEntry)
 	Examine(&p.Report, old, e, p.examineCrossing)
+	if p.cfg.Chain != nil { // this is no part of examineEntry, because check reports it with the authority
+		Examine(&p.Report, old, e, func(e *identity.Entry) { p.WarnAll(warning.NamesRefused, p.cfg.Chain(e)) })
+	}
 }
 
 // reserveID warns if an admin or downstream entry takes its SPIFFE ID from other entries that issue it today.

@@ -46,7 +46,7 @@ type Trial struct {
 	State       State
 	Now         func() time.Time
 
-	prepared, active nameTrial
+	prepared, active, proposed nameTrial
 }
 
 const (
@@ -63,6 +63,7 @@ var errTrialUnfinished = errors.New("not all entries have been tried yet")
 type Breakage struct {
 	who, what string
 	Verifiers []string // those that reject the certificate, if that is the failure
+	reason    string   // theirs
 	Remedy    string
 	// Holds says that the thing works under the old chain, so that the new one should not sign yet.
 	Holds       bool
@@ -164,6 +165,18 @@ type nameTrial struct {
 	revision  uint64 // of the state, when broken was complete
 }
 
+// reset starts over with another pair of authorities. The caller holds mu.
+func (t *nameTrial) reset(old, next *identity.Authority, chains change) error {
+	underNext, nextErr := ca.Rehearse(old, next)
+	underOld, oldErr := ca.Rehearse(old, old)
+	if err := cmp.Or(nextErr, oldErr); err != nil {
+		return fmt.Errorf("the name constraints cannot be read: %w", err)
+	}
+	t.pair, t.chains, t.old, t.next = [2]string{old.ID, next.ID}, chains, underOld, underNext
+	t.verdicts, t.broken, t.revision = map[string][]Breakage{}, nil, 0
+	return nil
+}
+
 // tryNames tries the names of the cluster's own ports, and of all entries and ACME accounts.
 func (t *Trial) tryNames(ctx context.Context, old, next *identity.Authority, chains change) ([]Breakage, error) {
 	if !chains.next.constrains {
@@ -178,14 +191,10 @@ func (t *Trial) tryNames(ctx context.Context, old, next *identity.Authority, cha
 	memo.mu.Lock()
 	defer memo.mu.Unlock()
 
-	if pair := [2]string{old.ID, next.ID}; memo.pair != pair {
-		underNext, nextErr := ca.Rehearse(old, next)
-		underOld, oldErr := ca.Rehearse(old, old)
-		if err := cmp.Or(nextErr, oldErr); err != nil {
-			return nil, fmt.Errorf("the name constraints cannot be read: %w", err)
+	if memo.pair != [2]string{old.ID, next.ID} {
+		if err := memo.reset(old, next, chains); err != nil {
+			return nil, err
 		}
-		memo.pair, memo.chains, memo.old, memo.next = pair, chains, underOld, underNext
-		memo.verdicts, memo.broken, memo.revision = map[string][]Breakage{}, nil, 0
 	}
 	revision := t.State.Revision()
 	if memo.revision == revision {

@@ -58,12 +58,13 @@ func (c change) accepted(verifier string, cert *x509.Certificate) bool {
 
 // breakages returns one Breakage for each reason among the rejections of a certificate.
 func (c change) breakages(who string, cert *x509.Certificate, rejections []nameconstraint.Rejection) (all []Breakage) {
-	var reasons []string
 	for _, r := range rejections {
-		i := slices.Index(reasons, r.Reason)
+		i := slices.IndexFunc(all, func(b Breakage) bool { return b.reason == r.Reason })
 		if i < 0 {
-			i, reasons = len(all), append(reasons, r.Reason)
-			all = append(all, Breakage{who: who, Remedy: c.remedy(cert, r), Unsupported: r.Unsupported})
+			i = len(all)
+			all = append(all, Breakage{
+				who: who, reason: r.Reason, Remedy: c.remedy(cert, r), Unsupported: r.Unsupported,
+			})
 		}
 
 		b := &all[i]
