@@ -84,12 +84,13 @@ type Config struct {
 
 // Attestor collects evidence. Its methods may be called concurrently.
 type Attestor struct {
-	cfg      Config
-	names    names
-	hasher   *hasher
-	programs programs
-	gate     gate
-	engine   *engine // nil without Config.Docker
+	cfg       Config
+	names     names
+	directory directory
+	hasher    *hasher
+	programs  programs
+	gate      gate
+	engine    *engine // nil without Config.Docker
 	// warnings limits the log lines that a caller can cause by connecting again and again.
 	warnings rate.Sometimes
 }
@@ -157,6 +158,9 @@ func New(cfg Config) (*Attestor, error) {
 		return nil, err
 	}
 	a := &Attestor{cfg: cfg, names: names{now: cfg.Now, cache: cache}, hasher: h, programs: programs}
+	if a.directory, err = newDirectory(cfg.Now); err != nil {
+		return nil, err
+	}
 	a.warnings.First, a.warnings.Interval = 20, time.Second
 	if cfg.Docker != nil {
 		if a.engine, err = newEngine(*cfg.Docker, cfg.Log); err != nil {
@@ -229,6 +233,11 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	if err != nil {
 		return nil, err
 	}
+	if place.PodUID == "" {
+		if err := a.addDirectoryNames(ctx, p, &seen); err != nil {
+			return nil, err
+		}
+	}
 	w := &Workload{PodUID: place.PodUID, ContainerID: place.ContainerID}
 	w.Evidence.Token = seen.token
 	if place.PodUID != "" {
@@ -248,6 +257,20 @@ func (a *Attestor) collect(ctx context.Context, p *Peer) (*Workload, error) {
 	w.Evidence.Selectors = identity.SortSelectors(append(a.selectors(p, place, seen), ofContainer...))
 	w.Key = workloadKey(w)
 	return w, nil
+}
+
+// addDirectoryNames asks the name service for the names that the findings lack.
+func (a *Attestor) addDirectoryNames(ctx context.Context, p *Peer, s *findings) error {
+	ctx, cancel := context.WithTimeout(ctx, a.cfg.Timeout)
+	defer cancel()
+	err := a.directory.addNames(ctx, p, s)
+	if err != nil { // no member hears of this caller, so the agent's log is the only record
+		a.warnings.Do(func() {
+			a.cfg.Log.Warn("rejected a caller because its user or group could not be looked up",
+				"pid", p.pid, "uid", p.uid, "error", err)
+		})
+	}
+	return err
 }
 
 // containerSelectors returns the docker: selectors of a caller outside pods.

@@ -12,7 +12,7 @@ import (
 // nameTTL is how long the name of a user or group, or its absence, is cached.
 const nameTTL = time.Minute
 
-// names looks up users and groups in the agent's own user database, which may ask the network.
+// names looks up users and groups in /etc/passwd and /etc/group. See directory for those that the files lack.
 type names struct {
 	now   func() time.Time
 	cache *lru.Cache[nameKey, name]

@@ -1,0 +1,65 @@
+package attestor
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/network/nameservice"
+)
+
+// TestNamesFromADirectory follows one number through an outage, and then through its reuse by another service.
+func TestNamesFromADirectory(t *testing.T) {
+	now := time.Now()
+	a := newAttestor(t, Config{Now: func() time.Time { return now }})
+	var answer string
+	var failure error
+	a.directory.lookup = func(context.Context, nameservice.Database, uint32) (string, error) { return answer, failure }
+
+	// The peers get numbers that no file of the machine has.
+	newPeer := func() *Peer {
+		p := startCaller(t, callerOptions{}).peer()
+		p.uid, p.gid = 61999, 61999
+		return p
+	}
+	expect := func(what string, p *Peer, want string) {
+		t.Helper()
+		w, err := a.Attest(t.Context(), p)
+		if err != nil {
+			t.Fatalf("%s: %v", what, err)
+		}
+		got := slices.DeleteFunc(w.Evidence.Selectors, func(s identity.Selector) bool {
+			return s.Name() != "unix:user" && s.Name() != "unix:group"
+		})
+		var wanted []identity.Selector
+		if want != "" {
+			wanted = []identity.Selector{identity.Selector("unix:group:" + want), identity.Selector("unix:user:" + want)}
+		}
+		if !slices.Equal(got, wanted) {
+			t.Errorf("%s: names = %q, want %q", what, got, wanted)
+		}
+	}
+
+	first, second := newPeer(), newPeer()
+	answer = "pay"
+	expect("a user of the directory", first, "pay")
+
+	now = now.Add(2 * nameTTL)
+	answer, failure = "", errors.New("the name service did not answer in time")
+	expect("the same process while the directory hangs", first, "pay")
+	if w, err := a.Attest(t.Context(), second); !errors.Is(err, identity.ErrUnavailable) {
+		t.Errorf("a new process while the directory hangs: Attest = %+v, %v, want Unavailable", w, err)
+	}
+
+	failure = nameservice.ErrNotFound
+	expect("the same process while the directory is down", first, "pay")
+	expect("a new process while the directory is down", second, "")
+
+	answer, failure = "report", nil
+	expect("another service with the same number", newPeer(), "report")
+	now = now.Add(2 * nameTTL)
+	expect("a process that had no name, after the outage", second, "report")
+}
