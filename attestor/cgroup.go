@@ -116,10 +116,12 @@ func parseCgroupPath(path string) (Place, error) {
 		}
 		return place, nil
 	}
+	// This may be a container of the agent's own pod, which must not pass for a process of the host.
 	if outside && len(names) > 0 && isContainer.MatchString(names[0]) {
 		return Place{}, fmt.Errorf(
-			"cannot identify the pod of container %q. The container shares the agent's own pod or cgroup. Run the "+
-				"agent in the host's cgroup namespace, and run workloads outside the agent's pod", path)
+			"cannot locate the container %q, because the agent has a cgroup namespace of its own. Give the agent's "+
+				"container the host's: \"cgroup: host\" in Compose, or --cgroupns=host for Docker and Podman. On "+
+				"Kubernetes, run workloads outside the agent's own pod", path)
 	}
 	return Place{Unit: unitOf(names)}, nil
 }

@@ -246,8 +246,8 @@ func TestParseCgroupsRefuses(t *testing.T) {
 		{"upper-case UID", v2("/kubepods/pod" + strings.ToUpper(podA) + "/" + ctrA), badUID},
 		{"an unreadable pod around a good one", v2("/kubepods/podx/kubepods/pod" + podB + "/" + ctrB), badUID},
 		{"unknown quality", v2("/kubepods.slice/kubepods-swappy-podx.slice"), badUID},
-		{"container in the agent's own pod", v2("/../crio-" + ctrA + ".scope"), "agent's own"},
-		{"container in the agent's own pod, cgroupfs", v2("/../" + ctrA), "agent's own"},
+		{"container in the agent's own pod", v2("/../crio-" + ctrA + ".scope"), "cgroup: host"},
+		{"container in the agent's own pod, cgroupfs", v2("/../" + ctrA), "cgroup: host"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			got, err := parseCgroups([]byte(c.file))

@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -380,6 +381,18 @@ func (p *Peer) readFile(name string) ([]byte, error) {
 	}
 }
 
+// appArmorAdvice returns further sentences for a denied inspection if AppArmor confines the agent. The default profiles
+// of container engines let a container inspect only processes with the same profile, whatever its capabilities.
+func appArmorAdvice() string {
+	label, _ := os.ReadFile("/proc/self/attr/apparmor/current") // missing without AppArmor
+	profile, enforced := strings.CutSuffix(strings.TrimSpace(string(label)), " (enforce)")
+	if !enforced {
+		return ""
+	}
+	return fmt.Sprintf(". AppArmor also confines the agent, with the profile %q. To serve privileged containers or "+
+		"processes of the host, give the agent's container the security option apparmor=unconfined", profile)
+}
+
 // procError says why /proc refused: the process has ended, or the agent may not look.
 func (p *Peer) procError(doing string, err error) error {
 	switch {
@@ -387,8 +400,8 @@ func (p *Peer) procError(doing string, err error) error {
 		return fmt.Errorf("process %d: %s: %v: %w", p.pid, doing, err, ErrPeerChanged)
 	case errors.Is(err, unix.EACCES), errors.Is(err, unix.EPERM):
 		return fmt.Errorf("%w: cannot inspect process %d of user %d (%s: %v). The agent must run as root with "+
-			"CAP_SYS_PTRACE, or as the same user if the process allows ptrace",
-			identity.ErrUnavailable, p.pid, p.uid, doing, err)
+			"CAP_SYS_PTRACE, or as the same user if the process allows ptrace%s",
+			identity.ErrUnavailable, p.pid, p.uid, doing, err, appArmorAdvice())
 	}
 	return fmt.Errorf("%w: process %d: %s: %v", identity.ErrUnavailable, p.pid, doing, err)
 }

@@ -29,6 +29,7 @@ services:
     image: ${COUNTERSIGN_REGISTRY:-countersign.io}/countersign:local
     command: [dev, --apply, /access.yaml, --data, /data/dev, --agent-socket, /run/spiffe/agent.sock]
     pid: service:pids
+    cgroup: host # to see which container a process is in
     user: "0:0"
     cap_add: [SYS_PTRACE] # to inspect the processes of other users
     network_mode: none
