@@ -2,6 +2,7 @@ package main
 
 import (
 	"archive/tar"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -14,6 +15,7 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/empty"
 	"github.com/google/go-containerregistry/pkg/v1/layout"
 	"github.com/google/go-containerregistry/pkg/v1/mutate"
+	"github.com/google/go-containerregistry/pkg/v1/tarball"
 	"github.com/google/go-containerregistry/pkg/v1/types"
 )
 
@@ -34,6 +36,9 @@ func writeArchive(file string, idx v1.ImageIndex, imported, tag string, created 
 	if _, err := layout.Write(dir, top); err != nil {
 		return err
 	}
+	if err := writeDockerManifest(dir, idx, imported); err != nil {
+		return err
+	}
 	out, err := os.CreateTemp(filepath.Dir(file), ".archive-")
 	if err != nil {
 		return err
@@ -43,6 +48,34 @@ func writeArchive(file string, idx v1.ImageIndex, imported, tag string, created 
 		return err
 	}
 	return os.Rename(out.Name(), file)
+}
+
+// writeDockerManifest adds the file without which Docker's classic image store cannot load an archive. That store has
+// one architecture for each name, so it gets the first.
+func writeDockerManifest(dir string, idx v1.ImageIndex, name string) error {
+	index, err := idx.IndexManifest()
+	if err != nil {
+		return err
+	}
+	image, err := idx.Image(index.Manifests[0].Digest)
+	if err != nil {
+		return err
+	}
+	manifest, err := image.Manifest()
+	if err != nil {
+		return err
+	}
+
+	blob := func(d v1.Descriptor) string { return "blobs/" + d.Digest.Algorithm + "/" + d.Digest.Hex }
+	entry := tarball.Descriptor{Config: blob(manifest.Config), RepoTags: []string{name}}
+	for _, layer := range manifest.Layers {
+		entry.Layers = append(entry.Layers, blob(layer))
+	}
+	text, err := json.Marshal(tarball.Manifest{entry})
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(filepath.Join(dir, "manifest.json"), text, 0o644)
 }
 
 // tarOf archives a folder in name order, without any metadata of the build machine.

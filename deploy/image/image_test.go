@@ -30,6 +30,7 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/layout"
 	"github.com/google/go-containerregistry/pkg/v1/mutate"
 	"github.com/google/go-containerregistry/pkg/v1/remote"
+	"github.com/google/go-containerregistry/pkg/v1/tarball"
 	"github.com/google/go-containerregistry/pkg/v1/validate"
 )
 
@@ -248,6 +249,23 @@ func TestContent(t *testing.T) {
 				t.Errorf("%s --version in its own root: %v: %s", product, err, said)
 			}
 		})
+	}
+}
+
+// TestArchivesLoadAsDockerImages reads each archive by its manifest.json, as Docker's classic image store does.
+func TestArchivesLoadAsDockerImages(t *testing.T) {
+	for _, product := range []string{"countersign", "countersign-agent"} {
+		tag, err := name.NewTag("countersign.io/" + product + ":1.2.3")
+		if err != nil {
+			t.Fatal(err)
+		}
+		loaded, err := tarball.ImageFromPath(filepath.Join(out(t), product+".tar"), &tag)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := validate.Image(loaded); err != nil {
+			t.Errorf("%s: %v", product, err)
+		}
 	}
 }
 
