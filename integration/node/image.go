@@ -36,7 +36,7 @@ type descriptor struct {
 // Write writes the image as an OCI image layout in a tar archive (OCI image specification 1.1), as containerd imports
 // it.
 func (i Image) Write(w io.Writer) error {
-	layer, err := i.layer()
+	layer, err := i.Layer()
 	if err != nil {
 		return fmt.Errorf("making image %s: %w", i.Name, err)
 	}
@@ -90,7 +90,8 @@ func (i Image) Write(w io.Writer) error {
 	return out.Close()
 }
 
-func (i Image) layer() ([]byte, error) {
+// Layer returns the files of the image as a tar archive.
+func (i Image) Layer() ([]byte, error) {
 	var buf bytes.Buffer
 	w := tar.NewWriter(&buf)
 	for _, dir := range []string{"dev/", "etc/", "proc/", "run/", "sys/", "tmp/", "var/"} {
