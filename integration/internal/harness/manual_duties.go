@@ -51,8 +51,11 @@ func ManualDuties() []Duty {
 		of("TestCloudInstances", "docs/identities/machines.md", "", "#Name and label machines"),
 		of("TestCloudInstances", "docs/previews/instances-and-tpms.md", "", "#Cloud instances"),
 		of("TestTPM", "docs/previews/instances-and-tpms.md", "", "#TPM"),
-		of("TestPodman", "docs/identities/containers.md", "", "#Set it up"),
+		of("TestPodman", "docs/identities/containers.md", "", "countersign", "podman run"),
 		of("TestCompose", "docs/start/develop.md", "", "#Use Compose"),
+		of("TestContainersOnDocker", "docs/identities/containers.md", "", "countersign", "docker run"),
+		of("TestComposeOnDocker", "docs/start/develop.md", "", "#Use Compose"),
+		of("TestComposeInstallation", "docs/install/compose.md", "", ""),
 		of("TestEnrol", "docs/admin/automate.md", "ca-1.example.org:8443,ca-2.example.org:8443,ca-3.example.org:8443 "+
 			"example.org unix:user:enrol /run/countersign/agent.sock bin/enrol AGENT-ID web-1 2m 120", ""),
 		of("TestApplyManual", "docs/admin/apply.md", "", "countersign"),

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"sync"
@@ -80,5 +81,23 @@ func NginxImage(t *testing.T) node.Image {
 	if err := image.AddLinked(filepath.Dir(program), program); err != nil {
 		t.Fatal(err)
 	}
+	return image
+}
+
+// PythonImage is Debian's Python with its libraries, under the name of the image that the Compose examples build on.
+func PythonImage(t *testing.T) node.Image {
+	t.Helper()
+	interpreter, err := filepath.EvalSymlinks("/usr/bin/python3")
+	if err != nil {
+		t.Fatal(err)
+	}
+	image := node.Image{Name: "docker.io/library/python:3.13-slim"}
+	if err := errors.Join(image.AddLinked("/bin", "/bin/sleep", "/bin/ls"), image.AddLinked("", interpreter),
+		image.AddFolder("", "/usr/lib/"+filepath.Base(interpreter))); err != nil {
+		t.Fatal(err)
+	}
+
+	image.Files["/python3"] = interpreter
+	maps.DeleteFunc(image.Files, func(name, _ string) bool { return name == interpreter || filepath.Ext(name) == ".a" })
 	return image
 }

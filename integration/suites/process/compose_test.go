@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -114,24 +113,15 @@ func startComposeEngine(t *testing.T) composeEngine {
 func (e composeEngine) loadImages() {
 	programs, err := harness.BuildStatic()
 	e.must(err)
-	interpreter, err := filepath.EvalSymlinks("/usr/bin/python3")
-	e.must(err)
-
-	python := node.Image{Name: "docker.io/library/python:3.13-slim"}
-	e.must(errors.Join(python.AddLinked("/bin", "/bin/sleep", "/bin/ls"), python.AddLinked("", interpreter),
-		python.AddFolder("", "/usr/lib/"+filepath.Base(interpreter))))
-	python.Files["/python3"] = interpreter
-	maps.DeleteFunc(python.Files, func(name, _ string) bool {
-		return name == interpreter || filepath.Ext(name) == ".a"
-	})
-
 	ours := func(name, user string) node.Image {
 		return node.Image{
 			Name: "countersign.io/" + name + ":local", Programs: []string{filepath.Join(programs, name)},
 			Entrypoint: []string{"/" + name}, User: user,
 		}
 	}
-	for _, image := range []node.Image{python, ours("countersign", "65532:65532"), ours("countersign-agent", "0:0")} {
+	for _, image := range []node.Image{
+		harness.PythonImage(e.T), ours("countersign", "65532:65532"), ours("countersign-agent", "0:0"),
+	} {
 		var archive bytes.Buffer
 		e.must(image.Write(&archive))
 		harness.WriteFile(e.T, filepath.Join(e.Dir, "../image.tar"), archive.Bytes())

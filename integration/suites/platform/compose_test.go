@@ -1,0 +1,136 @@
+//go:build integration
+
+package platform
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/integration/vm"
+)
+
+// bootForCompose returns a shell in one of the examples, on a machine that has their images.
+func bootForCompose(t *testing.T, example string) machine {
+	files := newFiles(t)
+	python := harness.PythonImage(t)
+	layer, err := python.Layer()
+	must(t, err)
+	harness.WriteFile(t, filepath.Join(files, "python.tar"), layer)
+
+	m := boot(t, vm.Config{Files: files, Docker: true})
+	harness.TypesManual(t)
+	m.OK("docker import --change 'ENV PATH=/' " + vm.Files + "/python.tar " + python.Name)
+	m.loadImages()
+
+	m = m.in("/root/examples/" + example)
+	t.Cleanup(func() {
+		if t.Failed() {
+			m.Run("docker compose ps --all; docker compose logs --tail 20")
+		}
+	})
+	return m
+}
+
+// awaitCalls waits until each service has called the other from now on.
+func (m machine) awaitCalls(trustDomain string) {
+	m.T.Helper()
+	since := strings.TrimSpace(m.OK("date +%s"))
+	m.soon("test $(docker compose logs --since " + since + " web api | grep -o 'got: hello from spiffe://" +
+		trustDomain + "/.*' | sort -u | wc -l) = 2")
+}
+
+// TestComposeOnDocker runs examples/compose as docs/start/develop.md says.
+func TestComposeOnDocker(t *testing.T) {
+	harness.Slow(t, "vm", "apt:python3")
+	m := bootForCompose(t, "compose")
+
+	m.OK("docker compose up --detach")
+	m.awaitCalls("dev.test")
+	m.OK("docker compose logs web api")
+	m.OK("docker compose exec ca countersign entry list")
+	m.OK("docker compose restart ca")
+	m.OK("systemctl restart docker && docker compose up --detach")
+	m.awaitCalls("dev.test")
+
+	// Without the host's cgroup namespace, the error names the cure.
+	m.OK("sed -i '/cgroup: host/d' compose.yaml && docker compose up --detach")
+	m.soon("{ docker compose exec web /countersign-agent fetch x509 2>&1 || true; } | grep 'cgroup: host'")
+	m.OK("docker compose down --volumes")
+}
+
+// TestComposeInstallation follows docs/install/compose.md.
+func TestComposeInstallation(t *testing.T) {
+	harness.Slow(t, "vm", "apt:python3")
+	m := bootForCompose(t, "docker-host")
+	const (
+		admin = "docker compose exec member /countersign "
+		up    = "docker compose up --detach"
+	)
+
+	m.OK("(umask 077; touch backup.key && chmod 600 backup.key && " +
+		"{ test -s backup.key || head -c 32 /dev/urandom | base64 > backup.key; })")
+	m.OK("chown 1000 backup.key") // people who run Compose are seldom root
+	m.OK(up)
+	m.awaitCalls("example.org")
+	m.OK("docker compose logs web api")
+	m.OK(admin + "check")
+	m.OK("echo kept | docker compose exec -T member /countersign secret put shop/key")
+	roots := m.OK(admin + "bundle show --format pem")
+
+	nothingIsLost := func(after string) {
+		t.Helper()
+		m.awaitCalls("example.org")
+		if got := m.soon(admin + "bundle show --format pem"); got != roots {
+			t.Fatalf("after %s, the roots are\n%s\nwant\n%s", after, got, roots)
+		}
+		m.OK(admin + "secret get shop/key | grep -x kept")
+	}
+	m.checkIsolation()
+
+	m.OK(up)
+	m.OK("docker compose down --timeout 5 && " + up)
+	nothingIsLost("down")
+	m.OK("systemctl restart docker")
+	nothingIsLost("a restart of the engine")
+	m.reboot()
+	nothingIsLost("a reboot")
+	if agents := m.OK(admin + "agent list -o json | jq '.agents | length'"); agents != "1\n" {
+		t.Errorf("the cluster has %q agents, want the first one only", agents)
+	}
+
+	for _, name := range []string{"countersign.io/countersign", "countersign.io/countersign-agent"} {
+		m.OK("docker tag " + name + ":local " + name + ":0.12.0")
+	}
+	m.OK(admin + "backup save /backups/member/before-upgrade-$(date +%s).backup")
+	m.OK("echo COUNTERSIGN_VERSION=0.12.0 >> .env")
+	m.OK(up + " --build")
+	nothingIsLost("the upgrade")
+	m.OK(admin + "backup rehearse -c /etc/countersign/server.yaml")
+
+	// First only the data volume is lost, and then all volumes, as on a new host.
+	for _, loss := range []string{" && docker volume rm countersign_data", " --volumes"} {
+		m.OK("docker compose down --timeout 5" + loss)
+		m.OK("docker compose up --detach member")
+		m.soon("docker compose logs member | grep 'waiting instead of creating a new CA'")
+
+		m.OK("docker compose stop member")
+		m.OK("docker compose run --rm member backup restore /backups/member -c /etc/countersign/server.yaml")
+		m.OK("docker compose run --rm join init agent --replace-token --token-file /token/token")
+		m.OK(up)
+		nothingIsLost("a restore")
+	}
+}
+
+// checkIsolation shows what the services and the agent cannot get.
+func (m machine) checkIsolation() {
+	m.T.Helper()
+	if got := m.OK("docker compose exec web ls -A /run/countersign"); got != "agent.sock\n" {
+		m.T.Errorf("the shared volume has %q, want only the socket", got)
+	}
+
+	const fetch = " -v countersign_socket:/run/countersign:ro countersign.io/countersign-agent:local fetch x509"
+	m.Refuses("docker run --rm --user 10001"+fetch, "no entry matches")
+	m.Refuses("docker run --rm --privileged --label org.example.service=web"+fetch, "apparmor=unconfined")
+}
