@@ -14,9 +14,9 @@ import (
 
 // directory finds the names that /etc/passwd and /etc/group lack.
 //
-// It remembers a name for the process that had it, and never for the number. The name service cannot tell an outage from
-// a deleted user, so a running process keeps its name, and with it its identity. But systemd gives a dynamic user's
-// number to the next service, so another process with the same number must be looked up again.
+// It remembers a name for the process that had it, and never for the number. The name service cannot tell an outage
+// from a deleted user, so a running process keeps its name, and with it its identity. But systemd gives a dynamic
+// user's number to the next service, so another process with the same number must be looked up again.
 type directory struct {
 	lookup func(context.Context, nameservice.Database, uint32) (string, error)
 	now    func() time.Time

@@ -36,7 +36,7 @@ func TestNamesFromADirectory(t *testing.T) {
 		})
 		var wanted []identity.Selector
 		if want != "" {
-			wanted = []identity.Selector{identity.Selector("unix:group:" + want), identity.Selector("unix:user:" + want)}
+			wanted = append(wanted, identity.Selector("unix:group:"+want), identity.Selector("unix:user:"+want))
 		}
 		if !slices.Equal(got, wanted) {
 			t.Errorf("%s: names = %q, want %q", what, got, wanted)

@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Machine is the place in a cluster for a node that runs elsewhere, such as in a virtual machine. The caller starts that
-// node's container runtime, kubelet and kube-proxy.
+// Machine is the place in a cluster for a node that runs elsewhere, such as in a virtual machine. The caller starts
+// that node's container runtime, kubelet and kube-proxy.
 type Machine struct {
 	Name              string
 	Address           string // in the /16 of the first node's Address

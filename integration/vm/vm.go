@@ -1,6 +1,6 @@
-// Package vm boots a virtual machine for tests: Debian 13 with systemd, cgroups version 2, AppArmor and Docker's engine.
-// QEMU emulates the processor, so no support by the hardware is needed. The machine has no route to any network. The tool
-// vm of integration/tools/install builds its disk.
+// Package vm boots a virtual machine for tests: Debian 13 with systemd, cgroups version 2, AppArmor and Docker's
+// engine. QEMU emulates the processor, so no support by the hardware is needed. The machine has no route to any
+// network. The tool vm of integration/tools/install builds its disk.
 package vm
 
 import (

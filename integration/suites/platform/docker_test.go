@@ -79,8 +79,8 @@ func TestContainersOnDocker(t *testing.T) {
 	m.checkMovedSocket()
 }
 
-// checkMovedSocket moves the agent's socket to a directory that Docker has already created for a container. The packaged
-// proxy then calls the agent's health port through itself.
+// checkMovedSocket moves the agent's socket to a directory that Docker has already created for a container. The
+// packaged proxy then calls the agent's health port through itself.
 func (m machine) checkMovedSocket() {
 	m.T.Helper()
 	m.OK("docker run --rm -v /run/countersign/shared:/run/countersign:ro countersign.io/countersign:local version")

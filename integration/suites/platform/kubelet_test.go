@@ -88,7 +88,8 @@ spec: {capacity: {storage: 10Gi}, accessModes: [ReadWriteOnce], hostPath: {path:
 	kube.OK("kubectl wait -n shop pod/web pod/client --for=condition=Ready --timeout=15m")
 	m.OK("grep kubepods-burstable /proc/$(pgrep -of 'pod probed')/cgroup")
 
-	const call = "kubectl exec -n shop client -c main -- /usr/bin/curl -fsS -m 60 -H 'X-Probe: yes' web.shop:8080/health"
+	const call = "kubectl exec -n shop client -c main -- " +
+		"/usr/bin/curl -fsS -m 60 -H 'X-Probe: yes' web.shop:8080/health"
 	kube.Refuses(call, "curl: ")
 	kube.OK("kubectl exec -n countersign countersign-0 -- /countersign intention allow " +
 		"spiffe://example.org/ns/shop/sa/client spiffe://example.org/ns/shop/sa/web")

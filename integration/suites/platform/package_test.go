@@ -56,7 +56,8 @@ func TestPackageOnDebian(t *testing.T) {
 	}
 	checkSelectors()
 
-	// systemd takes a dynamic user's number from the owner of its state directory, so the second service gets the first's.
+	// systemd takes a dynamic user's number from the owner of its state directory, so the second service gets the
+	// first's.
 	const reuse = "-p DynamicUser=yes -p StateDirectory=shared -p User="
 	number := m.OK("systemd-run --quiet --pipe --wait " + reuse + "pay id -u")
 	m.wantIdentities(reuse+"pay", "pay")
