@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -117,19 +118,20 @@ func TestClusterFromSettingsWarnsInBothOrders(t *testing.T) {
 		Name: "west", Issuer: "https://west.test", Audience: "a", Jwks: idptest.New(t).JWKS(), NoDefaultId: true,
 	})
 	w.state.Must(err)
-	warningsOf := func(name string) string {
-		e := w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/" + name, Selectors: []string{"k8s:ns:" + name}})
-		return strings.Join(e.Warnings, "; ")
-	}
 
-	if got := warningsOf("early"); got != "" {
-		t.Errorf("with one cluster, an entry warns of %q, want nothing", got)
+	early := w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/early", Selectors: []string{"k8s:ns:early"}})
+	if len(early.Warnings) > 0 {
+		t.Errorf("with one cluster, an entry warns of %q, want nothing", early.Warnings)
 	}
 	f.set(func() { f.down = nil })
-	servertest.Eventually(t, "the leader logs the warning about the earlier entry", func() bool {
+	servertest.Eventually(t, "the leader logs that it has pinned the earlier entry", func() bool {
 		text, _ := os.ReadFile(log.Name())
-		return strings.Contains(string(text), "the pods of main would get the IDs of 1 entry")
+		return strings.Contains(string(text), `"limited entries to a Kubernetes cluster" kube_cluster=west entries=1`)
 	})
+	if e, _ := w.state.Entry(early.Id); !slices.Contains(e.Selectors, "k8s:cluster:west") {
+		t.Errorf("the earlier entry has the selectors %v, want k8s:cluster:west among them", e.Selectors)
+	}
+
 	_, err = w.admin(t).CreateEntry(t.Context(),
 		&adminv1.Entry{SpiffeId: secretsTD + "/late", Selectors: []string{"k8s:ns:late"}})
 	if !strings.Contains(fmt.Sprint(err), "every Kubernetes cluster (main, west)") {
