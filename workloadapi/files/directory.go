@@ -28,7 +28,7 @@ const CheckInterval = time.Second
 type Directory struct {
 	Path string
 	Mode fs.FileMode  // of the directories that are created if they are missing; the default is 0755
-	Log  *slog.Logger // is told of repairs; may be nil
+	Log  *slog.Logger // is told of repairs, and of old generations that cannot be deleted; may be nil
 
 	// Plain writes regular files, which are renamed one by one, in place of generations.
 	Plain bool
@@ -69,21 +69,34 @@ func (d *Directory) Sync(files []File) (changed bool, err error) {
 		files = d.withAdoptedAccess(files)
 	}
 
+	previous, _ := root.Readlink(DataLink) // write reports an unreadable link
 	if err := errors.Join(d.withdraw(root, d.namesNotIn(files)), d.write(root, files)); err != nil {
 		return false, fmt.Errorf("in %s: %w", d.Path, err)
 	}
 	d.remember(root, files)
-	if changed {
-		return true, nil
-	}
 
-	if d.Log != nil {
-		d.Log.Warn("restored files that another program had removed or changed", "directory", d.Path)
+	var kept []string
+	if changed {
+		kept = []string{previous} // so that its readers can finish
+	} else { // the damaged generation goes, because it may have a key that is open to everybody
+		d.warn("restored files that another program had removed or changed")
 	}
 	if d.Plain {
-		return false, nil
+		return changed, nil
 	}
-	return false, prune(root) // the damaged generation may have a key that is open to everybody
+
+	// An old generation may belong to another user, or be open over NFS. The new files are in place all the same, and
+	// an error would keep their program from being reloaded.
+	if err := prune(root, kept...); err != nil {
+		d.warn("cannot delete outdated files, which may include a key. Delete them by hand", "error", err)
+	}
+	return changed, nil
+}
+
+func (d *Directory) warn(message string, attributes ...any) {
+	if d.Log != nil {
+		d.Log.With("directory", d.Path).Warn(message, attributes...)
+	}
 }
 
 // IsCurrent reports whether the disk has the files of the last successful Sync.
@@ -129,7 +142,9 @@ func (d *Directory) Remove(names ...string) error {
 }
 
 // Prune deletes all generations but the newest, and the expired links that have replaced earlier ones.
-func (d *Directory) Prune() error { return d.ifPresent(prune) }
+func (d *Directory) Prune() error {
+	return d.ifPresent(func(root *os.Root) error { return prune(root) })
+}
 
 func (d *Directory) ifPresent(do func(*os.Root) error) error {
 	d.mu.Lock()
@@ -222,11 +237,12 @@ func (d *Directory) withAdoptedAccess(files []File) []File {
 	return files
 }
 
-func prune(root *os.Root) error {
+// prune deletes all generations but the newest and the kept ones.
+func prune(root *os.Root, kept ...string) error {
 	newest, err := root.Readlink(DataLink)
 	if err != nil {
 		return fmt.Errorf("cannot remove outdated files, because the \"..data\" symlink to the current files is "+
 			"unreadable: %w", err)
 	}
-	return generations.Retire(root, newest)
+	return generations.Retire(root, append(kept, newest)...)
 }

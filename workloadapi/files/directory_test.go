@@ -2,8 +2,11 @@ package files
 
 import (
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
+	"runtime"
+	"strings"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -174,5 +177,39 @@ func TestRecreatedDirectoryIsChecked(t *testing.T) {
 	}
 	if written, _ := os.ReadDir(roots); len(written) > 0 {
 		t.Errorf("root's directory has %v, want nothing", written)
+	}
+}
+
+// obeyModes takes from root the right to ignore modes, for the rest of the test and only in its goroutine.
+func obeyModes(t *testing.T) {
+	runtime.LockOSThread() // and never unlocked, so that the thread ends with the test
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var sets [2]unix.CapUserData
+	must(t, unix.Capget(&header, &sets[0]))
+	sets[0].Effective &^= 1 << unix.CAP_DAC_OVERRIDE
+	must(t, unix.Capset(&header, &sets[0]))
+}
+
+// An init container that runs as root leaves such a generation to a sidecar that does not.
+func TestGenerationThatCannotBeDeletedHidesNoChange(t *testing.T) {
+	obeyModes(t)
+	var log strings.Builder
+	d := &Directory{Path: t.TempDir(), Log: slog.New(slog.NewTextHandler(&log, nil))}
+	wantSync(t, d, pair("c", "1"), true)
+	first, err := os.Open(d.Path + "/" + DataLink)
+	must(t, err)
+	must(t, first.Chmod(0o555))
+	defer func() { must(t, errors.Join(first.Chmod(0o755), first.Close())) }()
+
+	wantSync(t, d, pair("c", "2"), true)
+	if log.Len() > 0 {
+		t.Errorf("got the log %q, want none while the first generation is kept", log.String())
+	}
+
+	wantSync(t, d, pair("c", "3"), true)
+	wantSync(t, d, pair("c", "3"), false)
+	wantFile(t, d.Path+"/key", "3", 0o600)
+	if got := strings.Count(log.String(), "cannot delete outdated files"); got != 1 {
+		t.Errorf("got the log %q, want one warning about the first generation", log.String())
 	}
 }

@@ -62,8 +62,8 @@ func IsName(name string) bool {
 		!strings.HasPrefix(name, "..") && !strings.HasSuffix(name, nextSuffix)
 }
 
-// publish makes files the newest generation. A crash leaves the one before, and a folder that the next call removes.
-// If the newest generation already has exactly these files, it stays, and only the older ones go.
+// publish makes files the newest generation. A crash leaves the one before, and a folder that prune removes.
+// If the newest generation already has exactly these files, it stays.
 func publish(root *os.Root, files []File) error {
 	for _, f := range files { // never replace a file that someone else put there
 		if info, err := root.Lstat(f.Name); err == nil && info.Mode().Type() != fs.ModeSymlink {
@@ -86,7 +86,7 @@ func publish(root *os.Root, files []File) error {
 			err = relink(root, DataLink, at)
 		}
 		if err != nil {
-			_ = root.RemoveAll(at) // or the next call does
+			_ = root.RemoveAll(at) // or prune does
 			return err
 		}
 	}
@@ -95,7 +95,7 @@ func publish(root *os.Root, files []File) error {
 			return err
 		}
 	}
-	return generations.Retire(root, at, before) // readers of the previous generation may finish
+	return nil
 }
 
 // updateInPlace replaces a generation's InPlace files, if it has all the others already.
