@@ -58,6 +58,11 @@ func (c *child) runOnce(ctx context.Context, log *slog.Logger) error {
 	}
 	c.down.Store(false)
 
+	// Without a signal the child cannot be told of a change, so that change is left for its next start.
+	if c.signal == 0 {
+		return cmd.Wait()
+	}
+
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
 	for {

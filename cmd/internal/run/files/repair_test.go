@@ -206,3 +206,21 @@ func TestFailedChildIsStartedAgain(t *testing.T) {
 	r.renew()
 	r.until("just one more run, for the renewal", func() bool { return r.read("log") == before+"start\ndone\n" })
 }
+
+func TestChangeDuringAChildWithoutASignalRunsItAgain(t *testing.T) {
+	r := newRig(t, parseHelper, `cert_dir = "DIR" svid_file_name = "cert" svid_key_file_name = "key"
+		svid_bundle_file_name = "ca" cmd = "sh"
+		cmd_args = "-c \"cp DIR/key DIR/loaded; until test -e DIR/end; do sleep 0.01; done\""`)
+	r.start()
+	r.renew()
+	first := r.read("key")
+	r.until("the first key is loaded", func() bool { return r.read("loaded") == first })
+
+	r.renew()
+	r.awaitComparison()
+	if r.read("loaded") != first {
+		t.Error("the command was started again while it was running")
+	}
+	must(t, os.Mkdir(r.dir+"/end", 0o700))
+	r.until("the second key is loaded", func() bool { return r.read("loaded") == r.read("key") })
+}
