@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/user"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -20,6 +19,9 @@ import (
 // lookUpEvery is how many comparisons with the disk may pass before an owner's name is looked up again. A lookup may
 // start a process, which would be too costly for each of them.
 const lookUpEvery = 5
+
+// The numbers that systemd lends to the user and the group of a service with DynamicUser=.
+const firstDynamicID, lastDynamicID = 61184, 65519
 
 var (
 	errNoOwner     = errors.New("was not found on this machine. Give an existing name or a numeric ID")
@@ -48,8 +50,12 @@ func numberOf(text string) (int, error) {
 
 func (d *folder) namesOwner() bool { return isName(d.Owner) || isName(d.Group) }
 
-// updateOwner looks up the owner and the group before a write, and at intervals. systemd gives the number of a dynamic
-// user to another service once the first has stopped, so the files are withdrawn when a name loses its number.
+// updateOwner looks up the owner and the group before a write, and at intervals. It withdraws the files when a name
+// has another number.
+//
+// systemd gives the number of a dynamic user to another service once the first has stopped, so such a user's files
+// also go when the name is not found. Other files stay then, because a directory that is down gives the same answer,
+// and so does a misspelt name.
 //
 // It returns errInterrupted if the agent has news meanwhile, so that a slow directory delays no withdrawal.
 func (k *keeper) updateOwner(ctx context.Context, beforeWrite bool) error {
@@ -77,8 +83,7 @@ func (k *keeper) updateOwner(ctx context.Context, beforeWrite bool) error {
 	} else if moved := now.known && was.known && (now.uid != was.uid || now.gid != was.gid); gone || moved {
 		var names []string
 		for _, f := range k.Files {
-			// A name that has never been found may be a typing error, which must not cost a program its files.
-			if was.known || !hasLocalOwners(filepath.Join(k.Path, f.Name)) {
+			if moved || mayHaveDynamicOwner(filepath.Join(k.Path, f.Name)) {
 				names = append(names, f.Name)
 			}
 		}
@@ -94,17 +99,16 @@ func (k *keeper) updateOwner(ctx context.Context, beforeWrite bool) error {
 	return k.owner.err
 }
 
-// hasLocalOwners reports whether a file's owner and group are in /etc/passwd and /etc/group, so that no dynamic user
-// can get their numbers.
-func hasLocalOwners(path string) bool {
+// mayHaveDynamicOwner reports whether a file's owner or group is a dynamic one. That is assumed if the file's link is
+// missing, because the file may still be in a generation.
+func mayHaveDynamicOwner(path string) bool {
 	info, err := os.Stat(path)
 	if err != nil {
-		return false
+		return true
 	}
+	isDynamic := func(id uint32) bool { return id >= firstDynamicID && id <= lastDynamicID }
 	st := info.Sys().(*syscall.Stat_t)
-	_, noUser := user.LookupId(fmt.Sprint(st.Uid))
-	_, noGroup := user.LookupGroupId(fmt.Sprint(st.Gid))
-	return noUser == nil && noGroup == nil
+	return isDynamic(st.Uid) || isDynamic(st.Gid)
 }
 
 func (k *keeper) lookUpOwner(ctx context.Context) ownership {

@@ -26,6 +26,8 @@ const (
 	hanging
 )
 
+const dynamicUser = 61234
+
 // directory is a name service that has one user.
 type directory struct {
 	answer, asked atomic.Int64
@@ -64,14 +66,38 @@ func (r *rig) keyOwners() (owners []int) {
 	return owners
 }
 
-func TestFilesExistOnlyWhileTheirOwnerDoes(t *testing.T) {
+func TestFilesOutlastAnOutageOfTheDirectory(t *testing.T) {
+	if max(os.Geteuid(), os.Getegid()) >= firstDynamicID {
+		t.Skip("needs a user who cannot be a dynamic one")
+	}
+	r, d := ownerRig(t, "", os.Geteuid())
+	r.start()
+	r.renew()
+	key := r.read("key")
+
+	d.answer.Store(unknown)
+	r.untilHealth(503, ownerMissing)
+	r.issue(ecKey())
+	r.awaitComparison()
+	if got := r.read("key"); got != key {
+		t.Errorf("the key is %q, want the one from before the outage", got)
+	}
+
+	d.answer.Store(int64(os.Geteuid()))
+	r.until("the renewal is written", func() bool { return r.writes() == 2 })
+}
+
+func TestFilesOfADynamicUserExistOnlyWhileThatUserDoes(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("needs root")
+	}
 	r, d := ownerRig(t, "", unknown)
 	r.start()
 	r.issue(ecKey())
 	r.untilHealth(503, ownerMissing)
 	must(t, r.written()) // or systemd would never start the service whose user that is
 
-	d.answer.Store(int64(os.Geteuid()))
+	d.answer.Store(dynamicUser)
 	r.untilHealth(200, "ready")
 	r.renew()
 
@@ -139,11 +165,10 @@ func TestLookupDelaysNoWithdrawal(t *testing.T) {
 	r.until("the key is gone", func() bool { return r.read("key") == "" })
 }
 
-func TestUnknownOwnerAtTheStartSparesTheFilesOfLocalUsers(t *testing.T) {
+func TestUnknownOwnerAtTheStartRemovesOnlyADynamicUsersFiles(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("needs root")
 	}
-	const dynamicUser = 61234
 	r, _ := ownerRig(t, ", layout: plain", unknown)
 	must(t, errors.Join(os.WriteFile(r.dir+"/cert", []byte("root's"), 0o600),
 		os.WriteFile(r.dir+"/key", []byte("a stopped service's"), 0o600), os.Chown(r.dir+"/key", dynamicUser, 0)))
