@@ -344,13 +344,19 @@ func (d *Driver) restoreFrom(dir *folder) error {
 	for _, w := range all {
 		name := nameOf(w.ID)
 		home, at, err := d.locate(w)
+		if err != nil && dir == d.other { // a planted record must not get a token that was saved in d.dir
+			kept(dir.recordFile(name), err)
+			continue
+		}
 		if err != nil { // when in doubt, take nothing from a pod that may be running
 			d.log.Error("cannot check whether a volume is still mounted, so the agent keeps serving it",
 				"volume", w.ID, "error", err)
 			home, at = dir, ours
 		}
 		if at != ours || home != dir {
-			if at != ours { // otherwise an agent that did not know dir has mounted the volume from its own
+			// If the mount is ours, an agent that did not know dir has made it from its own directory. A record in the
+			// other folder may be planted, and name the place of any pod's volume.
+			if at != ours && dir != d.other {
 				err = d.mounts.unbind(w.place())
 			}
 			if err := errors.Join(err, dir.remove(name)); err != nil {

@@ -187,12 +187,16 @@ type fakeMounts struct {
 	mu      sync.Mutex
 	at      map[place]os.FileInfo
 	bindErr error
+	lookErr error // of mountedAt
 	binds   int
 }
 
 func (m *fakeMounts) mountedAt(folder string, p place) (mountState, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if m.lookErr != nil {
+		return nothing, m.lookErr
+	}
 	info, ok := m.at[p]
 	if !ok {
 		return nothing, nil
@@ -226,6 +230,12 @@ func (m *fakeMounts) unbind(p place) error {
 	defer m.mu.Unlock()
 	delete(m.at, p)
 	return nil
+}
+
+func (m *fakeMounts) failLookups(err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.lookErr = err
 }
 
 func (m *fakeMounts) count() int {

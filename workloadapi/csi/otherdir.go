@@ -14,6 +14,9 @@ import (
 // csi.dir. The volumes in Config.OtherDir are therefore served where they are until their pods end. Their records stay
 // beside them, where the agent finds them again after a rollback. Only their tokens move, because a token works from
 // any machine.
+//
+// A container may be able to write that directory. So a record there counts only if the kernel confirms that its volume
+// is mounted from there.
 
 // openOther opens and locks Config.OtherDir, if it exists.
 func (d *Driver) openOther(memory func(string) (bool, error)) error {

@@ -185,6 +185,39 @@ func TestDamagedRecordInTheOtherDir(t *testing.T) {
 	n.switchTo("v", "old").wantIn("old", r)
 }
 
+func TestPlantedRecordLeavesOtherVolumesAlone(t *testing.T) {
+	for name, c := range map[string]struct {
+		idSuffix string
+		lookErr  error
+	}{
+		"a volume's place":                     {idSuffix: "-planted"},
+		"a volume's ID, if mounts are unknown": {lookErr: errors.New("not a directory")},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			r := w.request(1)
+			n := w.startIn("v", "old")
+			n.mustPublish(r)
+
+			v, _ := n.d.find(r.VolumeId)
+			planted := v.wanted
+			planted.ID += c.idSuffix
+			exposed := must(openDir(filepath.Join(w.dir, "old"), func(string) (bool, error) { return true, nil }))
+			if err := errors.Join(exposed.write(&planted), n.stop()); err != nil {
+				t.Fatal(err)
+			}
+
+			w.mounts.failLookups(c.lookErr)
+			n = w.startIn("v", "old")
+			w.mounts.failLookups(nil)
+			n.wantIn("v", r)
+			if served, _ := os.ReadDir(exposed.volumes()); len(served) > 0 {
+				t.Errorf("the other directory has the volumes %v, want none", served)
+			}
+		})
+	}
+}
+
 func TestOtherDirOfARunningAgent(t *testing.T) {
 	w := newWorld(t)
 	n := w.startIn("old", "")
