@@ -75,6 +75,9 @@ func (s *Service) readGrants(sel []identity.Selector, now time.Time) (grants []g
 	entries := slices.DeleteFunc(s.cfg.State.Match(sel), func(e *identity.Entry) bool {
 		return e.Expired(now) || cluster != "" && e.ProcessesOnly()
 	})
+	if len(entries) == 0 && cluster != "" && s.lacksDefault(sel) {
+		return nil, nil, identity.NoEntryError(sel)
+	}
 	entries, unusable = s.withinLimit(cluster, entries)
 	if len(entries) == 0 {
 		return nil, nil, identity.NoEntryError(sel)

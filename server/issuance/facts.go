@@ -24,7 +24,7 @@ import (
 // is the result.
 func (s *Service) withFacts(ctx context.Context, who rpc.Call, pod *kube.Claims,
 	sel []identity.Selector) ([]identity.Selector, error) {
-	if !s.cfg.State.FactsMatter(sel) {
+	if !s.factsMatter(sel) {
 		return sel, nil
 	}
 	ctx, span := trace.Start(ctx, "member.facts")
@@ -61,7 +61,7 @@ func (s *Service) ExpectedIDs(sel []identity.Selector) (ids []string, until time
 }
 
 func (s *Service) knownGrants(sel []identity.Selector) (grants []grant, decided bool) {
-	if s.cfg.State.FactsMatter(sel) {
+	if s.factsMatter(sel) {
 		if sel, decided = s.KnownFacts(sel); !decided {
 			return nil, false
 		}

@@ -46,6 +46,7 @@ func (h *hub) Apply(changes []identity.Change) {
 					concerned[w] = struct{}{}
 				}
 				h.collectProvisional(c.OldEntry, concerned)
+				h.collectWithheld(c.OldEntry, concerned)
 			}
 			if c.NewEntry != nil {
 				h.collectWatches(identity.WithoutFacts(c.NewEntry.Selectors), concerned)
@@ -80,6 +81,13 @@ func (h *hub) collectProvisional(e *identity.Entry, into map[*watch]struct{}) {
 		if h.provisional.has(w) {
 			into[w] = struct{}{}
 		}
+	}
+}
+
+// collectWithheld adds the pods from which a withdrawn entry may have kept the default ID. They do not hold that entry.
+func (h *hub) collectWithheld(e *identity.Entry, into map[*watch]struct{}) {
+	if i := slices.Index(e.Selectors, identity.Withdrawn); i >= 0 {
+		h.collectWatches(identity.WithoutFacts(slices.Concat(e.Selectors[:i], e.Selectors[i+1:])), into)
 	}
 }
 
