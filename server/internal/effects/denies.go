@@ -81,15 +81,13 @@ func (p *plan) seesPolicy(x *secret.Policy) bool {
 	return p.scopes == nil || p.scopes.SeesPolicy(x.Prefix, string(x.ID))
 }
 
-// refuseEscape refuses to give the workloads of old the ID of next instead, if a deny would stop applying to them. It
-// reports whether it has refused. Only the selectors and IDs of the two entries count.
-func (p *plan) refuseEscape(name warning.Name, old, next *identity.Entry) bool {
-	escaped := p.escapedDenies(old, next)
-	if escaped.any() {
+// refuseEscape refuses to give the workloads of old the ID of next instead, if a deny would stop applying to them.
+// Only the selectors and IDs of the two entries count.
+func (p *plan) refuseEscape(name warning.Name, old, next *identity.Entry) {
+	if escaped := p.escapedDenies(old, next); escaped.any() {
 		p.Refuse(name, "workloads would get %s in place of %s, so these deny intentions and policies would no longer "+
 			"apply to them: %s. Deny the same for the new ID first", next.SPIFFEID, old.SPIFFEID, escaped.String())
 	}
-	return escaped.any()
 }
 
 // escapedDenies is escapedRules for intentions and secret policies.

@@ -2,7 +2,9 @@ package effects
 
 import (
 	"slices"
+	"strings"
 
+	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/internal/view"
@@ -31,8 +33,16 @@ func (p *plan) judgeNewID(old, e *identity.Entry) {
 		if !ok || o.ID == e.ID || p.gives(p.view.Before.MatchUpTo(both, maxMatched), e) {
 			continue
 		}
-		if !p.gives(p.view.MatchUpTo(both, maxMatched), o) &&
-			p.refuseEscape(warning.IDChanged, &identity.Entry{SPIFFEID: o.SPIFFEID, Selectors: both}, e) {
+		if p.gives(p.view.MatchUpTo(both, maxMatched), o) {
+			continue
+		}
+
+		// The two entries may have nothing to do with each other, and copying the denies would then lock e out.
+		if escaped := p.escapedDenies(&identity.Entry{SPIFFEID: o.SPIFFEID, Selectors: both}, e); escaped.any() {
+			p.Refuse(warning.IDChanged, "workloads with %s would get %s in place of %s, so these deny intentions and "+
+				"policies would no longer apply to them: %s. If there are such workloads, deny the same for the new "+
+				"ID first. Otherwise, apply the files without this entry first",
+				api.SelectorsToWire(both), e.SPIFFEID, o.SPIFFEID, escaped.String())
 			return
 		}
 	}
@@ -65,10 +75,14 @@ func commonWorkloads(a, b *identity.Entry) ([]identity.Selector, bool) {
 	return both, true
 }
 
-// slotOrClaim is slot, but also separates the tokens of identity providers. A claim can be a list, but two entries that
-// differ in one are nearly always for different callers.
+// slotOrClaim is slot, but also separates the tokens of identity providers, and images. A claim can be a list, but two
+// entries that differ in one are nearly always for different callers. A container has one tag and one digest.
 func slotOrClaim(s identity.Selector) string {
-	if s.OfProvider() {
+	isImage := s.Name() == identity.SelectorContainerImage
+	switch {
+	case isImage && strings.Contains(s.Value(), "sha256:"):
+		return s.Name() + ":digest"
+	case isImage, s.OfProvider():
 		return subjectOf(s)
 	}
 	return slot(s)

@@ -145,6 +145,7 @@ func TestSideEffectsAreRefused(t *testing.T) {
 }
 
 func TestFilesThatReplaceAnIDKeepItsDenies(t *testing.T) {
+	const image = "entry e web k8s:container-image:web:1,k8s:ns:a;"
 	const pods, host = "entry e web k8s:ns:a,k8s:sa:b; ", "entry e web agent:label:role:a,unix:uid:7; "
 	const deny = "rule d deny web db"
 	for _, row := range []struct {
@@ -165,6 +166,8 @@ func TestFilesThatReplaceAnIDKeepItsDenies(t *testing.T) {
 		{pods + deny, "entry f api k8s:ns:a,k8s:sa:c", false},
 		{pods + deny, "entry f api agent:label:role:a,unix:uid:7", false},
 		{host + deny, "entry f api agent:label:role:a,unix:uid:8", false},
+		{image + deny, "entry f api k8s:container-image:api:1,k8s:ns:a", false},
+		{image + deny, "entry f api k8s:container-image:web@sha256:0a,k8s:ns:a", true},
 		{pods + "entry g api k8s:ns:a;" + deny, "entry f api k8s:ns:a,k8s:sa:b", false},
 		{pods + "entry g web k8s:ns:a;" + deny, "entry f api k8s:ns:a,k8s:sa:b", false},
 	} {
