@@ -67,27 +67,33 @@ func TestPinningIsOneAuditedTransaction(t *testing.T) {
 }
 
 func TestMembersOwnClusterGainsNoEarlierEntry(t *testing.T) {
-	const shop, east = identity.Selector("k8s:ns:shop"), identity.Selector("k8s:cluster:east")
+	const shop, east = "k8s:ns:shop", "k8s:cluster:east"
 	w := newWorld(t, (&fakeHome{}).at())
 	_, err := w.state.PutKubeCluster(t.Context(), identity.KubeCluster{
 		Name: "east", Issuer: "https://east", Audience: "a", JWKS: idptest.New(t).JWKS(),
 	}, false)
 	w.state.Must(err)
 
-	entries := []struct {
-		name, managedBy string
-		selectors       []identity.Selector
-		wantPinned      bool
-	}{
-		{"by-hand", "", []identity.Selector{shop}, true},
-		{"from-a-file", "team", []identity.Selector{shop}, true},
-		{"from-a-resource", "clusterstaticentry/east/web", []identity.Selector{shop}, false},
-		{"twins", "", []identity.Selector{shop}, false},
-		{"twins", "", []identity.Selector{east, shop}, true},
+	const nodes, eastNodes = "agent:kind:kube", "agent:kube-cluster:east"
+	full := shop // its pin fails, which must not keep the others from theirs
+	for i := identity.MaxSelectors - 1; i > 0; i-- {
+		full = fmt.Sprintf("agent:label:l%02d:x %s", i, full)
+	}
+	entries := []struct{ name, managedBy, selectors, want string }{
+		{"by-hand", "", shop, east + " " + shop},
+		{"from-a-file", "team", shop, east + " " + shop},
+		{"from-a-resource", "clusterstaticentry/east/web", shop, shop},
+		{"twins", "", shop, eastNodes + " " + east + " " + shop},
+		{"twins", "", east + " " + shop, east + " " + shop},
+		{"process-twins", "", nodes, "deleted"},
+		{"process-twins", "", nodes + " " + eastNodes, nodes + " " + eastNodes},
+		{"no-room", "", full, full},
 	}
 	for i, e := range entries {
+		selectors, err := identity.ParseSelectors(strings.Fields(e.selectors))
+		w.state.Must(err)
 		w.state.Must(servertest.ErrOf(w.state.CreateEntry(t.Context(), time.Now(), identity.Entry{
-			ID: fmt.Sprint("e", i), SPIFFEID: secretsTD + "/" + e.name, Selectors: e.selectors, ManagedBy: e.managedBy,
+			ID: fmt.Sprint("e", i), SPIFFEID: secretsTD + "/" + e.name, Selectors: selectors, ManagedBy: e.managedBy,
 		})))
 	}
 
@@ -96,9 +102,13 @@ func TestMembersOwnClusterGainsNoEarlierEntry(t *testing.T) {
 		_, ok := w.state.KubeCluster("main")
 		return ok
 	})
-	for i, want := range entries {
-		if e, _ := w.state.Entry(fmt.Sprint("e", i)); slices.Contains(e.Selectors, east) != want.wantPinned {
-			t.Errorf("%s has the selectors %v, want it pinned: %t", want.name, e.Selectors, want.wantPinned)
+	for i, c := range entries {
+		got := "deleted"
+		if e, ok := w.state.Entry(fmt.Sprint("e", i)); ok {
+			got = strings.Trim(fmt.Sprint(e.Selectors), "[]")
+		}
+		if got != c.want {
+			t.Errorf("%s with %s: got %s, want %s", c.name, c.selectors, got, c.want)
 		}
 	}
 }

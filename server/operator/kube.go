@@ -228,7 +228,7 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	switch {
 	case err != nil:
 	case req.PinEntriesTo != "":
-		kept, warnings, err = s.registerPinning(ctx, *kind, req.PinEntriesTo, isUnmanaged, old, k)
+		kept, warnings, err = s.registerPinning(ctx, *kind, req.PinEntriesTo, s.pinUnmanaged, old, k)
 	case !ok && authn.ByMember(ctx):
 		kept, warnings, err = s.registerOwn(ctx, kind, k)
 	default:
