@@ -283,8 +283,8 @@ func TestSidecarHearsADeletionInAnOutage(t *testing.T) {
 			})
 
 			report := w.MustAdmin("revocation", "create", "--id", "spiffe://"+harness.TrustDomain+"/web")
-			if !strings.Contains(strings.Join(strings.Fields(report), " "), "about 90 seconds") {
-				t.Errorf("the report does not say when sidecars stop hearing of revocations:\n%s", report)
+			if !strings.Contains(strings.Join(strings.Fields(report), " "), "sidecars soon lose their connections") {
+				t.Errorf("the report does not say that sidecars stop hearing of revocations:\n%s", report)
 			}
 		})
 	}

@@ -102,8 +102,8 @@ func describeHolder(e *audit.Record) *adminv1.RevocationReport_Holder {
 	case strings.HasPrefix(who, "acme:"):
 		action = "renew the certificate with a new key"
 	case strings.HasPrefix(who, "k8s:"):
-		action = "get a new SVID. A running sidecar does so by itself. But after about 90 seconds of an outage of " +
-			"the Kubernetes API server, sidecars hear nothing, and members cannot list them in this report"
+		action = "get a new SVID. A running sidecar does so by itself. But in an outage of the Kubernetes API " +
+			"server, sidecars soon lose their connections, and members cannot notify them or list them in this report"
 	default:
 		action = "get a new SVID; a running sidecar does so by itself"
 	}
