@@ -2,11 +2,13 @@ package manifest
 
 import (
 	"encoding/json"
+	"regexp"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/pubkeys"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 // A version is a file with one record, as one line of JSON. The audit log keeps the versions before and after a change,
@@ -16,6 +18,10 @@ import (
 // such a version by mistake.
 const redactedKey = "redacted"
 
+// credentialHeader matches the names of headers such as x-api-key. An intention may have their values, although it
+// should not.
+var credentialHeader = regexp.MustCompile(`auth|cookie|credential|jwt|key|pass|secret|session|signature|token`)
+
 // Version returns the version of a stored record. It is empty for nil, and for a type that is not among Kinds.
 func Version(record any) string {
 	k := KindOf(record)
@@ -23,22 +29,37 @@ func Version(record any) string {
 		return ""
 	}
 	public := k.ForExport(record)
-	redacted := redact(public)
+	redacted := removeCredentials(public)
 
 	form, err := k.form(public)
 	if err != nil { // the store has no federation with such a name or bundle
 		return ""
 	}
+
+	// The audit log replaces whatever has the form of a credential, in any field. Without a mark, an undo would store
+	// the placeholder, and a deny for a leaked token would no longer match that token.
+	for _, field := range form {
+		raw, _ := json.Marshal(mapping{field})
+		if redact.String(string(raw)) != string(raw) {
+			redacted = append(redacted, field.name)
+		}
+	}
+
 	file := mapping{{k.Name, []any{form}}}
 	if len(redacted) > 0 {
-		file = append(file, pair{redactedKey, redacted})
+		file = append(file, pair{redactedKey, slices.Compact(slices.Sorted(slices.Values(redacted)))})
 	}
 	raw, _ := json.Marshal(file) // form returns nothing that could fail
 	return string(raw)
 }
 
-// ReadVersion is the inverse of Version. It returns nil for a version that is incomplete.
+// ReadVersion is the inverse of Version, but for the redacted fields. It returns nil for a version that is cut off.
 func ReadVersion(version string) (record any) {
+	// No value can hold this text, because its quotes would be escaped.
+	if file, _, found := strings.Cut(version, `,"`+redactedKey+`":[`); found {
+		version = file + "}"
+	}
+
 	var in Input
 	in.Read("version", []byte(version))
 	if len(in.Faults.Lines) > 0 || len(in.Records) != 1 {
@@ -47,9 +68,9 @@ func ReadVersion(version string) (record any) {
 	return in.Records[0].Value
 }
 
-// redact removes what may be a credential from a shallow copy of a record, and returns the fields that have lost some.
-// An export shows a client secret and the query of a URL to admins, but the audit log also goes to collectors.
-func redact(record any) (fields []string) {
+// removeCredentials takes a shallow copy of a record, and returns the fields that have lost something. An export shows
+// a client secret, a header's value and the query of a URL to admins, but the audit log also goes to collectors.
+func removeCredentials(record any) (fields []string) {
 	url := func(field string, value *string) {
 		if clean := identity.RedactURL(*value); clean != *value {
 			*value, fields = clean, append(fields, field)
@@ -83,6 +104,18 @@ func redact(record any) (fields []string) {
 		}
 	case *identity.Federation:
 		url("url", &r.URL)
+	case *identity.Intention:
+		r.HTTP = slices.Clone(r.HTTP)
+		for i := range r.HTTP {
+			headers := slices.Clone(r.HTTP[i].Headers)
+			for j, h := range headers {
+				if h.Value != "" && credentialHeader.MatchString(strings.ToLower(h.Name)) {
+					// An empty value would match every value.
+					headers[j].Value, fields = "[redacted]", append(fields, "http")
+				}
+			}
+			r.HTTP[i].Headers = headers
+		}
 	}
-	return slices.Compact(fields)
+	return fields
 }

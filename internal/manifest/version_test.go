@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/telemetry/redact"
 )
 
 // TestEveryFieldHasItsPlace makes sure that the sample has every field of every kind.
@@ -82,17 +83,41 @@ func TestVersionHasNoCredential(t *testing.T) {
 		&identity.Provider{Issuer: url, JWKSURL: url, JWKS: privateKey},
 		&identity.Provider{Name: "p", Login: &identity.Login{ClientSecret: "hidden"}},
 		&identity.Federation{TrustDomain: "partner.org", URL: url, Profile: identity.ProfileWeb},
+		&identity.Intention{From: "*", To: "*", Action: identity.Deny, HTTP: []identity.HTTPMatch{
+			{Headers: []identity.HeaderMatch{{Name: "x-api-key", Value: "hidden"}}},
+		}},
 	} {
 		stored := must(json.Marshal(record))
 		version := Version(record)
 		if strings.Contains(version, "hidden") || !strings.Contains(version, `"`+redactedKey+`":[`) {
 			t.Errorf("the version is %s, want no credential, and the list of redacted fields", version)
 		}
-		if ReadVersion(version) != nil {
+		if canApply(version) {
 			t.Errorf("%s can be applied, although it is incomplete", version)
 		}
 		if after := must(json.Marshal(record)); !bytes.Equal(after, stored) {
 			t.Errorf("the stored record became %s, want %s", after, stored)
+		}
+	}
+}
+
+func canApply(version string) bool {
+	var in Input
+	in.Read("undo.yaml", []byte(version))
+	return len(in.Faults.Lines) == 0
+}
+
+func TestVersionThatTheLogRedactsCannotBeApplied(t *testing.T) {
+	for value, complete := range map[string]bool{"blue": true, "glpat-abcdefghijklmnopqrstuv": false} {
+		version := redact.String(Version(&identity.Intention{
+			From: "spiffe://example.org/a", To: "spiffe://example.org/b", Action: identity.Deny,
+			HTTP: []identity.HTTPMatch{{Headers: []identity.HeaderMatch{{Name: "x-tenant", Value: value}}}},
+		}))
+		if canApply(version) != complete || strings.Contains(version, value) != complete {
+			t.Errorf("the log has %s, want it to have the value and to be accepted: %t", version, complete)
+		}
+		if ReadVersion(version) == nil {
+			t.Errorf("%s is read as nil, want a record by which its scope can be judged", version)
 		}
 	}
 }
