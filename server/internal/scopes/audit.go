@@ -42,6 +42,14 @@ func seesEvent(set scope.Set, e *adminv1.Event) bool {
 		(e.WhoKind != "admin" && !strings.HasPrefix(e.Action, "admin.") && set.HasID(e.Who))
 }
 
+// restrictEvents leaves the events that a scope may see, with only its own versions of changed records.
+func restrictEvents(set scope.Set, events *[]*adminv1.Event) {
+	only(events, func(e *adminv1.Event) bool { return seesEvent(set, e) })
+	for _, e := range *events {
+		withholdVersions(set, e.Details)
+	}
+}
+
 // lineFor returns a line as a scope may see it. sees is false for a damaged line.
 func lineFor(set scope.Set, line string) (shown string, sees bool) {
 	r, err := audit.Parse([]byte(line))
@@ -156,10 +164,7 @@ func listEvents(set scope.Set, req *adminv1.ListEventsRequest,
 				return nil, err
 			}
 		}
-		only(&page.Events, sees)
-		for _, e := range page.Events {
-			withholdVersions(set, e.Details)
-		}
+		restrictEvents(set, &page.Events)
 		found = append(found, page.Events...)
 		if len(found) >= limit || page.NextPageToken == "" || round == rounds {
 			page.Events = found[:min(len(found), limit)]

@@ -89,9 +89,8 @@ func (s *Service) describeIdentity(set scope.Set, req *adminv1.DescribeIdentityR
 	only(&d.Overruled, func(o *adminv1.DescribeIdentityResponse_Overruled) bool {
 		return set.SeesPolicy(o.Prefix, o.Id)
 	})
-	for _, events := range []*[]*adminv1.Event{&d.Svids, &d.Refusals} {
-		only(events, func(e *adminv1.Event) bool { return seesEvent(set, e) })
-	}
+	restrictEvents(set, &d.Svids)
+	restrictEvents(set, &d.Refusals)
 	return d, nil
 }
 

@@ -96,3 +96,20 @@ func TestMovedEntryShowsEachTeamItsOwnVersion(t *testing.T) {
 		t.Errorf("the team gets the events %s (%v), want only its own version in them", text, err)
 	}
 }
+
+// An apply that is refused at its commit has versions in its refusals.
+func TestRefusalsOfAnIdentityHaveOnlyTheTeamsVersions(t *testing.T) {
+	own := entryVersion(ours, "shop")
+	d, err := new(Service).describeIdentity(shop, &adminv1.DescribeIdentityRequest{Id: ours},
+		func(*adminv1.DescribeIdentityRequest) (*description, error) {
+			details := map[string]string{audit.BeforeKey: entryVersion(theirs, "pay"), audit.AfterKey: own}
+			return &description{Refusals: []*adminv1.Event{{Subjects: []string{ours, theirs}, Details: details}}}, nil
+		})
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := map[string]string{audit.BeforeKey: audit.Withheld, audit.AfterKey: own}
+	if got := d.Refusals[0].Details; !maps.Equal(got, want) {
+		t.Errorf("the team sees %q, want %q", got, want)
+	}
+}
