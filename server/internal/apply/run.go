@@ -30,8 +30,6 @@ import (
 const (
 	// Pruning is a mass deletion if it takes more than manyRecords, or more than fewRecords and half of the owner's.
 	fewRecords, manyRecords = 3, 100
-	// auditChunk is how many audit records are written at once. Other calls' records go in between.
-	auditChunk = 250
 	// maxFaultBytes bounds a fault, which may quote its record.
 	maxFaultBytes = 2000
 	// commitGrace is how long a commit may go on after its caller has gone. Without a quorum it would never end.
@@ -372,7 +370,7 @@ func (x *run) commit(ctx context.Context) (err error) {
 		events[i] = e
 	}
 	attempted := 0
-	for chunk := range slices.Chunk(events, auditChunk) {
+	for chunk := range write.AuditBatches(events) {
 		if err = x.cfg.RPC.Record(ctx, slices.Clone(chunk)...); err != nil {
 			break
 		}
@@ -415,7 +413,7 @@ func (x *run) recordOutcome(ctx context.Context, events []audit.Event, err error
 	}
 	// Waiting for each chunk keeps them from overflowing the log's queue. After a failure it is too late to refuse.
 	var failed error
-	for chunk := range slices.Chunk(events, auditChunk) {
+	for chunk := range write.AuditBatches(events) {
 		if failed == nil {
 			failed = x.cfg.RPC.Record(ctx, chunk...)
 		}

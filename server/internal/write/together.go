@@ -12,9 +12,6 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// auditChunk is how many audit records are written at once. Other calls' records go in between.
-const auditChunk = 250
-
 // CommitAfter is Commit for a change that needs others, which must only take access away. One transaction makes all of
 // them, or none. Only the last change is judged, beside the results of the others. The stored record is not returned.
 func CommitAfter[T any](ctx context.Context, p *Path, others []*Change, k *Kind[T],
@@ -100,7 +97,7 @@ func refusalOf(res txn.Result, all []*Change) error {
 func (p *Path) audited(ctx context.Context, changes []*Change, commit func() (revision uint64, _ error)) error {
 	server := p.cfg.RPC()
 	record := func(ctx context.Context, events []audit.Event) error {
-		for chunk := range slices.Chunk(events, auditChunk) {
+		for chunk := range AuditBatches(events) {
 			if err := server.Record(ctx, slices.Clone(chunk)...); err != nil {
 				return err
 			}
