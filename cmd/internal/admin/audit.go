@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -100,6 +101,9 @@ func (f *auditFilter) query(now time.Time) (*adminv1.AuditQuery, []string, error
 	}
 	if f.changes && len(q.Actions) == 0 {
 		q.Actions = auditwords.ChangeActions()
+	}
+	if f.changes && !slices.ContainsFunc(q.Actions, auditwords.NewChanges(false).SelectedBy) {
+		warnings = append(warnings, "--action selects no change, so no record matches. Leave out --changes")
 	}
 	return q, append(warnings, f.overridden...), nil
 }

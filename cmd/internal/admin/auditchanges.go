@@ -62,14 +62,7 @@ func changeLine(r *audit.Record, names auditwords.Names) string {
 		words = append(words, "(outcome unknown)")
 	}
 
-	if differences, ok := auditwords.Differences(&r.Event); ok {
-		words = append(words, differences...)
-	} else {
-		for _, d := range r.Details {
-			words = append(words, fmt.Sprintf("%s=%q", d.Key, d.Value))
-		}
-	}
-
+	words = append(words, auditwords.Differences(&r.Event)...)
 	if r.Reason != "" {
 		words = append(words, fmt.Sprintf("%q", auditwords.Reason(r.Reason)))
 	}

@@ -3,16 +3,13 @@ package auditwords
 import (
 	"cmp"
 	_ "embed"
-	"encoding/json"
-	"fmt"
-	"maps"
 	"slices"
 	"strings"
 
 	"countersign.io/countersign/audit"
 )
 
-// This file picks the changes out of the audit log, and says what each did to its record.
+// This file picks the changes out of the audit log.
 
 // actionsThatChange is generated like actionsOfCalls. It has the calls that are recorded with an attempt.
 //
@@ -51,6 +48,17 @@ func NewChanges(withRefused bool) *Changes {
 		c.isChange[audit.Action(name)] = !slices.Contains(notChanges, audit.Action(name))
 	}
 	return c
+}
+
+// SelectedBy reports whether an action of a filter, which may be a prefix, selects any change.
+func (c *Changes) SelectedBy(action string) bool {
+	for name, isChange := range c.isChange {
+		hasPrefix := strings.HasSuffix(action, ".") && strings.HasPrefix(string(name), action)
+		if isChange && (hasPrefix || string(name) == action) {
+			return true
+		}
+	}
+	return false
 }
 
 // Add returns the changes whose outcome is known with r.
@@ -94,54 +102,4 @@ func (c *Changes) pair(events []*audit.Record) (changes []*audit.Record) {
 		}
 	}
 	return changes
-}
-
-// maxValue is how many characters of a field's value a difference shows.
-const maxValue = 200
-
-// Differences says which fields a change has set, changed or removed, as in `x509_ttl: "1h" -> "2h"`. For a creation or
-// a deletion it lists all fields. ok is false unless the event has its versions, and all of them can be read.
-func Differences(e *audit.Event) (differences []string, ok bool) {
-	before, beforeOK := fieldsOf(e.Details.Get(audit.BeforeKey))
-	after, afterOK := fieldsOf(e.Details.Get(audit.AfterKey))
-	if !beforeOK || !afterOK || len(before)+len(after) == 0 {
-		return nil, false
-	}
-
-	names := slices.Concat(slices.Collect(maps.Keys(before)), slices.Collect(maps.Keys(after)))
-	for _, name := range slices.Compact(slices.Sorted(slices.Values(names))) {
-		old, next := string(before[name]), string(after[name])
-		switch {
-		case before == nil || after == nil:
-			differences = append(differences, Quote(name)+": "+shortValue(old+next))
-		case old != next:
-			differences = append(differences, Quote(name)+": "+shortValue(old)+" -> "+shortValue(next))
-		}
-	}
-	return differences, true
-}
-
-// fieldsOf returns the fields of the one record in a version, or nil for no version.
-func fieldsOf(version string) (fields map[string]json.RawMessage, ok bool) {
-	if version == "" {
-		return nil, true
-	}
-	var lists map[string]json.RawMessage
-	if json.Unmarshal([]byte(version), &lists) != nil {
-		return nil, false
-	}
-	for _, list := range lists { // the other list, if any, names the redacted fields
-		var records []map[string]json.RawMessage
-		if json.Unmarshal(list, &records) == nil && len(records) == 1 {
-			return records[0], true
-		}
-	}
-	return nil, false
-}
-
-func shortValue(value string) string {
-	if short := fmt.Sprintf("%.*s", maxValue, value); short != value {
-		return short + "..."
-	}
-	return cmp.Or(value, "unset")
 }

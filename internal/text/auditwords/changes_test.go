@@ -51,28 +51,43 @@ func TestOneLineForEachChange(t *testing.T) {
 	}
 }
 
+func TestWhichActionsSelectAChange(t *testing.T) {
+	for action, want := range map[string]bool{
+		"admin.": true, "secret.": true, "admin.delete_entry": true,
+		"secret.read": false, "admin.apply": false, "admin.delete": false,
+	} {
+		if got := NewChanges(false).SelectedBy(action); got != want {
+			t.Errorf("%s selects a change: %t, want %t", action, got, want)
+		}
+	}
+}
+
 func TestDifferences(t *testing.T) {
 	const (
-		one = `{"entries":[{"spiffe_id":"a","x509_ttl":"1h","hint":"h"}]}`
-		two = `{"entries":[{"spiffe_id":"a","x509_ttl":"2h","dns_names":["n"]}],"redacted":["url"]}`
+		one      = `{"entries":[{"spiffe_id":"a","x509_ttl":"1h","hint":"h"}]}`
+		two      = `{"entries":[{"spiffe_id":"a","x509_ttl":"2h","dns_names":["n"]}]}`
+		redacted = `{"federations":[{"url":"u"}],"redacted":["url"]}`
 	)
-	for _, c := range []struct {
-		before, after, want string
-		ok                  bool
-	}{
-		{one, two, `dns_names: unset -> ["n"]; hint: "h" -> unset; x509_ttl: "1h" -> "2h"`, true},
-		{one, "", `hint: "h"; spiffe_id: "a"; x509_ttl: "1h"`, true},
-		{"", one, `hint: "h"; spiffe_id: "a"; x509_ttl: "1h"`, true},
-		{one, one, "", true},
-		{audit.Withheld, one, "", false},
-		{one[:20], one, "", false},
-		{"", "", "", false},
+	long := func(last string) string {
+		first := strings.Repeat("x", maxValue)
+		return fmt.Sprintf(`{"entries":[{"dns_names":[%q,%q],"hint":%q}]}`, first, last, first+last)
+	}
+	for _, c := range []struct{ before, after, want string }{
+		{one, two, `dns_names: unset -> ["n"]; hint: "h" -> unset; x509_ttl: "1h" -> "2h"`},
+		{one, "", `hint: "h"; spiffe_id: "a"; x509_ttl: "1h"`},
+		{"", one, `(new); hint: "h"; spiffe_id: "a"; x509_ttl: "1h"`},
+		{one, one, `(no field changed); client="c"`},
+		{redacted, redacted, `(cannot compare all of url)`},
+		{long("a"), long("b"), `dns_names: added ["b"], removed ["a"]; hint: changed (too long to show)`},
+		{audit.Withheld, one, `before: withheld; after: ` + one + `; client="c"`},
+		{one[:20], "", `before: ` + one[:20] + `; client="c"`},
+		{"", "", `client="c"`},
 	} {
-		got, ok := Differences(&audit.Event{
-			Details: audit.Details{{Key: audit.BeforeKey, Value: c.before}, {Key: audit.AfterKey, Value: c.after}},
-		})
-		if strings.Join(got, "; ") != c.want || ok != c.ok {
-			t.Errorf("from %s to %s: got %q and %t, want %q and %t", c.before, c.after, got, ok, c.want, c.ok)
+		got := Differences(&audit.Event{Details: audit.Details{
+			{Key: audit.BeforeKey, Value: c.before}, {Key: audit.AfterKey, Value: c.after}, {Key: "client", Value: "c"},
+		}})
+		if strings.Join(got, "; ") != c.want {
+			t.Errorf("from %s to %s: got %q, want %q", c.before, c.after, got, c.want)
 		}
 	}
 }
