@@ -145,7 +145,9 @@ func (s *Service) ListSecretUses(ctx context.Context,
 			return nil, err
 		}
 	}
-	if err := s.cfg.AddHolders(ctx, req.Name, resp); err != nil {
+
+	lost := s.cfg.Logs.Missing(s.cfg.Now().Add(-req.Since.AsDuration()))
+	if err := s.cfg.AddHolders(ctx, req.Name, len(lost) > 0, resp); err != nil {
 		return nil, err
 	}
 	return resp, nil

@@ -34,7 +34,7 @@ type follower struct {
 	caller caller // guarded by Store.mu
 	names  []followed
 
-	callsHold bool // see holders.go
+	callsHold, isJob bool // see holders.go
 }
 
 // followed is owned by the goroutine of Follow.
@@ -67,11 +67,11 @@ type Request struct {
 func (s *Store) Watch(ctx context.Context, attest attestor.Func, identities Identities, req Request,
 	send func(changed []State) error) error {
 	began := time.Now()
-	c, err := s.identify(ctx, attest)
+	c, err := s.identifyHolder(ctx, attest)
 	if err != nil {
 		return err
 	}
-	f := &follower{wake: retry.NewSignal(), caller: c, callsHold: req.CallsHold}
+	f := &follower{wake: retry.NewSignal(), caller: c, callsHold: req.CallsHold, isJob: req.OwnLogins}
 	f.ctx, f.end = context.WithCancelCause(ctx)
 	defer s.leave(f)
 	defer f.end(nil)

@@ -15,6 +15,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/internal/task/retry"
@@ -48,7 +49,7 @@ func (s *service) Hold(stream holdStream) error {
 	if err != nil {
 		return err
 	}
-	c, err := s.store.identify(ctx, attest)
+	c, err := s.store.identifyHolder(ctx, attest)
 	s.sockets.ChargeMemberCall(ctx, errors.Is(err, identity.ErrDenied))
 	if err != nil {
 		return exact(err)
@@ -67,6 +68,35 @@ func (s *service) Hold(stream holdStream) error {
 	case <-s.store.reportsEnded:
 		return exact(fmt.Errorf("%w: the agent is stopping", identity.ErrUnavailable))
 	}
+}
+
+// identifyHolder is identify for a caller that may have kept a secret from the last agent. See startingLeft.
+func (s *Store) identifyHolder(ctx context.Context, attest attestor.Func) (caller, error) {
+	s.mu.Lock()
+	s.identifying++
+	s.mu.Unlock()
+
+	c, err := s.identify(ctx, attest)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.identifying--
+	if Passing(undecided(err)) {
+		s.undecidedAt = time.Now()
+	}
+	return c, err
+}
+
+// startingLeft returns how much longer an agent that has started must wait for its programs. They cannot be counted
+// until they have an identity, so the time begins again while one of them waits for that, as during an outage of the
+// members. The first report after the outage would otherwise claim to be complete, and list nobody.
+func (s *Store) startingLeft() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.identifying > 0 {
+		return startingTime
+	}
+	return time.Until(s.undecidedAt.Add(startingTime))
 }
 
 func (s *service) receiveHeld(stream holdStream, k *keeper) error {
@@ -155,7 +185,11 @@ func (s *Store) ReportHeld(ctx context.Context, report func(*nodev1.HeldSecrets)
 		select {
 		case <-s.heldChanged:
 		case <-started.C:
-			starting = false
+			left := s.startingLeft()
+			starting = left > 0
+			if starting {
+				started.Reset(left)
+			}
 		case <-ctx.Done():
 			return nil
 		}
@@ -229,6 +263,9 @@ func (f *follower) holds(e *entry) (_ heldKey, ok bool) {
 	if slices.ContainsFunc(held.uses, (*secretv1.Use).GetVariable) {
 		// A variable keeps the value with which its program started, and only the caller knows which that was.
 		key.place = nodev1.HeldSecret_PLACE_ENVIRONMENT
+		return key, true
+	}
+	if f.isJob { // it passes the value on to a program, perhaps inside a template, and does not say when or how
 		return key, true
 	}
 	key.versionID = held.receipt.ID

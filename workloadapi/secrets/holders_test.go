@@ -20,6 +20,8 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/workloadapi"
 )
@@ -74,10 +76,57 @@ func TestFollowersAreReported(t *testing.T) {
 		old.leave()
 		want("after that program", "a=two PLACE_WATCH x1")
 
+		job := r.watchAs("w", Request{Names: []string{"a"}, OwnLogins: true})
+		want("with a job that does not report", "a= PLACE_WATCH x1; a=two PLACE_WATCH x1")
+		job.leave()
+		want("after that job", "a=two PLACE_WATCH x1")
+
 		stop()
 		first.leave()
 		want("while the agent stops", "a=two PLACE_WATCH x1")
 	})
+}
+
+func TestAgentIsStartingWhileItCannotIdentifyAProgram(t *testing.T) {
+	for name, c := range map[string]struct {
+		delay    time.Duration
+		err      error
+		starting bool
+	}{
+		"no member answers":  {err: identity.ErrUnavailable, starting: true},
+		"the answer is slow": {delay: 3 * startingTime, err: identity.ErrDenied, starting: true},
+		"a member denies it": {err: identity.ErrDenied},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			store := New(unidentified{delay: c.delay, err: c.err}, slog.New(slog.DiscardHandler))
+			var last atomic.Pointer[nodev1.HeldSecrets]
+			go store.ReportHeld(t.Context(), last.Store)
+
+			for began := time.Now(); time.Since(began) < 3*startingTime; time.Sleep(time.Second) {
+				_ = store.Follow(t.Context(), nil, nil, []string{"a"}, nil)
+			}
+			if got := last.Load().Starting; got != c.starting {
+				t.Errorf("%s: starting = %v, want %v", name, got, c.starting)
+			}
+
+			time.Sleep(2 * startingTime)
+			if last.Load().Starting {
+				t.Errorf("%s: the agent is still starting, although no program asks any more", name)
+			}
+		})
+	}
+}
+
+// unidentified is a Source that gives no identity.
+type unidentified struct {
+	Source
+	delay time.Duration
+	err   error
+}
+
+func (u unidentified) Identify(context.Context, attestor.Func) (string, *identity.Update, error) {
+	time.Sleep(u.delay)
+	return "", nil, u.err
 }
 
 func TestHold(t *testing.T) {

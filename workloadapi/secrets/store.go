@@ -77,6 +77,9 @@ type Store struct {
 	total    *account
 	changes  grpc.ClientConnInterface // that of the stream Changes; nil: there is none
 	loggedAt time.Time
+
+	identifying int       // the calls of identifyHolder that are under way
+	undecidedAt time.Time // when the last of them failed without a decision
 }
 
 // New starts nothing. Without Run, followers hear of no changes.

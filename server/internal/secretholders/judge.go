@@ -26,6 +26,8 @@ const (
 	holdersBytes = 384 << 10
 	// maxSilent bounds the sentences about agents.
 	maxSilent = 20
+
+	whyAbsent = "is not connected or too old to report its holders. If its machine is gone, evict the agent"
 )
 
 var (
@@ -43,6 +45,8 @@ type judge struct {
 	name   string
 	secret *secret.Secret // nil: it does not exist
 	now    time.Time
+	// lostReads says that the reads of a part of the period are gone, as with a member that was removed.
+	lostReads bool
 
 	holders []*adminv1.SecretHolder
 	silent  []string
@@ -76,9 +80,17 @@ func (j *judge) answer(reports map[string][]*memberv1.AgentHoldings, resp *admin
 	}
 
 	for a := range j.state.AllAgents() {
-		if !a.Banned && reports[a.ID] == nil && reads[a.ID] == nil {
+		if a.Banned {
+			continue
+		}
+		if reports[a.ID] == nil && reads[a.ID] == nil {
 			resp.UnheardAgents = true
-			break
+		}
+
+		// An agent that went down together with its member has left no trace of what it holds.
+		if j.lostReads && !slices.ContainsFunc(reports[a.ID], isOpen) {
+			j.silent = append(j.silent, "agent "+a.ID+" may have served this secret through a member whose audit "+
+				"log is missing, and "+whyAbsent)
 		}
 	}
 	if j.secret != nil {
@@ -86,6 +98,8 @@ func (j *judge) answer(reports map[string][]*memberv1.AgentHoldings, resp *admin
 	}
 	j.fill(resp)
 }
+
+func isOpen(r *memberv1.AgentHoldings) bool { return r.EndedAt == nil }
 
 // addVia adds the holders and readers behind one agent, or one other way to read.
 func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*adminv1.SecretUse) {
@@ -100,8 +114,8 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 		j.holders = append(j.holders, j.holder(via, h))
 		listed[h.SpiffeId] = true
 		if h.VersionId == "" {
-			j.silent = append(j.silent, fmt.Sprintf("a program of %q at %s does not report which version its "+
-				"environment has. Restart it with this release's \"countersign-agent exec\"",
+			j.silent = append(j.silent, fmt.Sprintf("a program of %q at %s does not report which version it "+
+				"has. Restart it with this release's \"countersign-agent exec\"",
 				rpc.ShortText(h.SpiffeId), via))
 		}
 	}
@@ -129,10 +143,7 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 }
 
 func (j *judge) view(reports []*memberv1.AgentHoldings) agentView {
-	v := agentView{
-		open: holdings{}, remembered: holdings{},
-		whyIncomplete: "is not connected or too old to report its holders. If its machine is gone, evict the agent",
-	}
+	v := agentView{open: holdings{}, remembered: holdings{}, whyIncomplete: whyAbsent}
 	for _, r := range reports {
 		whole := !r.Secrets.GetStarting() && !r.Secrets.GetTruncated()
 		if r.EndedAt != nil {
@@ -144,7 +155,7 @@ func (j *judge) view(reports []*memberv1.AgentHoldings) agentView {
 
 		j.join(v.open, r)
 		v.complete = v.complete || whole
-		v.whyIncomplete = "has just started or reconnected. Its programs report within 10 seconds"
+		v.whyIncomplete = "has just started or reconnected, so some of its programs may not have reported yet"
 		if r.Secrets.GetTruncated() {
 			v.whyIncomplete = "its workloads hold more secrets than it can report"
 		}

@@ -62,8 +62,10 @@ type Service struct {
 // New starts nothing.
 func New(cfg Config) *Service { return &Service{cfg: cfg} }
 
-// AddHolders completes an answer about a secret, in which the reads are already listed.
-func (s *Service) AddHolders(ctx context.Context, name string, resp *adminv1.ListSecretUsesResponse) error {
+// AddHolders completes an answer about a secret, in which the reads are already listed. lostReads says that no member
+// has the audit records of a part of their period.
+func (s *Service) AddHolders(ctx context.Context, name string, lostReads bool,
+	resp *adminv1.ListSecretUsesResponse) error {
 	if secret.Reserved(name) { // logins have no versions, and transit keys never leave the members
 		return nil
 	}
@@ -82,7 +84,7 @@ func (s *Service) AddHolders(ctx context.Context, name string, resp *adminv1.Lis
 	for _, member := range silent {
 		resp.Silent = append(resp.Silent, "member "+member+": the holders that its agents report are missing")
 	}
-	j := judge{state: s.cfg.State, name: name, secret: found, now: s.cfg.Now()}
+	j := judge{state: s.cfg.State, name: name, secret: found, now: s.cfg.Now(), lostReads: lostReads}
 	j.answer(reports, resp)
 	return nil
 }

@@ -31,6 +31,8 @@ type world struct {
 	members  []peers.MemberStatus
 	noLeader error
 	reports  []*memberv1.AgentHoldings
+
+	lostReads bool
 }
 
 func newWorld(reports ...*memberv1.AgentHoldings) *world {
@@ -67,7 +69,7 @@ func (w *world) ask(t *testing.T, name string, reads ...*adminv1.SecretUse) *adm
 		State: w, Cluster: w, Reports: func(string) []*memberv1.AgentHoldings { return w.reports },
 	})
 	resp := &adminv1.ListSecretUsesResponse{Uses: reads}
-	if err := s.AddHolders(t.Context(), name, resp); err != nil {
+	if err := s.AddHolders(t.Context(), name, w.lostReads, resp); err != nil {
 		t.Fatal(err)
 	}
 	return resp
@@ -191,6 +193,23 @@ func TestAnswerSaysWhatItLacks(t *testing.T) {
 	}
 	if resp := w.ask(t, "key"); !slices.Equal(resp.Silent, want) || !resp.UnheardAgents {
 		t.Errorf("got %v, want unheard agents and %q", resp, want)
+	}
+}
+
+func TestAbsentAgentIsSilentIfReadsAreLost(t *testing.T) {
+	for name, c := range map[string]struct {
+		world             *world
+		lostReads, silent bool
+	}{
+		"an agent that went down with a removed member": {newWorld(), true, true},
+		"an agent that may have moved to that member":   {newWorld(ended(time.Hour)), true, true},
+		"a connected agent":                             {newWorld(open()), true, false},
+		"an absent agent and complete logs":             {newWorld(), false, false},
+	} {
+		c.world.lostReads = c.lostReads
+		if got := c.world.ask(t, "key").Silent; (len(got) > 0) != c.silent {
+			t.Errorf("%s: silent = %q, want a sentence: %v", name, got, c.silent)
+		}
 	}
 }
 
