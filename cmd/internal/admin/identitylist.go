@@ -51,7 +51,9 @@ does not answer, an ID without a known holder has the state "unknown".`,
 				return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return identityListTable(all) })
 			})
 		},
-	}, behaviour{filters: &filters{}})
+	}, behaviour{filters: &filters{
+		unknown: "no listed ID matches --id. Give a whole SPIFFE ID or a pattern, such as spiffe://example.org/shop/*",
+	}})
 	cmd.Flags().DurationVar(&within, "expires-within", 0,
 		"only IDs with a certificate in use that expires within this time")
 	return cmd

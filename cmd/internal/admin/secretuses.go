@@ -54,6 +54,9 @@ happens while a member or the agent of a known holder is silent. The command doe
 			if err != nil {
 				return err
 			}
+			if res.NewestVersion == 0 && !secret.Reserved(req.Name) { // a slip must not read as "nobody has it"
+				warn(cmd, noSuchSecret(req.Name))
+			}
 			return a.printUses(cmd, res)
 		},
 	})
@@ -120,8 +123,7 @@ func whyNotRotated(name string, res *adminv1.ListSecretUsesResponse) error {
 	old := countHolders(res, secretcopy.Old)
 	switch {
 	case res.NewestVersion == 0 && len(res.Silent) == 0:
-		return fmt.Errorf("%w: secret %q does not exist, or the member is too old to know its holders",
-			identity.ErrNotFound, name)
+		return fmt.Errorf("%w: %s", identity.ErrNotFound, noSuchSecret(name))
 	case old > 0:
 		return fmt.Errorf("%s an old version of secret %q. The newest version is %d",
 			prose.Count(old, "holder still has", "holders still have"), name, res.NewestVersion)
@@ -129,6 +131,10 @@ func whyNotRotated(name string, res *adminv1.ListSecretUsesResponse) error {
 		return fmt.Errorf("cannot tell whether all holders have the newest version: %s", res.Silent[0])
 	}
 	return nil
+}
+
+func noSuchSecret(name string) string {
+	return fmt.Sprintf("secret %q does not exist, or the member is too old to know its holders", name)
 }
 
 func countHolders(res *adminv1.ListSecretUsesResponse, state string) (n int) {
