@@ -61,9 +61,11 @@ func searches() []sequence {
 		one("audit tail"), all("audit tail -n 10000"), all("audit tail --action ban"),
 		all("audit query --action ban"), all("audit query --outcome refused"), all("audit query --on t8/a0/key"),
 		all("audit query --on $NS/sa/a0"), all("audit query --since 24h"),
-		all("secret uses t7/a0/key"), all("mesh status"), all("intention traffic"),
+		all("secret uses t7/a0/key"), all("secret uses t7/a0/key --wait 0").exits(0, 1),
+		all("mesh status"), all("intention traffic"),
 		all("intention traffic --to $NS/sa/a1"), all("intention generate --to $NS/sa/a1").exits(0, 1, 3),
 		all("intention simulate -f notes.json").exits(0, 1, differs),
+		all("intention simulate -f one.json --owner git --prune").as("intention simulate: the files of apply"),
 	),
 		sequence{byOutcome, byOutcome.day("--until 9d"), byOutcome.day("--since 5d --until 4d")},
 		sequence{
@@ -76,7 +78,7 @@ func teamReads() []sequence {
 	rows := []row{
 		all("entry list"), all("intention list"), all("secret list"), all("secret policy list"), all("export"),
 		all("search sa"), all("audit tail"), all("audit query --since 24h"), all("intention traffic"),
-		one("identity show /ns/t7/sa/a0"), few("check").exits(0, 1),
+		all("identity list"), one("identity show /ns/t7/sa/a0"), few("check").exits(0, 1),
 		few("diff -f team.json --owner git").exits(differs),
 	}
 	for i := range rows {
