@@ -13,8 +13,8 @@ import (
 
 // errUnidentified is a fixed text, because the exact reason describes the agent's view of the machine.
 var errUnidentified = fmt.Errorf("%w: the agent cannot identify this process. The process may be in a PID namespace "+
-	"that the agent cannot see, such as another container's, or the agent may lack CAP_SYS_PTRACE to inspect it. "+
-	"The agent's log has the exact reason", identity.ErrUnavailable)
+	"that the agent cannot see, such as another container's, or the agent may lack CAP_SYS_PTRACE to inspect it, "+
+	"or AppArmor may forbid that. The agent's log has the exact reason", identity.ErrUnavailable)
 
 // rejectionLinger is the time for a rejection to reach the caller before its connection is closed.
 const rejectionLinger = 2 * time.Second

@@ -132,5 +132,6 @@ func (m machine) checkIsolation() {
 
 	const fetch = " -v countersign_socket:/run/countersign:ro countersign.io/countersign-agent:local fetch x509"
 	m.Refuses("docker run --rm --user 10001"+fetch, "no entry matches")
-	m.Refuses("docker run --rm --privileged --label org.example.service=web"+fetch, "apparmor=unconfined")
+	m.Refuses("docker run --rm --privileged --label org.example.service=web"+fetch, "cannot identify this process")
+	m.OK("docker compose logs agent | grep apparmor=unconfined")
 }
