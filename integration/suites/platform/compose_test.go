@@ -20,7 +20,6 @@ func bootForCompose(t *testing.T, example string) machine {
 	harness.WriteFile(t, filepath.Join(files, "python.tar"), layer)
 
 	m := boot(t, vm.Config{Files: files, Docker: true})
-	harness.TypesManual(t)
 	m.OK("docker import --change 'ENV PATH=/' " + vm.Files + "/python.tar " + python.Name)
 	m.loadImages()
 
@@ -44,6 +43,7 @@ func (m machine) awaitCalls(trustDomain string) {
 // TestComposeOnDocker runs examples/compose as docs/start/develop.md says.
 func TestComposeOnDocker(t *testing.T) {
 	harness.Slow(t, "vm", "apt:python3")
+	harness.TypesManual(t)
 	m := bootForCompose(t, "compose")
 
 	m.OK("docker compose up --detach")
@@ -63,6 +63,7 @@ func TestComposeOnDocker(t *testing.T) {
 // TestComposeInstallation follows docs/install/compose.md.
 func TestComposeInstallation(t *testing.T) {
 	harness.Slow(t, "vm", "apt:python3")
+	harness.TypesManual(t)
 	m := bootForCompose(t, "docker-host")
 	const (
 		admin = "docker compose exec member /countersign "

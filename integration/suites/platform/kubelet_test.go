@@ -91,8 +91,8 @@ spec: {capacity: {storage: 10Gi}, accessModes: [ReadWriteOnce], hostPath: {path:
 	const call = "kubectl exec -n shop client -c main -- " +
 		"/usr/bin/curl -fsS -m 60 -H 'X-Probe: yes' web.shop:8080/health"
 	kube.Refuses(call, "curl: ")
-	kube.OK("kubectl exec -n countersign countersign-0 -- /countersign intention allow " +
-		"spiffe://example.org/ns/shop/sa/client spiffe://example.org/ns/shop/sa/web")
+	kube.OK("kubectl exec -n countersign countersign-0 -- /countersign intention create --allow " +
+		"--from spiffe://example.org/ns/shop/sa/client --to spiffe://example.org/ns/shop/sa/web")
 	machine{Terminal: kube}.soon(call)
 
 	web := kube.OK("kubectl get pod -n shop web -o jsonpath={.status.podIP}")

@@ -61,6 +61,7 @@ func TestPackageOnDebian(t *testing.T) {
 	const reuse = "-p DynamicUser=yes -p StateDirectory=shared -p User="
 	number := m.OK("systemd-run --quiet --pipe --wait " + reuse + "pay id -u")
 	m.wantIdentities(reuse+"pay", "pay")
+	m.OK("chown " + strings.TrimSpace(number) + " /var/lib/private/shared")
 	if again := m.OK("systemd-run --quiet --pipe --wait " + reuse + "report id -u"); again != number {
 		t.Fatalf("the second dynamic user has the number %q, want the first's, %q", again, number)
 	}
