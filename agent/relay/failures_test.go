@@ -56,12 +56,17 @@ func TestMemberIsToldWhetherAProxyRuns(t *testing.T) {
 		}
 
 		second := r.ProxyRuns(db)
-		first()
+		first(false)
 		if m := r.sent(); m != nil {
 			t.Errorf("while a proxy is left, the agent sends %v, want nothing", m)
 		}
 
-		second()
+		second(true)
+		if m := r.sent(); m != nil {
+			t.Errorf("after a crash, the agent sends %v, want nothing", m)
+		}
+
+		r.ProxyRuns(db)(false)
 		if ack := r.sent().GetRulesAck(); ack.GetRevision() != 5 || ack.GetProxyRunning() {
 			t.Errorf("after the last proxy, the acknowledgement is %v, want revision 5 and no proxy", ack)
 		}

@@ -50,6 +50,7 @@ type subscription struct {
 	refused  string // why the last attempt failed
 	unacked  bool
 	lastAck  *nodev1.RulesAck // on link; nil: none
+	crashed  bool             // the proxy that ended last was not asked to
 }
 
 // partialSet is a set whose parts are arriving.
@@ -196,16 +197,19 @@ func (s *subscription) publish(saveAgain bool) (saved bool) {
 
 // acknowledge needs s.mu.
 func (s *subscription) acknowledge(revision uint64) {
-	s.lastAck = &nodev1.RulesAck{SpiffeId: s.id, Revision: revision, ProxyRunning: s.relay.proxies.has(s.id)}
+	s.lastAck = &nodev1.RulesAck{SpiffeId: s.id, Revision: revision, ProxyRunning: s.hasProxy()}
 	s.link.post(slot{"ack", s.id}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RulesAck{RulesAck: s.lastAck}})
 }
+
+// hasProxy also counts a proxy that has crashed, so that members do not take it for a scale to zero. It needs s.mu.
+func (s *subscription) hasProxy() bool { return s.crashed || s.relay.proxies.has(s.id) }
 
 // tellOfProxies acknowledges the rules again if their first proxy has come, or their last one has gone.
 func (s *subscription) tellOfProxies() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	if s.lastAck != nil && s.lastAck.ProxyRunning != s.relay.proxies.has(s.id) {
+	if s.lastAck != nil && s.lastAck.ProxyRunning != s.hasProxy() {
 		s.acknowledge(s.lastAck.Revision)
 	}
 }
@@ -235,19 +239,23 @@ func (p *proxyCounts) add(id string, n int) {
 	}
 }
 
-// ProxyRuns tells the members that a proxy with the SPIFFE ID is running, until gone is called.
-func (r *Relay) ProxyRuns(id string) (gone func()) {
-	count := func(n int) {
-		r.proxies.add(id, n)
-
+// ProxyRuns tells the members that a proxy with the SPIFFE ID should take calls, until gone is called. One that has
+// crashed counts until the next one is stopped, or until its SVID expires.
+func (r *Relay) ProxyRuns(id string) (gone func(crashed bool)) {
+	count := func(n int, crashed bool) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
+
 		if s := r.subs[id]; s != nil {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			s.crashed = crashed
 			s.wake.Notify()
 		}
+		r.proxies.add(id, n)
 	}
-	count(1)
-	return sync.OnceFunc(func() { count(-1) })
+	count(1, false)
+	return func(crashed bool) { count(-1, crashed) }
 }
 
 // receive applies a member's message. After any fault the agent subscribes again.

@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -38,13 +39,17 @@ type TrafficSource interface {
 	TakeTraffic() []identity.Traffic
 }
 
-// Reporter hands the proxy's counts to the agent. All but Lost belongs to Run.
+// Reporter hands the proxy's counts to the agent. The unexported fields belong to Run.
 type Reporter struct {
 	mesh     meshv1.MeshClient
 	source   TrafficSource
 	log      *slog.Logger
 	logLimit rate.Sometimes
 	Lost     atomic.Uint64 // connections and requests that the agent never confirmed
+
+	// Stopping, if it is set before Run, is closed when somebody asks the proxy to stop. The agent takes any earlier
+	// end for a crash, so it must stay nil in a process that is normally stopped without notice.
+	Stopping <-chan struct{}
 
 	name     string
 	sequence uint64
@@ -61,8 +66,15 @@ func NewReporter(mesh meshv1.MeshClient, source TrafficSource, log *slog.Logger)
 // Run reports until ctx ends, and then flushes. While the agent is away it holds one batch, and the proxy holds the
 // rest.
 func (r *Reporter) Run(ctx context.Context) {
+	stopping := r.Stopping
 	for ctx.Err() == nil {
 		select {
+		case <-stopping: // the agent must know at once, because a supervisor may kill a proxy that drains for long
+			stopping = nil
+			if r.sequence > 0 {
+				r.newReport().Last = true
+				r.sendQueue(ctx)
+			}
 		case <-r.source.TrafficWake():
 			r.takeBatch()
 			r.sendQueue(ctx)
@@ -149,7 +161,7 @@ func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 		Message: "could not send a traffic report to the agent: trying again",
 	}.Retry(ctx, func(ctx context.Context) error {
 		for {
-			call, cancel := context.WithTimeout(withHeader(ctx), reportTimeout)
+			call, cancel := context.WithTimeout(r.withHeaders(ctx), reportTimeout)
 			_, err := r.mesh.Report(call, req, grpc.WaitForReady(!req.Last))
 			cancel()
 			switch code := status.Code(err); {
@@ -172,6 +184,17 @@ func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 			}
 		}
 	})
+}
+
+func (r *Reporter) withHeaders(ctx context.Context) context.Context {
+	select {
+	case <-r.Stopping:
+	default:
+		if r.Stopping != nil {
+			ctx = callmeta.SayShouldRun(ctx)
+		}
+	}
+	return withHeader(ctx)
 }
 
 func (r *Reporter) giveUp(count uint64, err error) {

@@ -3,17 +3,20 @@ package feed
 import (
 	"context"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/task/retry"
 )
 
@@ -25,9 +28,11 @@ type reportRig struct {
 	calls   chan *meshv1.ReportRequest
 	answers chan codes.Code
 
-	reporter *Reporter
-	stop     func()
-	done     chan struct{}
+	reporter  *Reporter
+	stopping  chan struct{}
+	shouldRun atomic.Bool // as the latest report said
+	stop      func()
+	done      chan struct{}
 }
 
 func withReporter(t *testing.T, test func(*testing.T, *reportRig)) {
@@ -38,6 +43,8 @@ func withReporter(t *testing.T, test func(*testing.T, *reportRig)) {
 			answers: make(chan codes.Code), stop: stop, done: make(chan struct{}),
 		}
 		r.reporter = NewReporter(r, r, quiet)
+		r.stopping = make(chan struct{})
+		r.reporter.Stopping = r.stopping
 		go func() { defer close(r.done); r.reporter.Run(ctx) }()
 		defer func() { stop(); <-r.done }()
 		test(t, r)
@@ -55,6 +62,8 @@ func (r *reportRig) TakeTraffic() []identity.Traffic {
 
 func (r *reportRig) Report(ctx context.Context, req *meshv1.ReportRequest,
 	_ ...grpc.CallOption) (*meshv1.ReportResponse, error) {
+	sent, _ := metadata.FromOutgoingContext(ctx)
+	r.shouldRun.Store(callmeta.SaysShouldRun(metadata.NewIncomingContext(ctx, sent)))
 	select {
 	case r.calls <- proto.CloneOf(req):
 		return nil, status.Error(<-r.answers, "as the test says")
@@ -83,6 +92,22 @@ func (r *reportRig) answer(code codes.Code) *meshv1.ReportRequest {
 	req := <-r.calls
 	r.answers <- code
 	return req
+}
+
+func TestAgentLearnsOfAStopBeforeTheDrainEnds(t *testing.T) {
+	withReporter(t, func(t *testing.T, r *reportRig) {
+		r.count(1)
+		r.answer(codes.OK)
+		if !r.shouldRun.Load() {
+			t.Error("a running proxy does not say that it should run")
+		}
+
+		close(r.stopping)
+		r.answer(codes.OK)
+		if r.shouldRun.Load() {
+			t.Error("a proxy that was asked to stop says that it should run")
+		}
+	})
 }
 
 func TestReportsArePaced(t *testing.T) {

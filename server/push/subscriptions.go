@@ -238,7 +238,8 @@ func (s *Service) RuleDelivery(to identity.Pattern, revision uint64) []usage.Del
 	})
 }
 
-// HasProxy reports whether an agent or a sidecar of this member says that a proxy with the SPIFFE ID is running.
+// HasProxy reports whether an agent or a sidecar of this member says that a proxy with the SPIFFE ID is running, or
+// has crashed.
 func (s *Service) HasProxy(id string) bool {
 	x := &s.rules
 	x.mu.Lock()

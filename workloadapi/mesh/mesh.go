@@ -5,6 +5,7 @@ package mesh
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -18,6 +19,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
@@ -59,9 +61,9 @@ type Source interface {
 	Revoked() (*api.Revoked, <-chan struct{})
 	// Report takes normalized traffic to the SVID's identity. It must count a reporter's sequence number once.
 	Report(svid *identity.X509SVID, reporter string, sequence uint64, traffic []identity.Traffic, last bool) error
-	// ProxyRuns tells members that a proxy is running, until gone is called. Unlike CountProxy, it is only for a proxy
-	// whose end the agent notices at once.
-	ProxyRuns(id string) (gone func())
+	// ProxyRuns tells members that a proxy takes calls, until gone is called for one that has not crashed. Unlike
+	// CountProxy, it is only for a proxy whose end the agent notices at once.
+	ProxyRuns(id string) (gone func(crashed bool))
 }
 
 type service struct {
@@ -80,6 +82,8 @@ func Register(sockets Sockets, source Source, members Members) {
 type watched struct {
 	svid  *identity.X509SVID
 	until time.Time
+	// shouldRun is that of the stream's watcher, for the reports on the same connection to set.
+	shouldRun *atomic.Bool
 }
 
 // reportingAs returns the caller's identities, and one that this process on this connection has just lost.
@@ -127,21 +131,30 @@ func (s *service) WatchRules(req *meshv1.WatchRulesRequest, stream grpc.ServerSt
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
 	w := &watcher{service: s, stream: stream, renewed: retry.NewSignal(), end: end, request: req}
+	gone := func(bool) {}
 	err := s.sockets.WatchIdentities(ctx, func(u *identity.Update) error {
 		svid, err := svidOf(u, req.SpiffeId)
 		if err != nil {
 			return err
 		}
-		s.sockets.Memo(ctx).Store(watched{svid, svid.NotAfter})
+		s.sockets.Memo(ctx).Store(watched{svid, svid.NotAfter, &w.shouldRun})
 		if w.svid.Swap(svid) == nil {
+			if !req.OnlyRevoked { // a proxy that only makes calls is not what the callers of its ID are looking for
+				gone = s.source.ProxyRuns(req.SpiffeId)
+			}
 			go func() { end(w.run(ctx)) }()
 		} else {
 			w.renewed.Notify()
 		}
 		return nil
 	})
+
+	// A proxy that has lost its identity has not crashed.
+	isUnresponsive := stream.Context().Err() != nil || errors.Is(context.Cause(ctx), errNotRead)
+	gone(isUnresponsive && w.shouldRun.Load())
+
 	if svid := w.svid.Load(); svid != nil {
-		s.sockets.Memo(ctx).Store(watched{svid, time.Now().Add(reportGrace)})
+		s.sockets.Memo(ctx).Store(watched{svid, time.Now().Add(reportGrace), &w.shouldRun})
 	}
 	if ctx.Err() != nil && stream.Context().Err() == nil {
 		return context.Cause(ctx)
@@ -158,6 +171,8 @@ type watcher struct {
 	renewed retry.Signal
 	end     context.CancelCauseFunc
 
+	shouldRun atomic.Bool // as the proxy's latest report said; see callmeta.SayShouldRun
+
 	// What was sent last. Owned by run.
 	held    *delta.Held
 	sender  delta.Sender
@@ -168,7 +183,6 @@ type watcher struct {
 
 func (w *watcher) run(ctx context.Context) error {
 	defer w.source.CountProxy(w.request.SpiffeId, w.request.TakesRevocations)()
-	defer w.source.ProxyRuns(w.request.SpiffeId)()
 	for ctx.Err() == nil {
 		// A proxy dials once it has the revoked authorities, and rules let callers in. Hence this order.
 		var revoked *api.Revoked
@@ -277,6 +291,10 @@ func (s *service) Report(ctx context.Context, req *meshv1.ReportRequest) (*meshv
 			"%d bytes, and a sequence number of at least 1",
 			identity.ErrInvalid, maxReporter)
 	}
+	if last, ok := s.sockets.Memo(ctx).Load().(watched); ok {
+		last.shouldRun.Store(callmeta.SaysShouldRun(ctx))
+	}
+
 	u, err := s.reportingAs(ctx)
 	if err != nil {
 		return nil, err

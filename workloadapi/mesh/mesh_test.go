@@ -23,6 +23,7 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
@@ -44,6 +45,8 @@ type node struct {
 	memo           atomic.Pointer[atomic.Value] // of the last call
 	changed        retry.Broadcast
 	reported       chan []identity.Traffic
+	proxies        atomic.Int32 // that have begun to run
+	crashed        chan bool    // for each that has ended
 }
 
 type memoSpy struct {
@@ -76,7 +79,7 @@ func newNode(t *testing.T) *node {
 	t.Cleanup(cancel)
 	n := &node{
 		ctx: metadata.AppendToOutgoingContext(ctx, "workload.spiffe.io", "true"), ends: time.Now().Add(time.Hour),
-		reported: make(chan []identity.Traffic, 8),
+		reported: make(chan []identity.Traffic, 8), crashed: make(chan bool, 64),
 	}
 	dir := must(os.MkdirTemp("", "mesh")) // short enough for a socket
 	t.Cleanup(func() { os.RemoveAll(dir) })
@@ -156,7 +159,56 @@ func (n *node) Revocations() (*delta.Held, <-chan struct{}) {
 
 func (*node) CountProxy(string, bool) func() { return func() {} }
 
-func (*node) ProxyRuns(string) func() { return func() {} }
+func (n *node) ProxyRuns(string) func(bool) {
+	n.proxies.Add(1)
+	return func(crashed bool) { n.crashed <- crashed }
+}
+
+func TestWhichEndsOfAProxyAreCrashes(t *testing.T) {
+	for name, c := range map[string]struct {
+		shouldRun []bool // of each report
+		renamed   bool
+		want      bool
+	}{
+		"without notice":        {shouldRun: []bool{true}, want: true},
+		"after a stop":          {shouldRun: []bool{true, false}},
+		"of the SDK or a pod":   {shouldRun: []bool{false}},
+		"with its ID withdrawn": {shouldRun: []bool{true}, renamed: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newNode(t)
+			ctx, end := context.WithCancel(n.ctx)
+			defer end()
+			stream := must(n.public.WatchRules(ctx, &meshv1.WatchRulesRequest{SpiffeId: db, ReadsStamps: true}))
+			must(stream.Recv())
+			for _, says := range c.shouldRun {
+				call := n.ctx
+				if says {
+					call = callmeta.SayShouldRun(call)
+				}
+				must(n.public.Report(call, &meshv1.ReportRequest{Reporter: "proxy", Sequence: 1}))
+			}
+
+			if c.renamed {
+				n.renamed.Store(true)
+				n.changed.Notify()
+			} else {
+				end()
+			}
+			if got := <-n.crashed; got != c.want {
+				t.Errorf("crashed = %v, want %v", got, c.want)
+			}
+		})
+	}
+}
+
+func TestProxyThatOnlyMakesCallsIsNoDestination(t *testing.T) {
+	n := newNode(t)
+	must(must(n.public.WatchRules(n.ctx, &meshv1.WatchRulesRequest{SpiffeId: db, OnlyRevoked: true})).Recv())
+	if got := n.proxies.Load(); got != 0 {
+		t.Errorf("%d proxies are counted, want none", got)
+	}
+}
 
 func TestRevocationsComeBeforeAllElse(t *testing.T) {
 	n := newNode(t)
@@ -317,7 +369,7 @@ func TestLastReportAfterTheIdentity(t *testing.T) {
 		t.Error("the grace covers another connection or name")
 	}
 	last := n.memo.Load().Load().(watched)
-	n.memo.Load().Store(watched{last.svid, last.until.Add(-reportGrace)})
+	n.memo.Load().Store(watched{last.svid, last.until.Add(-reportGrace), last.shouldRun})
 	if codeOf(n.watch(n.public, db).Recv()) != codes.PermissionDenied ||
 		report(n.public, db) != codes.PermissionDenied {
 		t.Error("the grace does not end, or a refused stream renews it")

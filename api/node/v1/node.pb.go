@@ -1791,7 +1791,7 @@ type RulesAck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	SpiffeId      string                 `protobuf:"bytes,1,opt,name=spiffe_id,json=spiffeId,proto3" json:"spiffe_id,omitempty"`
 	Revision      uint64                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	ProxyRunning  bool                   `protobuf:"varint,3,opt,name=proxy_running,json=proxyRunning,proto3" json:"proxy_running,omitempty"` // a proxy follows them now; the agent acknowledges again when this changes
+	ProxyRunning  bool                   `protobuf:"varint,3,opt,name=proxy_running,json=proxyRunning,proto3" json:"proxy_running,omitempty"` // a proxy follows them or has crashed; the agent acknowledges each change
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -1,2 +1,2 @@
-// Package callmeta holds both ends of what admin calls carry in gRPC metadata, beside their messages.
+// Package callmeta holds both ends of what calls carry in gRPC metadata, beside their messages.
 package callmeta

@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -13,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"countersign.io/countersign/cmd/internal/exit"
 	runprogram "countersign.io/countersign/cmd/internal/run/program"
 )
 
@@ -41,9 +43,12 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 	}
 	serving, drain := context.WithCancel(context.WithoutCancel(ctx))
 	defer drain()
+	// The proxy ends with its program. That is a crash, unless somebody has asked for it or the program is done.
+	wanted, unwanted := signal.NotifyContext(context.WithoutCancel(ctx), unix.SIGTERM)
+	defer unwanted()
 	ended := make(chan struct{})
 	var proxyErr error
-	go func() { defer close(ended); proxyErr = s.Run(serving) }()
+	go func() { defer close(ended); proxyErr = s.run(serving, wanted.Done()) }()
 
 	starting, started := context.WithTimeout(ctx, wait)
 	defer started()
@@ -67,11 +72,15 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 		go func() {
 			select {
 			case <-supply.Stopping():
+				unwanted()
 			case <-ended:
 			}
 			close(stop)
 		}()
 		err = command.Run(runprogram.Options{Env: env, Signals: signals, Orders: supply.Orders(), Stop: stop, Log: log})
+	}
+	if !isCrash(err) {
+		unwanted()
 	}
 	drain()
 	_ = supply.Close() // the files must not wait for the drain, which a supervisor may cut short
@@ -88,6 +97,13 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 			return err
 		}
 	}
+}
+
+// isCrash reports whether a program has failed, other than by the signals with which people stop one.
+func isCrash(err error) bool {
+	const bySignal = 128
+	failure, ok := errors.AsType[*exit.Error](err)
+	return ok && failure.Code != bySignal+int(unix.SIGTERM) && failure.Code != bySignal+int(unix.SIGINT)
 }
 
 // environment adds the program's variables to env. Of two with the same name, exec.Cmd takes the last.

@@ -207,7 +207,13 @@ func (s *Service) Close() {
 func (s *Service) EndDrain() { s.proxy.Close() }
 
 // Run serves until ctx ends, and then drains. Renewals, rules and reports go on during the drain, so a deny still cuts.
-func (s *Service) Run(ctx context.Context) error {
+func (s *Service) Run(ctx context.Context) error { return s.run(ctx, ctx.Done()) }
+
+// run is Run for a caller that knows more about why ctx ends. stopping is as in feed.Reporter.
+func (s *Service) run(ctx context.Context, stopping <-chan struct{}) error {
+	if s.pod == nil { // the kubelet restarts a sidecar that crashes, and may kill one whose pod is deleted
+		s.reporter.Stopping = stopping
+	}
 	for _, r := range s.routes {
 		s.log.Info("listening", "direction", direction(r.outbound), "listen", r.listen.String(),
 			"target", r.target.String())
