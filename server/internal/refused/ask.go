@@ -71,7 +71,10 @@ func (f *Failing) ownSuccesses(ctx context.Context, uses []*memberv1.Use) *answe
 		part.Gaps = append(part.Gaps, gapFull)
 	}
 	for _, u := range uses {
-		s, _ := f.cfg.Worked.Last(useFromWire(u))
+		s, isKnown := f.cfg.Worked.Last(useFromWire(u))
+		if !isKnown && worked.Kind(u.GetKind()) == worked.Deletion { // its own member may keep no audit files
+			s.Allowed = timeOf(f.changes.deletion(u.GetOf()))
+		}
 		part.Outcomes = append(part.Outcomes,
 			&memberv1.Outcome{Use: u, Success: successToWire(s), Served: f.cfg.HasProxy(u.Of)})
 	}

@@ -1,11 +1,13 @@
 package refused
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
+	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/mesh/egress"
@@ -31,11 +33,13 @@ const (
 	renamed   // an entry's edit has given the caller another SPIFFE ID
 	otherPort // the calls used to go to another port
 	unchanged // the entry is as it was, so the workload's selectors have changed
+	dropped   // a secret's new version has pushed out the oldest
+	removed   // the record was gone when this member started, and no member knows of its deletion
 
 	deleted
 	denied
 	revoked
-	stopped // no proxy of the destination is running
+	stopped // no proxy of the destination is running, and none has crashed
 )
 
 // isDeliberate reports whether failures are the purpose of such a change. An edit or an expiry may have that purpose
@@ -147,6 +151,43 @@ func (f *Failing) changeBefore(h *harm, e *evidence) change {
 	return f.changeOfCall(h, e)
 }
 
+// findDeletions asks the members about the records that were gone when this member started. An expiry leaves no trace
+// but the missing record, whereas a deletion is in the audit log of the member that made it.
+func (f *Failing) findDeletions(ctx context.Context, all []*harm) {
+	all = slices.DeleteFunc(slices.Clone(all), func(h *harm) bool { return h.change.kind != removed })
+	for batch := range slices.Chunk(all, batchSize) {
+		var uses []*memberv1.Use
+		for _, h := range batch {
+			uses = append(uses, useToWire(worked.Use{Kind: worked.Deletion, Of: h.success.Grant}))
+		}
+
+		answers, times := &evidence{}, map[string]time.Time{}
+		f.askAll(ctx, answers, uses, func(o *memberv1.Outcome) {
+			if at := successFromWire(o.Success).Allowed; !at.IsZero() {
+				times[o.Use.GetOf()] = at
+			}
+		})
+
+		for _, h := range batch {
+			at, isKnown := times[h.success.Grant]
+			if isKnown || len(answers.gaps) > 0 { // the member that cannot tell may be the one that has deleted it
+				h.change.kind, h.change.at = deleted, at
+			}
+		}
+	}
+}
+
+// deletion returns the change that deleted the entry or intention with this ID before its expiry, or nil.
+func (l *changeLog) deletion(id string) *loggedChange {
+	return l.latest(func(c *loggedChange) bool {
+		if old := c.OldEntry; old != nil && c.NewEntry == nil {
+			return old.ID == id && !old.Expired(c.at)
+		}
+		old := c.OldIntention
+		return old != nil && c.NewIntention == nil && old.ID == id && !old.Expired(c.at)
+	})
+}
+
 // isRevocation recognizes the reasons of proxies. They are in signed audit logs, so they cannot change.
 func isRevocation(reason string) bool {
 	reason = strings.TrimPrefix(reason, identity.FailedHandshake+": ")
@@ -217,6 +258,7 @@ func (f *Failing) changeOfIntention(id string) change {
 
 	removal := f.changes.latest(func(c *loggedChange) bool { return c.OldIntention != nil && c.OldIntention.ID == id })
 	if removal == nil {
+		out.kind = removed
 		return out
 	}
 	old := removal.OldIntention
@@ -261,6 +303,7 @@ func (f *Failing) changeOfIdentity(h *harm) change {
 	}
 
 	if last == nil {
+		out.kind = removed
 		return out
 	}
 	old := last.OldEntry
@@ -305,8 +348,19 @@ func (f *Failing) changeOfSecret(h *harm) change {
 		return change{}
 	}
 	if stored, err := f.cfg.State.Secret(name); err == nil && !secret.Reserved(name) {
-		if newest := stored.Newest(); newest.Expired(f.cfg.Now()) {
+		newest := stored.Newest()
+		if newest.Expired(f.cfg.Now()) {
 			return change{kind: expired, at: newest.ExpiresAt, record: "the secret's newest version"}
+		}
+
+		// The newest version can be read, so the workload asks for an earlier one.
+		for _, v := range stored.Versions {
+			if v.Expired(f.cfg.Now()) && v.ExpiresAt.After(h.workedAt) {
+				return change{kind: expired, at: v.ExpiresAt, record: "an earlier version of the secret"}
+			}
+		}
+		if len(stored.Versions) == secret.MaxVersions && newest.CreatedAt.After(h.workedAt) {
+			return change{kind: dropped}
 		}
 	}
 	return change{kind: deleted, record: "the secret, or the version that the workload asks for,"}

@@ -38,7 +38,7 @@ type FailingConfig struct {
 	Cluster peers.Asked
 	Worked  *worked.Memory
 
-	// HasProxy reports whether one of this member's agents has a running proxy with the SPIFFE ID.
+	// HasProxy reports whether one of this member's agents has a proxy with the SPIFFE ID that should be running.
 	HasProxy func(id string) bool
 	// These are as in Config.
 	HasIdentity func([]identity.Selector) bool

@@ -2,10 +2,14 @@ package refused
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
+	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/authn/scope"
@@ -205,6 +209,15 @@ func TestAllowedCallOfADeadProgramIsNoSuccess(t *testing.T) {
 	w.want("")
 }
 
+func TestRequestsThatAreOnlyWatchedAreSuccesses(t *testing.T) {
+	for count, severity := range map[uint64]string{1: checkup.Notice, 2: checkup.Warning} {
+		w := newTwoMembers(t)
+		w.a.report(request("/a", func(t *identity.Traffic) { t.Count = count }))
+		w.keep(failingTime, func() { w.a.report(programDown) })
+		w.want(severity)
+	}
+}
+
 func TestWhatNeverWorkedForAKnownCallerIsNoWarning(t *testing.T) {
 	for name, failure := range map[string]func(*identity.Traffic){
 		"path":        request("/admin", unallowed),
@@ -243,6 +256,72 @@ func TestSuccessIsRememberedAfterARestart(t *testing.T) {
 	}
 	w.keep(failingTime, func() { w.a.report(unallowed) })
 	w.want(checkup.Warning, "intention allow was edited, and now")
+}
+
+func TestExpiryAndDeletionStayApartAfterARestart(t *testing.T) {
+	for name, c := range map[string]struct {
+		isDeleted, isAudited, restartsAll bool
+		severity, words                   string
+	}{
+		"an expiry":                     {false, false, true, checkup.Warning, "intention allow probably expired"},
+		"an expiry that a member saw":   {false, false, false, checkup.Warning, "intention allow probably expired"},
+		"a deletion in an audit log":    {true, true, true, checkup.Notice, "allow was deleted 2 minutes ago"},
+		"a deletion without audit file": {true, false, false, checkup.Notice, "allow was deleted 2 minutes ago"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := working(t)
+			if !c.isDeleted {
+				w.putIntention("allow", func(r *identity.Intention) { r.ExpiresAt = w.now() })
+			}
+			w.deleteIntention("allow")
+			if c.isAudited {
+				w.b.log = append(w.b.log, audit.Event{
+					Action: "admin.delete_intention", Outcome: audit.OK, Who: audit.Who{Kind: "admin"},
+					Subjects: []string{"allow", webID, apiID}, Time: w.now(),
+				})
+			}
+
+			w.a.stop()
+			w.a.start()
+			if c.restartsAll {
+				w.b.stop()
+				w.b.start()
+			}
+			w.keep(failingTime, func() { w.a.report(unallowed) })
+			w.want(c.severity, c.words)
+		})
+	}
+}
+
+func TestEarlierVersionThatIsLostByItselfIsAWarning(t *testing.T) {
+	for name, c := range map[string]struct {
+		versions        int
+		hasExpired      bool
+		severity, words string
+	}{
+		"pushed out": {secret.MaxVersions, false, checkup.Warning, "pushed out the oldest"},
+		"expired":    {2, true, checkup.Warning, "an earlier version of the secret expired"},
+		"destroyed":  {2, false, checkup.Notice, "was deleted"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newTwoMembers(t)
+			w.allowSecret()
+			w.b.reads(webID)
+			w.pass(time.Minute)
+
+			versions := slices.Repeat([]secret.Version{{CreatedAt: w.now()}}, c.versions)
+			if c.hasExpired {
+				versions[0].ExpiresAt = w.now()
+			}
+			w.secrets["shop/key"].Versions = versions
+			w.keep(failingTime, func() {
+				w.a.record(codes.NotFound, audit.Event{
+					Action: audit.ReadSecret, Outcome: audit.Refused, Subjects: []string{"shop/key", webID},
+				})
+			})
+			w.want(c.severity, c.words)
+		})
+	}
 }
 
 func TestSilentMemberIsNamedAsAGap(t *testing.T) {

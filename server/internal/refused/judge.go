@@ -36,12 +36,14 @@ func (h *harm) isWarning() bool { return h.hasWorked() && !h.change.kind.isDelib
 
 // find returns what is failing in the whole cluster, the warnings first, and says what may be missing.
 func (f *Failing) find(ctx context.Context) (all []*harm, gaps []string) {
-	e := f.gather(rollcall.Ensure(ctx))
+	ctx = rollcall.Ensure(ctx)
+	e := f.gather(ctx)
 	for _, r := range e.runs {
 		if h := f.judge(r, e); h != nil {
 			all = append(all, h)
 		}
 	}
+	f.findDeletions(ctx, all)
 
 	rank := func(h *harm) int {
 		return slices.Index([]bool{h.isWarning(), h.hasWorked(), true}, true)

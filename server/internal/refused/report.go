@@ -174,7 +174,7 @@ func (r reader) describeCall(h *harm) wording {
 			"destination's entry"
 	case causeUnreachable:
 		why = "The caller's proxy cannot connect to the destination"
-		out.remedy = "check that the destination's proxy is running, the address in the route of the caller's proxy " +
+		out.remedy = "check that the destination has not crashed, the address in the route of the caller's proxy " +
 			"(--outbound), and the network between them. The log of the caller's proxy has the error"
 	default:
 		why = "The caller's proxy reports " + quote(h.reason)
@@ -235,6 +235,8 @@ func (r reader) describeSecret(h *harm) wording {
 		quote(name) + " " + r.history(h) + ". The error is " + h.reason
 	out.cause = cause.OriginOf(failure.causeKey())
 	switch {
+	case h.change.kind == dropped:
+		out.remedy = "let the workload ask for a version that still exists"
 	case failure.missing && !secret.Reserved(name):
 		out.remedy = "put a new version of the secret"
 	case h.change.kind == noChange || failure.missing:
@@ -275,6 +277,11 @@ func (r reader) describeChange(h *harm) string {
 	case unchanged:
 		return "Its identity came from " + record + ", which has not changed, so the selectors of the workload or " +
 			"its agent have"
+	case dropped:
+		return fmt.Sprintf("Before that, a new version pushed out the oldest, because a secret keeps only %d versions",
+			secret.MaxVersions)
+	case removed:
+		return "Before that, " + record + " probably expired, because it is gone and no member knows of a deletion"
 	case deleted:
 		return "Before that, " + record + " was deleted" + when
 	case denied:
@@ -285,7 +292,8 @@ func (r reader) describeChange(h *harm) string {
 	case revoked:
 		return "A revocation is in effect"
 	case stopped:
-		return "No agent reports a running proxy of the destination, so it is stopped or scaled to zero"
+		return "No agent reports a running or crashed proxy of the destination, so it is probably stopped or " +
+			"scaled to zero"
 	}
 	return ""
 }

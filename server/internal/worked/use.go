@@ -20,6 +20,8 @@ const (
 	Pair       Kind = "pair"       // any call of By to Of
 	Identity   Kind = "identity"   // the workload By gets an SVID by the audit action in Detail; Of is its agent
 	Secret     Kind = "secret"     // the SPIFFE ID By reads the secret Of
+	// Deletion is no use, but explains the end of one: an admin has deleted the entry or intention with the ID Of.
+	Deletion Kind = "deletion"
 )
 
 // Use is something that a workload does again and again. It is comparable.
@@ -85,15 +87,20 @@ func IdentityOf(e *audit.Event) (Use, bool) {
 	return u, u.By != ""
 }
 
+const deleteEntry, deleteIntention audit.Action = "admin.delete_entry", "admin.delete_intention"
+
 func actions() []audit.Action {
 	return []audit.Action{
 		audit.Connect, audit.IssueX509, audit.IssueJWT, audit.IssueWIT, audit.ReadSecret, audit.RereadSecret,
+		deleteEntry, deleteIntention,
 	}
 }
 
 // Note takes an event that has been recorded.
 func (m *Memory) Note(e *audit.Event) {
-	if e.Outcome != audit.OK || e.Who.Kind == "admin" { // "secret get" has the same action as a workload's read
+	isDeletion := e.Action == deleteEntry || e.Action == deleteIntention
+	isAdminsUse := e.Who.Kind == "admin" && !isDeletion // "secret get" has the same action as a workload's read
+	if e.Outcome != audit.OK || isAdminsUse {
 		return
 	}
 
@@ -113,6 +120,10 @@ func (m *Memory) Note(e *audit.Event) {
 		}
 	case audit.ReadSecret, audit.RereadSecret:
 		m.noteSecret(e, at)
+	case deleteEntry, deleteIntention:
+		if len(e.Subjects) > 0 {
+			m.add(Use{Kind: Deletion, Of: e.Subjects[0]}, Success{Allowed: at}, e.Subjects[0])
+		}
 	}
 }
 
@@ -125,11 +136,14 @@ func (m *Memory) noteCall(t *identity.Traffic) {
 
 	s := Success{Allowed: t.Last, Grant: t.Rule}
 	accepted := t.Kind != identity.TrafficRequest && t.Reason != identity.FailedProgram
+	// A proxy that only watches requests for a shadow intention counts no responses, and sees a request only once the
+	// program has accepted its connection. A single request proves nothing, because its response may yet be reported.
+	onlyWatched := t.Kind == identity.TrafficRequest && t.Count > 1 && t.Responses.Total() == 0
 	switch answers := t.Responses.Total() - t.Responses.Failed; {
 	case answers == 1 && t.Responses.Failed > 0:
 		// A response is reported with the next request, so this is probably the last one before the failures.
 		s.Answered = t.First
-	case answers > 0 || accepted:
+	case answers > 0 || accepted || onlyWatched:
 		s.Answered = t.Last
 	}
 
