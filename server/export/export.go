@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"
@@ -34,6 +35,7 @@ type Config struct {
 type State interface {
 	nodenames.State
 	AuditLogs() ([]anchor.Log, error)
+	History() epoch.History
 	Members() []identity.Member
 }
 

@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -46,9 +47,20 @@ func (s *Service) KnownGaps(since time.Time) (warnings []string) {
 				warnings = append(warnings, "member "+l.Member+": "+l.DescribeLoss())
 			}
 		} else if end, ended := s.endOf(&l, logs[i+1:], s.cfg.State.Members()); ended && since.Before(end) {
-			warnings = append(warnings, fmt.Sprintf(
+			gap := fmt.Sprintf(
 				"member %s: it was removed, replaced or restored, so its records until about %s may be missing",
-				l.Member, end.UTC().Format(time.RFC3339)))
+				l.Member, end.UTC().Format(time.RFC3339))
+			if !slices.Contains(warnings, gap) { // a restore drops the member's key, so its log ends under two keys
+				warnings = append(warnings, gap)
+			}
+		}
+	}
+
+	// A backup knows no log that began after it was saved, nor one that had no head yet.
+	for _, e := range s.cfg.State.History().Epochs {
+		if e.Cause == epoch.Restore && since.Before(e.At) {
+			warnings = append(warnings, "the cluster was restored from a backup, so records until "+
+				e.At.UTC().Format(time.RFC3339)+" may be missing")
 		}
 	}
 	return warnings

@@ -15,12 +15,16 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/internal/state/epoch"
 )
 
 type stateWithLogs struct {
 	logs    []anchor.Log
 	members []identity.Member
+	epochs  []epoch.Epoch
 }
+
+func (s stateWithLogs) History() epoch.History { return epoch.History{Epochs: s.epochs} }
 
 func (s stateWithLogs) Members() []identity.Member { return s.members }
 
@@ -117,6 +121,17 @@ func TestSearchWarnsAfterRestore(t *testing.T) {
 
 		has("new", logAt("old", 2*usualRetention), logAt("new", usualRetention+time.Hour))
 		c.searchSince(time.Time{}).want(t, "")
+	})
+}
+
+func TestSearchWarnsAfterRestoreOfABackupWithoutHeads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, restored := newCluster(t, "a"), time.Now().Add(-time.Hour)
+		c.members["a"].cfg.State = stateWithLogs{epochs: []epoch.Epoch{
+			{Cause: epoch.Restore, At: restored}, {Cause: epoch.Recovery, At: time.Now()},
+		}}
+		c.searchSince(restored.Add(-time.Second)).want(t, "", "the cluster was restored from a backup")
+		c.searchSince(restored).want(t, "")
 	})
 }
 
