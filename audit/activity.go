@@ -1,11 +1,15 @@
 package audit
 
-import "time"
+import (
+	"time"
+
+	"countersign.io/countersign/identity"
+)
 
 // ActivityMinutes is how many minutes Log.Activity covers.
 const ActivityMinutes = 60
 
-// Minute counts the durable events of one minute, including each event of a summary.
+// Minute counts the durable events of one minute. That includes each event of a summary, and each denied call.
 type Minute struct {
 	Start   time.Time
 	Issued  uint64 // SVIDs for workloads, and minted ones
@@ -25,7 +29,7 @@ func (a *activity) add(now time.Time, action Action, outcome Outcome, n uint64) 
 	}
 	switch {
 	case outcome == Refused:
-		m.Refused += n
+		m.Refused = min(m.Refused+n, identity.MaxTrafficCount) // a workload chooses the count of its traffic
 	case outcome != OK:
 	case action == IssueX509, action == IssueJWT, action == IssueWIT, action == MintX509, action == MintJWT:
 		m.Issued += n
@@ -45,4 +49,13 @@ func (l *Log) Activity() []Minute {
 		}
 	}
 	return out
+}
+
+// ActivitySince returns when this run began, if Activity may lack the events of an earlier run. Otherwise it is zero.
+func (l *Log) ActivitySince() time.Time {
+	isRecent := l.cfg.Now().Sub(l.activitySince) < ActivityMinutes*time.Minute
+	if !isRecent {
+		return time.Time{}
+	}
+	return l.activitySince
 }

@@ -63,8 +63,17 @@ func (f *Filter) Match(r *Record) bool {
 	}
 	return f.Subject == "" || slices.ContainsFunc(r.Subjects, part(f.Subject)) ||
 		slices.ContainsFunc(r.Workload, part(f.Subject)) || r.Details.Get("agent_name") == f.Subject ||
-		slices.ContainsFunc([]string{r.Entry, r.Serial, r.RequestID}, part(f.Subject)) ||
+		slices.ContainsFunc([]string{r.Entry, r.Serial}, part(f.Subject)) || hasRequest(r.RequestID, f.Subject) ||
 		r.Who.ID == f.Subject || f.coveredBy(r) || hasSerial(r.Serial, f.Subject)
+}
+
+// hasRequest reports whether a text is a part of a request ID. The number after the hyphen must be whole, because the
+// request RUN-5 has nothing to do with RUN-50.
+func hasRequest(id, text string) bool {
+	if _, number, _ := strings.Cut(text, "-"); number != "" {
+		return strings.HasSuffix(id, text)
+	}
+	return strings.Contains(id, text)
 }
 
 // hasUID reports whether a text such as "uid 0" names the user who acted.

@@ -71,3 +71,12 @@ func TestFilterTakesPrintedForms(t *testing.T) {
 		}
 	}
 }
+
+func TestRequestIDDoesNotMatchLaterRequests(t *testing.T) {
+	record := &Record{Event: Event{RequestID: "RUN-50"}}
+	for text, want := range map[string]bool{"RUN-50": true, "N-50": true, "RUN-": true, "RUN-5": false} {
+		if got := (&Filter{Subject: text}).Match(record); got != want {
+			t.Errorf("%s matches the request RUN-50: got %t, want %t", text, got, want)
+		}
+	}
+}

@@ -85,6 +85,8 @@ type Log struct {
 	wake    retry.Signal // wakes the writer
 	flood   flood
 
+	activitySince time.Time // see ActivitySince
+
 	retiredUpTo atomic.Uint64 // the last record that retention has chosen to delete; 0: none, or not known yet
 
 	mu            sync.Mutex
@@ -148,6 +150,15 @@ type meta struct {
 	action  Action
 	outcome Outcome
 	count   uint64 // how many events the record stands for; 0: it continues the previous record
+}
+
+// metricCount is what the record adds to Stats. A workload chooses the count of its traffic, and must not drive the
+// member's metrics.
+func (m meta) metricCount() uint64 {
+	if m.action == Connect {
+		return min(m.count, 1)
+	}
+	return m.count
 }
 
 // New checks the configuration, opens the files and finds where the chain ends. Nothing is recorded before Run.
@@ -214,6 +225,9 @@ func New(c Config) (*Log, error) {
 			l.files.close()
 			return nil, fmt.Errorf("cannot read the size of the audit log's file system: %w", err)
 		}
+	}
+	if isNew := c.Dir != "" && l.head.seq == 0; !isNew {
+		l.activitySince = c.Now()
 	}
 	for _, o := range c.Outputs {
 		l.outputs = append(l.outputs, newOutput(l, o))
@@ -300,9 +314,6 @@ func (c *call) addWith(l *Log, e *Event, cp *Checkpoint, r *redactor) {
 }
 
 func (c *call) put(l *Log, e *Event, cp *Checkpoint, count uint64) {
-	if e.Action == Connect {
-		count = min(count, 1) // a workload chooses that count, and must not drive the member's metrics
-	}
 	c.buf = appendBody(c.buf, l.cfg.Member, e, cp)
 	c.meta = append(c.meta, meta{end: len(c.buf), time: e.Time, action: e.Action, outcome: e.Outcome, count: count})
 }

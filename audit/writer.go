@@ -322,7 +322,7 @@ func (l *Log) confirm(calls []*call, first uint64) {
 		c.first = first
 		first += uint64(len(c.meta))
 		for _, m := range c.meta {
-			l.counts[Count{m.action, m.outcome}] += m.count
+			l.counts[Count{m.action, m.outcome}] += m.metricCount()
 			l.activity.add(now, m.action, m.outcome, m.count)
 		}
 		c.need = 1

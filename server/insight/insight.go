@@ -95,6 +95,7 @@ type Audit interface {
 	Newest(ctx context.Context, q audit.Back) (audit.Found, error)
 	Query(ctx context.Context, q audit.Query, f func(line []byte) error) error
 	Activity() []audit.Minute
+	ActivitySince() time.Time
 }
 
 // Access decides which callers are served. *access.Service implements it.

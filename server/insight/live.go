@@ -46,16 +46,32 @@ func (s *Service) GetActivity(ctx context.Context, _ *adminv1.GetActivityRequest
 		minutes[m.Start.Unix()] = &adminv1.Activity_Minute{Start: api.TimeToWire(m.Start)}
 		sum.Minutes = append(sum.Minutes, minutes[m.Start.Unix()])
 	}
-	var err error
-	sum.Gaps, err = s.askShares(ctx, &memberv1.ShareRequest{Activity: &adminv1.GetActivityRequest{}}, func(p *share) {
+	silent, err := s.askShares(ctx, &memberv1.ShareRequest{Activity: &adminv1.GetActivityRequest{}}, func(p *share) {
 		sum.Workloads += p.Activity.GetWorkloads()
+		sum.Gaps = append(sum.Gaps, p.Activity.GetGaps()...)
 		for _, m := range p.Activity.GetMinutes() {
 			if to := minutes[m.Start.GetSeconds()]; to != nil {
 				to.Issued, to.Refused = to.Issued+m.Issued, to.Refused+m.Refused
 			}
 		}
 	})
+	sum.Gaps = append(sum.Gaps, silent...)
+	slices.Sort(sum.Gaps)
 	return sum, err
+}
+
+func (s *Service) ownActivity() *adminv1.Activity {
+	own := &adminv1.Activity{Workloads: uint64(s.cfg.Agents.LiveWorkloads())}
+	for _, m := range s.cfg.Audit.Activity() {
+		own.Minutes = append(own.Minutes,
+			&adminv1.Activity_Minute{Start: api.TimeToWire(m.Start), Issued: m.Issued, Refused: m.Refused})
+	}
+
+	if since := s.cfg.Audit.ActivitySince(); !since.IsZero() {
+		own.Gaps = []string{fmt.Sprintf("member %s has counted SVIDs and denials only since it started at %s",
+			s.cfg.MemberID, since.UTC().Format("15:04 UTC"))}
+	}
+	return own
 }
 
 // CountHolders counts the live workloads of each entry at all members.
@@ -235,11 +251,7 @@ func (s *Service) sendShare(ctx context.Context, req *memberv1.ShareRequest, sen
 	out := &share{}
 	switch {
 	case req.Activity != nil:
-		out.Activity = &adminv1.Activity{Workloads: uint64(s.cfg.Agents.LiveWorkloads())}
-		for _, m := range s.cfg.Audit.Activity() {
-			out.Activity.Minutes = append(out.Activity.Minutes,
-				&adminv1.Activity_Minute{Start: api.TimeToWire(m.Start), Issued: m.Issued, Refused: m.Refused})
-		}
+		out.Activity = s.ownActivity()
 	case req.Holders != nil:
 		out.Holders = &adminv1.CountHoldersResponse{}
 		for _, id := range req.Holders.Entries {
