@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"html/template"
@@ -29,8 +30,41 @@ type eventPage struct {
 	Warnings []string
 }
 
+// maxEvents is the most records that a member returns for one call.
+const maxEvents = 500
+
+// recordLink returns the page of one record. A request ID would not do, because an agent reports many calls in one
+// request. Members search by time and not by number, so the link has both.
+func recordLink(e *adminv1.Event) string {
+	return link("record", "id", recordID(e), "time", e.Time.AsTime().Format(time.RFC3339Nano))
+}
+
+func recordID(e *adminv1.Event) string { return fmt.Sprintf("%d of %s", e.Seq, e.Member) }
+
+func loadRecord(ctx context.Context, r request) (any, error) {
+	id, err := r.named("id")
+	if err != nil {
+		return nil, err
+	}
+	at, err := time.Parse(time.RFC3339, r.field("time"))
+	if err != nil {
+		return nil, fmt.Errorf("%w: the link to the record %s lacks a valid time. Find the record in the audit log",
+			identity.ErrInvalid, id)
+	}
+
+	until := at.Add(time.Microsecond)
+	p, err := r.events(ctx, "record",
+		&adminv1.ListEventsRequest{Since: timestamppb.New(at), Until: timestamppb.New(until), Limit: maxEvents})
+	if err != nil {
+		return nil, err
+	}
+	p.Events = slices.DeleteFunc(p.Events, func(e *adminv1.Event) bool { return recordID(e) != id })
+	p.Flags = []string{"--since", at.Format(time.RFC3339Nano), "--until", until.Format(time.RFC3339Nano)}
+	return p, nil
+}
+
 func (r request) events(ctx context.Context, path string, req *adminv1.ListEventsRequest) (eventPage, error) {
-	req.Limit, req.PageToken = pageRows, r.field("after")
+	req.Limit, req.PageToken = cmp.Or(req.Limit, pageRows), r.field("after")
 	res, err := adminv1.NewInsightClient(r.conn).ListEvents(ctx, req)
 	p := eventPage{ListEventsResponse: res, Pager: r.pager(path, "after", res.GetNextPageToken())}
 	for _, f := range [][2]string{

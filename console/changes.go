@@ -3,12 +3,14 @@ package console
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/task/retry"
@@ -21,9 +23,16 @@ const (
 	linger = 3 * time.Second
 	// maxKinds limits what a member can make the console remember.
 	maxKinds = 64
+	// The stream of a frozen member looks like that of a quiet one. So the member is probed every probeEvery, and
+	// counts as frozen if it does not answer within probeTime.
+	probeEvery = 2 * time.Second
+	probeTime  = 5 * time.Second
 )
 
-var errDisplaced = errors.New("live updates are paused, because too many console tabs are open")
+var (
+	errDisplaced = errors.New("live updates are paused, because too many console tabs are open")
+	errFrozen    = fmt.Errorf("probing the member: %w", context.DeadlineExceeded)
+)
 
 // liveness is what a tab is told about the member's stream. The zero value means that it is being opened.
 type liveness struct {
@@ -112,7 +121,8 @@ func (c *changes) join(end context.CancelCauseFunc) (leave func()) {
 	}
 }
 
-// doubt opens the stream again. The stream of a frozen member looks like that of a quiet one.
+// doubt opens the stream again after a call has timed out. The connection has then moved on to another member, if there
+// is one, so the probes no longer reach the member that has the stream.
 func (c *changes) doubt() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -146,7 +156,7 @@ func (c *changes) follow(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		if heard && time.Since(began) > maxPause {
+		if heard && time.Since(began) > maxPause && !errors.Is(err, errFrozen) {
 			pause = minPause
 			continue // a stream ends with its SVID, and the next usually opens at once
 		}
@@ -172,7 +182,10 @@ func (c *changes) follow(ctx context.Context) {
 
 // watch reads one stream to its end, and reports whether it had a message.
 func (c *changes) watch(ctx context.Context) (heard bool, err error) {
-	ctx, cancel := context.WithCancel(ctx)
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	ctx, end := context.WithCancelCause(ctx)
+	cancel := func() { end(context.DeadlineExceeded) }
 	defer cancel()
 	silence := time.AfterFunc(c.timeout, cancel)
 	defer silence.Stop()
@@ -194,10 +207,27 @@ func (c *changes) watch(ctx context.Context) (heard bool, err error) {
 				}
 			}
 		})
+		if !heard {
+			wg.Go(func() { end(c.probe(ctx)) })
+		}
 		heard = true
 	}
 	if ctx.Err() != nil {
-		err = context.DeadlineExceeded
+		err = context.Cause(ctx)
 	}
 	return heard, err
+}
+
+// probe returns errFrozen when the member stops answering, or else the error of ctx. It uses gRPC's health check, which
+// every role may call and which leaves no audit record. Any answer will do, even an error.
+func (c *changes) probe(ctx context.Context) error {
+	for retry.Sleep(ctx, probeEvery) {
+		call, cancel := context.WithTimeout(ctx, probeTime)
+		_, err := healthv1.NewHealthClient(c.conn).Check(call, &healthv1.HealthCheckRequest{})
+		cancel()
+		if codeOf(err) == codes.DeadlineExceeded {
+			return errFrozen
+		}
+	}
+	return ctx.Err()
 }

@@ -79,7 +79,7 @@ func New(cfg Config) (*Console, error) {
 		changes: newChanges(cfg.Conn, cfg.Timeout),
 	}
 	c.loads = newLoader(c)
-	for _, p := range append(otherPages(), overviewPage(cfg.Check), searchPage()) {
+	for _, p := range append(otherPages(), overviewPage(), searchPage()) {
 		c.pages[p.path] = p
 	}
 	return c, nil

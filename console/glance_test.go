@@ -95,7 +95,7 @@ func TestUnusedIsSaidOnlyIfAllMembersAnswer(t *testing.T) {
 			}
 			return nil
 		}, "entries")
-		wantTexts(t, p.text(), serviceID(1)+" 3 live")
+		wantTexts(t, p.text(), serviceID(2)+" 3 live")
 		if unused := p.with("class", "unused"); len(unused) != 1-len(gaps) {
 			t.Errorf("with the gaps %q: %s", gaps, p.text())
 		}
@@ -183,5 +183,36 @@ func TestAgentSaysSinceWhenItIsDisconnected(t *testing.T) {
 			}
 			return nil
 		}, "agent?id=a").text(), want)
+	}
+}
+
+func TestNameWithoutAValueShowsItsPolicies(t *testing.T) {
+	api := func(_ string, req, res proto.Message) error {
+		switch res := res.(type) {
+		case *adminv1.ShowSecretResponse:
+			if name := req.(*adminv1.SecretRequest).Name; name != "shop/gone" {
+				t.Errorf("asked for the versions of %s, which the member rejects", name)
+			}
+			return status.Error(codes.NotFound, "there is no such secret")
+		case *adminv1.ListSecretPoliciesResponse:
+			res.Policies = []*adminv1.SecretPolicy{{Id: serviceID(1), Can: []string{"read"}}}
+		}
+		return nil
+	}
+	for name, want := range map[string]string{
+		"database/shop": "is reserved", "transit/shop": "is reserved", "shop/gone": "No secret with this name",
+	} {
+		wantTexts(t, pageViewer(t)(api, link("secret", "name", name)).text(), serviceID(1), want)
+	}
+}
+
+func TestEmptyFormAsksNothing(t *testing.T) {
+	for address, asks := range map[string]bool{"explain": false, "explain?pod=+": false, "explain?pod=shop/web": true} {
+		got := pageViewer(t)(func(string, proto.Message, proto.Message) error {
+			return status.Error(codes.NotFound, "there is no such workload")
+		}, address).text()
+		if strings.Contains(got, "Not found") != asks || strings.Contains(got, "Enter a pod") == asks {
+			t.Errorf("%s says %s, want a call to the member: %t", address, got, asks)
+		}
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 
 	"google.golang.org/grpc"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 
@@ -47,7 +48,9 @@ func (m *stubMember) count(method string) int {
 func (m *stubMember) Invoke(ctx context.Context, method string, _, reply any, _ ...grpc.CallOption) error {
 	m.mu.Lock()
 	m.calls[path.Base(method)]++
-	m.calls[""]++
+	if method != healthv1.Health_Check_FullMethodName { // a probe costs no audit record
+		m.calls[""]++
+	}
 	answer := m.answers[path.Base(method)]
 	m.mu.Unlock()
 	return deliver(ctx, answer, reply)

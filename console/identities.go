@@ -1,9 +1,7 @@
 package console
 
 import (
-	"cmp"
 	"context"
-	"slices"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
@@ -31,14 +29,13 @@ type entryRow struct {
 	Unused    bool // every member says so
 }
 
-// loadEntries sorts one page by name. The member pages by the entries' IDs.
+// loadEntries keeps the member's order, which is by the entries' IDs, because no other order would hold across pages.
 func loadEntries(ctx context.Context, r request) (any, error) {
 	res, err := adminv1.NewAdminClient(r.conn).ListEntries(ctx,
 		&adminv1.ListRequest{PageSize: pageRows, PageToken: r.field("after")})
 	if err != nil {
 		return nil, err
 	}
-	slices.SortStableFunc(res.Entries, func(a, b *adminv1.Entry) int { return cmp.Compare(a.SpiffeId, b.SpiffeId) })
 	req := &adminv1.CountHoldersRequest{}
 	for _, e := range res.Entries {
 		req.Entries = append(req.Entries, e.Id)

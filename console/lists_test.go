@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -95,6 +97,12 @@ func TestGraphIsBoundedAndFocuses(t *testing.T) {
 	for address, want := range map[string]struct{ allow, deny, plaintext int }{
 		"services":                                          {graphArrows - 2, 1, 1},
 		link("services", "name", serviceID(5)):              {2, 0, 0},
+		link("services", "name", "s0005"):                   {2, 0, 0},
+		link("services", "name", "/s0005"):                  {2, 0, 0},
+		link("services", "name", "a.test/s0005"):            {2, 0, 0},
+		link("services", "name", "0005"):                    {},
+		link("services", "name", "b.test/s0005"):            {},
+		"services?show=rules&name=a.test/s0001":             {1, 0, 0},
 		link("services", "name", "main/shop/db"):            {1, 1, 1},
 		link("services", "name", "shop/cron (plaintext)"):   {0, 0, 1},
 		link("services", "name", "spiffe://b.test"):         {},
@@ -153,5 +161,45 @@ func TestDeniedRequestLinksToItsExplanation(t *testing.T) {
 		if asked.GetFrom() != serviceID(1) || asked.GetPort() != 80 || asked.GetPath() != want {
 			t.Errorf("%s: asked %v", path, asked)
 		}
+	}
+}
+
+func TestFocusTakesTheEndOfAnID(t *testing.T) {
+	api := func(_ string, _, res proto.Message) error {
+		switch res := res.(type) {
+		case *adminv1.ListMeshResponse:
+			return status.Error(codes.NotFound, "there is no such Kubernetes cluster")
+		case *adminv1.ListTrafficResponse:
+			res.Traffic = []*meshv1.Traffic{{Kind: "connection", From: serviceID(1), To: "spiffe://a.test/shop/api"}}
+		}
+		return nil
+	}
+	for name, want := range map[string]bool{
+		"api": true, "shop/api": true, "a.test/shop/api": true, "shop/*": true, "op/api": false, "bank/api": false,
+	} {
+		got := pageViewer(t)(api, link("services", "name", name)).text()
+		if strings.Contains(got, "a.test/s0001") != want {
+			t.Errorf("focused on %s the page says %s, want the call: %t", name, got, want)
+		}
+	}
+}
+
+func TestEntriesHaveOneOrderAcrossPages(t *testing.T) {
+	const total = 137
+	rows := followPages(t, func(_ string, req, res proto.Message) error {
+		if res, ok := res.(*adminv1.ListEntriesResponse); ok {
+			from, _ := strconv.Atoi(req.(*adminv1.ListRequest).PageToken)
+			for i := from; i < min(total, from+pageRows); i++ {
+				entry := &adminv1.Entry{Id: strconv.Itoa(1000 + i), SpiffeId: serviceID(total - i)}
+				res.Entries = append(res.Entries, entry)
+			}
+			if from+pageRows < total {
+				res.NextPageToken = strconv.Itoa(from + pageRows)
+			}
+		}
+		return nil
+	}, "entries", pageRows)
+	if len(rows) != total || !slices.IsSorted(rows) {
+		t.Errorf("got %d rows, want %d that are sorted by their first column: %q", len(rows), total, rows)
 	}
 }

@@ -133,6 +133,28 @@ func TestBrokenStreamIsSaid(t *testing.T) {
 	})
 }
 
+func TestFrozenMemberIsNotLive(t *testing.T) {
+	withRig(t, func(r *rig) {
+		r.enter()
+		tab := r.tab("overview")
+		r.member.set("Check", status.Error(codes.Unavailable, "an error is an answer"))
+		time.Sleep(30 * time.Second)
+		if got := tab.expect(`"live":true`); strings.Contains(got, `"live":false`) {
+			t.Errorf("a quiet member counts as frozen:\n%s", got)
+		}
+
+		thawed := make(chan any)
+		r.member.set("Check", thawed)
+		r.member.set("WatchChanges", thawed)
+		time.Sleep(probeEvery + probeTime)
+		tab.expect(`"live":false`, "did not answer in time")
+
+		close(thawed)
+		time.Sleep(maxPause)
+		tab.expect(`"live":true`)
+	})
+}
+
 func TestOldestTabPauses(t *testing.T) {
 	withRig(t, func(r *rig) {
 		r.enter()

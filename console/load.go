@@ -167,7 +167,7 @@ func (l *loader) read(ctx context.Context, ld *load) {
 		}
 		l.finish(ld, err)
 	}()
-	ld.data, err = ld.part.load(ctx, request{conn: l.c.cfg.Conn, query: ld.query})
+	ld.data, err = ld.part.load(ctx, request{conn: l.c.cfg.Conn, check: l.c.cfg.Check, query: ld.query})
 	if codeOf(err) == codes.DeadlineExceeded {
 		l.c.changes.doubt()
 	}

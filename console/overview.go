@@ -19,18 +19,11 @@ const overviewRows = 8
 // refusalRecords is how many of the newest refusals are grouped.
 const refusalRecords = 200
 
-func overviewPage(check func(context.Context) (*adminv1.ExamineResponse, error)) page {
+func overviewPage() page {
 	return page{path: "overview", title: "Overview", parts: []part{
 		{
-			name: "overview-findings", title: "Health", costly: true,
+			name: "overview-findings", title: "Health", costly: true, load: loadHealth,
 			on: []kind{onMembers, onAuthorities, onAgents, onKube, onFederation, onSeal, onDatabases, onTime},
-			load: func(ctx context.Context, _ request) (any, error) {
-				res, err := check(ctx)
-				if err != nil && len(res.GetFindings()) == 0 {
-					return nil, err
-				}
-				return newHealth(res, err), nil
-			},
 		},
 		{name: "overview-status", title: "Status", on: []kind{onMembers, onAgents, onTime}, load: loadOverviewStatus},
 		{

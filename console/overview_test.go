@@ -1,12 +1,14 @@
 package console
 
 import (
+	"html"
 	"net/http"
 	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 )
@@ -156,5 +158,45 @@ func TestDenialsAreGroupedByCallerAndCause(t *testing.T) {
 		if strings.Count(got, "<li>") != 4 || strings.Contains(got, "join token") {
 			t.Errorf("got %s, want four rows without the advice", got)
 		}
+	})
+}
+
+func TestFailingWorkloadsNeedNoClick(t *testing.T) {
+	for check, isShown := range map[string]bool{failingCheck: true, "entries": false} {
+		withRig(t, func(r *rig) {
+			r.member.set("Examine", &adminv1.ExamineResponse{
+				Examined: []string{"members"},
+				Findings: []*adminv1.Finding{{Severity: "notice", Check: check, What: "all calls have failed"}},
+			})
+			unfolded := between(r.enter(), "<section", "<details")
+			isGreen := strings.Contains(unfolded, "verdict ok")
+			if strings.Contains(unfolded, "all calls have") != isShown || isGreen == isShown {
+				t.Errorf("%s: the overview begins with %s, want the notice and no green: %t", check, unfolded, isShown)
+			}
+
+			r.member.set("ListTraffic", status.Error(codes.Unavailable, "down"))
+			services := r.expect(http.StatusOK, "Failing workloads", r.base+"services?wait=1")
+			if strings.Contains(services, "all calls have") != isShown {
+				t.Errorf("%s: the page of services is %s, want the notice: %t", check, services, isShown)
+			}
+		})
+	}
+}
+
+func TestDenialLinksToItsOwnRecord(t *testing.T) {
+	withRig(t, func(r *rig) {
+		denial := func(member string, seq uint64, reason string) *adminv1.Event {
+			return &adminv1.Event{Member: member, Seq: seq, Time: timestamppb.Now(), RequestId: "R-1", Reason: reason}
+		}
+		r.member.set("ListEvents", &adminv1.ListEventsResponse{Events: []*adminv1.Event{
+			denial("m1", 7, "the wanted one"), denial("m1", 6, "another one"), denial("m2", 7, "another one"),
+		}})
+
+		address := html.UnescapeString(between(between(r.enter(), "the wanted one", "</li>"), `href="`, `"`))
+		if got := r.expect(http.StatusOK, "the wanted one", r.base+address); strings.Contains(got, "another one") {
+			t.Errorf("%s shows other records: %s", address, got)
+		}
+		r.expect(http.StatusOK, "was not found", r.base+strings.Replace(address, "id=7", "id=8", 1))
+		r.expect(http.StatusOK, "lacks a valid time", r.base+"record?id=7")
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
+	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/errcode"
 )
@@ -52,6 +53,7 @@ type part struct {
 // A request is what a part is loaded with.
 type request struct {
 	conn  grpc.ClientConnInterface
+	check func(context.Context) (*adminv1.ExamineResponse, error) // Config.Check
 	query url.Values
 }
 

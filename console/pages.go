@@ -53,6 +53,7 @@ func otherPages() []page {
 			fromLog("agent-events", "SVID requests", loadAgentEvents),
 		}},
 		{path: "services", title: "Services", subject: "name", form: "services-form", parts: []part{
+			{name: "service-failures", title: "Failing workloads", costly: true, on: []kind{onTime}, load: loadFailing},
 			fromLog("service-graph", "Who calls whom", loadServices, onRules),
 		}},
 		{path: "rules", title: "Intentions", form: "rules-form", parts: []part{
@@ -94,6 +95,9 @@ func otherPages() []page {
 		{path: "audit", title: "Audit log", form: "audit-form", parts: []part{
 			fromLog("audit-events", "Events, newest first", loadAudit, onAudit, onRefusals),
 		}},
+		{path: "record", title: "Audit record", nav: "audit", subject: "id", parts: []part{
+			fromLog("audit-record", "Details", loadRecord),
+		}},
 	}
 }
 
@@ -105,6 +109,7 @@ func pageFuncs() template.FuncMap {
 		"shortDuration": shortDuration, "mismatch": words.Mismatch, "workloadName": workloadName,
 		"explainLink": explainLink, "ruleText": ruleText, "withoutScheme": withoutScheme, "unmatched": unmatched,
 		"ruleName": ruleName, "agentName": agentName, "subjectLink": subjectLink,
+		"recordLink": recordLink, "policyLink": policyLink,
 		"sentence": sentence, "changedRule": changedRule, "eventRows": eventRows, "reason": reason,
 		"isDefaultEntry": func(id string) bool { return (&identity.Entry{ID: id}).IsDefault() },
 		"nameLink":       nameLink, "commandOn": commandOn, "list": func(s ...string) []string { return s },

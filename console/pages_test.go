@@ -118,8 +118,11 @@ func pageViewer(t *testing.T) func(api scriptedAPI, address string) shownPage {
 		if p.form != "" {
 			add(p.form, u.Query())
 		}
+		r := request{conn: api, query: u.Query(), check: func(ctx context.Context) (*adminv1.ExamineResponse, error) {
+			return adminv1.NewCheckupClient(api).Examine(ctx, &adminv1.ExamineRequest{})
+		}}
 		for _, part := range p.parts {
-			if data, err := part.load(t.Context(), request{conn: api, query: u.Query()}); err != nil {
+			if data, err := part.load(t.Context(), r); err != nil {
 				add("failure", explain(err))
 			} else {
 				add(part.name, data)
@@ -170,7 +173,7 @@ func pagesAbout(name string) (all []string) {
 		for _, key := range strings.Fields(keys) {
 			pairs = append(pairs, key, name)
 		}
-		all = append(all, link(p.path, pairs...))
+		all = append(all, link(p.path, append(pairs, "time", "2027-01-31T12:00:00Z")...))
 	}
 	return append(all, "services", "services?show=rules",
 		link("rules", "from", "spiffe://a/b", "to", "spiffe://a/c", "port", "80", "method", "GET", "path", name))
@@ -206,7 +209,7 @@ func TestPagesKeepHostileNamesAsText(t *testing.T) {
 					t.Errorf("%s has the element %s %v", address, n.Data, n.Attr)
 				}
 				to, _, _ := strings.Cut(nodeAttr(n, "href"), "?")
-				if to != "" && to != "overview" &&
+				if to != "" && to != "overview" && to != "search" &&
 					!slices.ContainsFunc(otherPages(), func(p page) bool { return p.path == to }) {
 					t.Errorf("%s links to %q", address, to)
 				}
@@ -220,7 +223,7 @@ func TestPagesMakeFewCallsThatOnlyRead(t *testing.T) {
 	allowed := strings.Fields(`DescribeIdentity ListEvents ListEntries GetEntry ListAgents GetAgent ListFederations
 		ListIntentions GetIntention IntentionStatus ExplainIntention ListTraffic ListMesh ListACMEAccounts
 		ListSecrets ShowSecret ListSecretPolicies CheckSecretAccess ListSecretUses
-		CountHolders ListWorkloads ExplainEntries ListRevocations ListScopes ListRoleBindings`)
+		CountHolders ListWorkloads ExplainEntries ListRevocations ListScopes ListRoleBindings Examine`)
 	view, used := pageViewer(t), map[string]bool{}
 	for _, address := range pagesAbout("a/b/c") {
 		calls := 0
@@ -234,7 +237,7 @@ func TestPagesMakeFewCallsThatOnlyRead(t *testing.T) {
 			}
 			return nil
 		}, address)
-		if calls > 3 {
+		if calls > 4 {
 			t.Errorf("%s makes %d calls", address, calls)
 		}
 	}

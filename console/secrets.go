@@ -3,11 +3,14 @@ package console
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/secret"
 )
 
 // No call in this file returns a secret's value.
@@ -36,7 +39,10 @@ func loadPolicies(ctx context.Context, r request) (any, error) {
 
 type secretView struct {
 	*adminv1.ShowSecretResponse
-	Pager pager
+	Name string
+	// Reserved says that the name is that of a database or a transit key, which has policies but no stored versions.
+	Reserved bool
+	Pager    pager
 	// Asker is the identity in the form, and Access says whether it may read the secret.
 	Asker   string
 	Access  *adminv1.CheckSecretAccessResponse
@@ -49,11 +55,11 @@ func loadSecret(ctx context.Context, r request) (any, error) {
 		return nil, err
 	}
 	client := adminv1.NewSecretsClient(r.conn)
-	res, err := client.ShowSecret(ctx, &adminv1.SecretRequest{Name: name})
+	res, err := showSecret(ctx, client, name)
 	if err != nil {
 		return nil, err
 	}
-	v := secretView{ShowSecretResponse: res, Asker: r.field("id")}
+	v := secretView{ShowSecretResponse: res, Name: name, Reserved: secret.Reserved(name), Asker: r.field("id")}
 	slices.Reverse(res.Versions)
 	var next string
 	res.Policies, next = window(res.Policies, r.field("policies"), pageRows)
@@ -64,6 +70,31 @@ func loadSecret(ctx context.Context, r request) (any, error) {
 		v.Failure = explain(err)
 	}
 	return v, nil
+}
+
+// showSecret returns only the policies of a name under which no value is stored.
+func showSecret(ctx context.Context, client adminv1.SecretsClient, name string) (*adminv1.ShowSecretResponse, error) {
+	if !secret.Reserved(name) {
+		res, err := client.ShowSecret(ctx, &adminv1.SecretRequest{Name: name})
+		if codeOf(err) != codes.NotFound {
+			return res, err
+		}
+	}
+
+	res, err := client.ListSecretPolicies(ctx, &adminv1.ListSecretPoliciesRequest{Prefix: name})
+	shown := &adminv1.ShowSecretResponse{Policies: res.GetPolicies()}
+	if res.GetNextPageToken() != "" {
+		shown.OmittedPolicies = 1 // at least
+	}
+	return shown, err
+}
+
+// policyLink returns the page of what a policy covers, which is one name or all names with a prefix.
+func policyLink(prefix string) string {
+	if strings.HasSuffix(prefix, "/") {
+		return link("secrets", "path", strings.TrimPrefix(prefix, "/"))
+	}
+	return link("secret", "name", prefix)
 }
 
 type secretUses struct {

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"countersign.io/countersign/api"
@@ -126,7 +127,8 @@ func loadServices(ctx context.Context, r request) (_ any, err error) {
 	return g, nil
 }
 
-// findFocus turns CLUSTER/NAMESPACE/NAME, as the search names a Service, into the names that its traffic has.
+// findFocus turns CLUSTER/NAMESPACE/NAME, as the search names a Service, into the names that its traffic has. A short
+// SPIFFE ID can have the same form, so it is no error if there is no such cluster.
 func (g *serviceGraph) findFocus(ctx context.Context, r request) error {
 	if g.Name == "" {
 		return nil
@@ -159,6 +161,9 @@ func (g *serviceGraph) findFocus(ctx context.Context, r request) error {
 			}
 		}
 	}
+	if code := codeOf(err); code == codes.NotFound || code == codes.InvalidArgument {
+		return nil
+	}
 	return endOfStream(err)
 }
 
@@ -170,11 +175,38 @@ func endOfStream(err error) error {
 }
 
 func (g *serviceGraph) inFocus(name string) bool {
-	return slices.ContainsFunc(g.focus, func(f string) bool {
-		// A lone star stands for callers that were not recorded apart, and is no pattern.
-		return f == name || strings.HasSuffix(f, "/*") && identity.Pattern(f).Matches(name) ||
-			strings.HasSuffix(name, "/*") && identity.Pattern(name).Matches(f)
-	})
+	overlapsName := func(f string) bool { return overlap(f, name) }
+	return slices.ContainsFunc(g.focus, overlapsName) || slices.ContainsFunc(completions(g.Name, name), overlapsName)
+}
+
+// overlap reports whether two names are equal, or one is a pattern that covers the other.
+func overlap(a, b string) bool {
+	// A lone star stands for callers that were not recorded apart, and is no pattern.
+	covers := func(pattern, name string) bool {
+		return strings.HasSuffix(pattern, "/*") && identity.Pattern(pattern).Matches(name)
+	}
+	return a == b || covers(a, b) || covers(b, a)
+}
+
+// completions returns the SPIFFE IDs or patterns that a short name may stand for, by putting each beginning of id in
+// front of it. The page itself shows spiffe://example.org/shop/api as example.org/shop/api, /shop/api and api.
+func completions(short, id string) (all []string) {
+	isShort := short != "" && short != identity.Folded && withoutScheme(short) == short
+	if !isShort || withoutScheme(id) == id {
+		return nil
+	}
+
+	// Any name could be below a pattern, so only its trust domain is put in front.
+	segments := strings.Split(withoutScheme(id), "/")
+	if strings.HasSuffix(id, "/*") {
+		segments = segments[:2]
+	}
+	beginning := "spiffe://"
+	for _, segment := range segments {
+		all = append(all, beginning+strings.TrimPrefix(short, "/"))
+		beginning += segment + "/"
+	}
+	return all
 }
 
 // arrow returns the arrow to add to, or nil if it is left out.

@@ -40,9 +40,32 @@ func parseTemplates(now func() time.Time) (*template.Template, error) {
 	}).ParseFS(files, "templates/*.html")
 }
 
+// The characters that shape their neighbours in ordinary text, such as a Persian word or an emoji.
+const (
+	nonJoiner = '\u200c'
+	joiner    = '\u200d'
+	keycap    = "\u20e3" // follows a digit and a variation selector
+)
+
 // hidden reports whether a character is invisible, or changes how its neighbours appear.
 func hidden(r rune) bool {
-	return !unicode.IsPrint(r) || unicode.In(r, unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
+	return !unicode.IsGraphic(r) ||
+		unicode.In(r, unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
+}
+
+// shapes reports whether a hidden character is a part of ordinary text, given the last character that was written and
+// the text that follows. It never is within ASCII or in a run, where it could only disguise a name or carry data.
+func shapes(before, r rune, after string) bool {
+	followsGlyph := before > unicode.MaxASCII && !hidden(before)
+	switch {
+	case r == joiner:
+		return followsGlyph || unicode.Is(unicode.Variation_Selector, before)
+	case r == nonJoiner:
+		return followsGlyph
+	case unicode.Is(unicode.Variation_Selector, r):
+		return followsGlyph || (!hidden(before) && strings.HasPrefix(after, keycap))
+	}
+	return false
 }
 
 // visible spells out control, escape and bidirectional characters, and bytes that are not UTF-8.
@@ -60,7 +83,7 @@ func spellOut(s, keep string) string {
 			b.WriteByte(s[0])
 		case r == utf8.RuneError && n == 1:
 			fmt.Fprintf(&b, `\x%02x`, s[0])
-		case !hidden(r) || strings.ContainsRune(keep, r):
+		case !hidden(r) || strings.ContainsRune(keep, r) || shapes(lastRune(b.String()), r, s[n:]):
 			b.WriteString(s[:n])
 		case r > 0xffff:
 			fmt.Fprintf(&b, `\U%08x`, r)
@@ -70,6 +93,14 @@ func spellOut(s, keep string) string {
 		s = s[n:]
 	}
 	return b.String()
+}
+
+func lastRune(s string) rune {
+	if s == "" {
+		return ' '
+	}
+	r, _ := utf8.DecodeLastRuneInString(s)
+	return r
 }
 
 // timeTag shows a time.Time or a Timestamp relative to now. console.js keeps the text current.

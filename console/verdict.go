@@ -1,6 +1,7 @@
 package console
 
 import (
+	"context"
 	"slices"
 	"strings"
 
@@ -8,11 +9,17 @@ import (
 	"countersign.io/countersign/internal/checks/subject"
 )
 
-// health is the verdict with which the overview starts. It is good only if "countersign check" would succeed.
+// failingCheck is the check that finds the calls, identities and secrets that keep failing. Its findings are only
+// notices if an admin may have intended the failure, as by stopping a proxy. The console still shows those at once,
+// because a page must not look healthy while workloads fail.
+const failingCheck = "failing-workloads"
+
+// health is the verdict with which the overview starts. It is good only if "countersign check" would succeed, and no
+// workload keeps failing.
 type health struct {
 	Errors, Warnings, Notices int
 	Ignored                   int             // findings that --ignore hides
-	Problems, Advice          []*findingGroup // Advice has the notices
+	Problems, Advice          []*findingGroup // Problems also has the notices of failingCheck, and Advice the others
 	Examined                  []string
 	Failure                   *failure // the member did not answer, so the findings are only those of this machine
 	// OnlyScope says that the cluster itself was not checked. A member leaves those checks out for a role in a scope,
@@ -27,18 +34,35 @@ func newHealth(res *adminv1.ExamineResponse, err error) health {
 	h.OnlyScope = err == nil && !slices.Contains(h.Examined, "members")
 	for _, g := range groupFindings(res.GetFindings()) {
 		n := 1 + len(g.Others)
-		switch g.Severity {
-		case "ignored": // set by the command, never by a member
+		switch {
+		case g.Severity == "ignored": // set by the command, never by a member
 			h.Ignored += n
-		case "notice":
+		case g.Severity == "notice" && g.Check == failingCheck:
+			h.Problems = append(h.Problems, g)
+		case g.Severity == "notice":
 			h.Notices, h.Advice = h.Notices+n, append(h.Advice, g)
-		case "warning":
+		case g.Severity == "warning":
 			h.Warnings, h.Problems = h.Warnings+n, append(h.Problems, g)
 		default: // also a severity that only a newer member knows
 			h.Errors, h.Problems = h.Errors+n, append(h.Problems, g)
 		}
 	}
 	return h
+}
+
+func loadHealth(ctx context.Context, r request) (any, error) {
+	res, err := r.check(ctx)
+	if err != nil && len(res.GetFindings()) == 0 {
+		return nil, err
+	}
+	return newHealth(res, err), nil
+}
+
+// loadFailing returns what the table of services cannot show: a call that gets no response is in no traffic report.
+func loadFailing(ctx context.Context, r request) (any, error) {
+	res, err := r.check(ctx)
+	failing := slices.DeleteFunc(res.GetFindings(), func(f *adminv1.Finding) bool { return f.Check != failingCheck })
+	return groupFindings(failing), err
 }
 
 // subjectLink returns the page that shows the record of a finding, or nothing if the console has none.
@@ -56,10 +80,7 @@ func subjectLink(s *adminv1.Finding_Subject) string {
 		return link("secret", "name", s.Key)
 	case subject.SecretPolicy:
 		prefix, _, _ := strings.Cut(s.Key, " ")
-		if strings.HasSuffix(prefix, "/") {
-			return link("secrets", "path", strings.TrimPrefix(prefix, "/"))
-		}
-		return link("secret", "name", prefix)
+		return policyLink(prefix)
 	case subject.ACMEAccount:
 		return "acme"
 	case subject.Federation:

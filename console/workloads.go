@@ -83,6 +83,9 @@ func loadNearestEntries(ctx context.Context, r request) (any, error) {
 	for _, s := range r.query["selector"] {
 		req.Selectors, flags = append(req.Selectors, strings.ToValidUTF8(s, "\uFFFD")), append(flags, "--selector", s)
 	}
+	if len(flags) == 0 { // the form is empty
+		return nearestEntries{&adminv1.ExplainEntriesResponse{}, command("entry explain")}, nil
+	}
 	res, err := adminv1.NewLiveClient(r.conn).ExplainEntries(ctx, req)
 	return nearestEntries{res, command("entry explain", flags...)}, err
 }

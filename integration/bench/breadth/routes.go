@@ -37,6 +37,7 @@ func consolePages() []sequence {
 		page(growthOnly, "secrets"), page(growthOnly, "secret?name=t7/a0/key"),
 		page(growthOnly, "federation"), page(growthOnly, "acme"), page(growthOnly, "revocations"),
 		page(growthOnly, "teams"), page(growthOnly, "audit"), page(growthOnly, "audit?on=t8/a0/key"),
+		page(growthOnly, "record?id=1&time=2027-01-01T00:00:00Z"),
 	)
 }
 
