@@ -19,12 +19,14 @@ theme:
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
-extra_css: [assets/wrap.css]
+extra_css: [assets/code.css]
 extra:
   # Browsers start no web worker from a file, so the search needs this script. By default it is loaded from a CDN.
   polyfills: [assets/iframe-worker/index.js]
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      default_lang: sh # the manual's indented blocks are commands
+      pygments_lang_class: true # for code.css
   - pymdownx.superfences
   - toc:
       permalink: true

@@ -95,6 +95,25 @@ async function trySite(page, site) {
   await page.locator("#countersigncannotissue:target").waitFor();
 }
 
+/**
+ * Checks that a narrow window breaks no line of a diagram, and that the copy button leaves out prompts and output.
+ * @param {Page} page
+ * @param {string} site
+ */
+async function tryCodeBlocks(page, site) {
+  await page.setViewportSize({ width: 400, height: 900 });
+  await page.goto(`${site}docs/start/tutorial.html`);
+  const diagram = page.locator("pre > code", { hasText: "mutual TLS ══▶" });
+  assert.ok(await diagram.evaluate((code) => code.scrollWidth > code.clientWidth), "a wide diagram is wrapped");
+
+  await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);
+  const transcript = page.locator("pre", { hasText: "secret put shop/payment-key" }).first();
+  await transcript.getByTitle("Copy to clipboard").click();
+  const copied = await page.evaluate(() => navigator.clipboard.readText());
+  const lines = copied.split("\n").filter((line) => line !== "");
+  assert.deepEqual(lines.map((line) => line.split(" ")[0]), ["printf", "countersign"], copied);
+}
+
 async function main() {
   const [executablePath, ...sites] = process.argv.slice(2);
   const browser = await chromium.launch({
@@ -106,6 +125,7 @@ async function main() {
       const page = await browser.newPage({ viewport: { width: 1400, height: 900 } });
       page.setDefaultTimeout(120_000);
       await trySite(page, site);
+      if (site.startsWith("http:")) await tryCodeBlocks(page, site); // a file gets no permission for the clipboard
       await page.close();
     }
   } finally {
