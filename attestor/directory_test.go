@@ -3,6 +3,8 @@ package attestor
 import (
 	"context"
 	"errors"
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 	"time"
@@ -58,8 +60,44 @@ func TestNamesFromADirectory(t *testing.T) {
 	expect("the same process while the directory is down", first, "pay")
 	expect("a new process while the directory is down", second, "")
 
+	now = now.Add(2 * nameTTL)
+	failure = errors.New("the name service did not answer in time")
+	expect("a process that had no name, while the directory hangs", second, "")
+
+	a.directory.known.Purge()
+	expect("an open connection, after other processes have filled the cache", first, "pay")
+
 	answer, failure = "report", nil
 	expect("another service with the same number", newPeer(), "report")
 	now = now.Add(2 * nameTTL)
 	expect("a process that had no name, after the outage", second, "report")
+}
+
+func TestHangingDirectoryStopsNoContainer(t *testing.T) {
+	a := newAttestor(t, Config{})
+	a.directory.lookup = func(context.Context, nameservice.Database, uint32) (string, error) {
+		return "", errors.New("the name service did not answer in time")
+	}
+
+	for cgroup, want := range map[string]error{
+		"/system.slice/docker-" + webID + ".scope": nil,
+		"/system.slice/web.service":                identity.ErrUnavailable,
+	} {
+		// This directory stands in for /proc/PID.
+		path := t.TempDir()
+		if err := errors.Join(os.WriteFile(filepath.Join(path, "cgroup"), []byte("0::"+cgroup+"\n"), 0o600),
+			os.Symlink("/proc/self/task", filepath.Join(path, "task"))); err != nil {
+			t.Fatal(err)
+		}
+		dir, err := os.Open(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { dir.Close() })
+
+		p := &Peer{pid: os.Getpid(), uid: 10001, gid: 10001, pidfd: -1, dir: int(dir.Fd())}
+		if err := a.directory.addNames(t.Context(), p, &findings{}); !errors.Is(err, want) {
+			t.Errorf("in %s: addNames = %v, want %v", cgroup, err, want)
+		}
+	}
 }

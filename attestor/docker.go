@@ -289,6 +289,21 @@ func containerIDs(cgroups []byte) (ids []string) {
 	return ids
 }
 
+// inOtherContainer reports whether a process runs in a container that is not the agent's. If the agent runs in the same
+// container, that container is its machine.
+func inOtherContainer(p *Peer) (bool, error) {
+	cgroups, err := p.cgroups()
+	if err != nil {
+		return false, err
+	}
+	ids := containerIDs(cgroups)
+	if len(ids) == 0 {
+		return false, nil
+	}
+	own, _ := os.ReadFile("/proc/self/cgroup") // an agent that cannot tell is in no container
+	return !slices.Equal(ids, containerIDs(own)), nil
+}
+
 // cgroupsNamed returns, by hierarchy, the path of the outermost cgroup that is named after the container.
 func cgroupsNamed(cgroups []byte, id string) map[string]string {
 	out := map[string]string{}

@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"os"
-	"slices"
 	"strconv"
 )
 
@@ -15,15 +13,8 @@ const maxGroups = 28
 // supplementaryGroups returns the groups of a plain process, or none if they cannot be reported. A container has
 // none, because its image would choose them.
 func (a *Attestor) supplementaryGroups(p *Peer) ([]uint32, error) {
-	cgroups, err := p.cgroups()
-	if err != nil {
+	if inContainer, err := inOtherContainer(p); inContainer || err != nil {
 		return nil, err
-	}
-	if ids := containerIDs(cgroups); len(ids) > 0 {
-		// If the agent runs in the same container, that container is its machine.
-		if own, err := os.ReadFile("/proc/self/cgroup"); err != nil || !slices.Equal(ids, containerIDs(own)) {
-			return nil, nil
-		}
 	}
 	p.mu.RLock()
 	status, err := p.readFile("status")

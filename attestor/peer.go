@@ -33,7 +33,8 @@ type Peer struct {
 	pid      int
 	uid, gid uint32
 	exe      fileID
-	program  atomic.Pointer[program] // nil until it is attested
+	program  atomic.Pointer[program]      // nil until it is attested
+	names    atomic.Pointer[processNames] // nil until the name service is asked about it
 
 	mu    sync.RWMutex // shared while a descriptor is in use, exclusive in Close
 	pidfd int          // -1 once closed
