@@ -32,24 +32,14 @@ const (
 // docs/operate/monitoring.md. SLOW=1 also tabs through every page, watches an idle page, and waits for a link to
 // expire.
 func TestConsoleInBrowser(t *testing.T) {
-	chromium, err := exec.LookPath("chromium")
-	modules := cluster.Tool("browser/node_modules")
-	if err != nil {
-		t.Fatal(err)
-	}
 	w := newConsoleWorld(t)
 	input := map[string]any{
-		"chromium": chromium, "link": w.console("--socket", w.Members[0].Socket), "hostile": hostileName,
+		"link": w.console("--socket", w.Members[0].Socket), "hostile": hostileName,
 		"web": w.IDOf("web"), "api": w.IDOf("api"), "entry": w.entry, "rule": w.allow, "down": w.Members[2].Name,
-		"slow": harness.SlowEnabled(),
 	}
-	if os.Getenv("UPDATE") != "" {
-		input["pictures"], _ = filepath.Abs("../docs/images")
-	}
-	input["everyPage"] = os.Getenv("CONSOLE_PICTURES") // a folder, for who works on the pages
 	oldLink, made := w.console("--socket", w.Members[0].Socket), time.Now()
 	var reader string
-	w.browse(modules, input, map[string]func() string{
+	w.browse("tour", input, map[string]func() string{
 		"refuse a hostile name": func() string {
 			return w.Countersign(nil, "entry", "show", hostileName, "--socket", w.Members[1].Socket).Errs
 		},
@@ -58,16 +48,9 @@ func TestConsoleInBrowser(t *testing.T) {
 			return fmt.Sprint(strings.Count(w.adminAt(0, "audit", "query", "--action", "admin.list_events"), "\n"))
 		},
 		"start a reader's console": func() string {
-			id, dir := "spiffe://"+w.TrustDomain+"/ops/bob", filepath.Join(w.Dir, "bob")
-			reader = w.CreateEntry("-s", "k8s:cluster:test", "-s", "k8s:ns:ops", "--id", id, "--admin-role", "reader")
-			w.Eventually("bob is a reader", func() error {
-				w.MustAdmin("x509", "mint", "--id", id, "--write", dir)
-				if r := w.Countersign(nil, "status", "--svid", dir, "--member", w.Members[1].Address); r.Code != 0 {
-					return fmt.Errorf("%s", r.Errs)
-				}
-				return nil
-			})
-			return w.console("--svid", dir, "--member", w.Members[1].Address)
+			var link string
+			link, reader = w.readerConsole(w.Members[1])
+			return link
 		},
 		"take the role away":        func() string { return w.MustAdmin("entry", "delete", reader) },
 		"kill another member":       func() string { w.Members[2].Kill(); return "" },
@@ -86,12 +69,18 @@ type consoleWorld struct {
 	otherNode    *cluster.Client
 }
 
-func newConsoleWorld(t *testing.T) *consoleWorld {
-	w := &consoleWorld{}
-	w.AccessWorld = harness.NewAccessWorld(t, 3, "", func(c *cluster.Cluster) { c.TrustDomain = "example.org" })
+// newEmptyConsoleWorld has members and one agent.
+func newEmptyConsoleWorld(t *testing.T, members int, edits ...func(*cluster.Cluster)) *consoleWorld {
+	edits = append(edits, func(c *cluster.Cluster) { c.TrustDomain = "example.org" })
+	w := &consoleWorld{AccessWorld: harness.NewAccessWorld(t, members, "", edits...)}
 	var cancel context.CancelFunc // on a busy machine, Chromium needs longer than a world usually gets
 	w.Ctx, cancel = context.WithTimeout(context.Background(), 25*time.Minute)
 	t.Cleanup(cancel)
+	return w
+}
+
+func newConsoleWorld(t *testing.T) *consoleWorld {
+	w := newEmptyConsoleWorld(t, 3)
 	public := harness.FreeAddress(t)
 	partner := harness.NewWorldOf(t, harness.Bin, 1, fmt.Sprintf("public: {listen: %q, url: %q}\noidc: {off: true}\n",
 		public, "https://"+public), func(c *cluster.Cluster) { c.TrustDomain = "partner.test" })
@@ -191,8 +180,33 @@ func (w *consoleWorld) console(flags ...string) string {
 	return ""
 }
 
-// browse runs the script. Each of its lines is a failure, a note, or the name of a step, whose result it then reads.
-func (w *consoleWorld) browse(modules string, input map[string]any, steps map[string]func() string) {
+// readerConsole starts a console with the role reader. It returns its link, and the entry that gives the role.
+func (w *consoleWorld) readerConsole(m *cluster.Member, entryFlags ...string) (link, entry string) {
+	id, dir := "spiffe://"+w.TrustDomain+"/ops/bob", filepath.Join(w.Dir, "bob")
+	entry = w.CreateEntry(append(entryFlags,
+		"-s", "k8s:cluster:test", "-s", "k8s:ns:ops", "--id", id, "--admin-role", "reader")...)
+	w.Eventually("bob is a reader", func() error {
+		w.MustAdmin("x509", "mint", "--id", id, "--write", dir)
+		if r := w.Countersign(nil, "status", "--svid", dir, "--member", m.Address); r.Code != 0 {
+			return fmt.Errorf("%s", r.Errs)
+		}
+		return nil
+	})
+	return w.console("--svid", dir, "--member", m.Address), entry
+}
+
+// browse runs a scenario of the script. Each line that the script prints is a failure, a note, or the name of a step,
+// whose result it then reads.
+func (w *consoleWorld) browse(scenario string, input map[string]any, steps map[string]func() string) {
+	chromium, err := exec.LookPath("chromium")
+	w.Must(err)
+	modules := cluster.Tool("browser/node_modules")
+	input["scenario"], input["chromium"], input["slow"] = scenario, chromium, harness.SlowEnabled()
+	input["everyPage"] = os.Getenv("CONSOLE_PICTURES") // a folder, for who works on the pages
+	if os.Getenv("UPDATE") != "" {
+		input["pictures"], _ = filepath.Abs("../docs/images")
+	}
+
 	cmd := exec.CommandContext(w.Ctx, "node", "testdata/console/console.js")
 	var errs bytes.Buffer
 	cmd.Env, cmd.Stderr = append(os.Environ(), "NODE_PATH="+modules), &errs

@@ -10,6 +10,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	harness.Main(m, "browser", "envoy", "nginx", "node", "pebble", "rsyslog", "seaweedfs", "vault", "verifiers",
+	harness.MainWith(m, []harness.Build{harness.BuildWithFaults},
+		"browser", "envoy", "nginx", "node", "pebble", "rsyslog", "seaweedfs", "vault", "verifiers",
 		"mkdocs", "apt:curl", "apt:jq", "apt:apache2-bin", "apt:libapache2-mod-auth-openidc")
 }

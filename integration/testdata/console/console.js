@@ -1,4 +1,4 @@
-// Uses the console in Chromium, for TestConsoleInBrowser. It reads and writes lines of JSON: see browse there.
+// Uses the console in Chromium, for the tests TestConsole*. It reads and writes lines of JSON: see their method browse.
 "use strict";
 
 const { chromium } = require("playwright-core");
@@ -259,6 +259,142 @@ async function expiredLink(browser) {
   await shows(page, "body", /has expired.*countersign console/s);
 }
 
+// A part is loaded again a minute after its last load, even if no member reports a change.
+const afterReload = { timeout: 150_000 };
+
+async function healthyShop(page, input) {
+  await open(page, "services");
+  await shows(page, "#service-failures", "None reported");
+  if (input.pictures) {
+    const table = await page.locator("table.health").boundingBox();
+    const card = await page.locator("#service-graph").boundingBox();
+    const clip = { ...card, height: table.y + table.height + 4 - card.y };
+    await page.screenshot({ path: `${input.pictures}/console-shop.png`, fullPage: true, clip });
+  }
+
+  await page.getByLabel("Focus on", { exact: true }).fill("example.org/ns/shop/sa/web");
+  await page.getByRole("button", { name: "Draw" }).click();
+  await shows(page, ".box.focused", "web");
+  want((await page.locator(".box").count()) === 3, "the focus on web does not leave only its caller and its callee");
+
+  await open(page, "secrets");
+  await page.getByRole("link", { name: "database/shop" }).click();
+  await shows(page, "#secret", input.api);
+  await open(page, "explain");
+  await shows(page, "#nearest-entries", "Enter a pod");
+  await open(page, query("audit", { outcome: "refused", action: "admin.explain_entries,admin.show_secret" }));
+  await shows(page, "#audit-events", "No record matches");
+}
+
+async function deniedCalls(page, input) {
+  await ask("make 206 denied calls");
+  await open(page, "overview");
+  await shows(page, ".chart.refused dd", /^206\s/, afterReload);
+  await page.locator("#denied-workloads").getByRole("link", { name: "record" }).first().click();
+  await shows(page, "#audit-record", "/admin");
+  want((await page.locator(".record:visible").count()) === 1, "the link to a record does not show that record alone");
+  await inspect(page, "record", input.everyPage);
+}
+
+async function stoppedProxy(page) {
+  await open(page, "overview");
+  await ask("stop the API's proxy, and keep calling");
+  const finding = /all calls from .*web to .*api .* have failed/;
+  await shows(page, "#overview-findings > .findings", finding, { timeout: 360_000 });
+  want((await page.locator(".verdict.ok").count()) === 0, "the verdict is green although calls keep failing");
+  await open(page, "services");
+  await shows(page, "#service-failures", finding);
+}
+
+async function lostLeader(page, input) {
+  await open(page, "overview");
+  await shows(page, "#overview-status", "3 of 3", afterReload);
+  const note = `member ${input.leader} has counted`;
+  want(!(await page.locator("main").textContent()).includes(note), "a member that has never restarted lacks counts");
+
+  await ask("kill the leader");
+  await shows(page, "#overview-members tr:has(.bad)", input.leader, afterReload);
+  await page.locator("#overview-members tr:has(.ok)", { hasText: "leader" }).waitFor(afterReload);
+  await shows(page, ".verdict", "Needs attention", afterReload);
+
+  await ask("start the former leader");
+  await shows(page, "#overview-status", "3 of 3", afterReload);
+  await shows(page, "#overview-activity", note, afterReload);
+}
+
+async function frozenMember(page) {
+  await settled(page);
+  await ask("freeze the console's member");
+  await shows(page, "#live", "Not live since", { timeout: 30_000 }); // less than the minute that a call may take
+  await ask("thaw the console's member");
+  await page.locator("#live.on").waitFor();
+}
+
+async function lostQuorum(page) {
+  await ask("kill both other members");
+  await shows(page, "#overview-members", /There is no leader|The member cannot answer/, afterReload);
+  await shows(page, "#overview-findings", /Needs attention|Health unknown/, afterReload);
+}
+
+async function scopedReader(page, input) {
+  const expected = {
+    overview: "No problems in your scope", agents: "This is outside your scope", entries: input.web, rules: input.web,
+    secrets: "shop/key", "secret?name=shop/key": input.web, "services?show=rules": "sa/web", audit: "shop/key",
+  };
+  await settled(page);
+  const navigation = await page.locator("nav a").evaluateAll((links) => links.map((a) => a.getAttribute("href")));
+  for (const url of new Set([...navigation, ...Object.keys(expected), "search?q=web"])) {
+    await open(page, url);
+    const text = await page.locator("main").textContent();
+    want(text.includes(expected[url] ?? ""), `${url} lacks "${expected[url]}": ${text}`);
+    want(!text.includes("payroll"), `${url} shows a record of another team: ${text}`);
+    for (const failure of await page.locator(".failure").allTextContents()) {
+      want(failure.includes("outside your scope"), `${url} shows a scoped reader the failure ${failure}`);
+    }
+  }
+  await open(page, "secret?name=payroll/key");
+  want((await page.locator("#secret table").count()) === 0, "the page of another team's secret has its policies");
+}
+
+async function expiringSecret(page) {
+  await open(page, "secret?name=shop/key");
+  await shows(page, "#secret", "in 6 days"); // rounded down
+  await open(page, "overview");
+  want(!(await page.locator("#overview-findings").textContent()).includes("shop/key"), "a new secret has a finding");
+
+  await ask("go to day 6");
+  await open(page, "overview");
+  const warning = page.locator("#overview-findings > .findings > li:has(.warn)", { hasText: "expires" });
+  await warning.getByRole("link", { name: "shop/key" }).click(afterReload);
+  await shows(page, "#secret", "Versions");
+  want((await page.locator("#secret .badge.bad").count()) === 0, "the secret has expired a day early");
+
+  await ask("go to day 8");
+  await open(page, "secrets");
+  await shows(page, "#secret-list .badge.bad", "expired");
+  await open(page, "overview");
+  await page.locator("#notices > summary").click();
+  await shows(page, "#notices", "this secret has expired");
+}
+
+function tour(page, browser, input) {
+  const steps = [[everyPage, page], [overviewSortsDenials, page], [entryAndItsChange, page], [byKeyboard, page],
+    [liveUpdates, page], [refusedLinks, browser], [withoutRole, browser], [membersDown, page]];
+  if (input.slow) steps.splice(5, 0, [idlePage, page]);
+  if (input.slow) steps.push([expiredLink, browser]);
+  if (input.pictures) steps.unshift([takePictures, page]);
+  return steps;
+}
+
+// A scenario returns its steps, each with the page or the browser that it uses.
+const scenarios = {
+  tour,
+  shop: (page, _, input) => [[healthyShop, page], [deniedCalls, page], ...(input.slow ? [[stoppedProxy, page]] : [])],
+  lostLeader: (page) => [[lostLeader, page], [frozenMember, page], [lostQuorum, page]],
+  scopedReader: (page) => [[scopedReader, page]],
+  expiringSecret: (page) => [[expiringSecret, page]],
+};
+
 async function main() {
   const input = await read();
   const browser = await chromium.launch({
@@ -270,12 +406,7 @@ async function main() {
     const page = await (await newContext(browser, input.link)).newPage();
     await page.goto(input.link);
     input.home = page.url();
-    const steps = [[everyPage, page], [overviewSortsDenials, page], [entryAndItsChange, page], [byKeyboard, page],
-      [liveUpdates, page], [refusedLinks, browser], [withoutRole, browser], [membersDown, page]];
-    if (input.slow) steps.splice(5, 0, [idlePage, page]);
-    if (input.slow) steps.push([expiredLink, browser]);
-    if (input.pictures) steps.unshift([takePictures, page]);
-    for (const [step, on] of steps) {
+    for (const [step, on] of scenarios[input.scenario](page, browser, input)) {
       const began = Date.now();
       await step(on, input).catch((e) => want(false, `${step.name}: ${e.message}`));
       say({ note: `${step.name} took ${Date.now() - began} ms` });
