@@ -171,6 +171,9 @@ type KubeCluster struct {
 	Generation        uint64            `json:"generation,omitempty"`
 	DefaultGeneration uint64            `json:"default_generation,omitempty"`
 	LiftedBans        map[string]uint64 `json:"lifted_bans,omitempty"`
+	// EntriesAfter is when the members registered this cluster by themselves, beside earlier clusters. It is zero for
+	// any other cluster, and a replacement keeps it. See Excludes. It needs level 10.
+	EntriesAfter time.Time `json:"entries_after,omitzero"`
 }
 
 // Issuers returns all issuers of the cluster.

@@ -3,12 +3,14 @@ package server
 import (
 	"context"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
@@ -67,49 +69,71 @@ func TestPinningIsOneAuditedTransaction(t *testing.T) {
 }
 
 func TestMembersOwnClusterGainsNoEarlierEntry(t *testing.T) {
-	const shop, east = "k8s:ns:shop", "k8s:cluster:east"
-	w := newWorld(t, (&fakeHome{}).at())
-	_, err := w.state.PutKubeCluster(t.Context(), identity.KubeCluster{
-		Name: "east", Issuer: "https://east", Audience: "a", JWKS: idptest.New(t).JWKS(),
-	}, false)
-	w.state.Must(err)
+	const file = "entries:\n- spiffe_id: '@/web'\n  selectors: k8s:ns:shop\n" +
+		"- spiffe_id: '@/node'\n  selectors: [agent:kind:kube, unix:uid:7]\n" +
+		"- spiffe_id: '@/in/{k8s:cluster}'\n  selectors: k8s:ns:lab\n"
+	for _, earlier := range [][]string{nil, {"east"}, {"east", "west"}} {
+		t.Run(fmt.Sprint(earlier), func(t *testing.T) {
+			f := &fakeHome{down: os.ErrDeadlineExceeded}
+			w, owner := newApplyWorld(t, f.at()), &applyOptions{Owner: "team"}
+			w.wantChanges("create create create", file, owner)
+			keys := idptest.New(t).JWKS()
+			for _, name := range earlier {
+				w.state.Must(servertest.ErrOf(w.state.PutKubeCluster(t.Context(),
+					identity.KubeCluster{Name: name, Issuer: "https://" + name, Audience: "a", JWKS: keys}, false)))
+			}
+			f.set(func() { f.down = nil })
+			servertest.Eventually(t, "the members' cluster is registered", func() bool {
+				_, ok := w.state.KubeCluster("main")
+				return ok
+			})
 
-	const nodes, eastNodes = "agent:kind:kube", "agent:kube-cluster:east"
-	full := shop // its pin fails, which must not keep the others from theirs
-	for i := identity.MaxSelectors - 1; i > 0; i-- {
-		full = fmt.Sprintf("agent:label:l%02d:x %s", i, full)
-	}
-	entries := []struct{ name, managedBy, selectors, want string }{
-		{"by-hand", "", shop, east + " " + shop},
-		{"from-a-file", "team", shop, east + " " + shop},
-		{"from-a-resource", "clusterstaticentry/east/web", shop, shop},
-		{"twins", "", shop, eastNodes + " " + east + " " + shop},
-		{"twins", "", east + " " + shop, east + " " + shop},
-		{"process-twins", "", nodes, "deleted"},
-		{"process-twins", "", nodes + " " + eastNodes, nodes + " " + eastNodes},
-		{"no-room", "", full, full},
-	}
-	for i, e := range entries {
-		selectors, err := identity.ParseSelectors(strings.Fields(e.selectors))
-		w.state.Must(err)
-		w.state.Must(servertest.ErrOf(w.state.CreateEntry(t.Context(), time.Now(), identity.Entry{
-			ID: fmt.Sprint("e", i), SPIFFEID: secretsTD + "/" + e.name, Selectors: selectors, ManagedBy: e.managedBy,
-		})))
-	}
+			wantID := func(want bool, path, selectors string) {
+				t.Helper()
+				sel, err := identity.ParseSelectors(strings.Fields(selectors))
+				w.state.Must(err)
+				ids, _, _ := w.srv.issuance.Identities(sel, time.Now())
+				if slices.Contains(ids, secretsTD+path) != want {
+					t.Errorf("%s has the IDs %v, want %s among them: %t", selectors, ids, path, want)
+				}
+			}
+			wantShared := func() {
+				t.Helper()
+				for _, name := range append([]string{"main"}, earlier...) {
+					want := name != "main" || len(earlier) == 0
+					wantID(want, "/web", "k8s:ns:shop k8s:sa:a k8s:cluster:"+name)
+					wantID(want, "/node", "agent:kind:kube unix:uid:7 agent:kube-cluster:"+name)
+					wantID(true, "/in/"+name, "k8s:ns:lab k8s:sa:a k8s:cluster:"+name)
+				}
+			}
+			wantShared()
 
-	w.start(t)
-	servertest.Eventually(t, "the members' cluster is registered", func() bool {
-		_, ok := w.state.KubeCluster("main")
-		return ok
-	})
-	for i, c := range entries {
-		got := "deleted"
-		if e, ok := w.state.Entry(fmt.Sprint("e", i)); ok {
-			got = strings.Trim(fmt.Sprint(e.Selectors), "[]")
-		}
-		if got != c.want {
-			t.Errorf("%s with %s: got %s, want %s", c.name, c.selectors, got, c.want)
-		}
+			// An unchanged file, an edit and a replacement of the cluster all succeed, and open nothing.
+			w.wantChanges("", file, owner)
+			w.wantChanges("update", strings.Replace(file, "shop\n", "shop\n  hint: a\n", 1), owner)
+			main, _ := w.state.KubeCluster("main")
+			replacement := api.KubeClusterToWire(main)
+			replacement.Replace, replacement.AgentAccounts = true, []string{"a/b"}
+			w.state.Must(servertest.ErrOf(w.admin(t).AddKubeCluster(t.Context(), replacement)))
+			wantShared()
+
+			w.state.Must(servertest.ErrOf(w.admin(t).CreateEntry(accepting(t.Context(), "any-cluster"),
+				&adminv1.Entry{SpiffeId: secretsTD + "/later", Selectors: []string{"k8s:ns:later"}})))
+			wantID(true, "/later", "k8s:ns:later k8s:sa:a k8s:cluster:main")
+			if len(earlier) == 0 {
+				return
+			}
+
+			// Naming the cluster is no narrowing here, because its pods then lose their default ID and its denies.
+			w.wantChanges("create", "intentions:\n- {from: '@/ns/shop/*', to: '@/db', action: deny}\n", nil)
+			web := api.EntryToWire(w.state.Match([]identity.Selector{"k8s:ns:shop"})[0])
+			web.Selectors = append(web.Selectors, "k8s:cluster:main")
+			if _, err := w.admin(t).UpdateEntry(t.Context(), web); !strings.Contains(fmt.Sprint(err), "default-id-lost") {
+				t.Errorf("naming the cluster gives %v, want the refusal default-id-lost", err)
+			}
+			w.state.Must(servertest.ErrOf(w.admin(t).UpdateEntry(accepting(t.Context(), "default-id-lost"), web)))
+			wantID(true, "/web", "k8s:ns:shop k8s:sa:a k8s:cluster:main")
+		})
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
@@ -124,13 +123,10 @@ func TestClusterFromSettingsWarnsInBothOrders(t *testing.T) {
 		t.Errorf("with one cluster, an entry warns of %q, want nothing", early.Warnings)
 	}
 	f.set(func() { f.down = nil })
-	servertest.Eventually(t, "the leader logs that it has pinned the earlier entry", func() bool {
+	servertest.Eventually(t, "the leader logs that it has left out the earlier entry", func() bool {
 		text, _ := os.ReadFile(log.Name())
-		return strings.Contains(string(text), `"limited entries to a Kubernetes cluster" kube_cluster=west entries=1`)
+		return strings.Contains(string(text), "main get no IDs from 1 earlier entry")
 	})
-	if e, _ := w.state.Entry(early.Id); !slices.Contains(e.Selectors, "k8s:cluster:west") {
-		t.Errorf("the earlier entry has the selectors %v, want k8s:cluster:west among them", e.Selectors)
-	}
 
 	_, err = w.admin(t).CreateEntry(t.Context(),
 		&adminv1.Entry{SpiffeId: secretsTD + "/late", Selectors: []string{"k8s:ns:late"}})

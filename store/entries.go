@@ -58,7 +58,8 @@ func (s *Store) Entry(id string) (*identity.Entry, bool) {
 }
 
 // Match returns the entries whose selectors are all among sel, the earliest created first: that one is the
-// workload's default. Expired ones are among them until they are swept: see Entry.Expired.
+// workload's default. Expired ones are among them until they are swept: see Entry.Expired. Those that the
+// workload's Kubernetes cluster excludes are not.
 func (s *Store) Match(sel []identity.Selector) []*identity.Entry {
 	if !slices.IsSorted(sel) {
 		sel = identity.SortSelectors(slices.Clone(sel))
@@ -66,7 +67,7 @@ func (s *Store) Match(sel []identity.Selector) []*identity.Entry {
 	s.mu.RLock()
 	found := s.view.entries.Match(make([]entryset.Packed, 0, 8), sel)
 	s.mu.RUnlock()
-	return entryset.OldestFirst(found)
+	return s.dropExcluded(entryset.OldestFirst(found), sel)
 }
 
 // FactsMatter reports whether an entry could match a workload with these selectors, if its labels or owner were known.

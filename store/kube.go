@@ -86,7 +86,19 @@ func (a *applier) renewKubeCredential(d *renewKubeCredentialData) (any, error) {
 	return nil, kubeTable.save(a, k)
 }
 
+// dropExcluded removes from entries those that the Kubernetes cluster of a workload excludes.
+func (s *Store) dropExcluded(entries []*identity.Entry, sel []identity.Selector) []*identity.Entry {
+	k, ok := s.KubeCluster(identity.HostingKubeCluster(sel))
+	if !ok {
+		return entries
+	}
+	return slices.DeleteFunc(entries, k.Excludes)
+}
+
 func whatNeedsLevel(k *identity.KubeCluster) string {
+	if !k.EntriesAfter.IsZero() {
+		return "a Kubernetes cluster that excludes earlier entries"
+	}
 	if k.Joined() {
 		return "a joined kube cluster"
 	}
@@ -95,6 +107,8 @@ func whatNeedsLevel(k *identity.KubeCluster) string {
 
 func levelOfKube(k *identity.KubeCluster) uint32 {
 	switch {
+	case !k.EntriesAfter.IsZero():
+		return level10
 	case k.Joined(), k.APIServer != "", k.APIServerName != "", !reflect.ValueOf(k.Credential).IsZero():
 		return level5
 	case k.Generation != 0, k.DefaultGeneration != 0, len(k.LiftedBans) > 0:
@@ -132,6 +146,7 @@ func (a *applier) putKubeCluster(d *putKubeClusterData) (any, error) {
 				identity.ErrExists, k.Name)
 		}
 		k.Revision, k.Later = old.Revision, a.level >= level3 && (old.Later || d.EvictAgents)
+		k.EntriesAfter = old.EntriesAfter
 		if len(k.Credential.SealedToken) == 0 && k.SameAPIServer(old) {
 			k.Credential = old.Credential
 		}

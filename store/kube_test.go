@@ -2,6 +2,8 @@ package store
 
 import (
 	"bytes"
+	"encoding/json"
+	"os"
 	"testing"
 	"time"
 
@@ -82,5 +84,28 @@ func TestKubeCredentialStaysWithItsAPIServer(t *testing.T) {
 			noErr(t, s.Restore(bytes.NewReader(snapshotOf(t, s))))
 			checkConsistent(t, s)
 		})
+	}
+}
+
+func TestEntriesAfterSample(t *testing.T) {
+	sample := bytes.TrimSpace(must[[]byte](t)(os.ReadFile("testdata/kube-cluster-level10.json")))
+	var k identity.KubeCluster
+	noErr(t, json.Unmarshal(sample, &k))
+	if again := must[[]byte](t)(json.Marshal(k)); !bytes.Equal(again, sample) {
+		t.Errorf("the cluster is stored again as %s, want %s", again, sample)
+	}
+
+	s, w, _ := newStoreAt(t, level9)
+	own := cluster("main")
+	own.EntriesAfter = k.EntriesAfter
+	_, err := w.PutKubeCluster(t.Context(), own, false)
+	wantErr(t, err, identity.ErrPrecondition, "level 10")
+
+	noErr(t, w.SetLevel(t.Context(), level10))
+	must[identity.KubeCluster](t)(w.PutKubeCluster(t.Context(), own, false))
+	must[identity.KubeCluster](t)(w.ReplaceKubeCluster(t.Context(), cluster("main")))
+	noErr(t, s.Restore(bytes.NewReader(snapshotOf(t, s))))
+	if got, _ := s.KubeCluster("main"); !got.EntriesAfter.Equal(k.EntriesAfter) {
+		t.Errorf("after a replacement and a restore, EntriesAfter = %v, want %v", got.EntriesAfter, k.EntriesAfter)
 	}
 }

@@ -66,12 +66,12 @@ func (s *Store) EntriesGiving(pattern identity.Pattern) (entries []*identity.Ent
 	return entries
 }
 
-// MatchUpTo is Match for sorted selectors. Of more than limit entries it returns any limit.
+// MatchUpTo is Match for sorted selectors. Of more than limit entries it returns at most limit.
 func (s *Store) MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry {
 	s.mu.RLock()
 	found := s.view.entries.MatchUpTo(sel, limit)
 	s.mu.RUnlock()
-	return entryset.OldestFirst(found)
+	return s.dropExcluded(entryset.OldestFirst(found), sel)
 }
 
 // MatchWithoutFacts returns the entries that select on a pod's labels or owner, and whose other selectors are all among

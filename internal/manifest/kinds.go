@@ -43,7 +43,7 @@ var kubeClusters = Kind{
 		managedBy,
 	},
 	stored: []string{"later", "revision"},
-	unsent: []string{"generation", "default_generation", "lifted_bans", "credential"},
+	unsent: []string{"generation", "default_generation", "lifted_bans", "credential", "entries_after"},
 }
 
 var providers = Kind{

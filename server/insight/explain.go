@@ -224,8 +224,16 @@ func (s *Service) nearestEntries(w *subject, limit int) (out []*candidate) {
 			best = best[:min(len(best), limit)]
 		}
 	}
+
+	clusters, hosting := s.cfg.State.KubeClusters(), identity.HostingKubeCluster(w.selectors)
 	for _, r := range best {
-		out = append(out, w.compare(r.entry, s.cfg.Now()))
+		c := w.compare(r.entry, s.cfg.Now())
+		excludes := func(k identity.KubeCluster) bool { return k.Name == hosting && k.Excludes(r.entry) }
+		if c.Note == "" && slices.ContainsFunc(clusters, excludes) {
+			c.Note = "the entry names no cluster, and is older than the members' own Kubernetes cluster " + hosting +
+				". To give its ID there, create an entry that names that cluster"
+		}
+		out = append(out, c)
 	}
 	return out
 }

@@ -217,6 +217,8 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	}
 	if ok {
 		k.ManagedBy = cmp.Or(k.ManagedBy, old.ManagedBy)
+	} else if authn.ByMember(ctx) {
+		s.excludeEarlierEntries(k)
 	}
 	kind := s.alone().KubeClusters(req)
 	if callmeta.WantsUnchanged(ctx) {
@@ -228,9 +230,7 @@ func (s *Service) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) 
 	switch {
 	case err != nil:
 	case req.PinEntriesTo != "":
-		kept, warnings, err = s.registerPinning(ctx, *kind, req.PinEntriesTo, s.pinUnmanaged, old, k)
-	case !ok && authn.ByMember(ctx):
-		kept, warnings, err = s.registerOwn(ctx, kind, k)
+		kept, warnings, err = s.registerPinning(ctx, *kind, req.PinEntriesTo, old, k)
 	default:
 		kept, warnings, err = write.Commit(ctx, s.cfg.Writes, kind, old, k)
 	}

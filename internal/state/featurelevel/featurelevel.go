@@ -39,4 +39,6 @@ const (
 	// AuditVersions adds both versions of a changed record to its audit record. An older member would show them to a
 	// reader in whose scope they are not.
 	AuditVersions = 10
+	// EntriesAfter keeps the earlier entries that name no Kubernetes cluster out of the members' own cluster.
+	EntriesAfter = 10
 )

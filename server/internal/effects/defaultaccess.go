@@ -67,8 +67,9 @@ type defaultLoss struct {
 // compareDefaultAccess warns if the replacement of old by e takes the default ID from pods, and they then lose access.
 // It refuses the change if they escape a deny. Either entry may be nil.
 func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
-	if old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
-		slices.Equal(old.Selectors, e.Selectors) {
+	onlySelectorsMatter := old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
+		!p.endsExclusion(old, e)
+	if onlySelectorsMatter && slices.Equal(old.Selectors, e.Selectors) {
 		return
 	}
 
@@ -82,8 +83,8 @@ func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
 	}
 
 	// Deleting an entry, or making it match fewer pods, must work in an emergency.
-	narrows := old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
-		identity.Subset(old.Selectors, e.Selectors) && old.ProcessesOnly() == e.ProcessesOnly()
+	narrows := onlySelectorsMatter && identity.Subset(old.Selectors, e.Selectors) &&
+		old.ProcessesOnly() == e.ProcessesOnly()
 	loss := &defaultLoss{plan: p, mayRefuse: e != nil && !narrows}
 	for _, x := range affected {
 		for _, d := range p.defaultEntries(x) {

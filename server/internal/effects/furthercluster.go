@@ -19,7 +19,7 @@ import (
 
 // SharedByClusters reports whether an entry gives the same ID to the workloads of every Kubernetes cluster.
 func SharedByClusters(e *identity.Entry, now time.Time) bool {
-	return !e.Expired(now) && selectsPodsOfAnyCluster(e) && !strings.Contains(e.SPIFFEID, "{k8s:cluster}")
+	return !e.Expired(now) && e.SharedByClusters()
 }
 
 // ClusterSelector returns the selector that limits an entry to a Kubernetes cluster. An entry without a k8s selector
@@ -73,6 +73,14 @@ func (p *plan) refuseSharedEntries(added *identity.KubeCluster) {
 	}
 
 	shared := p.findSharedEntries()
+	if !added.EntriesAfter.IsZero() {
+		if n := len(shared.unmanaged) + len(shared.managed); n > 0 {
+			p.Warn(warning.MatchesNobody, "the workloads of %s get no IDs from %s without a cluster selector. To give "+
+				"them such an ID, create an entry with the selector k8s:cluster:%[1]s",
+				added.Name, prose.Count(n, "earlier entry", "earlier entries"))
+		}
+		return
+	}
 	if entries := shared.unmanaged; len(entries) > 0 {
 		e, atOnce := entries[0], ""
 		// With several clusters, pinning all entries to one would take their IDs from the pods of the others.
@@ -91,4 +99,13 @@ func (p *plan) refuseSharedEntries(added *identity.KubeCluster) {
 			added.Name, prose.Count(len(entries), "managed entry", "managed entries"), e.SPIFFEID, e.ID,
 			ClusterSelector(e, first), Some(shared.owners))
 	}
+}
+
+// endsExclusion reports whether the replacement of old by e lets the entry match in a cluster that excludes old.
+func (p *plan) endsExclusion(old, e *identity.Entry) bool {
+	named := identity.HostingKubeCluster(e.Selectors)
+	return slices.ContainsFunc(p.kubeClusterNames(), func(name string) bool {
+		selected := name == named || (named == "" && strings.Contains(e.SPIFFEID, "{k8s:cluster}"))
+		return selected && p.view.Excludes(name, old)
+	})
 }

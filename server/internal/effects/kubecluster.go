@@ -50,7 +50,7 @@ func (p *plan) examineCrossing(e *identity.Entry) {
 	if p.crossesClusters(e) {
 		p.Refuse(warning.AnyCluster, "this entry gives %s to matching pods in every Kubernetes cluster (%s). To "+
 			"limit it to one cluster, add the selector k8s:cluster:NAME, or agent:kube-cluster:NAME for the "+
-			"processes of its nodes", e.SPIFFEID, Some(p.kubeClusterNames()))
+			"processes of its nodes", e.SPIFFEID, Some(p.clustersOpenTo(e)))
 	}
 }
 
@@ -92,16 +92,13 @@ func (f *findings) reportCrossing(ctx context.Context, entries []*identity.Entry
 
 // crossesClusters reports whether pods of different registered clusters can get the same ID from an entry.
 func (p *plan) crossesClusters(e *identity.Entry) bool {
-	return SharedByClusters(e, p.now) && len(p.kubeClusterNames()) > 1
+	return SharedByClusters(e, p.now) && len(p.clustersOpenTo(e)) > 1
 }
 
-func selectsPodsOfAnyCluster(e *identity.Entry) bool {
-	onNodes := slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
-		return s == "agent:kind:kube" || s.Name() == "agent:kube-node"
-	})
-	return (namesPods(e) || onNodes) && !slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
-		return slices.Contains([]string{"k8s:cluster", "k8s:pod-uid", "agent:kube-cluster", "agent:id"}, s.Name())
-	})
+// clustersOpenTo returns the names of the clusters that do not exclude an entry.
+func (p *plan) clustersOpenTo(e *identity.Entry) []string {
+	excludes := func(name string) bool { return p.view.Excludes(name, e) }
+	return slices.DeleteFunc(slices.Clone(p.kubeClusterNames()), excludes)
 }
 
 // kubeClusterNames reads the clusters once, however many entries are examined.

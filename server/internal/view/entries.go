@@ -177,15 +177,33 @@ func (v *View) MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry {
 	return v.matchAfter(v.Before.MatchUpTo(sel, limit), sel, limit)
 }
 
+// Excludes is identity.KubeCluster.Excludes for any version of an entry. An update keeps the time of its creation, and
+// a cluster's replacement keeps what that excludes, so the stored records decide.
+func (v *View) Excludes(cluster string, e *identity.Entry) bool {
+	k, ok := v.Before.KubeCluster(cluster)
+	if !ok || k.EntriesAfter.IsZero() {
+		return false
+	}
+	stored, ok := v.Before.Entry(e.ID)
+	if !ok {
+		return false
+	}
+
+	version := *e
+	version.CreatedAt = stored.CreatedAt
+	return k.Excludes(&version)
+}
+
 func (v *View) matchAfter(stored []*identity.Entry, sel []identity.Selector, limit int) (after []*identity.Entry) {
-	x := v.entryChanges()
+	x, cluster := v.entryChanges(), identity.HostingKubeCluster(sel)
+	matches := func(e *identity.Entry) bool { return Matches(e, sel) && !v.Excludes(cluster, e) }
 	var joining []int // the entries that did not match before
 	for _, s := range sel {
 		for _, i := range x.byRarest[s] {
 			if len(joining) == limit {
 				break
 			}
-			if p := x.put[i]; Matches(p.next, sel) && (p.old == nil || !Matches(p.old, sel)) {
+			if p := x.put[i]; matches(p.next) && (p.old == nil || !matches(p.old)) {
 				joining = append(joining, i)
 			}
 		}
@@ -206,7 +224,7 @@ func (v *View) matchAfter(stored []*identity.Entry, sel []identity.Selector, lim
 	for _, e := range stored {
 		if next, changed := x.changed[e.ID]; !changed {
 			after = append(after, e)
-		} else if next != nil && Matches(next, sel) {
+		} else if next != nil && matches(next) {
 			after = append(after, next)
 		}
 	}
