@@ -12,14 +12,16 @@ import (
 
 // lacksDefault reports whether a withdrawn entry keeps the default ID from a pod that has no other entry.
 func (s *Service) lacksDefault(sel []identity.Selector) bool {
+	cluster, registered := s.cfg.State.KubeCluster(identity.HostingKubeCluster(sel))
 	taken := false
 	for _, e := range s.cfg.State.Match(withWithdrawn(sel)) {
 		i := slices.Index(e.Selectors, identity.Withdrawn)
 		if i < 0 {
 			continue
 		}
-		before := identity.Entry{Selectors: slices.Concat(e.Selectors[:i], e.Selectors[i+1:])}
-		if before.ProcessesOnly() {
+		before := *e
+		before.Selectors = slices.Concat(e.Selectors[:i], e.Selectors[i+1:])
+		if before.ProcessesOnly() || (registered && cluster.Excludes(&before)) {
 			continue
 		}
 		if e.KeepDefault != "" { // the pod had the default ID before, so it gains nothing

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
@@ -11,10 +12,13 @@ import (
 )
 
 // stateWithDefault is a real store, in which every Kubernetes cluster has the default ID /default.
-type stateWithDefault struct{ *storetest.State }
+type stateWithDefault struct {
+	*storetest.State
+	entriesAfter time.Time
+}
 
-func (stateWithDefault) KubeCluster(name string) (*identity.KubeCluster, bool) {
-	return &identity.KubeCluster{Name: name, DefaultID: "/default"}, true
+func (s stateWithDefault) KubeCluster(name string) (*identity.KubeCluster, bool) {
+	return &identity.KubeCluster{Name: name, DefaultID: "/default", EntriesAfter: s.entriesAfter}, true
 }
 
 // labelledPods gives every pod the label app=web.
@@ -28,6 +32,7 @@ func TestWithdrawnEntryStillTakesTheDefaultID(t *testing.T) {
 	pod := []identity.Selector{"k8s:cluster:main", "k8s:ns:shop", "k8s:pod-uid:1", "unix:uid:7"}
 	for name, c := range map[string]struct {
 		selectors, keep string
+		excluded        bool
 		wantDefault     bool
 	}{
 		"its namespace":          {selectors: "k8s:ns:shop"},
@@ -36,6 +41,7 @@ func TestWithdrawnEntryStillTakesTheDefaultID(t *testing.T) {
 		"another label":          {selectors: "k8s:cluster:main k8s:pod-label:app:api", wantDefault: true},
 		"another namespace":      {selectors: "k8s:ns:lab", wantDefault: true},
 		"an entry for processes": {selectors: "unix:uid:7", wantDefault: true},
+		"an excluded entry":      {selectors: "k8s:ns:shop", excluded: true, wantDefault: true},
 		"one that kept it":       {selectors: "k8s:ns:shop", keep: identity.DefaultLast, wantDefault: true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -45,8 +51,12 @@ func TestWithdrawnEntryStillTakesTheDefaultID(t *testing.T) {
 			_, err = m.State.CreateEntry(t.Context(), m.Now,
 				identity.Entry{ID: "e", SPIFFEID: idPrefix + "web", Selectors: selectors, KeepDefault: c.keep})
 			m.State.Must(err)
+			state := stateWithDefault{State: m.State}
+			if c.excluded {
+				state.entriesAfter = m.Now
+			}
 			s := New(Config{
-				Self: m.Self, State: stateWithDefault{m.State}, CA: m.CA, Access: allowAll{m.State},
+				Self: m.Self, State: state, CA: m.CA, Access: allowAll{m.State},
 				Pods: labelledPods{},
 			})
 
