@@ -125,10 +125,11 @@ func TestMembersOwnClusterGainsNoEarlierEntry(t *testing.T) {
 			}
 
 			// Naming the cluster is no narrowing here, because its pods then lose their default ID and its denies.
-			w.wantChanges("create", "intentions:\n- {from: '@/ns/shop/*', to: '@/db', action: deny}\n", nil)
+			w.wantChanges("create", "intentions:\n- {from: '@/ns/shop/*', to: '@/db', action: deny}\n", owner)
 			web := api.EntryToWire(w.state.Match([]identity.Selector{"k8s:ns:shop"})[0])
 			web.Selectors = append(web.Selectors, "k8s:cluster:main")
-			if _, err := w.admin(t).UpdateEntry(t.Context(), web); !strings.Contains(fmt.Sprint(err), "default-id-lost") {
+			_, err := w.admin(t).UpdateEntry(t.Context(), web)
+			if !strings.Contains(fmt.Sprint(err), "default-id-lost") {
 				t.Errorf("naming the cluster gives %v, want the refusal default-id-lost", err)
 			}
 			w.state.Must(servertest.ErrOf(w.admin(t).UpdateEntry(accepting(t.Context(), "default-id-lost"), web)))
@@ -155,4 +156,33 @@ func TestConcurrentDeniesAddUp(t *testing.T) {
 	if p, _ := w.state.SecretPolicy("pay/", secretsTD+"/web"); p == nil || !slices.Equal(p.Can, all) {
 		t.Errorf("policy = %+v, want a deny of %v", p, all)
 	}
+}
+
+func TestOwnerDoesNotLiftADenyThatWasAddedByHand(t *testing.T) {
+	w, owner := newApplyWorld(t), pruning()
+	file := func(can string) string {
+		return "secret_policies: {prefix: pay/, id: '@/web', deny: true, can: [" + can + "]}"
+	}
+	deny := func(can string) string {
+		res, err := w.local.SetSecretPolicy(t.Context(),
+			&adminv1.SecretPolicy{Prefix: "pay/", Id: secretsTD + "/web", Can: []string{can}, Deny: true})
+		w.state.Must(err)
+		return strings.Join(res.Warnings, "\n")
+	}
+	w.wantChanges("create", file("read"), owner)
+	deny("read")
+	w.wantChanges("", file("read"), owner)
+
+	if got := deny("write"); !strings.Contains(got, "no longer managed by git") {
+		t.Errorf("the warnings are %q, want one about the owner", got)
+	}
+	if res, err := w.send(file("read"), owner, false); err == nil ||
+		!strings.Contains(fmt.Sprint(res, err), "write is no longer denied") {
+		t.Fatalf("the unchanged file gives %v, %v; want a refusal", res, err)
+	}
+	w.wantChanges("create", "secret_policies: {prefix: lab/, id: '@/web', deny: true}", owner) // and no deletion
+
+	// Once the file has the capability, the policy is the owner's again, who may shorten it.
+	w.wantChanges("delete update", file("read, write"), owner)
+	w.wantChanges("update", file("read"), owner)
 }

@@ -107,8 +107,10 @@ func (a *applier) setSecretPolicy(d *policyData) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	if p.Revision = a.index; old != nil {
-		p.ManagedBy = cmp.Or(p.ManagedBy, old.ManagedBy) // omitting the owner does not remove it
+	p.Revision = a.index
+	statesOwner := p.Deny && a.level >= level10 // otherwise, omitting the owner does not remove it
+	if old != nil && !statesOwner {
+		p.ManagedBy = cmp.Or(p.ManagedBy, old.ManagedBy)
 	}
 	a.changed(change{policy: p})
 	return p, policyTable.put(a, p)

@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/internal/effects"
@@ -70,6 +71,10 @@ func (s *Service) setPolicy(ctx context.Context, asked secret.Policy) (secret.Po
 			return asked, nil, err
 		}
 		next := successor(old, asked, callmeta.Accepted(ctx))
+		if deniesMore(old, next) && s.cfg.State.Level() >= featurelevel.DenyLeavesOwner {
+			// An owner may shorten or prune its own deny, so its next apply would lift this one without being asked to.
+			next.ManagedBy = ""
+		}
 		judged := kind.Change(old, next).Condition()
 
 		kept, warnings, err := write.Commit(txn.Require(ctx, []txn.Record{judged}), s.cfg.Writes, kind, old, next)
@@ -102,6 +107,12 @@ func successor(old *secret.Policy, next secret.Policy, accepted []string) *secre
 			func(c secret.Capability) bool { return !slices.Contains(both, c) })
 	}
 	return &next
+}
+
+// deniesMore reports whether next denies a capability that old, which may be nil, does not deny.
+func deniesMore(old, next *secret.Policy) bool {
+	isNew := func(c secret.Capability) bool { return old == nil || !old.Deny || !slices.Contains(old.Can, c) }
+	return next.Deny && slices.ContainsFunc(next.Can, isNew)
 }
 
 // DeleteSecretPolicy deletes a policy and returns it. The audit record says what the policy was.

@@ -41,4 +41,6 @@ const (
 	AuditVersions = 10
 	// EntriesAfter keeps the earlier entries that name no Kubernetes cluster out of the members' own cluster.
 	EntriesAfter = 10
+	// DenyLeavesOwner lets a secret policy lose its owner when somebody denies more with it by hand.
+	DenyLeavesOwner = 10
 )

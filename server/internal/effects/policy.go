@@ -24,7 +24,12 @@ func (p *plan) policiesOverlapping(prefix string, id identity.Pattern) (_ []*sec
 func (p *plan) changePolicy(stored, n *secret.Policy) {
 	key, old, existed := cmp.Or(n, stored), cmp.Or(stored, &secret.Policy{}), stored != nil
 	p.restOn(txn.SecretPolicy, key.Key(), old.Revision)
-	if old.ManagedBy != "" && p.detailed {
+	switch {
+	case old.ManagedBy == "":
+	case n != nil && n.Deny && n.ManagedBy == "":
+		p.warn(Caution, warning.Managed, "this policy is no longer managed by %s, whose next apply is refused if it "+
+			"would lift this deny. Add the deny to that owner's file", old.ManagedBy)
+	case p.detailed:
 		p.warn(Caution, warning.Managed, "%s", ManagedWarning(old.ManagedBy))
 	}
 	if added := without(allowed(n), allowed(old)); len(added) > 0 && p.isLocal(key.ID) {
