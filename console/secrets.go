@@ -10,7 +10,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/secret"
 )
 
 // No call in this file returns a secret's value.
@@ -59,7 +58,7 @@ func loadSecret(ctx context.Context, r request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	v := secretView{ShowSecretResponse: res, Name: name, Reserved: secret.Reserved(name), Asker: r.field("id")}
+	v := secretView{ShowSecretResponse: res, Name: name, Reserved: isReserved(name), Asker: r.field("id")}
 	slices.Reverse(res.Versions)
 	var next string
 	res.Policies, next = window(res.Policies, r.field("policies"), pageRows)
@@ -72,9 +71,14 @@ func loadSecret(ctx context.Context, r request) (any, error) {
 	return v, nil
 }
 
+// isReserved is secret.Reserved. The console may not import that package, which handles the secrets' values.
+func isReserved(name string) bool {
+	return strings.HasPrefix(name, "database/") || strings.HasPrefix(name, "transit/")
+}
+
 // showSecret returns only the policies of a name under which no value is stored.
 func showSecret(ctx context.Context, client adminv1.SecretsClient, name string) (*adminv1.ShowSecretResponse, error) {
-	if !secret.Reserved(name) {
+	if !isReserved(name) {
 		res, err := client.ShowSecret(ctx, &adminv1.SecretRequest{Name: name})
 		if codeOf(err) != codes.NotFound {
 			return res, err
