@@ -118,7 +118,7 @@ func updateInPlace(root *os.Root, name string, files []File) error {
 
 func writeGeneration(root *os.Root, name, before string, files []File) error {
 	if err := root.Mkdir(name, 0o700); err != nil {
-		return fmt.Errorf("creating a directory for the files: %w", err)
+		return fmt.Errorf("creating a directory for the files: %w", withoutPath(err))
 	}
 	at, err := root.OpenRoot(name + "/.")
 	if err != nil {
@@ -153,12 +153,12 @@ func create(root *os.Root, name string, f File) error {
 	}
 	defer out.Close()
 	if _, err := out.Write(f.Data); err != nil {
-		return fmt.Errorf("writing %s: %w", f.Name, err)
+		return fmt.Errorf("writing %s: %w", f.Name, withoutPath(err))
 	}
 	inherited := f.Inherit || f.InheritOwner || f.adopted != nil
 	if f.GID != 0 {
 		if err := out.Chown(-1, f.GID); err != nil && !inherited {
-			return fmt.Errorf("setting the group of %s: %w", f.Name, err)
+			return fmt.Errorf("setting the group of %s: %w", f.Name, withoutPath(err))
 		} else if err != nil {
 			f.Mode &^= 0o070 // those rights were meant for another group
 		}
@@ -169,15 +169,24 @@ func create(root *os.Root, name string, f File) error {
 		}
 	}
 	if err := out.Chmod(f.Mode); err != nil {
-		return fmt.Errorf("setting the mode of %s: %w", f.Name, err)
+		return fmt.Errorf("setting the mode of %s: %w", f.Name, withoutPath(err))
 	}
 	if err := out.Chown(cmp.Or(f.UID, -1), -1); err != nil && f.UID != 0 && !inherited {
-		return fmt.Errorf("setting the owner of %s, which needs root: %w", f.Name, err)
+		return fmt.Errorf("setting the owner of %s, which needs root: %w", f.Name, withoutPath(err))
 	}
 	if err := out.Sync(); err != nil {
-		return fmt.Errorf("writing %s: %w", f.Name, err)
+		return fmt.Errorf("writing %s: %w", f.Name, withoutPath(err))
 	}
 	return nil
+}
+
+// withoutPath returns the cause of a file's error. The path has the random name of a generation, so each attempt would
+// seem to fail in a new way, and would be logged again.
+func withoutPath(err error) error {
+	if failure, ok := errors.AsType[*fs.PathError](err); ok {
+		return failure.Err
+	}
+	return err
 }
 
 // replace writes regular files. It writes all before it renames any, so a full disk changes nothing. A reader, or a

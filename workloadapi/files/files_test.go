@@ -234,8 +234,13 @@ func TestFullOrReadOnlyDisk(t *testing.T) {
 			defer unix.Unmount(dir, unix.MNT_DETACH)
 			must(t, put(dir, pair("c", "k")))
 			before, _ := os.ReadDir(dir)
-			if err := put(dir, pair("fits", string(make([]byte, 1<<20)))); !errors.Is(err, unix.ENOSPC) {
-				t.Errorf("full: %v", err)
+			large := pair("fits", string(make([]byte, 1<<20)))
+			first, again := put(dir, large), put(dir, large)
+			if !errors.Is(first, unix.ENOSPC) || !errors.Is(again, unix.ENOSPC) {
+				t.Fatalf("on a full disk the errors are %v and %v, want ENOSPC", first, again)
+			}
+			if first.Error() != again.Error() { // only an error that changes is logged again
+				t.Errorf("the second attempt failed with %q, want %q as before", again, first)
 			}
 			must(t, unix.Mount("", dir, "", unix.MS_REMOUNT|unix.MS_RDONLY, ""))
 			if err := put(dir, pair("2", "2")); !errors.Is(err, unix.EROFS) {
