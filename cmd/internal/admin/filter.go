@@ -54,13 +54,25 @@ func (l *filters) apply(cmd *cobra.Command, out *cli.Output) error {
 	if f.id != "" || f.owner != "" || len(f.selectors) > 0 {
 		out.Select(cli.Selection{Keep: func(all []cli.Record) ([]int, error) {
 			byID := filter{id: f.id, pattern: f.pattern}
-			if l.unknown != "" && f.id != "" && len(byID.keep(all)) == 0 {
-				warn(cmd, l.unknown)
+			if hint := l.unknownID(); hint != "" && len(byID.keep(all)) == 0 {
+				warn(cmd, hint)
 			}
 			return f.keep(all), nil
 		}})
 	}
 	return nil
+}
+
+// unknownID returns the warning for an --id that matches no record, or "" if an empty list is the answer.
+func (l *filters) unknownID() string {
+	switch id := l.given.id; {
+	case id == "":
+		return ""
+	case l.unknown == "" && strings.HasPrefix(id, "/"):
+		return fmt.Sprintf("--id %q is only a path, so no record matches. Give the whole SPIFFE ID, which begins "+
+			"with %s and the trust domain", id, idScheme)
+	}
+	return l.unknown
 }
 
 // parse refuses a value that no record can have, because an empty list would read as an answer.
