@@ -73,6 +73,9 @@ func (c Caller) Name() string {
 	if !c.ID.IsZero() {
 		return c.ID.String()
 	}
+	if c.Kind == Local && c.login != "" {
+		return fmt.Sprintf("uid %d (logged in as uid %s)", c.uid, c.login)
+	}
 	if c.Kind == Local {
 		return fmt.Sprintf("uid %d", c.uid)
 	}

@@ -75,7 +75,8 @@ func TestRotationLines(t *testing.T) {
 
 func TestRotationReasons(t *testing.T) {
 	for stored, want := range map[string]string{
-		"by uid 1000": "started by uid 1000",
+		"by uid 1000":                             "started by uid 1000",
+		"by uid 0 (logged in as uid 1000)":        "started by root (logged in as uid 1000)",
 		"authority aa is compromised, says uid 0": "authority aa was reported as compromised by root",
 		"the authority above it, aa, ends":        "upstream authority aa is being replaced",
 		"a reason of a newer member":              "a reason of a newer member",

@@ -93,7 +93,7 @@ const startedBy = "started by "
 // storedReasons rewords the reasons for a rotation, which are fixed because the state and the audit log store them.
 var storedReasons = []struct{ pattern, words string }{
 	{`^by `, startedBy},
-	{`\b(by|says) uid 0(;|$)`, "$1 root$2"},
+	{`\b(by|says) uid 0(;| \(|$)`, "$1 root$2"},
 	{` is compromised, says `, " was reported as compromised by "},
 	{`^half of the life of (authority \S+) is over`, "scheduled, because $1 has reached half of its lifetime"},
 	{`^the authority above it, (\S+), ends`, "upstream authority $1 is being replaced"},
