@@ -35,7 +35,8 @@ func TestAsStoppingExec(t *testing.T) {
 			stop <- stopSchedule{terminate: time.Hour, kill: time.Hour}
 		}
 	}()
-	t.Log(runProgram(shell, []string{shell, "-c", script}, os.Environ(), make(chan os.Signal, 1), orders, stop, quiet))
+	argv := []string{shell, "-c", script}
+	t.Log(runProgram(shell, argv, os.Environ(), make(chan os.Signal, 1), orders, stop, nil, quiet))
 	syscall.Exit(0)
 }
 

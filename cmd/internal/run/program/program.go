@@ -34,6 +34,8 @@ var (
 		unix.SIGKILL, unix.SIGSTOP, unix.SIGCHLD, unix.SIGPIPE, unix.SIGURG, unix.SIGPROF, 32, 33, 34,
 	}
 	stopSignals = []os.Signal{unix.SIGTSTP, unix.SIGTTIN, unix.SIGTTOU}
+	// People and supervisors end a program with these.
+	endSignals = []os.Signal{unix.SIGTERM, unix.SIGINT, unix.SIGQUIT}
 	// A terminal sends these to its whole foreground group.
 	terminalSignals = []os.Signal{unix.SIGINT, unix.SIGQUIT, unix.SIGWINCH, unix.SIGTSTP}
 )
@@ -115,7 +117,7 @@ type child struct {
 // runProgram runs a program to its end and passes signals on. It stops the program and its descendants when stop
 // delivers a schedule. If the program dies of one of the orders, its descendants are stopped too.
 func runProgram(path string, argv, env []string, signals chan os.Signal, orders <-chan os.Signal,
-	stop <-chan stopSchedule, log *slog.Logger) error {
+	stop <-chan stopSchedule, interrupted func(), log *slog.Logger) error {
 	notify, err := listenNotify(log)
 	if err != nil {
 		return err
@@ -182,6 +184,9 @@ func runProgram(path string, argv, env []string, signals chan os.Signal, orders 
 			p.signal(unix.SIGKILL)
 			signalAll(tree.without(p), unix.SIGKILL)
 		case sig := <-signals:
+			if interrupted != nil && slices.Contains(endSignals, sig) {
+				interrupted()
+			}
 			p.asked = slices.Contains(stopSignals, sig) || p.asked && sig != unix.SIGCONT
 			// If we could not leave the group, the program has had the terminal's signals. Many programs take a second
 			// interrupt as the order to quit without cleaning up.

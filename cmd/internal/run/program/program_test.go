@@ -44,7 +44,7 @@ func TestAsExec(t *testing.T) {
 	if err != nil {
 		err = startError(err)
 	} else {
-		err = runProgram(path, argv, os.Environ(), signals, nil, nil, quiet)
+		err = runProgram(path, argv, os.Environ(), signals, nil, nil, nil, quiet)
 	}
 	if failed, ok := errors.AsType[*exit.Error](err); ok {
 		os.Exit(failed.Code)

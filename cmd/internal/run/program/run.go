@@ -37,6 +37,9 @@ type Options struct {
 	Stop    <-chan struct{}  // closing it stops the program and its descendants
 	Log     *slog.Logger
 
+	// Interrupted, if set, is called whenever the program is sent one of the signals with which people end a program.
+	Interrupted func()
+
 	// StopLeftovers also stops the descendants of a program that has ended by itself, except for daemons.
 	StopLeftovers bool
 }
@@ -57,5 +60,5 @@ func (p *Program) Run(o Options) error {
 		tree := newProcessTree(o.Log)
 		defer tree.stopLeftovers(o.Signals)
 	}
-	return runProgram(p.path, p.argv, o.Env, o.Signals, o.Orders, stop, o.Log)
+	return runProgram(p.path, p.argv, o.Env, o.Signals, o.Orders, stop, o.Interrupted, o.Log)
 }

@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"os"
 	"os/exec"
+	"os/signal"
 	"strconv"
 	"strings"
 	"testing"
@@ -48,5 +49,29 @@ func TestStopLeftovers(t *testing.T) {
 				t.Errorf("the process is still running: %v, want %v", stayed, c.stays)
 			}
 		})
+	}
+}
+
+func TestInterrupted(t *testing.T) {
+	const variable = "TEST_INTERRUPTED_SIGNAL"
+	if name := os.Getenv(variable); name != "" { // Run takes over the signals of its process
+		script := "trap 'exit 1' " + name + "; kill -" + name + " $PPID; while :; do sleep 0.1; done"
+		p := &Program{path: shell, argv: []string{shell, "-c", script}}
+		signals := make(chan os.Signal, 16)
+		signal.Notify(signals, unix.SignalNum("SIG"+name)) // the shell cannot trap a signal that it inherits as ignored
+		t.Log(p.Run(Options{
+			Env: os.Environ(), Signals: signals, Log: slog.New(slog.DiscardHandler),
+			Interrupted: func() { os.Stdout.WriteString("interrupted\n") },
+		}))
+		return
+	}
+
+	for name, want := range map[string]bool{"TERM": true, "INT": true, "QUIT": true, "HUP": false} {
+		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestInterrupted$")
+		cmd.Env = append(os.Environ(), variable+"="+name)
+		out, err := cmd.Output()
+		if got := strings.Contains(string(out), "interrupted\n"); err != nil || got != want {
+			t.Errorf("SIG%s: interrupted = %v (%v), want %v", name, got, err, want)
+		}
 	}
 }

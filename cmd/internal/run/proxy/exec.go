@@ -44,7 +44,7 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 	serving, drain := context.WithCancel(context.WithoutCancel(ctx))
 	defer drain()
 	// The proxy ends with its program. That is a crash, unless somebody has asked for it or the program is done.
-	wanted, unwanted := signal.NotifyContext(context.WithoutCancel(ctx), unix.SIGTERM)
+	wanted, unwanted := context.WithCancel(context.WithoutCancel(ctx))
 	defer unwanted()
 	ended := make(chan struct{})
 	var proxyErr error
@@ -77,7 +77,9 @@ func (s *Service) Exec(ctx context.Context, argv []string, wait time.Duration, s
 			}
 			close(stop)
 		}()
-		err = command.Run(runprogram.Options{Env: env, Signals: signals, Orders: supply.Orders(), Stop: stop, Log: log})
+		err = command.Run(runprogram.Options{
+			Env: env, Signals: signals, Orders: supply.Orders(), Stop: stop, Interrupted: unwanted, Log: log,
+		})
 	}
 	if !isCrash(err) {
 		unwanted()
