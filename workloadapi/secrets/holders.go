@@ -31,18 +31,21 @@ const (
 	startingTime = 10 * time.Second
 	// reportPause is the least time between two reports.
 	reportPause = 250 * time.Millisecond
+	// unidentifiedBytes is the room in a report for callers without an identity, which any local process can be.
+	unidentifiedBytes = 32 << 10
 )
 
 type holdStream = grpc.BidiStreamingServer[secretv1.HoldRequest, secretv1.HoldResponse]
 
 // keeper is one call of Hold. Store.mu guards it.
 type keeper struct {
-	caller caller
+	caller caller // zero: it has no identity
 	held   []*nodev1.HeldSecret
 }
 
 // Hold counts the caller as a holder until it ends the stream. The stream outlasts the caller's identity, because the
-// program's environment does too.
+// program's environment does too. For the same reason a caller needs none: it may have lost its identity before this
+// agent started. The members believe such a caller only if it knows the random ID of a version.
 func (s *service) Hold(stream holdStream) error {
 	ctx := stream.Context()
 	attest, err := s.sockets.Attest(ctx)
@@ -50,8 +53,9 @@ func (s *service) Hold(stream holdStream) error {
 		return err
 	}
 	c, err := s.store.identifyHolder(ctx, attest)
-	s.sockets.ChargeMemberCall(ctx, errors.Is(err, identity.ErrDenied))
-	if err != nil {
+	isDenied := errors.Is(err, identity.ErrDenied)
+	s.sockets.ChargeMemberCall(ctx, isDenied)
+	if err != nil && !isDenied {
 		return exact(err)
 	}
 
@@ -216,7 +220,14 @@ func (s *Store) heldSecrets() *nodev1.HeldSecrets {
 			Name: key.name, SpiffeId: key.reader, VersionId: key.versionID, Version: key.version, Place: key.place,
 			Count: counts[key],
 		}
-		size += secretcopy.HeldBytes(h.Name, h.SpiffeId, h.VersionId)
+		bytes := secretcopy.HeldBytes(h.Name, h.SpiffeId, h.VersionId)
+
+		// Callers without an identity come first. They must not make the report incomplete, which would hold up every
+		// rotation.
+		if h.SpiffeId == "" && size+bytes > unidentifiedBytes {
+			continue
+		}
+		size += bytes
 		if size > secretcopy.MaxHeldBytes {
 			out.Truncated = true
 			break
@@ -231,12 +242,16 @@ func (s *Store) countHeld() map[heldKey]uint32 {
 	defer s.mu.Unlock()
 	counts := map[heldKey]uint32{}
 	for k := range s.keepers {
+		id := ""
+		if len(k.caller.ids) > 0 {
+			id = k.caller.ids[0]
+		}
 		for _, h := range k.held {
 			// The reader is remembered, because the entry forgets it when the program loses its access.
 			if e := s.entries[entryKey{workload: k.caller.key, name: h.Name}]; e != nil && e.grant.reader != "" {
 				h.SpiffeId = e.grant.reader
 			}
-			counts[heldKey{h.Name, cmp.Or(h.SpiffeId, k.caller.ids[0]), h.VersionId, h.Version, h.Place}]++
+			counts[heldKey{h.Name, cmp.Or(h.SpiffeId, id), h.VersionId, h.Version, h.Place}]++
 		}
 	}
 	for name, entries := range s.followed {

@@ -177,3 +177,36 @@ func TestHold(t *testing.T) {
 		t.Errorf("when the agent stops: %v, want Unavailable", err)
 	}
 }
+
+func TestHoldWithoutIdentity(t *testing.T) {
+	dir := must(os.MkdirTemp("", "s")) // short enough for a socket
+	defer os.RemoveAll(dir)
+	store := New(unidentified{err: identity.ErrDenied}, slog.New(slog.DiscardHandler))
+	sockets := must(workloadapi.New(workloadapi.Config{Path: filepath.Join(dir, "a"), Source: steady{}, Pod: as("w")}))
+	Register(sockets, store)
+	go sockets.Run(t.Context())
+	conn := must(grpc.NewClient(sockets.Address(), grpc.WithTransportCredentials(insecure.NewCredentials())))
+	defer conn.Close()
+
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "workload.spiffe.io", "true")
+	stream := must(secretv1.NewSecretsClient(conn).Hold(ctx))
+	claim := &nodev1.HeldSecret{Name: "a", VersionId: "one", SpiffeId: "spiffe://example.org/other"}
+	_ = stream.Send(&secretv1.HoldRequest{Held: []*nodev1.HeldSecret{claim}})
+	must(stream.Recv())
+	if got := store.heldSecrets(); describeHeld(got) != "a=one PLACE_WATCH x1" || got.Held[0].SpiffeId != "" {
+		t.Errorf("the report is %v, want one copy of a, without an ID", got)
+	}
+
+	stranger, workload := &keeper{}, &keeper{caller: caller{ids: []string{"web"}}}
+	for i := range secretcopy.MaxHeldBytes / secretcopy.HeldBytes("", "", "") {
+		stranger.held = append(stranger.held, &nodev1.HeldSecret{Name: "b", Version: uint64(i)})
+	}
+	workload.held = []*nodev1.HeldSecret{{Name: "c"}}
+	store.addKeeper(stranger)
+	store.addKeeper(workload)
+	got := store.heldSecrets()
+	if last := got.Held[len(got.Held)-1]; got.Truncated || last.SpiffeId != "web" {
+		t.Errorf("beside a stranger's claims, truncated = %v and the last holder is %v, want false and web",
+			got.Truncated, last)
+	}
+}

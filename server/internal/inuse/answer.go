@@ -121,6 +121,9 @@ func (s *Service) addSecrets(ctx context.Context, out *answer, wanted selection)
 	// A program reads a secret once and may then hold it for months, so a secret that is held counts as used now.
 	uses, now := s.cfg.Worked.Successes(worked.Secret), s.cfg.Now()
 	for _, held := range s.cfg.HeldSecrets() {
+		if held.SpiffeId == "" { // a holder without an identity has no access to lose
+			continue
+		}
 		uses[worked.Use{Kind: worked.Secret, By: held.SpiffeId, Of: held.Name}] = worked.Success{Allowed: now}
 	}
 

@@ -27,6 +27,9 @@ const (
 	// maxSilent bounds the sentences about agents.
 	maxSilent = 20
 
+	// noIdentity names a holder that had lost its identity before its agent started.
+	noIdentity = "(no identity)"
+
 	whyAbsent = "is not connected or too old to report its holders. If its machine is gone, evict the agent"
 )
 
@@ -187,7 +190,10 @@ func (j *judge) join(to holdings, r *memberv1.AgentHoldings) {
 // Only readers learn a version's ID, so one that has lost its access since still counts.
 func (j *judge) isCredible(h *nodev1.HeldSecret) bool {
 	_, known := j.version(h.VersionId)
-	return known || j.state.DecideSecret([]string{h.SpiffeId}, j.name, secret.Read).Allowed
+	if known || h.SpiffeId == "" {
+		return known
+	}
+	return j.state.DecideSecret([]string{h.SpiffeId}, j.name, secret.Read).Allowed
 }
 
 // version goes by the ID, because the numbers begin again when a secret is destroyed and stored anew.
@@ -205,8 +211,8 @@ func (j *judge) version(id string) (number uint64, known bool) {
 func (j *judge) holder(via string, h *nodev1.HeldSecret) *adminv1.SecretHolder {
 	number, known := j.version(h.VersionId)
 	row := &adminv1.SecretHolder{
-		Id: rpc.ShortText(h.SpiffeId), Via: via, State: secretcopy.Old, Version: cmp.Or(number, h.Version),
-		Place: placeNames[h.Place], Count: h.Count,
+		Id: cmp.Or(rpc.ShortText(h.SpiffeId), noIdentity), Via: via, State: secretcopy.Old,
+		Version: cmp.Or(number, h.Version), Place: placeNames[h.Place], Count: h.Count,
 	}
 	if h.VersionId == "" {
 		row.State = secretcopy.Unknown

@@ -121,6 +121,10 @@ func TestHolders(t *testing.T) {
 		"the same number of an earlier secret": {reports: reports{open(remade)}, want: "web old 3 x1"},
 		"a holder that has lost its access":    {reports: reports{open(has("job", "two"))}, want: "job old 2 x1"},
 		"a workload that never had the secret": {reports: reports{open(has("job", "guessed"))}},
+		"a holder that has lost its identity": {
+			reports: reports{open(has("", "two"))}, want: "(no identity) old 2 x1",
+		},
+		"a stranger without an identity": {reports: reports{open(has("", "guessed"), has("", ""))}},
 		"an exec that does not tell": {
 			reports: reports{open(has("web", ""))}, want: "web unknown 0 x1", silent: "does not report which version",
 		},
