@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
@@ -60,8 +61,9 @@ func (f *Audit) Query(ctx context.Context, q audit.Query, yield func([]byte) err
 // Newest finds nothing. Tests of it use the real log.
 func (f *Audit) Newest(context.Context, audit.Back) (audit.Found, error) { return audit.Found{}, nil }
 
-// Activity, Head and Holds answer as a log without files does.
+// Activity, ActivitySince, Head and Holds answer as a log without files does.
 func (f *Audit) Activity() []audit.Minute                         { return nil }
+func (f *Audit) ActivitySince() time.Time                         { return time.Time{} }
 func (f *Audit) Head() (anchor.Head, <-chan struct{})             { return anchor.Head{}, nil }
 func (f *Audit) Holds(context.Context, anchor.Head) (bool, error) { return false, nil }
 
