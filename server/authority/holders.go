@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -183,7 +182,9 @@ func countAgents(all []holders.Status, named int) (out []holders.Status) {
 		}
 	}
 	for _, h := range groups {
-		h.Name = fmt.Sprintf("(%d of them)", counts[h]) // the command line parses this
+		n := counts[h]
+		h.Group, h.Agents = true, n
+		h.Name = fmt.Sprintf("(%d of them)", n) // the commands of 0.10.0 parse this
 		out = append(out, h)
 	}
 	return out
@@ -250,7 +251,7 @@ func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
 // placeOfHolder makes a holder's record the subject of a finding, if it has one.
 func placeOfHolder(h holders.Holder) place.Place {
 	text := string(h.Kind) + " " + h.Name
-	if strings.HasPrefix(h.Name, "(") { // a group, such as "(3 of them)"
+	if h.Group {
 		return place.General(text)
 	}
 	switch h.Kind {
@@ -262,8 +263,10 @@ func placeOfHolder(h holders.Holder) place.Place {
 		return place.ACMEAccount(h.Name)
 	case holders.Partner:
 		return place.Federation(h.Name).Called(text)
-	case holders.Pin, holders.Pods:
-		return place.KubeCluster(h.Name).Called(text)
+	case holders.Pin:
+		return place.KubeCluster(h.Name).Part("pin of")
+	case holders.Pods:
+		return place.KubeCluster(h.Name).Part("pods of")
 	}
 	return place.General(text)
 }

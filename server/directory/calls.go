@@ -283,14 +283,13 @@ func (s *Service) examineImports(ctx context.Context, x *checkup.Report) {
 	for _, name := range slices.SortedFunc(maps.Keys(broken), func(a, b importName) int {
 		return cmp.Or(strings.Compare(a.cluster, b.cluster), strings.Compare(a.String(), b.String()))
 	}) {
-		where := fmt.Sprintf("import %s in kube cluster %s", name.Service, name.cluster)
 		var link cause.Link
 		if h := all[name]; h.unwatched != "" && broken[name] == h.fault { // failed calls are a problem of their own
 			link = cause.EffectOf(place.KubeCluster(h.unwatched).String())
 		}
 		x.Put(finding.Finding{
 			Severity: checkup.Warning,
-			Subject:  place.KubeCluster(name.cluster).Called(where),
+			Subject:  place.KubeCluster(name.cluster).Part(fmt.Sprintf("import %s in", name.Service)),
 			Problem:  broken[name].Cause,
 			Remedy:   broken[name].Cure,
 			Cause:    link,

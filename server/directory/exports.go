@@ -93,10 +93,9 @@ func (v *view) examineGateway(x *checkup.Report) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	if s := v.gatewayService(); s != nil && s.fault != "" {
-		where := fmt.Sprintf("gateway %s in kube cluster %s", s.Service, v.cluster)
 		x.Put(finding.Finding{
 			Severity: checkup.Warning,
-			Subject:  place.KubeCluster(v.cluster).Called(where),
+			Subject:  place.KubeCluster(v.cluster).Part(fmt.Sprintf("gateway %s in", s.Service)),
 			Problem:  s.fault,
 			Remedy: "correct the annotation. Until then, other clusters cannot discover this gateway's address for " +
 				"their imports",

@@ -37,7 +37,7 @@ func (s *Service) examineKernels(x *checkup.Report, views map[string]*lease) {
 		inUse := cluster == s.cfg.MeshCluster || (l != nil && len(l.meshNamespaces("")) > 0)
 		for _, lacks := range slices.Sorted(maps.Keys(nodes[cluster])) {
 			const cure = "add the kernel modules or use another node image, and restart the agents on those nodes"
-			where := place.KubeCluster(cluster).Called(nodesText(nodes[cluster][lacks]) + " of kube cluster " + cluster)
+			where := place.KubeCluster(cluster).Part(nodesText(nodes[cluster][lacks]) + " of")
 			switch fatal := lacks&kernel.Required != 0; {
 			case inUse && fatal:
 				x.Put(finding.Finding{

@@ -78,10 +78,9 @@ func (v *view) examineStrict(x *checkup.Report) {
 		if len(pods) == 0 {
 			continue
 		}
-		where := "namespace " + name + " of kube cluster " + v.cluster
 		x.Put(finding.Finding{
 			Severity: checkup.Warning,
-			Subject:  place.KubeCluster(v.cluster).Called(where),
+			Subject:  place.KubeCluster(v.cluster).Part("namespace " + name + " of"),
 			Problem: fmt.Sprintf("the namespace is in strict mode, but %s no proxy (such as %s). A pod without a "+
 				"proxy accepts plaintext from anybody, and intentions do not protect it",
 				prose.Count(len(pods), "running pod has", "running pods have"),

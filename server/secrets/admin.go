@@ -14,6 +14,7 @@ import (
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/secretexpiry"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/write"
@@ -128,6 +129,12 @@ func (s *Service) DestroySecret(ctx context.Context,
 		return nil, err
 	}
 	_, err := s.cfg.State.DestroySecret(ctx, req.Name, req.Version, "")
+	if errors.Is(err, identity.ErrNotFound) {
+		// An error that the leader has sent back has lost its code, so ask this member what is missing.
+		if _, missing := s.cfg.State.Secret(req.Name); errors.Is(missing, errcode.ErrNoSecret) {
+			err = missing
+		}
+	}
 	if errors.Is(err, identity.ErrNotFound) && req.Version == 0 {
 		err = s.cfg.Copies.Destroy(ctx, req.Name, err)
 	}

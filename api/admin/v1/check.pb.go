@@ -255,6 +255,7 @@ type Finding struct {
 	Command       string                 `protobuf:"bytes,6,opt,name=command,proto3" json:"command,omitempty"` // the next command to type, if it is special to this finding
 	Subject       *Finding_Subject       `protobuf:"bytes,7,opt,name=subject,proto3" json:"subject,omitempty"`
 	Cause         *Finding_Cause         `protobuf:"bytes,8,opt,name=cause,proto3" json:"cause,omitempty"`
+	Label         string                 `protobuf:"bytes,9,opt,name=label,proto3" json:"label,omitempty"` // what people are shown instead of where, whose words cannot change; empty: the same as where
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -343,6 +344,13 @@ func (x *Finding) GetCause() *Finding_Cause {
 		return x.Cause
 	}
 	return nil
+}
+
+func (x *Finding) GetLabel() string {
+	if x != nil {
+		return x.Label
+	}
+	return ""
 }
 
 type ClockRequest struct {
@@ -561,7 +569,7 @@ const file_api_admin_v1_check_proto_rawDesc = "" +
 	"\flast_success\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\vlastSuccess\x12?\n" +
 	"\rfailing_since\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\ffailingSince\x12\x18\n" +
 	"\alasting\x18\b \x01(\bR\alasting\x12\x14\n" +
-	"\x05check\x18\t \x01(\tR\x05check\"\x83\x03\n" +
+	"\x05check\x18\t \x01(\tR\x05check\"\x99\x03\n" +
 	"\aFinding\x12\x1a\n" +
 	"\bseverity\x18\x01 \x01(\tR\bseverity\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\tR\x05check\x12\x14\n" +
@@ -570,7 +578,8 @@ const file_api_admin_v1_check_proto_rawDesc = "" +
 	"\x04todo\x18\x05 \x01(\tR\x04todo\x12\x18\n" +
 	"\acommand\x18\x06 \x01(\tR\acommand\x12?\n" +
 	"\asubject\x18\a \x01(\v2%.countersign.admin.v1.Finding.SubjectR\asubject\x129\n" +
-	"\x05cause\x18\b \x01(\v2#.countersign.admin.v1.Finding.CauseR\x05cause\x1aC\n" +
+	"\x05cause\x18\b \x01(\v2#.countersign.admin.v1.Finding.CauseR\x05cause\x12\x14\n" +
+	"\x05label\x18\t \x01(\tR\x05label\x1aC\n" +
 	"\aSubject\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +

@@ -517,6 +517,8 @@ type TrustHolder struct {
 	Why           string                 `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`
 	Todo          string                 `protobuf:"bytes,5,opt,name=todo,proto3" json:"todo,omitempty"`                            // empty: nothing
 	AgentName     string                 `protobuf:"bytes,6,opt,name=agent_name,json=agentName,proto3" json:"agent_name,omitempty"` // as in Gate.Waiting
+	Agents        uint32                 `protobuf:"varint,7,opt,name=agents,proto3" json:"agents,omitempty"`                       // how many agents it stands for; 0 for the other kinds
+	Group         bool                   `protobuf:"varint,8,opt,name=group,proto3" json:"group,omitempty"`                         // name only describes it, and is not the name of a record
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -591,6 +593,20 @@ func (x *TrustHolder) GetAgentName() string {
 		return x.AgentName
 	}
 	return ""
+}
+
+func (x *TrustHolder) GetAgents() uint32 {
+	if x != nil {
+		return x.Agents
+	}
+	return 0
+}
+
+func (x *TrustHolder) GetGroup() bool {
+	if x != nil {
+		return x.Group
+	}
+	return false
 }
 
 // Gate is who a step waits for.
@@ -1080,7 +1096,7 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\aproblem\x18\f \x01(\tR\aproblem\x12\x17\n" +
 	"\adry_run\x18\r \x01(\bR\x06dryRun\x12\x14\n" +
 	"\x05taint\x18\x0e \x01(\bR\x05taint\x12;\n" +
-	"\aholders\x18\x0f \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders\"\x90\x01\n" +
+	"\aholders\x18\x0f \x03(\v2!.countersign.admin.v1.TrustHolderR\aholders\"\xbe\x01\n" +
 	"\vTrustHolder\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -1088,7 +1104,9 @@ const file_api_admin_v1_trust_proto_rawDesc = "" +
 	"\x03why\x18\x04 \x01(\tR\x03why\x12\x12\n" +
 	"\x04todo\x18\x05 \x01(\tR\x04todo\x12\x1d\n" +
 	"\n" +
-	"agent_name\x18\x06 \x01(\tR\tagentName\"\xb9\x02\n" +
+	"agent_name\x18\x06 \x01(\tR\tagentName\x12\x16\n" +
+	"\x06agents\x18\a \x01(\rR\x06agents\x12\x14\n" +
+	"\x05group\x18\b \x01(\bR\x05group\"\xb9\x02\n" +
 	"\x04Gate\x12\x14\n" +
 	"\x05ready\x18\x01 \x01(\rR\x05ready\x12\x14\n" +
 	"\x05total\x18\x02 \x01(\rR\x05total\x12\x14\n" +

@@ -240,9 +240,12 @@ func TestRotationTable(t *testing.T) {
 	}
 	r.Gate.Svids, r.Gate.More = 9, 2
 	r.Holders = []*adminv1.TrustHolder{
-		{Kind: "agent", Name: "(2 of them)", State: "has it"},
-		{Kind: "agent", Name: "(1 of them)", State: "not yet"},
-		{Kind: "agent", Name: "db-1", State: "cannot know", Todo: "use the pin from: `countersign bundle show`"},
+		{Kind: "agent", Name: "(2 of them)", Group: true, Agents: 2, State: "has it"},
+		{Kind: "agent", Name: "(1 of them)", Group: true, Agents: 1, State: "not yet"},
+		{
+			Kind: "agent", Name: "db-1", Agents: 1, State: "cannot know",
+			Todo: "use the pin from: `countersign bundle show`",
+		},
 	}
 	var rows []string
 	for _, row := range rotationTable(r, at.AsTime().Add(time.Minute)).Rows {

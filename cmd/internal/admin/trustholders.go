@@ -27,20 +27,9 @@ var (
 	}
 )
 
-// agentsIn returns how many agents a holder stands for. For a group, members send a count in the place of the name.
-func agentsIn(h *adminv1.TrustHolder) (n int, group bool) {
-	if h.Kind != "agent" {
-		return 0, false
-	}
-	if _, err := fmt.Sscanf(h.Name, "(%d of them)", &n); err != nil {
-		return 1, false
-	}
-	return n, true
-}
-
 func holderName(h *adminv1.TrustHolder) string {
-	if n, group := agentsIn(h); group {
-		return prose.Count(n, "agent", "agents")
+	if h.Group && h.Agents > 0 {
+		return prose.Count(h.Agents, "agent", "agents")
 	}
 	return cmp.Or(holderKinds[h.Kind], h.Kind) + " " + cmp.Or(h.AgentName, h.Name)
 }
@@ -48,12 +37,11 @@ func holderName(h *adminv1.TrustHolder) string {
 // holderRows counts the agents that a change has reached. It adds a row for every other holder of our roots, and more
 // if there is something to do about it.
 func holderRows(all []*adminv1.TrustHolder) (rows [][]string) {
-	agents, updated := 0, 0
+	var agents, updated uint32
 	for _, h := range all {
-		n, _ := agentsIn(h)
-		agents += n
-		if n > 0 && h.State == holderUpdated {
-			updated += n
+		agents += h.Agents
+		if h.Agents > 0 && h.State == holderUpdated {
+			updated += h.Agents
 			continue
 		}
 		who := holderName(h)

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"regexp"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -14,6 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/internal/text/errtext"
@@ -172,8 +172,7 @@ func strict(c *cobra.Command) {
 // AdviseMissingSecret adds a next step to the error for a secret that does not exist, and returns other errors as they
 // are. That error cannot change at its source, because released programs match it.
 func AdviseMissingSecret(err error, program string) error {
-	if !errors.Is(err, identity.ErrNotFound) ||
-		!regexp.MustCompile(`not found: secret \S+( \(request ID \S+\))?$`).MatchString(err.Error()) {
+	if !errors.Is(err, errcode.ErrNoSecret) {
 		return err
 	}
 	return fmt.Errorf("%w. To list the secrets, run: `%s secret list`", err, program)

@@ -27,7 +27,8 @@ type Finding struct {
 // ToWire returns the finding as a member sends it for the named check.
 func (f Finding) ToWire(check string) *adminv1.Finding {
 	out := &adminv1.Finding{
-		Severity: f.Severity, Check: check, Where: f.Subject.String(), Subject: f.Subject.Subject(),
+		Severity: f.Severity, Check: check,
+		Where: f.Subject.String(), Label: f.Subject.Label(), Subject: f.Subject.Subject(),
 		What: errtext.OnePrefix(f.Problem), Todo: f.Remedy, Command: f.Command,
 	}
 	if f.Cause != (cause.Link{}) {

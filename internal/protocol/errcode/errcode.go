@@ -26,6 +26,8 @@ var (
 	ErrKubeOverloaded = errors.New("there are too many requests for the Kubernetes API server")
 	// ErrSideEffect refuses a change with a side effect such as opening access, until the caller accepts it by name.
 	ErrSideEffect = errors.New("nothing was changed, because the change would have a harmful side effect")
+	// ErrNoSecret tells a secret that does not exist from a version that is missing or has expired. All are not found.
+	ErrNoSecret = errors.New("the secret does not exist")
 )
 
 // table gives each error its code, which must never change.
@@ -40,6 +42,7 @@ var table = []struct {
 	{ErrKubeOverloaded, "kube_overloaded"},
 	{ErrKubeUnreachable, "kube_unreachable"},
 	{ErrSideEffect, "side_effect"},
+	{ErrNoSecret, "no_secret"},
 }
 
 // Of returns the code to send with an error, or "" if it has none.
@@ -69,6 +72,11 @@ func Received(code, message string) error {
 		}
 	}
 	return &received{message, nil}
+}
+
+// Mark returns an error with the text and the causes of err that also has the code of sentinel.
+func Mark(err, sentinel error) error {
+	return &received{err.Error(), errors.Join(err, sentinel)}
 }
 
 // Flatten returns an error with the same text and code that wraps nothing else. Use it with %w instead of %v where the

@@ -15,6 +15,7 @@ func TestCodeDecides(t *testing.T) {
 		"kube_unreachable":    ErrKubeUnreachable,
 		"kube_overloaded":     ErrKubeOverloaded,
 		"side_effect":         ErrSideEffect,
+		"no_secret":           ErrNoSecret,
 	} {
 		if got := Of(fmt.Errorf("calling: %w", want)); got != code {
 			t.Errorf("Of(%v) = %q, want %q", want, got, code)

@@ -52,7 +52,7 @@ var Managed = Text{
 
 // NoSecret must be followed by the secret's name, and by nothing else.
 var NoSecret = Text{
-	"not found: secret ", Equals, "the command line, also of this release",
+	"not found: secret ", Equals, "the command line",
 	"it does not say how to list the secrets",
 }
 

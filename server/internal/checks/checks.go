@@ -88,7 +88,7 @@ var agentID = regexp.MustCompile(`spiffe://[\w.-]+/` + identity.ReservedPath + `
 
 // hideAgents removes the agents' IDs from a finding for a scoped admin, so that no check's author has to think of it.
 func hideAgents(f *adminv1.Finding) {
-	for _, text := range []*string{&f.Where, &f.What, &f.Todo} {
+	for _, text := range []*string{&f.Where, &f.Label, &f.What, &f.Todo} {
 		*text = agentID.ReplaceAllLiteralString(*text, "(name hidden)")
 	}
 	if agentID.MatchString(f.Command) {

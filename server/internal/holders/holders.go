@@ -39,6 +39,10 @@ const (
 type Holder struct {
 	Kind Kind
 	Name string
+	// Group says that Name only describes the holder, in brackets, and is not the name of a record.
+	Group bool
+	// Agents is the size of a group of agents.
+	Agents int
 	// FetchTime is how long it needs to fetch a new key; 0: it does not poll.
 	FetchTime time.Duration
 
@@ -173,7 +177,8 @@ func (l *List) partners() (all []Holder) {
 	}
 	if url := cmp.Or(l.Endpoints[identity.ProfileSPIFFE], l.Endpoints[identity.ProfileWeb]); url != "" {
 		all = append(all, Holder{
-			Kind: Partner, Name: "(any other reader of " + url + ")", FetchTime: fetchTime, unlisted: true,
+			Kind: Partner, Name: "(any other reader of " + url + ")", Group: true, FetchTime: fetchTime,
+			unlisted: true,
 		})
 	}
 	return all
@@ -203,8 +208,14 @@ func (l *List) OfRevocation() (all []Status) {
 // ToWire converts statuses for the admin API.
 func ToWire(all []Status) (out []*adminv1.TrustHolder) {
 	for _, s := range all {
+		agents := s.Agents
+		if s.Kind == Agent && !s.Group {
+			agents = 1
+		}
+
 		out = append(out, &adminv1.TrustHolder{
 			Kind: string(s.Kind), Name: s.Name, State: string(s.State), Why: s.Why, Todo: s.Todo,
+			Group: s.Group, Agents: uint32(agents),
 		})
 	}
 	return out

@@ -52,7 +52,7 @@ func signedByCluster(a identity.Authority) bool { return strings.HasPrefix(a.Ups
 // Upstream returns the upstream cluster, if there is one.
 func (l *List) Upstream() (Holder, bool) {
 	exists := l.Foreign != nil && HasUpstreamCluster(l.Foreign(), l.Records.Authorities())
-	return Holder{Kind: Upstream, Name: "(" + UpstreamParty + ")"}, exists
+	return Holder{Kind: Upstream, Name: "(" + UpstreamParty + ")", Group: true}, exists
 }
 
 // judgeUpstream judges the upstream cluster, which also stands for its other downstream clusters.

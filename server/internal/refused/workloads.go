@@ -127,7 +127,7 @@ func withoutIdentity(r refusal, limited bool) finding.Finding {
 func describeWorkload(r refusal, limited bool) (where place.Place, who string) {
 	if cluster := origin.Value(r.selectors, "k8s:cluster"); cluster != "" {
 		namespace := origin.Value(r.selectors, "k8s:ns")
-		where = place.KubeCluster(cluster).Called("namespace " + namespace + " in kube cluster " + cluster)
+		where = place.KubeCluster(cluster).Part("namespace " + namespace + " in")
 		if r.detail == "" {
 			return where, "a pod"
 		}

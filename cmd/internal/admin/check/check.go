@@ -52,6 +52,7 @@ type Finding struct {
 	Command  string  `json:"command"` // empty if none helps, as when a file must be edited
 	Subject  Subject `json:"subject,omitzero"`
 
+	label     string // as in the member's answer
 	kind, key string // of its cause
 }
 
@@ -106,6 +107,7 @@ func (r *Report) merge(all []*adminv1.Finding) {
 			Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo,
 			Command: commandFor(f.Check, f.Command),
 			Subject: Subject{about.GetKind(), about.GetKey(), about.GetName()},
+			label:   f.Label,
 			kind:    f.Cause.GetKind(), key: f.Cause.GetKey(),
 		}
 		if !slices.Contains(known, found) {

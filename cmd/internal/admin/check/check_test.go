@@ -7,6 +7,8 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/internal/checks/finding"
+	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/subject"
 )
 
@@ -37,18 +39,18 @@ func TestFindingOfCommandAndMemberIsListedOnce(t *testing.T) {
 	}
 	var r Report
 	r.merge([]*adminv1.Finding{file("a")})
-	west := &adminv1.Finding{
-		Check: "mesh", Where: "kube cluster west", Subject: subject.New(subject.KubeCluster, "west"),
-	}
+	west := finding.Finding{Subject: place.KubeCluster("west").Part("namespace shop of")}.ToWire("mesh")
 	r.merge([]*adminv1.Finding{file("a"), file("b"), west})
 	var shown []string
 	for _, p := range r.Problems() {
 		shown = append(shown, p.Where)
 	}
-	if want := []string{"/kek on member a, member b", "Kubernetes cluster west"}; !slices.Equal(shown, want) {
+	want := []string{"/kek on member a, member b", "namespace shop of Kubernetes cluster west"}
+	if !slices.Equal(shown, want) {
 		t.Errorf("people see %q, want %q", shown, want)
 	}
-	if len(r.Findings) != 3 || r.Findings[0].Where != "/kek" || r.Findings[2].Where != "kube cluster west" {
+	const forScripts = "namespace shop of kube cluster west"
+	if len(r.Findings) != 3 || r.Findings[0].Where != "/kek" || r.Findings[2].Where != forScripts {
 		t.Errorf("scripts see %v, want three findings with the places that were sent", r.Findings)
 	}
 }

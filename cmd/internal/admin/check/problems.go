@@ -1,7 +1,7 @@
 package check
 
 import (
-	"strings"
+	"cmp"
 
 	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/subject"
@@ -59,11 +59,8 @@ func headOf(all []Finding, i int) int {
 func mergeMembers(all []Finding) (merged []Finding) {
 	index := map[Finding]int{} // by the finding without its member
 	for _, f := range all {
-		if f.Subject.Name != "" {
-			f.Where = strings.Replace(f.Where, f.Subject.Key, f.Subject.Name, 1)
-		}
+		f.Where = f.placeForPeople()
 		if f.Subject.Kind != subject.Member {
-			f.Where = strings.Replace(f.Where, "kube cluster ", "Kubernetes cluster ", 1)
 			merged = append(merged, f)
 			continue
 		}
@@ -82,4 +79,12 @@ func mergeMembers(all []Finding) (merged []Finding) {
 		merged = append(merged, f)
 	}
 	return merged
+}
+
+// placeForPeople calls an agent by its name if it has one of its own, because its ID may be random.
+func (f Finding) placeForPeople() string {
+	if f.Subject.Kind == subject.Agent && f.Subject.Name != "" {
+		return "agent " + f.Subject.Name
+	}
+	return cmp.Or(f.label, f.Where)
 }
