@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
@@ -14,7 +13,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/text/shellword"
 )
 
@@ -171,7 +169,7 @@ An empty value, as in --ip '', removes the DNS names, the addresses or the commo
 			if warn(cmd, x.Warnings...); x.ManagedBy != "" {
 				warn(cmd, "the account is managed by "+x.ManagedBy+", which may undo this change")
 			}
-			return a.out.Print(cmd.OutOrStdout(), x, func() cli.Table { return acmeRules(x) })
+			return a.out.Print(cmd.OutOrStdout(), x, func() cli.Table { return describeAccount(x) })
 		})
 	}
 	return cmd
@@ -244,7 +242,7 @@ func (a *admin) acmeShow() *cobra.Command {
 					return err
 				}
 				warn(cmd, x.Warnings...)
-				return a.out.Print(cmd.OutOrStdout(), x, func() cli.Table { return acmeDetails(x) })
+				return a.out.Print(cmd.OutOrStdout(), x, func() cli.Table { return describeAccount(x) })
 			})
 		},
 	}
@@ -270,36 +268,33 @@ func acmeClients(x *adminv1.ACMEAccount) string {
 	return fmt.Sprintf("%d of %d", x.ClientCount, x.MaxClients)
 }
 
-func acmeRules(x *adminv1.ACMEAccount) cli.Table {
+func describeAccount(x *adminv1.ACMEAccount) cli.Table {
 	key := "no usable key. To create one, run: `countersign acme account rekey " + shellword.Quote(x.Name) + " " +
 		"--keep-clients`"
 	if x.KeyUsable {
 		key = "usable by a new client"
 	}
-	return cli.Table{Names: []string{x.Name}, Labels: true, Advice: []string{"binding key"}, Rows: [][]string{
-		{"name", x.Name}, {"SPIFFE ID", x.SpiffeId}, {"DNS names", orDash(strings.Join(x.DnsNames, " "))},
-		{"IP addresses", orDash(strings.Join(x.IpAddresses, " "))}, {"common name", orDash(x.CommonName)},
-		{"challenges", strings.Join(x.Challenges, " ")}, {"TTL", typed.Format(x.Ttl.AsDuration())},
-		{"managed by", orDash(x.ManagedBy)}, {"binding key", key}, {"clients", acmeClients(x)},
-	}}
-}
 
-func acmeDetails(x *adminv1.ACMEAccount) cli.Table {
-	t := acmeRules(x)
+	var clients, certificates []string
 	for _, c := range x.Clients {
-		text := x.Name + "_" + c.Id + ", joined " + c.JoinedAt.AsTime().Format(time.RFC3339)
-		if c.Deactivated || c.Silent {
-			text += ", " + acmeClientState(c)
-		}
-		t.Rows = append(t.Rows, []string{"client", text})
+		clients = append(clients, cli.Inline(describeACMEClient(c).Rows))
 	}
 	for _, c := range x.Certificates {
-		text := fmt.Sprintf("%s, expires %s (client %.8s, authority %.8s)", c.DnsName,
-			c.NotAfter.AsTime().Format(time.RFC3339), c.Client, c.Authority)
+		text := fmt.Sprintf("%s, issued %s, expires %s (client %.8s, authority %.8s)",
+			c.DnsName, timeCell(c.IssuedAt), timeCell(c.NotAfter), c.Client, c.Authority)
 		if c.Overdue {
 			text += ", NOT RENEWED"
 		}
-		t.Rows = append(t.Rows, []string{"certificate", text})
+		certificates = append(certificates, text)
 	}
+
+	t := cli.Describe(x.Name, x, cli.Words{
+		"key_usable":   cli.Row("binding key", key),
+		"client_count": cli.Row("clients", acmeClients(x)),
+		"max_clients":  nil,
+		"clients":      cli.Row("client", clients...),
+		"certificates": cli.Row("certificate", certificates...),
+	})
+	t.Advice = []string{"binding key"}
 	return t
 }

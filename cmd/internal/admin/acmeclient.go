@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -59,6 +60,15 @@ func acmeClientState(c *adminv1.ACMEAccount_Client) string {
 	return "active"
 }
 
+func describeACMEClient(c *adminv1.ACMEAccount_Client) cli.Table {
+	return cli.Describe(c.Name, c, cli.Words{
+		"id":          slices.Concat(cli.Row("name", c.Name), cli.Row("state", acmeClientState(c))),
+		"name":        nil,
+		"deactivated": nil,
+		"silent":      nil,
+	})
+}
+
 func (a *admin) acmeClientList() *cobra.Command {
 	return a.declare(&cobra.Command{
 		Use: "list [ACCOUNT]", Short: "List the clients of one account, or of all", Args: cobra.MaximumNArgs(1),
@@ -77,6 +87,7 @@ registers. Deactivated clients do not count towards the account's limit.`,
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 					t := cli.Table{Header: []string{"NAME", "STATE", "JOINED", "SEEN"}}
+					t.Describe = func(i int) cli.Table { return describeACMEClient(res.Clients[i]) }
 					for _, x := range res.Clients {
 						seen := ""
 						if x.SeenAt != nil {

@@ -20,9 +20,11 @@ import (
 func (a *admin) printBinding(cmd *cobra.Command, b *adminv1.ACMEBinding) error {
 	warn(cmd, append(b.Warnings, b.Account.GetWarnings()...)...)
 	err := a.out.Print(cmd.OutOrStdout(), b, func() cli.Table {
-		return cli.Table{Names: []string{b.Account.GetName()}, Labels: true, Rows: [][]string{
+		t := describeAccount(b.Account)
+		t.Rows = append(t.Rows, [][]string{
 			{"directory", orDash(b.Directory)}, {"key ID", b.KeyId}, {"HMAC key", b.HmacKey},
-		}}
+		}...)
+		return t
 	})
 	if err != nil || a.out.String() != "table" {
 		return err

@@ -44,7 +44,8 @@ The other commands take a name in place of the ID, unless several agents have it
 						break
 					}
 				}
-				return a.printAgents(cmd, all, all.Agents...)
+				warnOfUnknownState(cmd, all.Agents...)
+				return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return agentTable(all.Agents...) })
 			})
 		},
 	}, behaviour{filters: &filters{bySelector: true, unknown: unknownAgent}})
@@ -58,7 +59,8 @@ The other commands take a name in place of the ID, unless several agents have it
 				if err != nil {
 					return err
 				}
-				return a.printAgents(cmd, res, res)
+				warnOfUnknownState(cmd, res)
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeAgent(res) })
 			})
 		},
 	}, behaviour{agentName: true, shortNames: agentNames()})
@@ -134,14 +136,21 @@ eviction, the workloads keep running.`,
 	return cmd
 }
 
-// printAgents prints an answer, and says why the state of any of its agents is unknown.
-func (a *admin) printAgents(cmd *cobra.Command, answer any, agents ...*adminv1.Agent) error {
+// warnOfUnknownState says why the state of any of the agents is unknown.
+func warnOfUnknownState(cmd *cobra.Command, agents ...*adminv1.Agent) {
 	if i := slices.IndexFunc(agents, func(g *adminv1.Agent) bool { return g.State == "unknown" }); i >= 0 {
 		cli.Messagef(cmd.ErrOrStderr(), "warning: member %s did not answer, so agents connected to it have the state "+
 			"unknown. To check the members, run: `countersign cluster status`",
 			strings.Join(agents[i].SilentMembers, ", "))
 	}
-	return a.out.Print(cmd.OutOrStdout(), answer, func() cli.Table { return agentTable(agents...) })
+}
+
+func describeAgent(g *adminv1.Agent) cli.Table {
+	return cli.Describe(g.Id, g, cli.Words{
+		"id":          slices.Concat(cli.Row("ID", g.Id), cli.Row("name", g.Name)),
+		"name":        nil,
+		"lasting_key": cli.Row("persistent key", g.LastingKey),
+	})
 }
 
 func agentTable(agents ...*adminv1.Agent) cli.Table {

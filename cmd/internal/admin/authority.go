@@ -35,6 +35,7 @@ func authorityCommand(a *admin) *cobra.Command {
 
 func authorityTable(res *adminv1.ListAuthoritiesResponse) cli.Table {
 	t := cli.Table{Header: []string{"ID", "KIND", "STATE", "UNTIL", "KEY", "UPSTREAM"}}
+	t.Describe = func(i int) cli.Table { return cli.Describe(res.Authorities[i].Id, res.Authorities[i], nil) }
 	for _, a := range res.Authorities {
 		key := a.Key
 		if a.SealTerm != 0 {

@@ -32,6 +32,7 @@ func clusterCommand(a *admin) *cobra.Command {
 				}
 				return a.out.Print(cmd.OutOrStdout(), res.Members, func() cli.Table {
 					t := cli.Table{Header: []string{"NAME", "ADDRESS", "ROLE"}}
+					t.Describe = func(i int) cli.Table { return describeMember(res.Members[i]) }
 					for _, m := range res.Members {
 						t.Rows = append(t.Rows, []string{m.Id, m.Address, role(m.Voter, m.Leader)})
 					}
@@ -174,6 +175,13 @@ the clock first.`,
 			})
 		},
 	}
+}
+
+func describeMember(m *adminv1.StatusResponse_MemberStatus) cli.Table {
+	return cli.Describe(m.Id, m, cli.Words{
+		"id":     cli.Row("name", m.Id),
+		"leader": cli.Row("role", role(m.Voter, m.Leader)),
+	})
 }
 
 func role(voter, leader bool) string {

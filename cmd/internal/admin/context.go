@@ -78,15 +78,23 @@ type listedContext struct {
 	ExpiresAt time.Time `json:"expires_at,omitzero"`
 }
 
+func (c *listedContext) session() string {
+	if c.ExpiresAt.Before(time.Now()) {
+		return "logged out"
+	}
+	return "until " + c.ExpiresAt.Format(time.RFC3339)
+}
+
 func (c *listedContext) row() []string {
-	mark, session := "", "until "+c.ExpiresAt.Format(time.RFC3339)
+	mark := ""
 	if c.Selected {
 		mark = "*"
 	}
-	if c.ExpiresAt.Before(time.Now()) {
-		session = "logged out"
-	}
-	return []string{c.Name, mark, strings.Join(c.Members, ","), c.Person, session}
+	return []string{c.Name, mark, strings.Join(c.Members, ","), c.Person, c.session()}
+}
+
+func (c *listedContext) describe() cli.Table {
+	return cli.Describe(c.Name, c, cli.Words{"expires_at": cli.Row("session", c.session())})
 }
 
 func contextList(a *admin) *cobra.Command {
@@ -113,6 +121,7 @@ func contextList(a *admin) *cobra.Command {
 				listed := listedContext{name, name == current, c.Members, c.Person, c.Expires().UTC()}
 				all, t.Rows = append(all, listed), append(t.Rows, listed.row())
 			}
+			t.Describe = func(i int) cli.Table { return all[i].describe() }
 			return a.out.Print(cmd.OutOrStdout(), map[string]any{"contexts": all}, func() cli.Table { return t })
 		},
 	}, behaviour{filters: &filters{}})

@@ -44,8 +44,25 @@ func (a *admin) showDatabase(cmd *cobra.Command, f databaseCall) error {
 			return err
 		}
 		warn(cmd, d.Warnings...)
-		return a.out.Print(cmd.OutOrStdout(), d, func() cli.Table { return databaseTable(d) })
+		return a.out.Print(cmd.OutOrStdout(), d, func() cli.Table { return describeDatabase(d) })
 	})
+}
+
+func describeDatabase(d *adminv1.Database) cli.Table {
+	t := cli.Describe(d.Name, d, cli.Words{
+		"user":   cli.Row("management account", d.User),
+		"ca":     cli.Row("CA", cli.Size([]byte(d.Ca))),
+		"no_tls": cli.Row("TLS", databaseTLS(d)),
+	})
+	t.Advice = []string{"trouble"}
+	return t
+}
+
+func databaseTLS(d *adminv1.Database) string {
+	if d.NoTls {
+		return "off"
+	}
+	return "verified"
 }
 
 func databaseTable(all ...*adminv1.Database) cli.Table {
@@ -55,21 +72,18 @@ func databaseTable(all ...*adminv1.Database) cli.Table {
 	}}
 	t.Advice = []string{"TROUBLE"}
 	for _, d := range all {
-		tls := "verified"
-		if d.NoTls {
-			tls = "off"
-		}
 		group := orDash(d.Group)
 		if d.GetActAsGroup() {
 			group += " (act-as-group)"
 		}
 		t.Rows = append(t.Rows, []string{
 			d.Name, orDash(d.Engine), orDash(d.Address), orDash(d.Database),
-			group, tls, (time.Duration(d.TtlSeconds) * time.Second).String(),
+			group, databaseTLS(d), (time.Duration(d.TtlSeconds) * time.Second).String(),
 			(time.Duration(max(d.MaxTtlSeconds, d.TtlSeconds)) * time.Second).String(),
 			strconv.Itoa(int(d.Leases)), timeCell(d.RotatedAt), d.State, orDash(d.Trouble),
 		})
 	}
+	t.Describe = func(i int) cli.Table { return describeDatabase(all[i]) }
 	return t
 }
 

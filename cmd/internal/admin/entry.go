@@ -137,7 +137,7 @@ func entryOutcome(e *adminv1.Entry, err error) (outcome, error) {
 	if err != nil {
 		return outcome{}, err
 	}
-	return outcome{value: e, warnings: &e.Warnings, table: func() cli.Table { return entryTable(e) }}, nil
+	return outcome{value: e, warnings: &e.Warnings, table: func() cli.Table { return describeEntry(e) }}, nil
 }
 
 func entryUpdate(a *admin) *cobra.Command {
@@ -288,10 +288,7 @@ func entryShow(a *admin) *cobra.Command {
 					return err
 				}
 				warn(cmd, forReader(res.Warnings, res.ManagedBy)...)
-				if res.ManagedBy != "" { // only the wide table says so
-					cli.Linef(cmd.ErrOrStderr(), "This entry is managed by %s", res.ManagedBy)
-				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return entryTable(res) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeEntry(res) })
 			})
 		},
 	}, behaviour{shortNames: entryNames()})
@@ -311,7 +308,7 @@ func entryDelete(a *admin) *cobra.Command {
 				}
 				c := adminv1.NewAdminClient(conn)
 				if a.confirms(cmd) {
-					a.confirm("Deleted entry %s", describeEntry(ctx, c, args[0]))
+					a.confirm("Deleted entry %s", nameEntry(ctx, c, args[0]))
 				}
 				return nothingReturned(c.DeleteEntry(ctx, req))
 			})
@@ -319,9 +316,9 @@ func entryDelete(a *admin) *cobra.Command {
 	}, behaviour{shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand})
 }
 
-// describeEntry adds the SPIFFE ID to an entry's ID if the member tells it promptly. The change that follows must not
+// nameEntry adds the SPIFFE ID to an entry's ID if the member tells it promptly. The change that follows must not
 // depend on this lookup, and reports any problem itself.
-func describeEntry(ctx context.Context, c adminv1.AdminClient, id string) string {
+func nameEntry(ctx context.Context, c adminv1.AdminClient, id string) string {
 	ctx, cancel := context.WithTimeout(ctx, longestAsk)
 	defer cancel()
 	e, err := c.GetEntry(ctx, &adminv1.NameRequest{Name: id})
@@ -329,6 +326,13 @@ func describeEntry(ctx context.Context, c adminv1.AdminClient, id string) string
 		return id
 	}
 	return fmt.Sprintf("%s (%s)", id, e.SpiffeId)
+}
+
+func describeEntry(e *adminv1.Entry) cli.Table {
+	return cli.Describe(e.Id, e, cli.Words{
+		"id":        slices.Concat(cli.Row("ID", e.Id), cli.Row("SPIFFE ID", e.SpiffeId)),
+		"spiffe_id": nil,
+	})
 }
 
 func entryTable(entries ...*adminv1.Entry) cli.Table {

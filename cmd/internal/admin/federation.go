@@ -147,7 +147,7 @@ If TOKEN is "-", it is read from standard input.`,
 				a.confirm("Accepted the invite. This cluster now trusts %s (bundle sequence %d)",
 					res.TrustDomain, res.Sequence)
 				if token == "" || req.DryRun {
-					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
+					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeFederation(res) })
 				}
 				a.confirm("%s. For mutual trust, send the new token to its admin, who runs: "+
 					"`countersign federation accept --no-token TOKEN`", a.confirmation)
@@ -246,7 +246,7 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 			if err != nil {
 				return err
 			}
-			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
+			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeFederation(res) })
 		})
 	}
 	return a.declare(cmd, behaviour{dryRun: ownPreview, strict: byCommand, done: done})
@@ -346,7 +346,7 @@ func federationShow(a *admin) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return relationshipTable(res) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeFederation(res) })
 			})
 		},
 	}, behaviour{shortNames: federationNames()})
@@ -413,34 +413,37 @@ func in(t *timestamppb.Timestamp) string {
 	return "in " + prose.Duration(max(0, time.Until(t.AsTime())))
 }
 
-func relationshipTable(f *adminv1.FederationRelationship) cli.Table {
-	t := cli.Table{Rows: [][]string{{"trust domain", f.TrustDomain}, {"URL", f.Url}, {"profile", f.Profile}}}
-	t.Names, t.Labels = []string{f.TrustDomain}, true
-	t.Advice = []string{"state"}
-	if f.EndpointId != "" {
-		t.Rows = append(t.Rows, []string{"endpoint ID", f.EndpointId})
-	}
+func describeFederation(f *adminv1.FederationRelationship) cli.Table {
+	var bundle [][]string
 	if f.TakenAt == nil {
-		t.Rows = append(t.Rows, []string{"bundle", "none yet"})
+		bundle = cli.Row("bundle", "none yet")
 	} else {
 		how := "fetched"
 		if f.Pinned {
 			how = "pinned"
 		}
-		t.Rows = append(t.Rows,
-			[]string{"bundle", fmt.Sprintf("sequence %d, %s %s", f.Sequence, how, timeCell(f.TakenAt))},
-			[]string{"authorities", fmt.Sprintf("%d X.509, %d JWT", f.X509Authorities, f.JwtAuthorities)})
+		bundle = [][]string{
+			{"bundle", fmt.Sprintf("sequence %d, %s %s", f.Sequence, how, timeCell(f.TakenAt))},
+			{"authorities", fmt.Sprintf("%d X.509, %d JWT", f.X509Authorities, f.JwtAuthorities)},
+		}
 	}
-	if f.RefreshHint != nil {
-		t.Rows = append(t.Rows, []string{"refresh hint", f.RefreshHint.AsDuration().String()})
-	}
-	if f.Entries > 0 {
-		t.Rows = append(t.Rows, []string{"entries", strconv.Itoa(int(f.Entries))})
-	}
+
+	var status [][]string
 	if f.Status != nil || f.StatusUnknownBecause != "" {
-		t.Rows = append(t.Rows, []string{"refreshed", ago(f.Status.GetLastSuccess())},
-			[]string{"next", in(f.Status.GetNextRefresh())},
-			[]string{"state", words.FederationState(f)})
+		status = [][]string{
+			{"last attempt", ago(f.Status.GetLastAttempt())}, {"refreshed", ago(f.Status.GetLastSuccess())},
+			{"next", in(f.Status.GetNextRefresh())}, {"state", words.FederationState(f)},
+		}
 	}
+	if f.Status.GetLastError() != "" { // the state then has the error instead
+		status = append(status, cli.Row("warning", f.Status.Warning)...)
+	}
+
+	t := cli.Describe(f.TrustDomain, f, cli.Words{
+		"bundle": bundle, "sequence": nil, "taken_at": nil, "pinned": nil, "x509_authorities": nil,
+		"jwt_authorities": nil,
+		"status":          status, "status_unknown_because": nil,
+	})
+	t.Advice = []string{"state", "warning"}
 	return t
 }

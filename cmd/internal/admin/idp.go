@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -91,7 +92,7 @@ See docs/admin/login.md.`,
 					return err
 				}
 				warn(cmd, res.Warnings...)
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return providerTable(res) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeProvider(res) })
 			})
 		},
 	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Registered identity provider NAME"})
@@ -192,33 +193,7 @@ func (a *admin) providerShow() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				from, claims := "discovery", "all"
-				if len(p.Jwks) > 0 {
-					from = "--jwks-file"
-				} else if p.JwksUrl != "" {
-					from = p.JwksUrl
-				}
-				if len(p.Claims) > 0 {
-					claims = "sub " + strings.Join(p.Claims, " ")
-				}
-				return a.out.Print(cmd.OutOrStdout(), p, func() cli.Table {
-					if l := p.Login; l != nil {
-						return cli.Table{Names: []string{p.Name}, Labels: true, Rows: [][]string{
-							{"name", p.Name}, {"issuer", p.Issuer}, {"client ID", p.Audience},
-							{"requires", orDash(strings.Join(p.Require, " "))}, {"groups claim", l.GroupsClaim},
-							{"name claim", l.NameClaim}, {"scopes", orDash(strings.Join(l.Scopes, " "))},
-							{"session TTL", l.SessionTtl.AsDuration().String()},
-							{"redirect port", number(l.RedirectPort)}, {"keys from", from}, {"keys", providerKeys(p)},
-							{"client secret", orDash(l.ClientSecret)}, {"allows no nonce", fmt.Sprint(l.AllowNoNonce)},
-						}, Advice: []string{"keys"}}
-					}
-					return cli.Table{Names: []string{p.Name}, Labels: true, Rows: [][]string{
-						{"name", p.Name}, {"preset", orDash(p.Preset)}, {"issuer", p.Issuer}, {"audience", p.Audience},
-						{"requires", orDash(strings.Join(p.Require, " "))}, {"claims", claims},
-						{"outlive", p.Outlive.AsDuration().String()}, {"keys from", from}, {"keys", providerKeys(p)},
-						{"admits agents", fmt.Sprint(p.Agents)},
-					}, Advice: []string{"keys"}}
-				})
+				return a.out.Print(cmd.OutOrStdout(), p, func() cli.Table { return describeProvider(p) })
 			})
 		},
 	}
@@ -248,18 +223,47 @@ until they expire. The entries that name the provider stay.`,
 	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Deleted identity provider NAME"})
 }
 
+func describeProvider(p *adminv1.Provider) cli.Table {
+	own := cli.Words{
+		"name":    slices.Concat(cli.Row("name", p.Name), cli.Row("for", providerPurpose(p))),
+		"require": cli.Row("requires", p.Require...),
+		"keys":    cli.Row("keys", providerKeys(p)),
+		"problem": nil,
+	}
+	if len(p.Jwks) == 0 && p.JwksUrl == "" {
+		own["jwks"] = cli.Row("keys from", "discovery")
+	}
+	if p.Login != nil {
+		own["audience"] = cli.Row("client ID", p.Audience)
+	}
+	if len(p.Claims) > 0 {
+		own["claims"] = cli.Row("claims", "sub "+strings.Join(p.Claims, " "))
+	} else if p.Login == nil {
+		own["claims"] = cli.Row("claims", "all")
+	}
+
+	t := cli.Describe(p.Name, p, own)
+	t.Advice = []string{"keys"}
+	return t
+}
+
+func providerPurpose(p *adminv1.Provider) string {
+	switch {
+	case p.Login != nil:
+		return "people"
+	case p.Agents:
+		return "workloads,agents"
+	}
+	return "workloads"
+}
+
 func providerTable(all ...*adminv1.Provider) cli.Table {
 	t := cli.Table{Header: []string{"NAME", "FOR", "ISSUER", "AUDIENCE", "REQUIRES", "KEYS"}}
 	t.Advice = []string{"KEYS"}
 	for _, p := range all {
-		purpose := "workloads"
-		if p.Login != nil {
-			purpose = "people"
-		} else if p.Agents {
-			purpose = "workloads,agents"
-		}
-		t.Rows = append(t.Rows,
-			[]string{p.Name, purpose, p.Issuer, p.Audience, orDash(strings.Join(p.Require, " ")), providerKeys(p)})
+		t.Rows = append(t.Rows, []string{
+			p.Name, providerPurpose(p), p.Issuer, p.Audience, orDash(strings.Join(p.Require, " ")), providerKeys(p),
+		})
 	}
 	return t
 }

@@ -153,7 +153,7 @@ func intentionShow(a *admin) *cobra.Command {
 func (a *admin) printIntention(cmd *cobra.Command, r shownIntention) error {
 	warn(cmd, forReader(r.Warnings, r.ManagedBy)...)
 	return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table {
-		t := intentionTable(&r.Intention)
+		t := describeIntention(&r.Intention)
 		if r.Status != nil {
 			t.Rows = append(t.Rows, nil, []string{r.Status.String()})
 		}
@@ -168,6 +168,28 @@ func forReader(warnings []string, manager string) []string {
 	})
 }
 
+func describeIntention(r *identity.Intention) cli.Table {
+	return cli.Describe(r.ID, r, cli.Words{
+		"ports": cli.Row("ports", portsText(r)),
+		"http":  cli.Row("HTTP", httpTexts(r)...),
+	})
+}
+
+func portsText(r *identity.Intention) string {
+	var ports []string
+	for _, p := range r.Ports {
+		ports = append(ports, fmt.Sprint(p))
+	}
+	return cmp.Or(strings.Join(ports, ","), "all")
+}
+
+func httpTexts(r *identity.Intention) (matches []string) {
+	for _, m := range r.HTTP {
+		matches = append(matches, m.String())
+	}
+	return matches
+}
+
 func intentionTable(rules ...*identity.Intention) cli.Table {
 	t := cli.Table{Header: []string{"ID", "ACTION", "FROM", "TO", "PORTS", "HTTP", "EXPIRES", "MANAGED BY", "NOTE"}}
 	for _, r := range rules {
@@ -178,16 +200,9 @@ func intentionTable(rules ...*identity.Intention) cli.Table {
 		if !r.ExpiresAt.IsZero() {
 			expires = r.ExpiresAt.UTC().Format(time.RFC3339)
 		}
-		var ports, matches []string
-		for _, p := range r.Ports {
-			ports = append(ports, fmt.Sprint(p))
-		}
-		for _, m := range r.HTTP {
-			matches = append(matches, m.String())
-		}
 		t.Rows = append(t.Rows,
-			cells(r.ID, action, string(r.From), string(r.To), cmp.Or(strings.Join(ports, ","), "all"),
-				strings.Join(matches, ", "), expires, r.ManagedBy, r.Note))
+			cells(r.ID, action, string(r.From), string(r.To), portsText(r),
+				strings.Join(httpTexts(r), ", "), expires, r.ManagedBy, r.Note))
 	}
 	return t
 }

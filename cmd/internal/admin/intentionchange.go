@@ -205,7 +205,7 @@ After a failure, run the same command again to make the remaining changes.
 // intentionOutcome shows a rule. A dry run also shows who gains and who loses.
 func intentionOutcome(cmd *cobra.Command, res *rulefile.Result, conn *client.Reporting) outcome {
 	return outcome{value: res, warnings: &res.Warnings, table: func() cli.Table {
-		t := intentionTable(&res.Intention)
+		t := describeIntention(&res.Intention)
 		if isDryRun(cmd) {
 			for _, line := range slices.Concat(conn.Effects.GetGains(), conn.Effects.GetLosses()) {
 				t.Rows = append(t.Rows, []string{line})

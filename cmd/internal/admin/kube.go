@@ -76,7 +76,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 				for _, w := range res.Warnings {
 					warn(cmd, oneLine(w))
 				}
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(nil, res) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeKubeCluster(nil, res) })
 			})
 		},
 	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Registered Kubernetes cluster NAME"})
@@ -151,6 +151,34 @@ func deleteKubeCluster(ctx context.Context, cmd *cobra.Command, plain *grpc.Clie
 	return nil
 }
 
+func describeKubeCluster(states []*adminv1.KubeClusterStatus, k *adminv1.KubeCluster) cli.Table {
+	t := cli.Describe(k.Name, k, nil)
+	t.Rows = append(t.Rows, cli.Row("verified by", verifiedBy(k))...)
+	if states != nil {
+		t.Rows = append(t.Rows, []string{"status", kubeState(states, k.Name)})
+	}
+	t.Advice = []string{"status"}
+	return t
+}
+
+// verifiedBy says how the members verify the tokens of a cluster's pods.
+func verifiedBy(k *adminv1.KubeCluster) string {
+	var by []string
+	if len(k.Jwks) > 0 {
+		by = append(by, "jwks (stored)")
+	}
+	if k.JwksUrl != "" {
+		by = append(by, "jwks (url)")
+	}
+	if k.Kubeconfig == identity.KubeconfigJoined {
+		by = append(by, "jwks (joined)")
+	}
+	if k.TokenReview {
+		by = append(by, "token review")
+	}
+	return strings.Join(by, ", ")
+}
+
 func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) cli.Table {
 	t := cli.Table{Header: []string{"NAME", "ISSUER", "AUDIENCE", "VERIFIED BY", "DEFAULT ID", "STATUS"}}
 	t.Advice = []string{"STATUS"}
@@ -159,22 +187,9 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 	}
 	t.Header, t.Wide = append(t.Header, "AGENT ACCOUNTS", "KUBECONFIG", "MANAGED BY"), 3
 	for _, k := range ks {
-		var by []string
-		if len(k.Jwks) > 0 {
-			by = append(by, "jwks (stored)")
-		}
-		if k.JwksUrl != "" {
-			by = append(by, "jwks (url)")
-		}
-		if k.Kubeconfig == identity.KubeconfigJoined {
-			by = append(by, "jwks (joined)")
-		}
-		if k.TokenReview {
-			by = append(by, "token review")
-		}
 		row := []string{
 			k.Name, strings.Join(append([]string{k.Issuer}, k.OtherIssuers...), " "), k.Audience,
-			strings.Join(by, ", "), orDash(k.DefaultId),
+			verifiedBy(k), orDash(k.DefaultId),
 		}
 		if states != nil {
 			row = append(row, kubeState(states, k.Name))
@@ -183,6 +198,7 @@ func kubeTable(states []*adminv1.KubeClusterStatus, ks ...*adminv1.KubeCluster) 
 			append(row, orDash(strings.Join(k.AgentAccounts, " ")),
 				orDash(strings.TrimSpace(k.Kubeconfig+" "+k.ApiServer)), orDash(k.ManagedBy)))
 	}
+	t.Describe = func(i int) cli.Table { return describeKubeCluster(states, ks[i]) }
 	return t
 }
 

@@ -91,5 +91,5 @@ func (a *admin) replaceKubeCluster(ctx context.Context, cmd *cobra.Command, conn
 		return err
 	}
 	warn(cmd, res.Warnings...)
-	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return kubeTable(nil, res) })
+	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeKubeCluster(nil, res) })
 }

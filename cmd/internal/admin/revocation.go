@@ -182,11 +182,14 @@ func (a *admin) printRevocation(cmd *cobra.Command, r *adminv1.Revocation) error
 	warn(cmd, r.Warnings...)
 	cutOff := r.Kind == "ban" || r.Kind == "kube-cluster" || time.Now().Before(r.BlockedUntil.AsTime())
 	return a.out.Print(cmd.OutOrStdout(), r, func() cli.Table {
-		return cli.Table{Names: []string{r.Name}, Labels: true, Advice: []string{"not listed"}, Rows: append([][]string{
-			{"name", r.Name}, {"kind", r.Kind}, {"SPIFFE ID", orDash(r.SpiffeId)}, {"reason", orDash(r.Reason)},
-			{"created", timeCell(r.CreatedAt) + " by " + orDash(r.CreatedBy)},
-			{"blocked until", blockCell(r)}, {"expires", timeCell(r.ExpiresAt)},
-		}, reportRows(r.Kind, cutOff, r.Report)...)}
+		t := cli.Describe(r.Name, r, cli.Words{
+			"created_at":    cli.Row("created", timeCell(r.CreatedAt)+" by "+orDash(r.CreatedBy)),
+			"created_by":    nil,
+			"blocked_until": cli.Row("blocked until", blockCell(r)),
+			"report":        reportRows(r.Kind, cutOff, r.Report),
+		})
+		t.Advice = []string{"not listed"}
+		return t
 	})
 }
 

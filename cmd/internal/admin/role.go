@@ -67,7 +67,7 @@ For a provider without groups, such as Google, give --domain or --email instead 
 					return err
 				}
 				warn(cmd, res.Warnings...)
-				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bindingTable(res) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return cli.Describe(res.Name, res, nil) })
 			})
 		},
 	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Saved role binding NAME"})
@@ -134,6 +134,7 @@ func bindingTable(all ...*adminv1.RoleBinding) cli.Table {
 		t.Rows = append(t.Rows,
 			[]string{b.Name, b.Provider, cmp.Or(b.Group, "("+boundTo(b)+")"), b.Role, orDash(b.ManagedBy)})
 	}
+	t.Describe = func(i int) cli.Table { return cli.Describe(all[i].Name, all[i], nil) }
 	return t
 }
 

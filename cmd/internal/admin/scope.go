@@ -206,14 +206,7 @@ func (a *admin) printScope(cmd *cobra.Command, s *adminv1.Scope, err error) erro
 	}
 	warn(cmd, s.Warnings...)
 	return a.out.Print(cmd.OutOrStdout(), s, func() cli.Table {
-		t := cli.Table{Names: []string{s.Name}, Labels: true, Rows: [][]string{
-			{"name", s.Name}, {"IDs", spaced(s.Ids)}, {"selectors", spaced(s.Selectors)},
-			{"secrets", spaced(s.Secrets)}, {"DNS names", spaced(s.DnsNames)}, {"managed by", orDash(s.ManagedBy)},
-		}}
-		for _, who := range s.Admins {
-			t.Rows = append(t.Rows, []string{"admin", who})
-		}
-		return t
+		return cli.Describe(s.Name, s, cli.Words{"admins": cli.Row("admin", s.Admins...)})
 	})
 }
 

@@ -114,21 +114,29 @@ func (a *admin) secretShow() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				w := cmd.OutOrStdout()
-				err = a.out.Print(w, res, func() cli.Table { return secretTable(res.Secret) })
-				if err != nil || a.out.JSON() || a.out.Names() {
-					return err
-				}
-				if fmt.Fprintln(w); len(res.Policies) == 0 {
-					_, err = fmt.Fprintln(w,
-						"No policy covers this secret, so no workload can read it. To allow a workload, run:\n  "+
-							"countersign secret policy set "+shellword.Quote(args[0])+" --id SPIFFE-ID --can read")
-					return err
-				}
-				return a.out.Print(w, nil, func() cli.Table { return policyTable(res.Policies...) })
+				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeSecret(res) })
 			})
 		},
 	}), behaviour{shortNames: secretNames()})
+}
+
+func describeSecret(res *adminv1.ShowSecretResponse) cli.Table {
+	var policies []string
+	for _, p := range res.Policies {
+		policies = append(policies, cli.Inline(describePolicy(p).Rows))
+	}
+
+	name := res.Secret.GetName()
+	t := cli.Describe(name, res, cli.Words{
+		"expired":  cli.Row("state", secretState(res.Secret.GetExpired())),
+		"policies": cli.Row("policy", policies...),
+	})
+	if len(policies) == 0 {
+		t.Rows = append(t.Rows, nil,
+			[]string{"No policy covers this secret, so no workload can read it. To allow a workload, run:"},
+			[]string{"  countersign secret policy set " + shellword.Quote(name) + " --id SPIFFE-ID --can read"})
+	}
+	return t
 }
 
 func (a *admin) secretVersions() *cobra.Command {

@@ -70,7 +70,7 @@ only the role security can mint or register the identities that the policy names
 				}
 				res, err := adminv1.NewSecretsClient(conn).SetSecretPolicy(ctx, &p)
 				a.confirm("Saved the policy on %s for %s", p.Prefix, p.Id)
-				return policyOutcome(res, func() cli.Table { return policyTable(res.Policy) }, err)
+				return policyOutcome(res, func() cli.Table { return describePolicy(res.Policy) }, err)
 			})
 		},
 	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
@@ -210,15 +210,26 @@ The exit code is 0 if it may, and 6 if it may not.`,
 	return cmd
 }
 
+func policyEffect(p *adminv1.SecretPolicy) string {
+	if p.Deny {
+		return "deny"
+	}
+	return "allow"
+}
+
+func describePolicy(p *adminv1.SecretPolicy) cli.Table {
+	return cli.Describe(p.Prefix+" "+p.Id, p, cli.Words{
+		"can":  slices.Concat(cli.Row("effect", policyEffect(p)), cli.Row("capabilities", strings.Join(p.Can, ","))),
+		"deny": nil,
+	})
+}
+
 func policyTable(all ...*adminv1.SecretPolicy) cli.Table {
 	t := cli.Table{Header: []string{"PREFIX", "ID", "EFFECT", "CAPABILITIES", "GUARDED"}}
 	for _, p := range all {
-		effect := "allow"
-		if p.Deny {
-			effect = "deny"
-		}
-		t.Rows = append(t.Rows, []string{p.Prefix, p.Id, effect, strings.Join(p.Can, ","), yesNo(p.Guarded)})
+		t.Rows = append(t.Rows, []string{p.Prefix, p.Id, policyEffect(p), strings.Join(p.Can, ","), yesNo(p.Guarded)})
 		t.Names = append(t.Names, p.Prefix+" "+p.Id)
 	}
+	t.Describe = func(i int) cli.Table { return describePolicy(all[i]) }
 	return t
 }

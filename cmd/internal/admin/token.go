@@ -220,6 +220,7 @@ func tokenTable(tokens ...*adminv1.JoinToken) cli.Table {
 			orDash(strings.Trim(j.KubeCluster+"/"+j.KubeNode, "/")), orDash(j.Agent),
 		})
 	}
+	t.Describe = func(i int) cli.Table { return cli.Describe(tokens[i].Id, tokens[i], nil) }
 	return t
 }
 

@@ -41,19 +41,15 @@ func (a *admin) namesKey(cmd *cobra.Command) *cobra.Command {
 	return cmd
 }
 
-// printKey makes a call that returns a key, and prints the key with the rows that more adds to its table.
-func printKey[Req any](a *admin, cmd *cobra.Command, req Req, more func(*adminv1.TransitKey) [][]string,
+// printKey makes a call that returns a key, and prints the key's table.
+func printKey[Req any](a *admin, cmd *cobra.Command, req Req, table func(*adminv1.TransitKey) cli.Table,
 	call func(adminv1.TransitClient, context.Context, Req, ...grpc.CallOption) (*adminv1.TransitKey, error)) error {
 	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 		key, err := call(adminv1.NewTransitClient(conn), ctx, req)
 		if err != nil {
 			return err
 		}
-		t := keyTable(key)
-		if more != nil {
-			t.Rows = append(t.Rows, more(key)...)
-		}
-		return a.out.Print(cmd.OutOrStdout(), key, func() cli.Table { return t })
+		return a.out.Print(cmd.OutOrStdout(), key, func() cli.Table { return table(key) })
 	})
 }
 
@@ -87,7 +83,7 @@ and all of them make HMACs. A private key can never be exported. A policy on tra
 			if err := transit.CheckType(typ); err != nil {
 				return err
 			}
-			return printKey(a, cmd, &adminv1.CreateTransitKeyRequest{Name: args[0], Type: typ}, nil,
+			return printKey(a, cmd, &adminv1.CreateTransitKeyRequest{Name: args[0], Type: typ}, describeKey,
 				adminv1.TransitClient.CreateTransitKey)
 		},
 	}, behaviour{dryRun: memberTries, done: "Created transit key NAME"})
@@ -123,10 +119,23 @@ func (a *admin) keyShow() *cobra.Command {
 		Use: "show NAME", Short: "Show a key's versions and their public keys",
 		Example: "  countersign transit show releases",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return printKey(a, cmd, &adminv1.GetTransitKeyRequest{Name: args[0]}, versionRows,
+			return printKey(a, cmd, &adminv1.GetTransitKeyRequest{Name: args[0]}, describeKey,
 				adminv1.TransitClient.GetTransitKey)
 		},
 	}), behaviour{shortNames: transitKeyNames()})
+}
+
+// describeKey puts the versions last and without labels, so that a public key can be copied as it stands.
+func describeKey(k *adminv1.TransitKey) cli.Table {
+	t := cli.Describe(k.Name, k, cli.Words{"versions": nil, "kubernetes": nil})
+	t.Rows = append(t.Rows, versionRows(k)...)
+	return t
+}
+
+func rotatedKeyTable(k *adminv1.TransitKey) cli.Table {
+	t := keyTable(k)
+	t.Rows = append(t.Rows, rewriteRows(k)...)
+	return t
 }
 
 func versionRows(k *adminv1.TransitKey) [][]string {
@@ -179,7 +188,7 @@ is rejected unless that version is below the minimum.`,
 		Example: "  countersign transit rotate cards",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return printKey(a, cmd, &adminv1.TransitKeyRequest{Name: args[0], KubernetesRewritten: rewritten},
-				rewriteRows, adminv1.TransitClient.RotateTransitKey)
+				rotatedKeyTable, adminv1.TransitClient.RotateTransitKey)
 		},
 	}), behaviour{dryRun: memberTries, done: "Rotated transit key NAME"})
 	rewrittenFlag(cmd, &rewritten)
@@ -199,7 +208,7 @@ kept, so lowering the minimum undoes it.`,
 				return fmt.Errorf("%w: --min-version is required, and must be 1 or higher", identity.ErrInvalid)
 			}
 			req := &adminv1.UpdateTransitKeyRequest{Name: args[0], MinVersion: minimum, KubernetesRewritten: rewritten}
-			return printKey(a, cmd, req, nil, adminv1.TransitClient.UpdateTransitKey)
+			return printKey(a, cmd, req, describeKey, adminv1.TransitClient.UpdateTransitKey)
 		},
 	}), behaviour{dryRun: memberTries, done: "Updated transit key NAME"})
 	cmd.Flags().Uint32Var(&minimum, "min-version", 0, "the oldest version that decrypts and verifies")

@@ -19,9 +19,6 @@ func TestTableGivesCommandsTheirOwnLine(t *testing.T) {
 		"ID    NOTE\nnext  Run: `tool check`\n      more\n": {
 			Header: []string{"ID", "NOTE"}, Rows: rows, Advice: []string{"next"},
 		},
-		"ID:     next\nState:  Run:\n          tool check\n": Table{
-			Header: []string{"ID", "STATE"}, Rows: rows, Advice: []string{"STATE"},
-		}.vertical(0),
 	} {
 		var got strings.Builder
 		if err := new(Output).Print(&got, nil, func() Table { return table }); err != nil || got.String() != want {

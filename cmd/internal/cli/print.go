@@ -151,6 +151,8 @@ type Table struct {
 	Advice []string
 	// Messages says that the last cell of each row is a message, whose suggested commands get their own lines.
 	Messages bool
+	// Describe returns the table for the record of one row. A list needs it only for a Selection of One.
+	Describe func(row int) Table
 }
 
 // Print writes v, a proto message or a plain value, as json or yaml; or the table.

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"slices"
-	"strings"
 )
 
 // Record is one record of a list, as both the table and the document have it.
@@ -18,7 +17,7 @@ type Record struct {
 type Selection struct {
 	// Keep returns the indexes of the records to print, in order.
 	Keep func([]Record) ([]int, error)
-	// One prints the only record that Keep returns by itself, and not as a list.
+	// One prints the only record that Keep returns by itself, and not as a list. The table must have Describe.
 	One bool
 }
 
@@ -43,7 +42,7 @@ func (s *Selection) apply(v any, t Table) (json.RawMessage, Table, error) {
 		return nil, t, err
 	}
 	if s.One {
-		return lists[0].items[keep[0]], t.vertical(keep[0]), nil
+		return lists[0].items[keep[0]], t.Describe(keep[0]), nil
 	}
 	dropped := map[any]bool{}
 	for i, r := range records {
@@ -121,27 +120,4 @@ func (t Table) namesOf(row int) []string {
 		names = append(names, t.Rows[row][i])
 	}
 	return names
-}
-
-// vertical returns one row with a line for each column.
-func (t Table) vertical(row int) Table {
-	out := Table{Names: t.namesOf(row)[:1], Labels: true}
-	for _, heading := range t.Advice {
-		out.Advice = append(out.Advice, columnLabel(heading))
-	}
-	for i, cell := range t.Rows[row] {
-		out.Rows = append(out.Rows, []string{columnLabel(t.Header[i]), cell})
-	}
-	return out
-}
-
-// columnLabel returns a column's heading in lower case, except for its abbreviations.
-func columnLabel(heading string) string {
-	words := strings.Fields(heading)
-	for i, word := range words {
-		if !slices.Contains([]string{"ID", "SPIFFE", "TTL", "TLS"}, word) {
-			words[i] = strings.ToLower(word)
-		}
-	}
-	return strings.Join(words, " ")
 }
