@@ -35,8 +35,9 @@ func (a *admin) secretPut() *cobra.Command {
 and does not show it. The bytes are stored as they are, 64 KiB at most. The newest 10 versions are kept.
 Names are not encrypted, so put nothing secret in them.
 
-The command warns if the value is one line that ends in a newline, or lacks a JSON field of the previous version.
---strict refuses both. To compare the fields, the command reads the previous version, and that read is audited.`,
+The command warns if the value has a byte-order mark, is one line with line breaks around it, or lacks a JSON field of
+the previous version. --strict refuses such a value. To compare the fields, the command reads the previous version, and
+that read is audited.`,
 		Example: `  printf s3cret | countersign secret put shop/db-password --ttl 720h
   countersign secret put shop/tls.key --file tls.key --if-version 0   # only if it is new`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -48,11 +49,9 @@ The command warns if the value is one line that ends in a newline, or lacks a JS
 			if err != nil {
 				return err
 			}
-			// Files of several lines, such as PEM, end in a line break on purpose.
-			strayNewline := bytes.IndexByte(value, '\n') == len(value)-1
-			if strayNewline && (callsStrictly(cmd) || isDryRun(cmd)) {
-				const warning = "the value ends in a newline. To avoid that, use printf instead of echo"
-				if err := warnFirst(cmd, warning); err != nil {
+			invisible := cli.InvisibleBytes(value)
+			if callsStrictly(cmd) || isDryRun(cmd) {
+				if err := warnFirst(cmd, invisible...); err != nil {
 					return err
 				}
 			}
@@ -70,10 +69,7 @@ The command warns if the value is one line that ends in a newline, or lacks a JS
 				if err != nil {
 					return err
 				}
-				if strayNewline {
-					warn(cmd, "the value ends in a newline, which was stored as part of the secret. To avoid that, "+
-						"use printf instead of echo")
-				}
+				warn(cmd, invisible...)
 				text := fmt.Sprintf("Stored version %d of secret %s", res.Version, args[0])
 				return a.reportPut(cmd, args[0], res, text)
 			})

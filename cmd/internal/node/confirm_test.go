@@ -63,4 +63,12 @@ func TestSecretPutConfirmsByName(t *testing.T) {
 			t.Errorf("flags %q: got exit code %d and %q, want the lifetime kept = %t", flags, code, errOut, keeps)
 		}
 	}
+
+	if err := os.WriteFile(file, []byte("\ufeffs3cret"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	code, _, errOut = command("secret", "put", "shop/key", "--file", file)
+	if code != 0 || !strings.Contains(errOut, "warning: the value begins with a byte-order mark") {
+		t.Errorf("got exit code %d and %q, want a warning about the byte-order mark", code, errOut)
+	}
 }

@@ -241,6 +241,9 @@ func secretPutCommand(w *workload) *cobra.Command {
 				if err != nil {
 					return err
 				}
+				for _, warning := range cli.InvisibleBytes(req.Value) {
+					cli.Linef(cmd.ErrOrStderr(), "warning: %s", warning)
+				}
 				cli.Linef(cmd.ErrOrStderr(), "Wrote version %d of secret %s%s", resp.Version, req.Name,
 					cli.KeptLifetime(resp.KeptTtlSeconds))
 				return w.out.Print(cmd.OutOrStdout(), resp, func() cli.Table {
