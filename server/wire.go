@@ -191,7 +191,8 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Providers: s.providers.EntryWarnings, ReadBarrier: cluster.ReadBarrier, Development: c.Development,
 		KubernetesKeys: func(prefix string) []string { return s.transit.KubernetesKeys(prefix) },
 		Leases:         c.State.Leases, InUse: s.inUse.Assess,
-		Chain: func(e *identity.Entry) []string { return s.authority.EntryWarnings(e) },
+		Chain:     func(e *identity.Entry) []string { return s.authority.EntryWarnings(e) },
+		Lifetimes: func(e *identity.Entry) []string { return s.authority.ShortenedLifetimes(e) },
 		ListLeases: func(ctx context.Context, r *adminv1.ListLeasesRequest) (*adminv1.ListLeasesResponse, error) {
 			return s.databases.ListLeases(ctx, r)
 		},

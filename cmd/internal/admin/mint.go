@@ -17,9 +17,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
@@ -98,6 +101,9 @@ admin or a downstream cluster. The audit log records it as mint.x509.`,
 			if err != nil {
 				return err
 			}
+			if endsWithIssuer(res.Chain) {
+				warnOfShortLifetime(cmd, res.NotAfter)
+			}
 			if a.out.JSON() {
 				return a.out.Print(cmd.OutOrStdout(), out, nil)
 			}
@@ -118,6 +124,35 @@ admin or a downstream cluster. The audit log records it as mint.x509.`,
 		cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "rsa-2048", "rsa-4096"},
 			cobra.ShellCompDirectiveNoFileComp))
 	return cli.BareValue(cmd)
+}
+
+// endsWithIssuer reports whether a certificate's lifetime was cut to that of the member's issuer, which in turn ends
+// with the authority. It compares the two certificates, because this machine's clock may differ from the member's.
+func endsWithIssuer(chain [][]byte) bool {
+	certs, err := x509.ParseCertificates(slices.Concat(chain...))
+	if err != nil || len(certs) < 2 {
+		return false
+	}
+	return certs[0].NotAfter.Equal(certs[1].NotAfter)
+}
+
+// lastsLessThan reports whether a JWT-SVID has a shorter lifetime than ttl, by its own claims.
+func lastsLessThan(token string, ttl time.Duration) bool {
+	parsed, err := jwt.ParseSigned(token, []jose.SignatureAlgorithm{jose.ES256, jose.RS256})
+	if err != nil {
+		return false
+	}
+	var claims jwt.Claims
+	if err := parsed.UnsafeClaimsWithoutVerification(&claims); err != nil {
+		return false
+	}
+	return claims.Expiry.Time().Sub(claims.IssuedAt.Time()) < ttl.Truncate(time.Second)
+}
+
+func warnOfShortLifetime(cmd *cobra.Command, end *timestamppb.Timestamp) {
+	warn(cmd, "the SVID's lifetime was shortened to end at "+timeCell(end)+", because no SVID can outlast the "+
+		"authority that signs it. The setting ca.ttl, or an upstream CA, decides how long an authority lasts. To see "+
+		"the authorities, run: `countersign authority list`")
 }
 
 func mintKey(kind string) (crypto.Signer, error) {
@@ -226,6 +261,9 @@ as mint.jwt, without the token.`,
 				res, err := adminv1.NewMintClient(conn).MintJWT(ctx, req)
 				if err != nil {
 					return err
+				}
+				if lastsLessThan(res.Token, ttl) {
+					warnOfShortLifetime(cmd, res.ExpiresAt)
 				}
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table {
 					return cli.Table{Rows: [][]string{{res.Token}}}

@@ -42,6 +42,7 @@ const (
 	MatchesNobody     Name = "matches-nobody"
 	BadPlaceholder    Name = "bad-placeholder"
 	TooManyIdentities Name = "too-many-identities"
+	LifetimeShortened Name = "lifetime-shortened"
 )
 
 // Intentions and secret policies.
@@ -122,6 +123,6 @@ func Names() []Name {
 		Unreachable, SameIssuer, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries,
 		NoLogin, NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults,
 		ScopeRolesEnd, ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,
-		NotTried, NestedSecret,
+		NotTried, NestedSecret, LifetimeShortened,
 	}
 }

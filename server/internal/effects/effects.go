@@ -46,6 +46,8 @@ type Config struct {
 	Providers func(*identity.Entry) []string
 	// Chain says which libraries would reject an entry's certificates under the CA's name constraints.
 	Chain func(*identity.Entry) []string
+	// Lifetimes says which of an entry's lifetimes the active authorities cut short. It may be nil.
+	Lifetimes func(*identity.Entry) []string
 	// KubernetesKeys returns the transit keys of KMS providers that a policy's prefix covers.
 	KubernetesKeys func(prefix string) []string
 	// Leases is that of the store, and the other two are those of databases.Service. They may all be nil.

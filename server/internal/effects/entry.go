@@ -43,6 +43,19 @@ func (p *plan) changeEntry(old, e *identity.Entry) {
 	if p.cfg.Chain != nil { // this is no part of examineEntry, because check reports it with the authority
 		Examine(&p.Report, old, e, func(e *identity.Entry) { p.WarnAll(warning.NamesRefused, p.cfg.Chain(e)) })
 	}
+	if e != nil {
+		p.examineLifetimes(e)
+	}
+}
+
+// examineLifetimes never stops a strict change, because the same file would then pass or fail with the authority's age.
+func (p *plan) examineLifetimes(e *identity.Entry) {
+	if p.cfg.Lifetimes == nil {
+		return
+	}
+	for _, text := range p.cfg.Lifetimes(e) {
+		p.add(Warning{Kind: Caution, Name: warning.LifetimeShortened, Text: text, Inherited: true})
+	}
 }
 
 // reserveID warns if an admin or downstream entry takes its SPIFFE ID from other entries that issue it today.
@@ -404,6 +417,7 @@ func (p *plan) examineEntry(e *identity.Entry) {
 func (p *Planner) EntryWarnings(e *identity.Entry) []string {
 	x := p.newPlan()
 	x.examineEntry(e)
+	x.examineLifetimes(e)
 	return x.Texts()
 }
 
