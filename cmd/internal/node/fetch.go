@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -59,7 +60,7 @@ func x509Table(rows []x509Row) cli.Table {
 }
 
 func fetchX509(w *workload) *cobra.Command {
-	var dir string
+	var dir, id string
 	var d direct
 	cmd := &cobra.Command{
 		Use: "x509", Short: "Fetch the caller's X.509-SVIDs", Args: cobra.NoArgs,
@@ -68,9 +69,17 @@ func fetchX509(w *workload) *cobra.Command {
   countersign-agent fetch x509 --direct --server ca:8443 --ca-pin sha256:... --token-path /var/run/secrets/countersign.io/token
   countersign-agent fetch x509 --direct --server ca:8443 --ca-pin sha256:... --platform github`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			wanted, err := parseID(id)
+			if err != nil {
+				return err
+			}
 			ctx, cancel := context.WithTimeout(cmd.Context(), w.timeout)
 			defer cancel()
-			show := func(x *workloadapi.X509Context) error {
+			show := func(all *workloadapi.X509Context) error {
+				x, err := onlyID(all, wanted)
+				if err != nil {
+					return err
+				}
 				if dir != "" {
 					if err := writeX509(dir, x); err != nil {
 						return err
@@ -99,9 +108,50 @@ func fetchX509(w *workload) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringVar(&dir, "write", "",
-		"write svid.pem, key.pem and bundle.pem of the default identity into this directory")
+		"write svid.pem, key.pem and bundle.pem of the default identity, or that of --id, into this directory")
+	w.idFlag(cmd, &id)
 	d.flags(cmd, cmd.Flags())
 	return cmd
+}
+
+// idFlag adds the flag that selects one of the caller's identities.
+func (w *workload) idFlag(cmd *cobra.Command, id *string) {
+	cmd.Flags().StringVar(id, "id", "", "only this SPIFFE ID (default all)")
+	_ = cmd.RegisterFlagCompletionFunc("id", w.completeIDs)
+}
+
+// parseID returns the zero ID if --id was not given.
+func parseID(text string) (spiffeid.ID, error) {
+	if text == "" {
+		return spiffeid.ID{}, nil
+	}
+	id, err := spiffeid.FromString(text)
+	if err != nil {
+		return id, fmt.Errorf("%w: --id: %v", identity.ErrInvalid, err)
+	}
+	return id, nil
+}
+
+// onlyID returns an answer without the SVIDs of other IDs. The zero ID keeps all.
+func onlyID(x *workloadapi.X509Context, id spiffeid.ID) (*workloadapi.X509Context, error) {
+	if id.IsZero() {
+		return x, nil
+	}
+
+	only := &workloadapi.X509Context{Bundles: x.Bundles}
+	var others []string
+	for _, s := range x.SVIDs {
+		if s.ID == id {
+			only.SVIDs = append(only.SVIDs, s)
+		} else {
+			others = append(others, s.ID.String())
+		}
+	}
+	if len(only.SVIDs) == 0 {
+		return nil, fmt.Errorf("%w: this process does not have the identity %s. It has %s",
+			identity.ErrDenied, id, strings.Join(others, ", "))
+	}
+	return only, nil
 }
 
 func fetchJWT(w *workload) *cobra.Command {
@@ -131,8 +181,7 @@ func fetchJWT(w *workload) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringSliceVar(&audience, "audience", nil, "the token's audience (repeatable)")
-	cmd.Flags().StringVar(&id, "id", "", "only this SPIFFE ID (default all)")
-	_ = cmd.RegisterFlagCompletionFunc("id", w.completeIDs)
+	w.idFlag(cmd, &id)
 	d.flags(cmd, cmd.Flags())
 	return cmd
 }
@@ -140,10 +189,8 @@ func fetchJWT(w *workload) *cobra.Command {
 // jwts fetches JWT-SVIDs from the agent or, with --direct, from a member. An empty id asks for all identities.
 func (w *workload) jwts(ctx context.Context, d *direct, audience []string, id string) (rows []jwtRow, err error) {
 	params := jwtsvid.Params{Audience: audience[0], ExtraAudiences: audience[1:]}
-	if id != "" {
-		if params.Subject, err = spiffeid.FromString(id); err != nil {
-			return nil, fmt.Errorf("%w: --id: %v", identity.ErrInvalid, err)
-		}
+	if params.Subject, err = parseID(id); err != nil {
+		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, w.timeout)
 	defer cancel()
@@ -220,7 +267,7 @@ func fetchBundles(w *workload) *cobra.Command {
 	}
 }
 
-// writeX509 writes the default identity as PEM files, each atomically. Only the owner can read the key.
+// writeX509 writes the first identity as PEM files, each atomically. Only the owner can read the key.
 func writeX509(dir string, x *workloadapi.X509Context) error {
 	files, err := publishedX509(x)
 	if err != nil {

@@ -29,13 +29,15 @@ import (
 )
 
 // aContext is an X.509 context with one self-made identity, and a federated bundle.
-func aContext(t *testing.T) *workloadapi.X509Context {
+func aContext(t *testing.T) *workloadapi.X509Context { return contextOf(t, "spiffe://example.org/web") }
+
+func contextOf(t *testing.T, spiffeID string) *workloadapi.X509Context {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)
 	}
-	id := spiffeid.RequireFromString("spiffe://example.org/web")
+	id := spiffeid.RequireFromString(spiffeID)
 	tmpl := &x509.Certificate{
 		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: "x"},
 		NotAfter: time.Now().Add(time.Hour), URIs: []*url.URL{id.URL()}, KeyUsage: x509.KeyUsageDigitalSignature,

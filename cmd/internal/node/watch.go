@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/api"
@@ -21,7 +22,7 @@ import (
 )
 
 func watchCommand(w *workload) *cobra.Command {
-	var dir, follow string
+	var dir, follow, id string
 	re := &runfiles.Watch{}
 	cmd := &cobra.Command{
 		Use:   "watch",
@@ -29,10 +30,10 @@ func watchCommand(w *workload) *cobra.Command {
 		Args:  cobra.NoArgs,
 		Long: `Print every change of the caller's X.509-SVIDs and bundles until interrupted.
 
---write keeps the default identity in files: svid.pem, key.pem (0600), bundle.pem, and bundle-DOMAIN.pem for each
-federated trust domain. The files change together, because they are symbolic links through the link ..data. A file
-that another program removes or changes is written again within a second. --files instead watches a directory that
-something else keeps up to date, such as a file volume of the CSI driver.
+--write keeps the default identity, or that of --id, in files: svid.pem, key.pem (0600), bundle.pem, and
+bundle-DOMAIN.pem for each federated trust domain. The files change together, because they are symbolic links through
+the link ..data. A file that another program removes or changes is written again within a second. --files instead
+watches a directory that something else keeps up to date, such as a file volume of the CSI driver.
 
 To reload a server after each change, use --signal with --pid-file, or --run, which needs a shell. A reload that
 fails is repeated until it works.`,
@@ -46,6 +47,10 @@ fails is repeated until it works.`,
 					"--files to watch files that another program writes",
 					identity.ErrInvalid)
 			}
+			wanted, err := parseID(id)
+			if err != nil {
+				return err
+			}
 			if err := re.Check(dir != "" || follow != ""); err != nil {
 				return err
 			}
@@ -58,8 +63,9 @@ fails is repeated until it works.`,
 				})
 			}
 			return w.connect(cmd.Context(), func(c *workloadapi.Client) error {
-				pw := &printer{out: cmd.OutOrStdout(), json: w.out.JSON(), errOut: cmd.ErrOrStderr()}
+				pw := &printer{out: cmd.OutOrStdout(), json: w.out.JSON(), errOut: cmd.ErrOrStderr(), id: wanted}
 				if dir != "" {
+					re.ID = id
 					return re.Write(cmd.Context(), c, dir, pw.OnX509ContextUpdate)
 				}
 				err := c.WatchX509Context(cmd.Context(), pw)
@@ -72,9 +78,11 @@ fails is repeated until it works.`,
 	}
 	w.flags(cmd)
 	cmd.Flags().StringVar(&dir, "write", "",
-		"keep svid.pem, key.pem and bundle.pem of the default identity in this directory")
+		"keep svid.pem, key.pem and bundle.pem of the default identity, or that of --id, in this directory")
 	cmd.Flags().StringVar(&follow, "files", "",
 		"watch the files that another program keeps in this directory, instead of the Workload API")
+	w.idFlag(cmd, &id)
+	cmd.MarkFlagsMutuallyExclusive("id", "files")
 	cmd.Flags().StringVar(&re.Run, "run", "", "run this shell command after each change of the files")
 	cmd.Flags().StringVar(&re.Signal, "signal", "", "send this signal, such as HUP, after each change of the files")
 	cmd.Flags().StringVar(&re.PIDFile, "pid-file", "", "PID file of the process that gets the signal")
@@ -86,9 +94,16 @@ type printer struct {
 	mu          sync.Mutex
 	out, errOut io.Writer
 	json        bool
+	id          spiffeid.ID // zero: all
 }
 
-func (p *printer) OnX509ContextUpdate(x *workloadapi.X509Context) {
+func (p *printer) OnX509ContextUpdate(all *workloadapi.X509Context) {
+	x, err := onlyID(all, p.id)
+	if err != nil { // a later update may bring the identity
+		p.OnX509ContextWatchError(err)
+		return
+	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	rows := x509Rows(x.SVIDs)

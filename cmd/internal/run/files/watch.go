@@ -22,6 +22,7 @@ const runTimeout = time.Minute
 
 // Watch holds the flags with which countersign-agent watch reloads a program: by a command, a signal or both.
 type Watch struct {
+	ID      string // the SPIFFE ID that Write keeps; empty: the default identity
 	Run     string // a shell command
 	Signal  string // such as HUP
 	PIDFile string
@@ -54,14 +55,15 @@ func (w *Watch) hooks() (hooks []Hook) {
 	return hooks
 }
 
-// Write keeps the Standard files of the default identity in dir, until ctx ends. It passes each answer of the Workload
+// Write keeps the Standard files of one identity in dir, until ctx ends. It passes each answer of the Workload
 // API to written, once the files agree with it.
 func (w *Watch) Write(ctx context.Context, client Client, dir string, written func(*workloadapi.X509Context)) error {
 	return Run(ctx, w.config(dir, written), client, nil, w.Log)
 }
 
 func (w *Watch) config(dir string, written func(*workloadapi.X509Context)) *Config {
-	return &Config{Folders: []folder{{Path: dir, Reload: w.hooks(), standard: true, written: written}}}
+	only := folder{Path: dir, Identity: w.ID, Reload: w.hooks(), standard: true, written: written}
+	return &Config{Folders: []folder{only}}
 }
 
 // Follow reloads the program whenever another process, such as the CSI driver, has changed the files in dir. All files
