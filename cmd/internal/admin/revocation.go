@@ -42,6 +42,7 @@ func (a *admin) revocationCreate() *cobra.Command {
 	req := &adminv1.CreateRevocationRequest{}
 	cmd := &cobra.Command{
 		Use: "create", Short: "Revoke one certificate, or all earlier SVIDs of an ID, an agent or a person",
+		SuggestFor: []string{"revoke"}, // before "bundle revoke", which removes a root
 		Long: `Revoke SVIDs, and report who enforces that, who must get a new SVID by hand, and which secrets to
 replace. A workload that an agent serves gets a new key and SVID automatically. The command needs the role on-call, and
 with --block the role operator. The SVIDs of admins, people and downstream clusters need the role security.`,

@@ -57,7 +57,7 @@ func singular(word string) string {
 // unknownCommand names the commands that may be meant. args are the unknown word and those after it.
 func unknownCommand(group *cobra.Command, args []string) error {
 	word := args[0]
-	var names, near, below []string
+	var names, near, below, preferred []string
 	for _, c := range group.Commands() {
 		if !c.IsAvailableCommand() {
 			continue
@@ -67,6 +67,9 @@ func unknownCommand(group *cobra.Command, args []string) error {
 		for _, sub := range c.Commands() {
 			if sub.Name() == word && (len(args) == 1 || singular(args[1]) == singular(c.Name())) {
 				below = append(below, c.Name()+" "+sub.Name())
+			}
+			if slices.Contains(sub.SuggestFor, word) {
+				preferred = append(preferred, c.Name()+" "+sub.Name())
 			}
 		}
 	}
@@ -78,6 +81,10 @@ func unknownCommand(group *cobra.Command, args []string) error {
 	}
 	if len(near) == 0 && len(below) <= 3 {
 		near = below
+	}
+	// A command that asks for the word goes first, unless the next word has named the group of another.
+	if namesGroup := len(args) > 1 && len(below) > 0; !namesGroup {
+		near = append(preferred, near...)
 	}
 	near = append(near, inOtherProgram(group, word)...)
 
