@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -35,6 +36,9 @@ var notShown = map[string]string{
 	"clients.silent":         "the state of a deactivated client does not depend on it",
 }
 
+// warningsField matches the warnings in -o json, which may quote a field of another answer.
+var warningsField = regexp.MustCompile(`(?s)"warnings": \[.*?\]`)
+
 // TestNoFieldIsHidden changes each field of the member's answers in turn. If that changes what -o json prints for a
 // record, it must change the table too.
 func TestNoFieldIsHidden(t *testing.T) {
@@ -52,7 +56,7 @@ func TestNoFieldIsHidden(t *testing.T) {
 			if code != cli.ExitOK && changed == "" {
 				t.Errorf("%s -o %s failed: %s", pathOf(c), format, errOut)
 			}
-			return out
+			return warningsField.ReplaceAllString(out, "")
 		}
 
 		table, document := run("table", ""), run("json", "")
@@ -131,11 +135,11 @@ func (m *varyingMember) valueOf(f protoreflect.FieldDescriptor, method, name str
 		m.sent[method+name] = true
 	}
 
-	// As seconds since 1970, both numbers are in the future, and far enough apart for a rounded time to differ.
+	// As times, one number of seconds is in the future and one in the past, so that "in" and "ago" both change.
 	text, seconds, number := "abc", int64(4e9), uint32(1)
 	changed := method+name == m.changed
 	if changed {
-		text, seconds, number = "other", 8e9, 2
+		text, seconds, number = "other", 1e9, 2
 	}
 
 	switch f.Kind() {
