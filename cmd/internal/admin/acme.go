@@ -69,6 +69,7 @@ func acmeRuleFlags(cmd *cobra.Command) func(*adminv1.ACMEAccount) error {
 	commonName := f.String("common-name", "", "the common name in the account's certificates (a new account has none)")
 	challenges := f.StringSlice("challenge", nil,
 		"http-01, dns-01 or tls-alpn-01 (repeatable; a new account allows all three), or none to skip validation")
+	cli.ReadFlags(f, cli.AsWord, "dns")
 	_ = cmd.RegisterFlagCompletionFunc("challenge", cobra.FixedCompletions([]string{
 		identity.ChallengeHTTP, identity.ChallengeDNS, identity.ChallengeALPN, identity.ChallengeNone,
 	}, cobra.ShellCompDirectiveNoFileComp))
@@ -116,6 +117,7 @@ once, and works until --clients clients have joined. Anyone who has the key can 
   countersign acme account create printer --id spiffe://example.org/printer --dns printer.example.org --challenge none -o json`,
 	}, behaviour{dryRun: memberTries, strict: byMember, done: "Created ACME account NAME"})
 	cmd.Flags().StringVar(&x.SpiffeId, "id", "", "the SPIFFE ID in the account's certificates")
+	cli.ReadFlags(cmd.Flags(), cli.AsID, "id")
 	setRules := acmeRuleFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if x.Name = args[0]; x.SpiffeId == "" || !cmd.Flags().Changed("dns") && !cmd.Flags().Changed("ip") {

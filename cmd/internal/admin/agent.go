@@ -63,7 +63,7 @@ The other commands take a name in place of the ID, unless several agents have it
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeAgent(res) })
 			})
 		},
-	}, behaviour{agentName: true, shortNames: agentNames()})
+	}, behaviour{argument: cli.AsID, agentName: true, shortNames: agentNames()})
 	ban := a.declare(&cobra.Command{
 		Use: "ban SPIFFE-ID", Short: "Ban an agent, so that it cannot attest again", Args: cobra.ExactArgs(1),
 		Long: `Ban an agent, so that it cannot attest again. The ban also covers other agents of the same machine: those on the same
@@ -98,7 +98,7 @@ Using a new join token admits the machine again. To lift the ban, run:
 				return out, err
 			})
 		},
-	}, behaviour{agentName: true, dryRun: ownPreview, strict: byCommand, done: "Banned agent NAME"})
+	}, behaviour{argument: cli.AsID, agentName: true, dryRun: ownPreview, strict: byCommand, done: "Banned agent NAME"})
 	evict := a.declare(&cobra.Command{
 		Use: "evict SPIFFE-ID...", Short: "Evict agents: each must attest again, or get a new join token",
 		Args:        cobra.MinimumNArgs(1),

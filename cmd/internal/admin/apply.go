@@ -214,6 +214,7 @@ The exit code is 0 if the files are valid, and 2 if they are not.`,
 	fileFlags(cmd, &paths, &allowEmpty)
 	cmd.Flags().StringVar(&domain, "trust-domain", "",
 		"the cluster's trust domain (default the one that most records name)")
+	cli.ReadFlags(cmd.Flags(), cli.AsTrustDomain, "trust-domain")
 	return cmd
 }
 

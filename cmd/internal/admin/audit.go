@@ -51,6 +51,7 @@ func (f *auditFilter) flags(cmd *cobra.Command) {
 		"only these actions: a full name, a prefix such as \"secret.\", or a keyword such as \"ban\" (repeatable)")
 	fl.Var(f.single("outcome", &f.outcome), "outcome",
 		"only this outcome: attempted, ok (allowed), refused (denied) or failed")
+	cli.ReadFlags(fl, cli.AsWord, "outcome")
 	fl.Var(f.single("who", &f.who), "who",
 		"only actions by this caller: a node, a person, or part of a SPIFFE ID, pod name, uid or address")
 	fl.Var(f.single("on", &f.on), "on",
@@ -137,6 +138,7 @@ func (a *admin) auditTail() *cobra.Command {
 	f.flags(cmd)
 	cmd.Flags().Uint32VarP(&n, "lines", "n", n, "number of records to show")
 	cmd.Flags().BoolVarP(&follow, "follow", "f", false, "keep printing new records as they are written")
+	cli.ReadFlags(cmd.Flags(), cli.Verbatim, "lines")
 	return cmd
 }
 

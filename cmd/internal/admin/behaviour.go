@@ -14,6 +14,8 @@ import (
 // behaviour is what a command declares instead of implementing it. The fields are in the order in which they take
 // effect. Before any of them does, package cli has rejected empty values.
 type behaviour struct {
+	// argument says how the first argument is read, if it is more than a text.
+	argument cli.Syntax
 	// shortNames lets the argument be a unique prefix. A command that changes an agent, a member or a cluster must not
 	// have it: once the intended one is gone, the prefix could match another.
 	shortNames nameKind
@@ -57,6 +59,9 @@ const (
 // declare gives a command a behaviour, and the flags that belong to it.
 func (a *admin) declare(cmd *cobra.Command, b behaviour) *cobra.Command {
 	a.behaviours[cmd] = b
+	if b.argument != "" {
+		cli.ReadArgument(b.argument, cmd)
+	}
 	if b.ignore != nil {
 		cmd.Flags().StringSliceVar(b.ignore, "ignore", nil,
 			"do not wait for this agent, member or downstream cluster (repeatable)")

@@ -88,12 +88,13 @@ func bundleShow(a *admin) *cobra.Command {
 				return write(cmd.OutOrStdout(), b)
 			})
 		},
-	}, behaviour{shortNames: federationNames()})
+	}, behaviour{argument: cli.AsTrustDomain, shortNames: federationNames()})
 	cmd.Flags().StringVar(&format, "format", "", "print the bundle as pem (X.509 authorities only), jwks (JWT keys "+
 		"only) or spiffe (SPIFFE bundle format)")
 	cmd.Flags().BoolVar(&withSPIRE, "with-spire", false,
 		"include SPIRE's keys during a migration (for workloads and federated trust domains, never for an agent's "+
 			"bundle_file)")
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "format")
 	_ = cmd.RegisterFlagCompletionFunc("format",
 		cobra.FixedCompletions([]string{"pem", "jwks", "spiffe"}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd
@@ -315,9 +316,10 @@ replaced, and the stored JWT keys are kept.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bundleTable(b, "") })
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{argument: cli.AsTrustDomain, dryRun: ownPreview, strict: byCommand})
 	cmd.Flags().StringVar(&file, "file", "", "the file with the new bundle; - is standard input")
 	cmd.Flags().StringVar(&format, "format", "spiffe", "the file's format: spiffe or pem")
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "format")
 	return cmd
 }
 

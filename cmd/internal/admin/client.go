@@ -130,4 +130,5 @@ func (a *admin) remoteFlags(cmd *cobra.Command) {
 	f.StringVar(&a.target.Bundle, "svid-bundle", "", "with --svid FILE: the trust bundle, PEM")
 	f.StringVar(&a.target.As, "as", "",
 		"with --member: the SPIFFE ID to use, if the Workload API gives you several (default the first)")
+	cli.ReadFlags(f, cli.AsID, "as")
 }

@@ -52,6 +52,8 @@ and waits. It exits on errors that waiting cannot fix, such as a wrong cluster n
 		"also follow SPIRE's resources, with these settings: a member's kubernetes.spire section, as YAML or JSON")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
+	cli.ReadFlags(f, cli.AsLevel, "log-level")
+	cli.ReadFlags(f, cli.AsWord, "log-format")
 	_ = run.MarkFlagRequired("cluster") // fails only for an undefined flag
 	cli.Service(run)
 	cmd.AddCommand(run, webhookCommand())
@@ -80,6 +82,8 @@ with mesh.webhook.hostNetwork, for an API server that cannot reach the addresses
 	f.StringVar(&c.Mesh, "mesh", "", "the settings: a member's kubernetes.mesh section, as YAML or JSON")
 	f.StringVar(&log.Level, "log-level", "info", "debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "text or json")
+	cli.ReadFlags(f, cli.AsLevel, "log-level")
+	cli.ReadFlags(f, cli.AsWord, "log-format")
 	_ = cmd.MarkFlagRequired("namespace") // these fail only for an undefined flag
 	_ = cmd.MarkFlagRequired("mesh")
 	cli.Service(cmd)

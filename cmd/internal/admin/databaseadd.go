@@ -112,6 +112,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 	f.BoolVar(&req.Replace, "replace", false, "replace all settings and the password of a database that was added")
 	f.BoolVar(&req.Moved, "moved", false, "with --replace: the new address is the same server, with its logins")
 	f.BoolVar(&req.SkipLoginTest, "skip-login-test", false, skipLoginTestUsage)
+	cli.ReadFlags(f, cli.AsWord, "engine")
 	_ = cmd.RegisterFlagCompletionFunc("engine", cobra.FixedCompletions(
 		[]string{dblogin.PostgreSQL, dblogin.MariaDB, dblogin.MySQL}, cobra.ShellCompDirectiveNoFileComp))
 	return cmd

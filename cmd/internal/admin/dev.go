@@ -87,6 +87,8 @@ To start over, stop dev and delete its directory. docs/start/develop.md is the g
 	f.String("health", dev.DefaultHealth, "address of the member's /live and /ready")
 	f.String("agent-health", dev.DefaultAgentHealth, "address of the agent's /live and /ready")
 	f.StringVar(&d.LogLevel, "log", "error", "debug, info, warn or error")
+	cli.ReadFlags(f, cli.AsTrustDomain, "trust-domain")
+	cli.ReadFlags(f, cli.AsLevel, "log")
 	cli.AllowEmptyArguments(cmd)
 	return cmd
 }

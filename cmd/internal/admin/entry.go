@@ -72,6 +72,10 @@ func (f *entryFlags) add(a *admin, cmd *cobra.Command) {
 		"first or last: pods also keep their default ID, in this position (default: this entry replaces it)")
 	p.StringVar(&f.e.AdminRole, "admin-role", "",
 		"the identity may administer the cluster as reader, on-call, operator or security (docs/admin/roles.md)")
+	cli.ReadFlags(p, cli.AsSelector, "selector")
+	cli.ReadFlags(p, cli.AsID, "id")
+	cli.ReadFlags(p, cli.AsWord, "dns", "keep-default", "admin-role")
+	cli.ReadFlags(p, cli.AsTrustDomain, "federates-with")
 	a.scopeFlag(cmd, "admin-scope",
 		"limit the admin role (reader or operator) to this scope instead of the whole trust domain")
 	p.BoolVar(&f.e.Admin, "admin", false, "the same as --admin-role security")
@@ -186,7 +190,9 @@ An empty value, as in --dns '', removes the field. That works for --dns, --commo
 				return entryOutcome(c.UpdateEntry(ctx, e))
 			})
 		},
-	}, behaviour{shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand, accept: true})
+	}, behaviour{
+		argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand, accept: true,
+	})
 	f.add(a, cmd)
 	cmd.Flags().StringSliceVar(&add, "add-selector", nil, "a selector to add (repeatable)")
 	cmd.Flags().StringSliceVar(&remove, "remove-selector", nil, "a selector to remove (repeatable)")
@@ -291,7 +297,7 @@ func entryShow(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeEntry(res) })
 			})
 		},
-	}, behaviour{shortNames: entryNames()})
+	}, behaviour{argument: cli.AsID, shortNames: entryNames()})
 }
 
 func entryDelete(a *admin) *cobra.Command {
@@ -313,7 +319,7 @@ func entryDelete(a *admin) *cobra.Command {
 				return nothingReturned(c.DeleteEntry(ctx, req))
 			})
 		},
-	}, behaviour{shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand})
+	}, behaviour{argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand})
 }
 
 // nameEntry adds the SPIFFE ID to an entry's ID if the member tells it promptly. The change that follows must not

@@ -43,6 +43,7 @@ kubeconfig. The ID of a request is in the audit log. "countersign-agent explain"
 	f.StringVar(&req.RequestId, "request", "", "explain the denied request with this ID")
 	f.StringArrayVarP(&req.Selectors, "selector", "s", nil, "explain a workload with this type:name:value (repeatable)")
 	f.Uint32Var(&req.Limit, "limit", 3, "how many entries to show, at most 20")
+	cli.ReadFlags(f, cli.AsSelector, "selector")
 	_ = cmd.RegisterFlagCompletionFunc("selector", completeSelectors)
 	return cmd
 }

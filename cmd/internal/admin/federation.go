@@ -78,6 +78,7 @@ over a channel that both sides trust.`,
 
 func profileFlag(cmd *cobra.Command, into *string, usage string) {
 	cmd.Flags().StringVar(into, "profile", "", usage)
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "profile")
 	_ = cmd.RegisterFlagCompletionFunc("profile",
 		cobra.FixedCompletions([]string{identity.ProfileSPIFFE, identity.ProfileWeb},
 			cobra.ShellCompDirectiveNoFileComp))
@@ -183,7 +184,7 @@ func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
 func federationPut(a *admin, update bool) *cobra.Command {
 	req := &adminv1.PutFederationRequest{}
 	var bundleFile, invite string
-	cmd := &cobra.Command{
+	cmd := cli.ReadArgument(cli.AsTrustDomain, &cobra.Command{
 		Use:   "create TRUST-DOMAIN",
 		Short: "Federate with another trust domain by its bundle endpoint, without an invite",
 		Args:  cobra.ExactArgs(1),
@@ -195,7 +196,7 @@ sides trust.`,
 		Example: `  countersign federation create partner.org --profile https_web --url https://spiffe.partner.org/bundle
   countersign federation create partner.org --profile https_spiffe --url https://spiffe.partner.org:8443 \
       --endpoint-id spiffe://partner.org/spire/server --bundle-file partner.json`,
-	}
+	})
 	done := "Created the federation with NAME"
 	if update {
 		done = "Updated the federation with NAME"
@@ -214,6 +215,7 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 	f.StringVar(&req.EndpointId, "endpoint-id", "", "with https_spiffe: the SPIFFE ID of the bundle endpoint")
 	f.StringVar(&bundleFile, "bundle-file", "",
 		"the partner's current bundle, in SPIFFE format (JWKS); - is standard input")
+	cli.ReadFlags(f, cli.AsWholeID, "endpoint-id")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req.TrustDomain, req.DryRun = args[0], isDryRun(cmd)
 		if bundleFile != "" {
@@ -314,7 +316,7 @@ func federationDelete(a *admin, group string) *cobra.Command {
 				return a.printIfJSON(cmd, res)
 			})
 		},
-	}, behaviour{dryRun: ownPreview})
+	}, behaviour{argument: cli.AsTrustDomain, dryRun: ownPreview})
 }
 
 func federationList(a *admin) *cobra.Command {
@@ -349,7 +351,7 @@ func federationShow(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeFederation(res) })
 			})
 		},
-	}, behaviour{shortNames: federationNames()})
+	}, behaviour{argument: cli.AsTrustDomain, shortNames: federationNames()})
 }
 
 func federationRefresh(a *admin) *cobra.Command {
@@ -369,7 +371,7 @@ func federationRefresh(a *admin) *cobra.Command {
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return federationTable(res) })
 			})
 		},
-	}, behaviour{done: "Fetched the bundle of NAME"})
+	}, behaviour{argument: cli.AsTrustDomain, done: "Fetched the bundle of NAME"})
 }
 
 func (a *admin) completeFederations(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {

@@ -36,11 +36,13 @@ func (l *filters) addFlags(list *cobra.Command) {
 	f, flags := &l.given, list.Flags()
 	flags.Var(&onceFlag{&f.id}, "id",
 		"only records that concern this SPIFFE ID or pattern, or whose own ID or name begins with this")
+	cli.ReadFlags(flags, cli.AsID, "id")
 	if l.byOwner {
 		flags.Var(&onceFlag{&f.owner}, "owner", "only the records of this owner")
 	}
 	if l.bySelector {
 		flags.StringSliceVarP(&f.selectors, "selector", "s", nil, "only records with this selector (repeatable)")
+		cli.ReadFlags(flags, cli.AsSelector, "selector")
 		_ = list.RegisterFlagCompletionFunc("selector", completeSelectors)
 	}
 }

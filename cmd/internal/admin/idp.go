@@ -99,6 +99,7 @@ See docs/admin/login.md.`,
 	f := cmd.Flags()
 	f.StringVar(&p.Preset, "preset", "",
 		"github, gitlab, nomad, aws, gcp or azure (preview): sets the issuer and the claims")
+	cli.ReadFlags(f, cli.AsWord, "preset")
 	_ = cmd.RegisterFlagCompletionFunc("preset", cobra.FixedCompletions(
 		[]string{"github", "gitlab", "nomad", "aws", "gcp", "azure"}, cobra.ShellCompDirectiveNoFileComp))
 	f.StringVar(&p.Issuer, "issuer", "", "the exact issuer (`iss`) of its tokens")

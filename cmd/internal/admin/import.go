@@ -66,6 +66,8 @@ translate a server.conf or agent.conf into a member's or an agent's configuratio
 	f.BoolVar(&o.KeepUpstream, "keep-upstream", false,
 		"copy the upstream authority from --config, for use once SPIRE's last CA certificate has expired")
 	f.StringVar(&domain, "trust-domain", "", "refuse a file of any other trust domain")
+	cli.ReadFlags(f, cli.AsWord, "admin-role")
+	cli.ReadFlags(f, cli.AsTrustDomain, "trust-domain")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		switch {
 		case (entries == "") == (conf == ""):
@@ -149,6 +151,7 @@ the ID /ns/NAMESPACE/sa/SERVICE unless --service names another.
 	f.StringArrayVar(&o.Peers, "peer", nil,
 		"NAME=TRUST-DOMAIN: the trust domain of a peer, or of another partition (repeatable)")
 	f.StringArrayVar(&o.Services, "service", nil, "[NAMESPACE/]NAME=SPIFFE-ID: the ID of one service (repeatable)")
+	cli.ReadFlags(f, cli.AsTrustDomain, "trust-domain")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if len(paths) == 0 || domain == "" {
 			return importer.Invalid("both -f (a file of Consul intentions) and --trust-domain are required")

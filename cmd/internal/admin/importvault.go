@@ -4,6 +4,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/admin/vaultimport"
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/internal/importer"
 )
 
@@ -33,6 +34,7 @@ then read and list what its roles allowed. docs/migrate/from-vault.md has the sc
 		"the --owner with which you apply the output, so that a repeated import replaces its earlier policies")
 	f.BoolVar(&o.IgnoreAudiences, "ignore-audiences", false,
 		"also translate roles that require an audience; tokens for the other accepted audiences gain their access")
+	cli.ReadFlags(f, cli.AsTrustDomain, "trust-domain")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if file == "" || existing == "" || domain == "" || len(o.Auth) == 0 || len(o.Mounts) == 0 {

@@ -101,6 +101,7 @@ member without data, which is stopped and disabled. That also happens if the com
 	f.BoolVar(&a.ReplaceToken, "replace-token", false, "give an agent a new token, even if it has joined or is banned")
 	f.BoolVar(&a.Start, "start", false, "enable and start the systemd service, and wait until it is ready")
 	f.DurationVar(&a.Wait, "wait", time.Minute, "how long --start waits")
+	cli.ReadFlags(f, cli.AsTrustDomain, "trust-domain")
 	out.Flag(cmd)
 	return cmd
 }

@@ -132,6 +132,7 @@ docs/reference/chart-values.md. The command does not contact a cluster, and the 
 	f.StringVar(&domain, "trust-domain", "",
 		"the first part of every identity, such as example.org; cannot be changed later")
 	f.StringVarP(&o.Namespace, "namespace", "n", "countersign", "namespace of the members and agents")
+	cli.ReadFlags(f, cli.AsTrustDomain, "trust-domain")
 	v.add(f)
 	f.StringVar(&o.KubeVersion, "kube-version", "",
 		"the API server's version, or the output of \"kubectl version\"; enables features that need a newer "+

@@ -224,6 +224,7 @@ func (a *admin) completeIntentions(cmd *cobra.Command, args []string,
 func (a *admin) nameFlags(cmd *cobra.Command, from, to *string, usage string) {
 	cmd.Flags().Var(&onceFlag{value: from}, "from", fmt.Sprintf(usage, "source"))
 	cmd.Flags().Var(&onceFlag{value: to}, "to", fmt.Sprintf(usage, "destination"))
+	cli.ReadFlags(cmd.Flags(), cli.AsWholeID, "from", "to")
 	names := func(cmd *cobra.Command, _ []string, _ string) (out []string, _ cobra.ShellCompDirective) {
 		entries, directive := a.completeEntries(cmd, nil, "")
 		for _, e := range entries {

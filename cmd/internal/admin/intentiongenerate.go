@@ -36,6 +36,7 @@ Comments list the other calls, and say what may be missing. With -o json, the co
 		"the SPIFFE ID of the called service, or a pattern such as 'spiffe://example.org/ns/shop/*'")
 	cmd.Flags().StringVar(&namespace, "kubernetes-namespace", "",
 		"print Intention resources for kubectl, in this namespace, where the called services must run")
+	cli.ReadFlags(cmd.Flags(), cli.AsWholeID, "to")
 	f.addSince(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if f.to == "" {

@@ -151,6 +151,7 @@ that you do not give again. That includes an image or its tag, so give the new o
 	f.DurationVar(&o.TokenLife, "token-ttl", 0,
 		"lifetime of the members' token, and so the longest outage from which the cluster recovers by itself "+
 			"(default 14 days)")
+	cli.ReadFlags(f, cli.AsAddress, "server")
 	cmd.MarkFlagsMutuallyExclusive("default-id", "no-default-id")
 	return cmd
 }

@@ -82,6 +82,7 @@ this machine trusts. Later logins need no arguments.`,
 	f.BoolVar(&cfg.Downstream, "downstream", false, "allow logging in to a downstream cluster (preview)")
 	f.BoolVar(&noOpen, "no-open", false, "print the login link without opening a browser")
 	f.DurationVar(&cfg.Timeout, "timeout", 15*time.Second, "how long a request to a member or the provider may take")
+	cli.ReadFlags(f, cli.AsWord, "ca-pin")
 	cmd.MarkFlagsMutuallyExclusive("ca-pin", "bundle-url")
 	_ = cmd.RegisterFlagCompletionFunc("context", completeContexts)
 	return cmd

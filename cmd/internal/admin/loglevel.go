@@ -16,7 +16,7 @@ import (
 // logLevelCommand returns countersign server log-level.
 func logLevelCommand(a *admin) *cobra.Command {
 	var d time.Duration
-	cmd := &cobra.Command{
+	cmd := cli.ReadArgument(cli.AsLevel, &cobra.Command{
 		Use: "log-level [LEVEL]", Short: "Show a running member's log level, or change it for a time",
 		Long: `Show the log level of the member that you connect to, or set it to debug, info, warn or error. The
 configured level returns after --for, at a restart, or when you set it explicitly. A remote admin needs the role
@@ -50,7 +50,7 @@ on-call to change it.`,
 				})
 			})
 		},
-	}
+	})
 	a.flags(cmd)
 	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at most 24h")
 	return cmd

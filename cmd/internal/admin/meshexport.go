@@ -64,6 +64,8 @@ Service: give the import another name with --as.`,
 	p.StringSliceVar(&f.IDs, "id", nil, "a SPIFFE ID that the Service's pods have (repeatable; not with --from)")
 	p.StringSliceVar(&f.Ports, "port", nil, "a port of the Service (repeatable; not with --from)")
 	p.StringVar(&f.As, "as", "", "NAME.NAMESPACE in this cluster (default: the same as in the other)")
+	cli.ReadFlags(p, cli.AsWholeID, "from", "id")
+	cli.ReadFlags(p, cli.AsID, "as")
 	completeNothing(cmd, "from", "gateway", "id", "port", "as")
 	return cmd
 }

@@ -120,6 +120,8 @@ admin or a downstream cluster. The audit log records it as mint.x509.`,
 	f.StringVar(&keyType, "key-type", "ec-p256", "ec-p256, ec-p384, rsa-2048 or rsa-4096")
 	f.StringVar(&dir, "write", "", "write svid.pem, key.pem (0600) and bundle.pem into this directory")
 	f.BoolVar(&printKey, "print-key", false, "print the private key too, to standard output")
+	cli.ReadFlags(f, cli.AsID, "id")
+	cli.ReadFlags(f, cli.AsWord, "dns", "key-type")
 	_ = cmd.RegisterFlagCompletionFunc("key-type",
 		cobra.FixedCompletions([]string{"ec-p256", "ec-p384", "rsa-2048", "rsa-4096"},
 			cobra.ShellCompDirectiveNoFileComp))
@@ -275,6 +277,7 @@ as mint.jwt, without the token.`,
 	f.StringVar(&req.SpiffeId, "id", "", "the SPIFFE ID")
 	f.StringSliceVar(&req.Audience, "audience", nil, "the token's audience (repeatable)")
 	f.DurationVar(&ttl, "ttl", 0, "lifetime, 5s to 24h (default the trust domain's)")
+	cli.ReadFlags(f, cli.AsID, "id")
 	cmd.AddCommand(cli.BareValue(mint))
 	return cmd
 }

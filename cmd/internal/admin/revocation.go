@@ -62,6 +62,7 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 		"also block new SVIDs for this long (at most 30d); replaces an earlier block, and 0 lifts it")
 	f.BoolVar(&req.Force, "force", false, "revoke a serial number that is not in any audit log (needs the role "+
 		"security)")
+	cli.ReadFlags(f, cli.AsID, "id")
 	var earlier []*adminv1.Agent
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
 		if req.Id = typed.ID(req.Id); f.Changed("block") {

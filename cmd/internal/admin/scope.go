@@ -103,6 +103,9 @@ func addScopeLists(cmd *cobra.Command) (merge func(into *adminv1.Scope)) {
 	for _, l := range scopeLists() {
 		cmd.Flags().StringSliceVarP(l.of(given), l.flag, map[string]string{"selector": "s"}[l.flag], nil, l.usage)
 	}
+	cli.ReadFlags(cmd.Flags(), cli.AsWholeID, "id")
+	cli.ReadFlags(cmd.Flags(), cli.AsSelector, "selector")
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "dns")
 	_ = cmd.RegisterFlagCompletionFunc("selector", completeSelectors)
 	return func(into *adminv1.Scope) {
 		for _, l := range scopeLists() {

@@ -58,7 +58,7 @@ kubeconfig; in one with more than 1,000 pods they may be 30 seconds old. The val
 func identityCommand(a *admin) *cobra.Command {
 	group := &cobra.Command{Use: "identity", Short: "See which SPIFFE IDs are in use, and everything about one"}
 	a.flags(group)
-	group.AddCommand(a.identityList(), &cobra.Command{
+	group.AddCommand(a.identityList(), cli.ReadArgument(cli.AsID, &cobra.Command{
 		Use: "show ID", Short: "Show which workloads hold an ID, and its SVIDs, intentions, policies and denials",
 		Long: `Show the entries and templates that give a SPIFFE ID, the workloads and ACME clients that hold it now, the pods
 that can get it, the intentions and secret policies that name it, and its newest SVIDs and refusals in the audit logs of
@@ -76,7 +76,7 @@ domain. Intentions are listed, not evaluated. To test a call, use "countersign i
 				return printWithNotes(cmd, a, d, identityTable(d), d.Gaps)
 			})
 		},
-	})
+	}))
 	return group
 }
 

@@ -80,6 +80,8 @@ only the role security can mint or register the identities that the policy names
 	cmd.Flags().BoolVar(&p.Deny, "deny", false, "deny the capabilities in --can, or all capabilities if --can is "+
 		"omitted")
 	cmd.Flags().BoolVar(&p.Guarded, "guarded", false, "only the role security may mint or register these identities")
+	cli.ReadFlags(cmd.Flags(), cli.AsWholeID, "id")
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "can")
 	completeCapabilities(cmd)
 	return cmd
 }
@@ -169,6 +171,7 @@ func (a *admin) policyDelete() *cobra.Command {
 		},
 	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
+	cli.ReadFlags(cmd.Flags(), cli.AsWholeID, "id")
 	return cmd
 }
 
@@ -206,6 +209,8 @@ The exit code is 0 if it may, and 6 if it may not.`,
 	cmd.PreRunE = nil // the capability list is about a prefix, which is no name
 	cmd.Flags().StringArrayVar(&req.Ids, "id", nil, "the workload's SPIFFE ID (repeatable, if it has several)")
 	cmd.Flags().StringVar(&req.Capability, "can", "read", "the capability to check")
+	cli.ReadFlags(cmd.Flags(), cli.AsWholeID, "id")
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "can")
 	completeCapabilities(cmd)
 	return cmd
 }

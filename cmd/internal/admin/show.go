@@ -36,6 +36,7 @@ func (a *admin) showFromList(list *cobra.Command, k recordKind) *cobra.Command {
 	cmd.PersistentFlags().AddFlagSet(list.PersistentFlags())
 	if k.withID {
 		cmd.Flags().Var(&onceFlag{&only.id}, "id", "to choose among records with the same name: "+idUsage)
+		cli.ReadFlags(cmd.Flags(), cli.AsID, "id")
 	}
 	return cmd
 }

@@ -205,7 +205,7 @@ used, the command fails and names the agent that it admitted.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return tokenTable(res) })
 			})
 		},
-	}, behaviour{dryRun: memberTries, done: "Revoked join token NAME"})
+	}, behaviour{argument: cli.AsID, dryRun: memberTries, done: "Revoked join token NAME"})
 }
 
 func tokenTable(tokens ...*adminv1.JoinToken) cli.Table {

@@ -88,6 +88,7 @@ and all of them make HMACs. A private key can never be exported. A policy on tra
 		},
 	}, behaviour{dryRun: memberTries, done: "Created transit key NAME"})
 	cmd.Flags().StringVar(&typ, "type", transit.AES256GCM, "one of "+strings.Join(transit.Types(), ", "))
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "type")
 	_ = cmd.RegisterFlagCompletionFunc("type",
 		cobra.FixedCompletions(transit.Types(), cobra.ShellCompDirectiveNoFileComp))
 	return cmd

@@ -30,6 +30,7 @@ func (a *admin) callTrust(cmd *cobra.Command, f func(context.Context, adminv1.Tr
 // kindFlag adds --kind.
 func kindFlag(cmd *cobra.Command, kind *string, standard string) {
 	cmd.Flags().StringVar(kind, "kind", standard, "the kind of authority: x509 or jwt")
+	cli.ReadFlags(cmd.Flags(), cli.AsWord, "kind")
 	_ = cmd.RegisterFlagCompletionFunc("kind",
 		cobra.FixedCompletions([]string{"x509", "jwt"}, cobra.ShellCompDirectiveNoFileComp))
 }
@@ -379,7 +380,7 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 				UseDeadline: durationIfSet(cmd, "use-deadline", use),
 			}, watch)
 		},
-	}, behaviour{ignore: &req.Ignore, dryRun: ownPreview, strict: byCommand})
+	}, behaviour{argument: cli.AsID, ignore: &req.Ignore, dryRun: ownPreview, strict: byCommand})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&now, "now", false,
 		"the authority is compromised: revoke it and all earlier ones, and replace it if it is active")

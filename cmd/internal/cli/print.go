@@ -64,6 +64,7 @@ func (o *Output) Flag(cmd *cobra.Command) {
 	o.format = "table"
 	cmd.PersistentFlags().VarP(o, "output", "o",
 		"output format: table, wide, name, json or yaml; $"+outputVariable+" sets the default")
+	ReadFlags(cmd.PersistentFlags(), AsWord, "output")
 	_ = cmd.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
 }
 

@@ -18,13 +18,64 @@ import (
 // respell turns what was typed into the spelling that the flag's own parser reads.
 type respell func(string) (string, error)
 
-// typedValues makes a command read its flags and arguments with package typed. A flag's type and name select the
-// reader, and an argument's name in Use does, so that a new command gets them without asking.
+// Syntax says what kind of value a flag or an argument has, and so which other spellings it accepts. Durations,
+// booleans and numbers need none, because the flag's type says it.
+type Syntax string
+
+const (
+	// AsID is a SPIFFE ID that may lack its scheme. Use it only where a wrong guess fails: where the member refuses
+	// another trust domain, or the ID selects among those that exist.
+	AsID Syntax = "ID"
+	// AsWholeID is a SPIFFE ID or a pattern that must have its scheme, as in an intention or a policy.
+	AsWholeID Syntax = "whole ID"
+	// AsTrustDomain is the name of a trust domain, or its SPIFFE ID.
+	AsTrustDomain Syntax = "trust domain"
+	// AsSelector is type:name:value.
+	AsSelector Syntax = "selector"
+	// AsWord is a value in which case does not matter, such as one of a few choices or a DNS name.
+	AsWord Syntax = "word"
+	// AsLevel is a log level. An unknown one passes, because it must not keep a pod from starting.
+	AsLevel Syntax = "log level"
+	// AsEndpoint is the address of the Workload API, or the path of its socket.
+	AsEndpoint Syntax = "endpoint"
+	// AsAddress is the host:port of a member.
+	AsAddress Syntax = "address"
+	// AsBytes is a number of bytes, which may have a unit.
+	AsBytes Syntax = "bytes"
+	// Verbatim leaves a number to Go's own parser, which also reads forms such as 010.
+	Verbatim Syntax = "verbatim"
+)
+
+// syntaxKey is the annotation that has the Syntax of a flag, or of a command's first argument.
+const syntaxKey = "syntax"
+
+// ReadFlags declares the syntax of flags that the set already has.
+func ReadFlags(flags *pflag.FlagSet, syntax Syntax, names ...string) {
+	for _, name := range names {
+		if err := flags.SetAnnotation(name, syntaxKey, []string{string(syntax)}); err != nil {
+			panic(err) // a misspelled name, which any test of the program finds
+		}
+	}
+}
+
+// ReadArgument declares the syntax of a command's first argument.
+func ReadArgument(syntax Syntax, cmd *cobra.Command) *cobra.Command {
+	annotate(cmd, syntaxKey, string(syntax))
+	return cmd
+}
+
+// FlagSyntax returns what ReadFlags has declared, or nothing.
+func FlagSyntax(f *pflag.Flag) Syntax { return Syntax(strings.Join(f.Annotations[syntaxKey], "")) }
+
+// ArgumentSyntax returns what ReadArgument has declared, or nothing.
+func ArgumentSyntax(cmd *cobra.Command) Syntax { return Syntax(cmd.Annotations[syntaxKey]) }
+
+// typedValues makes a command read its flags and its first argument as they have declared.
 func typedValues(cmd *cobra.Command) {
 	cmd.InheritedFlags() // merges the parents' flags into cmd.Flags
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		list, isList := f.Value.(pflag.SliceValue)
-		switch read := readerOf(f.Name, f.Value.Type()); {
+		switch read := flagReader(f); {
 		case read == nil:
 			return
 		case isList:
@@ -36,30 +87,21 @@ func typedValues(cmd *cobra.Command) {
 			f.DefValue = "" // which help leaves out, for values that the library does not know
 		}
 	})
-	names, run := strings.Fields(cmd.Use)[1:], cmd.RunE
-	if run == nil || len(names) == 0 {
+
+	read, run := ArgumentSyntax(cmd).reader(), cmd.RunE
+	if read == nil || run == nil {
 		return
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if len(args) > 0 {
-			args = slices.Clone(args)
-			args[0] = argument(strings.Trim(names[0], "[]"), args[0])
+		if len(args) == 0 {
+			return run(cmd, args)
 		}
-		return run(cmd, args)
+		first, err := read(args[0])
+		if err != nil {
+			return usage(cmd, err)
+		}
+		return run(cmd, slices.Concat([]string{first}, args[1:]))
 	}
-}
-
-// argument refuses nothing, because the command knows better what else its argument may be.
-func argument(name, s string) string {
-	switch name {
-	case "SPIFFE-ID", "ENTRY-ID", "ENTRY", "ID": // each selects among what exists
-		return typed.ID(s)
-	case "TRUST-DOMAIN":
-		return typed.TrustDomain(s)
-	case "LEVEL":
-		return level(s)
-	}
-	return s
 }
 
 // level returns an unknown level unchanged.
@@ -70,44 +112,57 @@ func level(s string) string {
 	return s
 }
 
-func readerOf(name, kind string) respell {
-	always := func(f func(string) string) respell { return func(s string) (string, error) { return f(s), nil } }
+// flagReader returns nil for a flag whose text goes to its own parser unchanged.
+func flagReader(f *pflag.Flag) respell {
+	kind, syntax := f.Value.Type(), FlagSyntax(f)
+	isNumber := strings.Contains(kind, "int") && !strings.HasSuffix(kind, "Slice")
 	switch {
+	case syntax == Verbatim:
+		return nil
 	case kind == "duration":
 		return readWith(duration.Parse)
 	case kind == "bool":
 		return readWith(typed.Bool)
-	case name == "lines": // scripts may pass what only Go's own parser reads, such as 010
-		return nil
-	case strings.Contains(kind, "int") && !strings.HasSuffix(kind, "Slice"):
-		return numberOf(kind, strings.HasSuffix(name, "bytes"))
-	case (name == "server" || name == "servers") && kind == "stringSlice":
-		return func(s string) (string, error) { return s, typed.Address(s, config.DefaultPort) }
-	case name == "id" && kind == "string", name == "as":
-		// The member refuses another trust domain, or the ID selects one of the caller's own.
+	case isNumber:
+		return numberOf(kind, syntax == AsBytes)
+	}
+	return syntax.reader()
+}
+
+// reader returns nil unless the syntax is that of a text.
+func (s Syntax) reader() respell {
+	switch s {
+	case AsID:
 		return always(typed.ID)
-	}
-	switch name {
-	case "id", "from", "to", "metrics-reader", "endpoint-id":
+	case AsWholeID:
 		return always(typed.WholeID)
-	case "trust-domain", "federates-with":
+	case AsTrustDomain:
 		return always(typed.TrustDomain)
-	case "selector":
+	case AsSelector:
 		return always(typed.Selector)
-	case "admin-role", "ca-pin", "can", "dns", "engine", "format", "keep-default", "key-type", "kind", "log-format",
-		"outcome", "output", "platform", "preset", "profile", "type":
+	case AsWord:
 		return always(typed.Word)
-	case "log", "log-level": // an unknown one must not keep a pod from starting: LogSwitch warns of it
+	case AsLevel:
 		return always(level)
-	case "endpoint":
-		return always(func(s string) string {
-			if strings.HasPrefix(s, "/") {
-				return "unix://" + s
-			}
-			return s
-		})
+	case AsEndpoint:
+		return always(endpoint)
+	case AsAddress:
+		return func(s string) (string, error) { return s, typed.Address(s, config.DefaultPort) }
+	default:
+		return nil
 	}
-	return nil
+}
+
+// always is for a spelling that refuses nothing, because the command knows better what else the value may be.
+func always(spell func(string) string) respell {
+	return func(s string) (string, error) { return spell(s), nil }
+}
+
+func endpoint(s string) string {
+	if strings.HasPrefix(s, "/") {
+		return "unix://" + s
+	}
+	return s
 }
 
 func readWith[T any](read func(string) (T, error)) respell {

@@ -31,11 +31,19 @@ func typedLine(line string) string {
 	f.Int("max-bytes", 0, "")
 	f.Bool("deny", false, "")
 	f.StringSlice("dns", nil, "")
-	for _, name := range []string{"id", "from", "trust-domain", "log", "log-format", "note"} {
+	for _, name := range []string{"id", "from", "trust-domain", "log", "log-format", "note", "to"} {
 		f.String(name, "", "")
+	}
+	ReadArgument(AsID, show)
+	for name, syntax := range map[string]Syntax{
+		"lines": Verbatim, "max-bytes": AsBytes, "dns": AsWord, "id": AsID, "from": AsWholeID,
+		"trust-domain": AsTrustDomain, "log": AsLevel, "log-format": AsWord,
+	} {
+		ReadFlags(f, syntax, name)
 	}
 	policy := &cobra.Command{Use: "policy", Args: cobra.NoArgs, RunE: show.RunE}
 	policy.Flags().StringArray("id", nil, "")
+	ReadFlags(policy.Flags(), AsWholeID, "id")
 	group.AddCommand(show, policy)
 	root.AddCommand(group)
 	Execute(root, strings.Split(line, "|"), &out, &out)
@@ -54,6 +62,8 @@ func TestTypedCommandLines(t *testing.T) {
 		"entry|show|--log|WARNING":                             "[] log=warn",
 		"entry|show|--log|trace|--log-format|logfmt":           "[] log=trace log-format=logfmt",
 		"entry|show|--lines|010":                               "[] lines=8",
+		// A flag's name alone decides nothing.
+		"entry|show|--to|SPIFFE://A.org": "[] to=SPIFFE://A.org",
 		// A rule or a policy never gets a guessed scheme.
 		"entry|show|--from|a.org/x":                     "[] from=a.org/x",
 		"entry|policy|--id|a.org/*|--id|SPIFFE://A.org": "[] id=[a.org/*,spiffe://a.org]",

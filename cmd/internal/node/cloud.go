@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/run/cloud"
 	"countersign.io/countersign/identity"
 )
@@ -26,6 +27,7 @@ func cloudCommand() *cobra.Command {
 	c.connectionFlags(cmd)
 	c.direct.flags(cmd, cmd.PersistentFlags())
 	cmd.PersistentFlags().StringVar(&c.id, "id", "", "the SPIFFE ID to use (default the caller's first identity)")
+	cli.ReadFlags(cmd.PersistentFlags(), cli.AsID, "id")
 	_ = cmd.RegisterFlagCompletionFunc("id", c.completeIDs)
 	cmd.AddCommand(c.aws(), c.google(), c.azure())
 	return cmd

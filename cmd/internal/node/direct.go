@@ -17,6 +17,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/cmd/internal/cli"
 	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/cmd/internal/run/platform"
 	"countersign.io/countersign/config"
@@ -38,6 +39,7 @@ func (t *tokenFlags) flags(cmd *cobra.Command, f *pflag.FlagSet, when string) {
 	f.StringVar(&t.platform, "platform", "",
 		when+"instead of --token-path, get the token from "+strings.Join(platform.Names(), ", "))
 	f.StringVar(&t.audience, "token-audience", "countersign", "with --platform: the audience to ask the platform for")
+	cli.ReadFlags(f, cli.AsWord, "platform")
 	_ = cmd.RegisterFlagCompletionFunc("platform",
 		cobra.FixedCompletions(platform.Names(), cobra.ShellCompDirectiveNoFileComp))
 }
@@ -80,6 +82,8 @@ func (d *direct) flags(cmd *cobra.Command, f *pflag.FlagSet) {
 	f.StringVar(&d.pin, "ca-pin", "", "with --direct: sha256:HEX of the CA's public key (countersign bundle show)")
 	f.StringVar(&d.bundle, "bundle-file", "", "with --direct, instead of --ca-pin: "+
 		"file with the trust domain's X.509 authorities (PEM) or its bundle (SPIFFE JSON)")
+	cli.ReadFlags(f, cli.AsAddress, "server")
+	cli.ReadFlags(f, cli.AsWord, "ca-pin")
 	cmd.MarkFlagsMutuallyExclusive("ca-pin", "bundle-file")
 	d.token.flags(cmd, f, "with --direct: ")
 }

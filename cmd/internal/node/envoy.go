@@ -77,6 +77,8 @@ workload's identity. Neither is needed if you run this command in a pod or conta
 		"the agent's socket as Envoy sees it, unix:///PATH (default as for other commands)")
 	f.StringVar(&b.ID, "id", "", "the SPIFFE ID to use (default the workload's first identity)")
 	f.StringVar(&b.Admin, "admin", "", "`unix:/PATH` of Envoy's admin interface (default off)")
+	cli.ReadFlags(f, cli.AsEndpoint, "endpoint")
+	cli.ReadFlags(f, cli.AsID, "id")
 	return cmd
 }
 
@@ -116,6 +118,8 @@ and makes it deny everything while there are no valid intentions.`,
 	f.DurationVar(&c.Timeout, "timeout", 10*time.Second, "how long to wait for the intentions at startup")
 	f.StringVar(&at, "endpoint", "", endpointHelp)
 	f.StringVar(&c.ID, "id", "", "the destination's SPIFFE ID (default the workload's first identity)")
+	cli.ReadFlags(f, cli.AsEndpoint, "endpoint")
+	cli.ReadFlags(f, cli.AsID, "id")
 	cli.Service(cmd)
 	return cmd
 }

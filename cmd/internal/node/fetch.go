@@ -117,6 +117,7 @@ func fetchX509(w *workload) *cobra.Command {
 // idFlag adds the flag that selects one of the caller's identities.
 func (w *workload) idFlag(cmd *cobra.Command, id *string) {
 	cmd.Flags().StringVar(id, "id", "", "only this SPIFFE ID (default all)")
+	cli.ReadFlags(cmd.Flags(), cli.AsID, "id")
 	_ = cmd.RegisterFlagCompletionFunc("id", w.completeIDs)
 }
 

@@ -59,6 +59,7 @@ is YAML, as in docs/consumers/files.md, or spiffe-helper's configuration file.`,
 	cmd.Flags().BoolVar(&once, "once", false, "write the files once and exit, without reloading any program")
 	cmd.Flags().StringVar(&w.endpoint, "endpoint", "", endpointHelp)
 	cmd.Flags().DurationVar(&w.timeout, "timeout", time.Minute, "how long --once waits for the identity")
+	cli.ReadFlags(cmd.Flags(), cli.AsEndpoint, "endpoint")
 	cli.Service(cmd)
 	return cmd
 }

@@ -61,6 +61,9 @@ already knows keep working. SIGTERM or SIGINT closes the listener and lets open 
 		"how long open connections may continue at shutdown; 0 closes them at once")
 	f.StringVar(&log.Level, "log", "info", "log level: debug, info, warn or error")
 	f.StringVar(&log.Format, "log-format", "text", "log format: text or json")
+	cli.ReadFlags(f, cli.AsEndpoint, "endpoint")
+	cli.ReadFlags(f, cli.AsLevel, "log")
+	cli.ReadFlags(f, cli.AsWord, "log-format")
 	cli.Service(cmd)
 	return cmd
 }

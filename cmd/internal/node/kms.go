@@ -64,6 +64,7 @@ docs/secrets/kubernetes.md#encrypt-kubernetes-own-secrets has the set-up.`,
 	f.StringVar(&agent, "endpoint", "", endpointHelp)
 	f.StringVar(&clusterCA, "cluster-ca", kubeadmCA,
 		"the API server's CA certificate; members use it to check that they do not run in the cluster being encrypted")
+	cli.ReadFlags(f, cli.AsEndpoint, "endpoint")
 	cli.Service(cmd)
 	return cmd
 }

@@ -15,7 +15,7 @@ func logLevelCommand() *cobra.Command {
 	var file string
 	var out cli.Output
 	var d time.Duration
-	cmd := &cobra.Command{
+	cmd := cli.ReadArgument(cli.AsLevel, &cobra.Command{
 		Use: "log-level [LEVEL]", Short: "Show the running agent's log level, or change it temporarily",
 		Long: `Show the running agent's log level, or set it to debug, info, warn or error. The configured level
 returns after --for, at a restart, or when you set that level again. Only root and the agent's user can run this
@@ -46,7 +46,7 @@ command, which uses a socket in state_dir.`,
 				return cli.Table{Rows: [][]string{{"The agent " + state.String() + "."}}}
 			})
 		},
-	}
+	})
 	out.Flag(cmd)
 	cmd.Flags().StringVarP(&file, "config", "c", "/etc/countersign/agent.yaml", "the agent's configuration file")
 	cmd.Flags().DurationVar(&d, "for", loglevel.DefaultFor, "how long the level applies, at most 24h")

@@ -267,6 +267,12 @@ func (p *proxyFlags) flags(cmd *cobra.Command, logLevel string) {
 		"how long open connections may continue at shutdown; 0 closes them at once")
 	f.StringVar(&p.log.Level, "log", logLevel, "log level: debug, info, warn or error")
 	f.StringVar(&p.log.Format, "log-format", "text", "log format: text or json")
+	cli.ReadFlags(f, cli.AsEndpoint, "endpoint")
+	cli.ReadFlags(f, cli.AsID, "id")
+	cli.ReadFlags(f, cli.AsWholeID, "metrics-reader")
+	cli.ReadFlags(f, cli.AsBytes, "max-header-bytes")
+	cli.ReadFlags(f, cli.AsLevel, "log")
+	cli.ReadFlags(f, cli.AsWord, "log-format")
 }
 
 func (p *proxyFlags) open(cmd *cobra.Command) (*runproxy.Service, error) {

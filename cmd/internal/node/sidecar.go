@@ -64,6 +64,10 @@ see docs/identities/ci-jobs.md.`,
 		"serve Envoy's SDS also to clients that do not send the metadata workload.spiffe.io")
 	f.StringVar(&level, "log", "info", "log level: debug, info, warn or error")
 	f.StringVar(&format, "log-format", "text", "log format: text or json")
+	cli.ReadFlags(f, cli.AsAddress, "servers")
+	cli.ReadFlags(f, cli.AsTrustDomain, "trust-domain")
+	cli.ReadFlags(f, cli.AsWord, "ca-pin", "key-type", "log-format")
+	cli.ReadFlags(f, cli.AsLevel, "log")
 	cli.Service(cmd)
 	return cmd
 }

@@ -44,6 +44,7 @@ func transitCommand(w *workload) *cobra.Command {
 		RunE:    func(cmd *cobra.Command, _ []string) error { return w.transit(cmd, req) },
 	}
 	random.Flags().Uint32Var(&req.Length, "bytes", 32, "number of random bytes")
+	cli.ReadFlags(random.Flags(), cli.AsBytes, "bytes")
 	cmd.AddCommand(cli.BareValue(random))
 	return cmd
 }

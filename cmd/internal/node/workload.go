@@ -39,6 +39,7 @@ func (w *workload) flags(cmd *cobra.Command) {
 func (w *workload) connectionFlags(cmd *cobra.Command) {
 	cmd.PersistentFlags().StringVar(&w.endpoint, "endpoint", "", endpointHelp)
 	cmd.PersistentFlags().DurationVar(&w.timeout, "timeout", 10*time.Second, "how long a call may take")
+	cli.ReadFlags(cmd.PersistentFlags(), cli.AsEndpoint, "endpoint")
 }
 
 // connect opens a client and calls f; errors of the Workload API come back as sentinels.

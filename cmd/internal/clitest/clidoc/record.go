@@ -51,8 +51,8 @@ const (
 	acceptsEmpty = "accepts empty"
 )
 
-// RecordFlags lists the aliases and flags of each command, and which flags and arguments let an empty value reach the
-// command. The flags that a command shares with its subcommands are listed once for each different set.
+// RecordFlags lists the aliases and flags of each command, their syntax, and which flags and arguments let an empty
+// value reach the command. The flags that a command shares with its subcommands are listed once for each different set.
 func RecordFlags(newRoot func() *cobra.Command) string {
 	var parts []string
 	firstWith := map[string]string{}
@@ -65,6 +65,9 @@ func RecordFlags(newRoot func() *cobra.Command) string {
 		}
 		if !c.HasSubCommands() {
 			lines += recordArguments(newRoot, path, c)
+		}
+		if syntax := cli.ArgumentSyntax(c); syntax != "" {
+			lines += "\n  argument: read as " + string(syntax)
 		}
 
 		shared := recordSet(newRoot, path, c.PersistentFlags(), "shared, ")
@@ -85,9 +88,13 @@ func RecordFlags(newRoot func() *cobra.Command) string {
 
 func recordSet(newRoot func() *cobra.Command, path []string, set *pflag.FlagSet, label string) (lines string) {
 	names := map[string][]string{}
+	var syntaxes []string
 	set.VisitAll(func(f *pflag.Flag) {
 		name := "--" + f.Name
 		answer := answerToEmpty(newRoot, path, name, strings.HasPrefix(f.Value.Type(), "string"))
+		if syntax := cli.FlagSyntax(f); syntax != "" {
+			syntaxes = append(syntaxes, name+" as "+string(syntax))
+		}
 		if f.Shorthand != "" {
 			name += "/-" + f.Shorthand
 		}
@@ -98,6 +105,9 @@ func recordSet(newRoot func() *cobra.Command, path []string, set *pflag.FlagSet,
 		if len(names[answer]) > 0 {
 			lines += "\n  " + label + answer + ": " + strings.Join(names[answer], " ")
 		}
+	}
+	if len(syntaxes) > 0 {
+		lines += "\n  " + label + "reads " + strings.Join(syntaxes, ", ")
 	}
 	return lines
 }
