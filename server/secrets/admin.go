@@ -14,7 +14,6 @@ import (
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/secretexpiry"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/write"
@@ -101,7 +100,7 @@ func (s *Service) ShowSecret(_ context.Context, req *adminv1.SecretRequest) (*ad
 	}
 	found, err := s.cfg.State.Secret(req.Name)
 	if err != nil {
-		return nil, err
+		return nil, s.markMissing(req.Name, err)
 	}
 	resp := &adminv1.ShowSecretResponse{Secret: s.infoOf(found)}
 	for _, v := range found.Versions {
@@ -129,12 +128,7 @@ func (s *Service) DestroySecret(ctx context.Context,
 		return nil, err
 	}
 	_, err := s.cfg.State.DestroySecret(ctx, req.Name, req.Version, "")
-	if errors.Is(err, identity.ErrNotFound) {
-		// An error that the leader has sent back has lost its code, so ask this member what is missing.
-		if _, missing := s.cfg.State.Secret(req.Name); errors.Is(missing, errcode.ErrNoSecret) {
-			err = missing
-		}
-	}
+	err = s.markMissing(req.Name, err)
 	if errors.Is(err, identity.ErrNotFound) && req.Version == 0 {
 		err = s.cfg.Copies.Destroy(ctx, req.Name, err)
 	}

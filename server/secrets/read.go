@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secret"
@@ -262,7 +263,7 @@ func (s *Service) current(name string, version uint64) (*secret.Sealed, error) {
 	}
 	sealed, err := s.cfg.State.SealedSecret(name, version)
 	if err != nil {
-		return nil, err
+		return nil, s.markMissing(name, err)
 	}
 	return sealed, s.checkExpiry(sealed)
 }
@@ -327,7 +328,7 @@ func (s *Service) Describe(ctx context.Context, p Principal, name string) (_ []s
 	}
 	found, err := s.cfg.State.Secret(name)
 	if err != nil {
-		return nil, err
+		return nil, s.markMissing(name, err)
 	}
 	return found.Versions, nil
 }
@@ -363,4 +364,16 @@ func (s *Service) List(ctx context.Context, p Principal, prefix, after string) (
 		}
 	}
 	return out, ctx.Err()
+}
+
+// markMissing adds a code to an error of the store if the whole secret is missing, and not only one of its versions.
+// The commands then say how to list the secrets.
+func (s *Service) markMissing(name string, err error) error {
+	if !errors.Is(err, identity.ErrNotFound) {
+		return err
+	}
+	if _, lookup := s.cfg.State.Secret(name); errors.Is(lookup, identity.ErrNotFound) {
+		return errcode.Mark(err, errcode.ErrNoSecret)
+	}
+	return err
 }

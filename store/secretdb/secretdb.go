@@ -13,7 +13,6 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/secret"
 )
 
@@ -88,7 +87,7 @@ func (d DB) find(name string) (*secret.Secret, error) {
 func (d DB) Get(name string) (*secret.Secret, error) {
 	s, err := d.find(name)
 	if s == nil && err == nil {
-		err = errcode.Mark(fmt.Errorf("%w: secret %.256s", identity.ErrNotFound, name), errcode.ErrNoSecret)
+		err = fmt.Errorf("%w: secret %.256s", identity.ErrNotFound, name)
 	}
 	return s, err
 }
