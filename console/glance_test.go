@@ -206,6 +206,17 @@ func TestNameWithoutAValueShowsItsPolicies(t *testing.T) {
 	}
 }
 
+// A scoped reader gets an empty list of policies for another team's database, and no error.
+func TestEmptyListOfPoliciesDoesNotRuleOutReaders(t *testing.T) {
+	nothing := func(string, proto.Message, proto.Message) error { return nil }
+	for name, isCertain := range map[string]bool{"database/payroll": false, "shop/key": true} {
+		got := pageViewer(t)(nothing, link("secret", "name", name)).text()
+		if strings.Contains(got, "no workload may read it") != isCertain {
+			t.Errorf("the page of %s says %s, want that nobody may read it: %t", name, got, isCertain)
+		}
+	}
+}
+
 func TestEmptyFormAsksNothing(t *testing.T) {
 	for address, asks := range map[string]bool{"explain": false, "explain?pod=+": false, "explain?pod=shop/web": true} {
 		got := pageViewer(t)(func(string, proto.Message, proto.Message) error {
