@@ -138,6 +138,69 @@ func TestMembersOwnClusterGainsNoEarlierEntry(t *testing.T) {
 	}
 }
 
+func TestPinningReachesEveryPageOfEntries(t *testing.T) {
+	w := newApplyWorld(t)
+	w.state.Must(registerPinningTo(t, w, "east", ""))
+	const count = 1001
+	var file strings.Builder
+	file.WriteString("entries:\n")
+	for i := range count {
+		fmt.Fprintf(&file, "- {spiffe_id: '@/web%d', selectors: 'k8s:ns:n%[1]d'}\n", i)
+	}
+	w.state.Must(servertest.ErrOf(w.send(file.String(), &applyOptions{}, false)))
+
+	if err := registerPinningTo(t, w, "west", ""); !strings.Contains(fmt.Sprint(err), "1001 entries") {
+		t.Fatalf("a registration without pinning gives %v, want a refusal for all entries", err)
+	}
+	w.state.Must(registerPinningTo(t, w, "west", "east"))
+	for e := range w.state.AllEntries() {
+		if e.SharedByClusters() {
+			t.Fatalf("entry %s has the selectors %v, want a cluster's among them", e.ID, e.Selectors)
+		}
+	}
+}
+
+func registerPinningTo(t *testing.T, w applyWorld, name, pinTo string) error {
+	return servertest.ErrOf(w.admin(t).AddKubeCluster(t.Context(), &adminv1.KubeCluster{
+		Name: name, Issuer: "https://" + name, Audience: "a", Kubeconfig: "/nowhere/" + name, TokenReview: true,
+		NoDefaultId: true, PinEntriesTo: pinTo,
+	}))
+}
+
+// The earlier cluster was deleted after the members had registered their own, so its entries match nowhere.
+func TestExcludedEntryStaysOutOfItsCluster(t *testing.T) {
+	w := newApplyWorld(t)
+	web := w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/web", Selectors: []string{"k8s:ns:shop"}})
+	w.state.Must(servertest.ErrOf(w.state.PutKubeCluster(t.Context(), identity.KubeCluster{
+		Name: "main", Issuer: "https://main", Audience: "a", JWKS: idptest.New(t).JWKS(),
+		DefaultID: "/ns/{k8s:ns}/sa/{k8s:sa}", EntriesAfter: api.TimeFromWire(web.CreatedAt),
+	}, false)))
+
+	t.Run("when a further cluster is registered", func(t *testing.T) {
+		for _, pinTo := range []string{"", "main"} {
+			text := fmt.Sprint(registerPinningTo(t, w, "west", pinTo))
+			offersMain := strings.Contains(text, "--pin-entries-to") || strings.Contains(text, "k8s:cluster:main")
+			if !strings.Contains(text, "selectors-widened") || offersMain {
+				t.Errorf("pinning to %q gives %s, want a refusal that does not offer the cluster main", pinTo, text)
+			}
+		}
+	})
+
+	t.Run("when it names an agent of that cluster", func(t *testing.T) {
+		w.wantChanges("create", "intentions:\n- {from: '@/ns/shop/*', to: '@/db', action: deny}\n",
+			&applyOptions{Owner: "team"})
+		agent, err := w.state.PutAgent(t.Context(), identity.Agent{
+			ID: secretsTD + "/countersign/agent/kube/main/n", Kind: "kube", AttestedAt: time.Now(),
+			KubeCluster: "main", KubeNode: "n", Selectors: []identity.Selector{"agent:kind:kube"},
+		})
+		w.state.Must(err)
+		web.Selectors = append(web.Selectors, "agent:id:"+agent.ID)
+		if _, err := w.admin(t).UpdateEntry(t.Context(), web); !strings.Contains(fmt.Sprint(err), "default-id-lost") {
+			t.Errorf("naming the agent gives %v, want the refusal default-id-lost", err)
+		}
+	})
+}
+
 func TestConcurrentDeniesAddUp(t *testing.T) {
 	w := newApplyWorld(t)
 	all := []secret.Capability{secret.Read, secret.Write, secret.List, secret.Sign}

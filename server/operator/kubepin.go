@@ -18,6 +18,20 @@ func withSelector(e *identity.Entry, s identity.Selector) *identity.Entry {
 	return &next
 }
 
+// sharedEntries returns all stored entries that name no cluster, including expired ones.
+func (s *Service) sharedEntries() (shared []*identity.Entry) {
+	for after, more := "", true; more; more = after != "" {
+		var page []*identity.Entry
+		page, after = s.cfg.State.Entries(after, 1000)
+		for _, e := range page {
+			if e.SharedByClusters() {
+				shared = append(shared, e)
+			}
+		}
+	}
+	return shared
+}
+
 // excludeEarlierEntries keeps the stored entries that name no cluster away from the members' own Kubernetes cluster.
 // Nobody could answer a refusal of its registration, and the members' pods get no identities until that is done.
 //
@@ -28,8 +42,7 @@ func (s *Service) excludeEarlierEntries(k *identity.KubeCluster) {
 	}
 
 	k.EntriesAfter = s.cfg.Now().UTC()
-	all, _ := s.cfg.State.Entries("", 0)
-	for _, e := range all {
+	for _, e := range s.sharedEntries() {
 		if e.CreatedAt.After(k.EntriesAfter) { // the clock of the member that created it was ahead
 			k.EntriesAfter = e.CreatedAt.UTC()
 		}
@@ -38,19 +51,20 @@ func (s *Service) excludeEarlierEntries(k *identity.KubeCluster) {
 
 // registerPinning registers a further Kubernetes cluster. The same transaction limits to the cluster pinTo the entries
 // that would give their IDs to the new one's pods too. Managed entries stay as they are, because their owners would
-// undo the change, so they still refuse the registration.
+// undo the change, so they still refuse the registration. So do the entries that pinTo excludes, because its selector
+// would give their IDs to its pods.
 func (s *Service) registerPinning(ctx context.Context, kind write.Kind[identity.KubeCluster], pinTo string,
 	old, k *identity.KubeCluster) (_ identity.KubeCluster, warnings []string, _ error) {
-	if _, ok := s.cfg.State.KubeCluster(pinTo); !ok || pinTo == k.Name {
+	target, ok := s.cfg.State.KubeCluster(pinTo)
+	if !ok || pinTo == k.Name {
 		return *k, nil, fmt.Errorf("%w: --pin-entries-to %.100q must name another Kubernetes cluster that is "+
 			"registered. To list the clusters, run: `countersign kube list`", identity.ErrInvalid, pinTo)
 	}
 
 	var pins []*write.Change
 	entries, now := s.alone().Entries(), s.cfg.Now()
-	all, _ := s.cfg.State.Entries("", 0)
-	for _, e := range all {
-		if effects.SharedByClusters(e, now) && e.ManagedBy == "" {
+	for _, e := range s.sharedEntries() {
+		if effects.SharedByClusters(e, now) && e.ManagedBy == "" && !target.Excludes(e) {
 			pins = append(pins, entries.Change(e, withSelector(e, effects.ClusterSelector(e, pinTo))))
 		}
 	}

@@ -172,7 +172,7 @@ func (p *plan) takesIdentity(old, next *identity.Entry, l *secret.Lease) bool {
 	case gives(old):
 		return !slices.ContainsFunc(p.view.Match(l.Selectors), gives)
 	}
-	return next != nil && next.KeepDefault == "" && view.Matches(next, l.Selectors) && p.hasDefaultID(l)
+	return next != nil && next.KeepDefault == "" && p.view.Reaches(next, l.Selectors) && p.hasDefaultID(l)
 }
 
 func (p *plan) takesPolicy(changed *secret.Policy, l *secret.Lease) bool {

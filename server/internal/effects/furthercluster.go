@@ -67,10 +67,6 @@ func (p *plan) refuseSharedEntries(added *identity.KubeCluster) {
 	if len(before) == 0 && len(p.kubeClusterNames()) == 1 {
 		return
 	}
-	first := "NAME"
-	if len(before) == 1 {
-		first = before[0].Name
-	}
 
 	shared := p.findSharedEntries()
 	if !added.EntriesAfter.IsZero() {
@@ -81,10 +77,21 @@ func (p *plan) refuseSharedEntries(added *identity.KubeCluster) {
 		}
 		return
 	}
+
+	// With several clusters, pinning all entries to one would take their IDs from the pods of the others. Pinning an
+	// entry to a cluster that excludes it would give its ID to that cluster's pods.
+	pinsSafely := len(before) == 1 &&
+		!slices.ContainsFunc(slices.Concat(shared.unmanaged, shared.managed), func(e *identity.Entry) bool {
+			return p.view.Excludes(before[0].Name, e)
+		})
+	first := "NAME"
+	if pinsSafely {
+		first = before[0].Name
+	}
+
 	if entries := shared.unmanaged; len(entries) > 0 {
 		e, atOnce := entries[0], ""
-		// With several clusters, pinning all entries to one would take their IDs from the pods of the others.
-		if len(before) == 1 && !p.whole && callmeta.AcceptsBy(p.call()) == callmeta.ByFlag {
+		if pinsSafely && !p.whole && callmeta.AcceptsBy(p.call()) == callmeta.ByFlag {
 			atOnce = fmt.Sprintf(", or add --pin-entries-to %s to do that in the same change", first)
 		}
 		p.Refuse(warning.SelectorsWidened, "the pods of %s would get the IDs of %s without a cluster selector, such "+
@@ -104,6 +111,9 @@ func (p *plan) refuseSharedEntries(added *identity.KubeCluster) {
 // endsExclusion reports whether the replacement of old by e lets the entry match in a cluster that excludes old.
 func (p *plan) endsExclusion(old, e *identity.Entry) bool {
 	named := identity.HostingKubeCluster(e.Selectors)
+	if a, ok := p.cfg.State.Agent(valueOf(e.Selectors, "agent:id")); ok && named == "" {
+		named = a.KubeCluster
+	}
 	return slices.ContainsFunc(p.kubeClusterNames(), func(name string) bool {
 		selected := name == named || (named == "" && strings.Contains(e.SPIFFEID, "{k8s:cluster}"))
 		return selected && p.view.Excludes(name, old)

@@ -129,7 +129,7 @@ func watches(i identity.Interest, s identity.Selector) bool {
 // hasOtherEntry reports whether an entry that stays may give the ID to workloads other than this one.
 func (a *assessment) hasOtherEntry(id string, sel []identity.Selector) bool {
 	return slices.ContainsFunc(a.after.EntriesGiving(identity.Pattern(id)), func(e *identity.Entry) bool {
-		return !a.after.EntryChanged(e) && !e.Expired(a.now) && !view.Matches(e, sel)
+		return !a.after.EntryChanged(e) && !e.Expired(a.now) && !a.after.Reaches(e, sel)
 	})
 }
 

@@ -194,9 +194,14 @@ func (v *View) Excludes(cluster string, e *identity.Entry) bool {
 	return k.Excludes(&version)
 }
 
+// Reaches reports whether an entry matches a workload with the sorted selectors, and its cluster does not exclude it.
+func (v *View) Reaches(e *identity.Entry, sel []identity.Selector) bool {
+	return Matches(e, sel) && !v.Excludes(identity.HostingKubeCluster(sel), e)
+}
+
 func (v *View) matchAfter(stored []*identity.Entry, sel []identity.Selector, limit int) (after []*identity.Entry) {
-	x, cluster := v.entryChanges(), identity.HostingKubeCluster(sel)
-	matches := func(e *identity.Entry) bool { return Matches(e, sel) && !v.Excludes(cluster, e) }
+	x := v.entryChanges()
+	matches := func(e *identity.Entry) bool { return v.Reaches(e, sel) }
 	var joining []int // the entries that did not match before
 	for _, s := range sel {
 		for _, i := range x.byRarest[s] {
