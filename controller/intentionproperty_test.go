@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 var syncSeeds = flag.Uint64("sync-seeds", 24, "how many seeds TestIntentionSyncProperties tries")

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // namespaceQuota is how many denies one namespace may have, and how many other rules. They are counted apart, so that

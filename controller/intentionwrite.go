@@ -16,8 +16,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // refusedMost is the longest pause before a rule that the members refused is offered again.

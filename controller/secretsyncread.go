@@ -13,8 +13,8 @@ import (
 
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
-	"countersign.io/countersign/internal/secrets/secretfield"
+	"countersign.io/countersign/secrets/secretcopy"
+	"countersign.io/countersign/secrets/secretfield"
 )
 
 // This file reads the secrets of a SecretSync, and tells a decision, which removes a key, from a fault, which does not.

@@ -27,7 +27,7 @@ type SecretSource interface {
 	// reserved names, and write an audit record that names the resource before it returns a value. If have is the ID
 	// of the newest version, it returns no value and writes no record. until is when the answer ends by time, or zero.
 	// A fault that may pass must wrap identity.ErrUnavailable; any other error withdraws the value.
-	// A source that sets Secret.Receipt gets it back within have: see package internal/secrets/secretcopy.
+	// A source that sets Secret.Receipt gets it back within have: see package secrets/secretcopy.
 	ReadForSync(ctx context.Context, resource string, sel []identity.Selector,
 		name, have string) (s *secretv1.Secret, until time.Time, err error)
 }

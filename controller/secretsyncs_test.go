@@ -22,7 +22,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
+	"countersign.io/countersign/secrets/secretcopy"
 )
 
 // syncWorld has one SecretSync, shop/db, with the keys a and b. It is also the source of the secrets.

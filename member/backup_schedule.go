@@ -6,7 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/member/backups"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // newBackupSchedule returns nil if the member has no backup.dir.

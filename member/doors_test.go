@@ -27,7 +27,7 @@ import (
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // withdrawals are the ways to take access from one tenant. The first takes nothing.

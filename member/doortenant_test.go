@@ -22,8 +22,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // tenant has records and credentials of every kind, and shares none with other tenants.

@@ -9,12 +9,12 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/member/internal/exports"
 	"countersign.io/countersign/member/internal/publish"
+	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/partners"
 )
 

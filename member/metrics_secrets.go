@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/internal/telemetry/metrics"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretexpiry"
 	"countersign.io/countersign/server/databases"
 )
 

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/internal/telemetry/metrics"
+	"countersign.io/countersign/secrets/secretexpiry"
 )
 
 func TestMetricsOfExpiringSecrets(t *testing.T) {

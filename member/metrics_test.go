@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/internal/telemetry/metrics/metricstest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authority"
 )
 

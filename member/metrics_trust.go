@@ -3,7 +3,7 @@ package member
 import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/metrics"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authority"
 )
 

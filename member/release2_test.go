@@ -10,7 +10,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // release2Member unpacks testdata/release2.zip. It holds the data folder of a member of commit 457e2a63 that was killed

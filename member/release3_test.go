@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store"
 )
 

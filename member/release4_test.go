@@ -9,7 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store"
 )
 

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/member/internal/levelhold"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store"
 )
 

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store"
 )
 

@@ -7,11 +7,11 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/checkup"
 )
 

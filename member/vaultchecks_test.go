@@ -5,9 +5,9 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/checkup"
 )
 

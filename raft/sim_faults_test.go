@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/testing/simnet"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // fault is something that happens to a member: a failure, or the work of an operator.

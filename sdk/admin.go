@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/protocol/adminconn"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // adminTimeout limits a call that has no deadline, which a member that hangs would otherwise hold forever.

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 // GRPCOptions returns the options of [grpc.NewServer] for mutual TLS, and the unary and stream interceptors that apply

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 // Serve is like s.Serve(l), with mutual TLS and with the intentions as middleware around s.Handler. They see the port

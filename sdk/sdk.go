@@ -28,8 +28,8 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // Config is the argument of [Connect]. Its zero value suits a server at a Countersign agent.

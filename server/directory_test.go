@@ -17,8 +17,8 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/kernel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/mesh/rulefile"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/ruleindex"
 )
 

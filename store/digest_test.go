@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 func digestOf(t *testing.T, s *Store) raft.Digest {

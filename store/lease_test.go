@@ -6,7 +6,7 @@ import (
 	"os"
 	"testing"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 func TestLeaseDetailsSample(t *testing.T) {

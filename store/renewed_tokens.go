@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // maxRenewedTokens bounds the renewed tokens of one identity. Apply uses it, so it must not change.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // result is the outcome of a command. Members also send it to each other.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // DecideSecret asks the policies: see secret.Policies.Decide.

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/internal/durable/freepages"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/secretdb"
 )
 

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/secretdb"
 )
 

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // txnRig is a store at level 4 with a transaction that is being collected.

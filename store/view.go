@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/overlap"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/entryset"
 	"countersign.io/countersign/store/ruleindex"
 )

@@ -14,8 +14,8 @@ import (
 	"unicode/utf8"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretfield"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretfield"
 )
 
 // maxListed bounds the names that one LIST walks, because Vault's has no pages.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/hostnames"
+	"countersign.io/countersign/mesh/hostnames"
 )
 
 // tally adds up traffic by flow and minute. The zero value is empty.

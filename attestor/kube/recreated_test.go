@@ -13,8 +13,8 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/task/retry"
 )
 

@@ -13,9 +13,9 @@ import (
 	"github.com/go-jose/go-jose/v4/json"
 	"github.com/go-jose/go-jose/v4/jwt"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 )
 
 // leeway is how far the clocks of a member and an API server may be apart.

@@ -12,8 +12,8 @@ import (
 	lru "github.com/hashicorp/golang-lru/v2"
 	"golang.org/x/time/rate"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 )
 
 // This file has the ways in which the port for Vault's clients verifies a token differently from Verify.

@@ -14,8 +14,8 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/util/flowcontrol"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 )
 
 // vaultRig has the cluster east, which is registered without TokenReview, and settings that accept all its tokens.

@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/prose"
 )
 

@@ -28,9 +28,9 @@ import (
 	"countersign.io/countersign/agent"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 const revokeFleetKey, revokeDecideKey = "revoke-fleet", "revoke-decide"

@@ -16,8 +16,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/testing/simnet"
+	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/databases"
 )
 

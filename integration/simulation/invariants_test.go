@@ -21,7 +21,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // The invariants.

@@ -23,8 +23,8 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 // operation makes a random call of one method, and tells the model what that changes.

@@ -13,7 +13,7 @@ import (
 var assertedInterfaces = map[string][]string{
 	"server/mtls/mtls.go":                {"c"}, // a connection
 	"member/internal/acmeport/revoke.go": {"leaf.PublicKey"},
-	"proxy/socket.go":                    {"c"},    // a connection
+	"mesh/proxy/socket.go":               {"c"},    // a connection
 	"member/syslog.go":                   {"sink"}, // a failure panics
 	"member/sealkey/sealkey.go":          {"kek"},  // only some kinds of key hold a connection
 }

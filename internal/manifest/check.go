@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // Check adds the faults that a member of the trust domain would find in any state: those of each record by itself, and

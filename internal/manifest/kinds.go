@@ -3,7 +3,7 @@ package manifest
 import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // Kinds returns the kinds of records, in the order in which a file has them.

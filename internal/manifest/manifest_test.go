@@ -137,7 +137,7 @@ func TestSample(t *testing.T) {
 }
 
 func TestRuleFilesAreValid(t *testing.T) {
-	if len(read(t, must(os.ReadFile("../mesh/rulefile/testdata/rules.yaml")))) == 0 {
+	if len(read(t, must(os.ReadFile("../../mesh/rulefile/testdata/rules.yaml")))) == 0 {
 		t.Error("the sample of rules has no records")
 	}
 	const rule = "{from: spiffe://a/b, to: spiffe://a/c, action: Allow}"

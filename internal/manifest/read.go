@@ -13,11 +13,11 @@ import (
 
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/duration"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/parse/yamlfile"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 type object = map[string]any

@@ -7,7 +7,7 @@ import (
 	"net"
 	"time"
 
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/databases"
 )

@@ -15,10 +15,10 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/inject"
+	"countersign.io/countersign/mesh/postquantum"
 )
 
 // clusterCache holds what the mesh's webhook needs to know beside a pod. It is a kube.Mirror and an inject.Cluster.

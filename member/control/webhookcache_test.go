@@ -11,9 +11,9 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/inject"
+	"countersign.io/countersign/mesh/postquantum"
 )
 
 func TestPostQuantumOfANamespace(t *testing.T) {

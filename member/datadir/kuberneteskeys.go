@@ -6,10 +6,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/backup"
-	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/seal"
-	"countersign.io/countersign/secret"
-	"countersign.io/countersign/secret/transit"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretcopy"
+	"countersign.io/countersign/secrets/transit"
 )
 
 // kubernetesRescue says what to do about lost versions of a key that Kubernetes uses. They are younger than the backup,

@@ -25,7 +25,7 @@ import (
 	"countersign.io/countersign/member/sealkey"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/seal"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store"
 )
 

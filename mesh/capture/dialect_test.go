@@ -9,7 +9,7 @@ import (
 	"github.com/google/nftables/expr"
 	"github.com/google/nftables/xt"
 
-	"countersign.io/countersign/internal/mesh/kernel"
+	"countersign.io/countersign/mesh/kernel"
 )
 
 // absent makes the kernel refuse a transaction as it does for a module that it lacks.

@@ -9,8 +9,8 @@ import (
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 
-	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/kernel"
 )
 
 // ProbeKernel writes a pod's rules into a network namespace that it makes for the purpose, and returns the features

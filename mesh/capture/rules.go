@@ -11,8 +11,8 @@ import (
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
-	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/kernel"
 )
 
 const (

@@ -6,11 +6,11 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/internal/mesh/egress"
-	"countersign.io/countersign/internal/mesh/othermesh"
-	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh/othermesh"
+	"countersign.io/countersign/mesh/postquantum"
 )
 
 var podAnnotations = []string{

@@ -19,8 +19,8 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	kubejson "k8s.io/apimachinery/pkg/util/json"
 
-	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/postquantum"
 )
 
 const driver = "csi.countersign.io"

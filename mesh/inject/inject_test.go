@@ -11,8 +11,8 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	"sigs.k8s.io/yaml"
 
-	"countersign.io/countersign/internal/mesh/postquantum"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/postquantum"
 )
 
 var settings = Settings{Image: "agent:1"}

@@ -8,7 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/idindex"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // This file keeps operators from the secrets that a guarded policy covers. An ID is guarded if a guarded policy allows

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/internal/state/overlap"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // guards holds the guarded policies at one revision, and the indexes that spare each change a look at all of them.

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/internal/testing/randomrecords"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"

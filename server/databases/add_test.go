@@ -6,7 +6,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func TestSharedGroupIsRefusedOnTheSameServer(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
 )
 

@@ -11,8 +11,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/store"
 )
 

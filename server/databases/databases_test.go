@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/checks/cause"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -6,8 +6,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // Reasons to end a lease. They are stored in Lease.Ending and decide its severity, so they must not be reworded.

@@ -10,9 +10,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/testing/oldtext"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // expireOwner leaves an expired login that waits for its objects, in a database with room for one login.

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // The bounds of the pause between two looks for finished migrations. It grows with the age of the newest login.

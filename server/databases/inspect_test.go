@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -8,10 +8,10 @@ import (
 
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 )
 

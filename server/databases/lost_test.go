@@ -7,9 +7,9 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // The cluster is back at a snapshot with a lease of an hour. The database has what was granted afterwards.

@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task/probe"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func (s *session) Missing(_ context.Context, ids []string) (missing []string, err error) {

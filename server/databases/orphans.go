@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // orphansPause is the pause before each look for the sessions of dropped logins.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func (s *session) EndOrphanedSessions(context.Context) (busy bool, err error) {

@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/renewals"
 )
 

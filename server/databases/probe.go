@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/task/probe"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func dependencyID(name string) probe.ID { return probe.ID{Kind: probe.Database, Name: name} }

@@ -8,10 +8,10 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/dblogin"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -9,8 +9,8 @@ import (
 	"sync"
 
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 )
 

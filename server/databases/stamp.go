@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // A login is a copy of its database's settings: its value has the address and the CA, and its role has the limit of

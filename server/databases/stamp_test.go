@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // replaceShop stores the settings of the database shop again, after edit.

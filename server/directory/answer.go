@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
 )
 
 const (

@@ -22,8 +22,8 @@ import (
 	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )

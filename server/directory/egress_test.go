@@ -9,8 +9,8 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
 )
 
 func TestEgressLabelReachesProxies(t *testing.T) {

@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/checkup"
 )
 

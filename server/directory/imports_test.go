@@ -26,8 +26,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )

@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/checkup"
 )
 

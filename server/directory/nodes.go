@@ -10,8 +10,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/mesh/kernel"
 	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/mesh/kernel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )

@@ -11,7 +11,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/kernel"
+	"countersign.io/countersign/mesh/kernel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )

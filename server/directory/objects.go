@@ -20,9 +20,9 @@ import (
 	"k8s.io/apimachinery/pkg/util/intstr"
 	"k8s.io/apimachinery/pkg/util/validation"
 
-	"countersign.io/countersign/internal/mesh/imports"
-	"countersign.io/countersign/internal/mesh/othermesh"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
+	"countersign.io/countersign/mesh/othermesh"
 )
 
 // This file reduces Kubernetes' objects to what answers depend on. The results are immutable.

@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/checkup"
 )
 

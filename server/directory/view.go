@@ -17,11 +17,11 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh/imports"
 )
 
 // maxRanges bounds the ranges of a namespace's answer. Beyond it they become the whole address space.

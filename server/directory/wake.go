@@ -5,8 +5,8 @@ import (
 	"sync/atomic"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
 )
 
 // topic is what the answers to a group of keys are about. One field is set.

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // secretKeys is the state's wrapped keys of secrets. They are too many for SealedValues.

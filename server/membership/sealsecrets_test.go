@@ -10,7 +10,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 func (p sealProposer) RewrapSecrets(ctx context.Context, batch []secret.Rewrap) (n int, err error) {

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/testing/newest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"

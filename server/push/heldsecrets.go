@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/api"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/internal/secrets/secretcopy"
+	"countersign.io/countersign/secrets/secretcopy"
 )
 
 // Each agent reports which versions of secrets its workloads hold. The member keeps the last report after the stream

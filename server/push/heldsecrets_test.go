@@ -10,7 +10,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
+	"countersign.io/countersign/secrets/secretcopy"
 )
 
 func (p *peer) hold(report *nodev1.HeldSecrets) {

@@ -8,7 +8,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/rpc"

@@ -7,8 +7,8 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/mesh/hostnames"
 )
 
 // tallyBytes bounds the allowed flows of a tally, about 50,000 of them. Denied flows have the same room of their own,

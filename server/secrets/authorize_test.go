@@ -7,11 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/testing/newest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/storetest"
 )
 

@@ -10,8 +10,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/internal/copies"
 )
 

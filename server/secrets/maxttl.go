@@ -10,9 +10,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/secrets/secretexpiry"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
 )

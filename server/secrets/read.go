@@ -13,13 +13,13 @@ import (
 
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
 )

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 func TestCheckCommand(t *testing.T) {

@@ -11,8 +11,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretcopy"
 )
 
 // syncKind is the kind of caller in the audit records of ReadForSync. The caller's ID is the resource.

@@ -10,8 +10,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/secret"
-	"countersign.io/countersign/secret/transit"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/transit"
 )
 
 // listPage is small, because a list opens each key.

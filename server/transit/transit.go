@@ -1,5 +1,5 @@
 // Package transit lets workloads use keys that they never hold, and lets admins manage those keys. A key is the sealed
-// record transit/NAME of package secrets, whose policies apply. secret/transit has the cryptography.
+// record transit/NAME of package secrets, whose policies apply. secrets/transit has the cryptography.
 package transit
 
 import (
@@ -17,8 +17,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
-	"countersign.io/countersign/secret/transit"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/transit"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/secrets"
 )

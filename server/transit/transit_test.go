@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/seal"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store"

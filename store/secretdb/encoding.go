@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // A head is, with numbers as varints, strings behind their length, and times as Unix seconds (0: none) and nanoseconds:

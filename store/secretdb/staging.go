@@ -6,7 +6,7 @@ import (
 
 	"go.etcd.io/bbolt"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // StagingBucket holds the secrets of a snapshot until the rest of it is verified. Nothing reads it.

@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // Put adds a version. Repeating the last put changes nothing, because its proposer may have missed the result.

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/secrets/secrettemplate"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secrettemplate"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
+	"countersign.io/countersign/secrets/secrettemplate"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

@@ -19,12 +19,12 @@ import (
 
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/mesh/proxy"
 	"countersign.io/countersign/workloadapi/mesh"
 )
 

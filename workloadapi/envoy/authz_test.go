@@ -25,10 +25,10 @@ import (
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/revocation/delta"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 const authzFrom, authzTo, authzOther = "spiffe://a.test/client", "spiffe://a.test/web", "spiffe://a.test/other"

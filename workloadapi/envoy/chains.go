@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/api"
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 const (

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 const headerXFCC = "X-Forwarded-Client-Cert"

@@ -13,9 +13,9 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/mesh/proxy"
 	"countersign.io/countersign/workloadapi/mesh"
 )
 

@@ -9,8 +9,8 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
+	"countersign.io/countersign/secrets/secretcopy"
+	"countersign.io/countersign/secrets/secrettemplate"
 )
 
 // A follower keeps the version that it has while the members have lost it, or while it cannot use the newest. Each read

@@ -8,7 +8,7 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
+	"countersign.io/countersign/secrets/secretcopy"
 )
 
 func TestOnlyADecisionTakesAFollowersCopy(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 func TestWhoMayUseAHeldValue(t *testing.T) {

@@ -22,7 +22,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
+	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/workloadapi"
 )
 

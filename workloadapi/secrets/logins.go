@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // The callers of a workload share one login of a database. Two kinds of follower get a private entry instead:

@@ -15,7 +15,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 const (

@@ -7,9 +7,9 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretfield"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretfield"
+	"countersign.io/countersign/secrets/secrettemplate"
 )
 
 // Selector names a secret's value, or a top-level field of a value that is a JSON object.

@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
+	"countersign.io/countersign/secrets/secrettemplate"
 )
 
 // Item puts a selected value under a key, such as the name of a file or a variable.

@@ -6,7 +6,7 @@ import (
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
+	"countersign.io/countersign/secrets/secrettemplate"
 )
 
 // The Set holds each placeholder as an ordinary item, and renders when it is asked for its values. So a template has no

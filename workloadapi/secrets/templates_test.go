@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/api"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
+	"countersign.io/countersign/secrets/secrettemplate"
 )
 
 const noOutput = "no file"

@@ -8,9 +8,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 // addAcceptFlag adds --accept to a command whose change the members may refuse for a side effect.

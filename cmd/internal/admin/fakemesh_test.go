@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // fakeMesh has two namespaces, and a denied call from one to the other. A second cluster cannot be listed.

@@ -16,8 +16,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 // intentionCommand returns the group of commands that says who may call whom.

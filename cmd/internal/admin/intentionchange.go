@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 // intentionFlags are the fields of a rule.

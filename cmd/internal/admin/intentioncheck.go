@@ -12,8 +12,8 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/text/auditwords"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // asksAboutCall gives a command the flags that describe a call, and makes it show the member's answer.

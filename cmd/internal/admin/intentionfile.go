@@ -21,9 +21,9 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 const ruleFileHelp = `The file is YAML or JSON, as list and show print it. An intention with the id of an existing one

@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/internal/mesh/rulefile"
-	"countersign.io/countersign/internal/mesh/simulate"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/mesh/rulefile"
+	"countersign.io/countersign/server/simulate"
 )
 
 // simulation holds the flags of intention simulate.

@@ -11,8 +11,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
 	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 func kubeUpdate(a *admin) *cobra.Command {

@@ -12,8 +12,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	meshstatus "countersign.io/countersign/cmd/internal/mesh/status"
-	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/internal/task/idle"
+	"countersign.io/countersign/mesh/callers"
 )
 
 // meshCommand returns the group of commands for the mesh on Kubernetes.

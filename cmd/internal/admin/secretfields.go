@@ -12,8 +12,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/internal/secrets/secretfield"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/secrets/secretfield"
 )
 
 // maxNamedFields bounds the names in a warning.

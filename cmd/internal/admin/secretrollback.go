@@ -13,8 +13,8 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/secretexpiry"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/secrets/secretexpiry"
 )
 
 func (a *admin) secretRollback() *cobra.Command {

@@ -12,10 +12,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretcopy"
 )
 
 // confirmPause lies between the two answers that end a wait. In that time, a report that was under way arrives.

@@ -17,8 +17,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/callers"
-	"countersign.io/countersign/internal/mesh/simulate"
+	"countersign.io/countersign/mesh/callers"
+	"countersign.io/countersign/server/simulate"
 )
 
 // trafficTimeout replaces the default of --timeout, because members read a day of their audit logs.

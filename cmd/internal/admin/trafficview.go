@@ -8,8 +8,8 @@ import (
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/simulate"
 	"countersign.io/countersign/internal/text/auditwords"
+	"countersign.io/countersign/server/simulate"
 )
 
 // trafficTable has a row for each count.

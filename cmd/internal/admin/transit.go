@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret/transit"
+	"countersign.io/countersign/secrets/transit"
 )
 
 // transitCommand returns the group "transit".

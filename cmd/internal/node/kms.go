@@ -13,7 +13,7 @@ import (
 	runkms "countersign.io/countersign/cmd/internal/run/kms"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // kubeadmCA is where kubeadm keeps the API server's CA certificate.

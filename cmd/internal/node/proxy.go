@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 // meshDrain is short because the kubelet stops a pod's proxy after its programs. Only their last bytes are under way.

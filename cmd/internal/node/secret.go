@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/cmd/internal/localsocket"
 	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

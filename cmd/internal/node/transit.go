@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	runsecrets "countersign.io/countersign/cmd/internal/run/secrets"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // maxCiphertext has room for the largest input in base64.

@@ -15,7 +15,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // DBWorld is a cluster and one server. It asks for logins as an agent does, for any user ID.

@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 // envoyEnv is the environment of a service's shell, with Envoy and our commands on its path.

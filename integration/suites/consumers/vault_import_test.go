@@ -18,7 +18,7 @@ import (
 
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // randomVaultPolicy has few different segments, so that its rules often compete for a path.

@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestCSIOwner runs psql, which rejects a key and ignores a password file that other users can read.

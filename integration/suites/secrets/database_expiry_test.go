@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // waitsLocked waits until check names an expired login and its object. By then nobody must be able to use the login.

@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestDatabaseAgentUpgrade replaces the file that exec runs from, as a package does, and restarts the agent twice.

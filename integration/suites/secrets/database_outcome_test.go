@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func awaitValue(w *harness.DBWorld, want, query string) {

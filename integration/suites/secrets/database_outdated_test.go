@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestDatabaseOutdatedLogins changes the group, or the login itself, under a Vault client that can only renew. The

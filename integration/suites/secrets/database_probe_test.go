@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestDatabaseProbes breaks a database that no workload uses. The leader and the follower must both notice.

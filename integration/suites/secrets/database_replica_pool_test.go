@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestDatabasePoolOnAReplica follows "Use a read replica" in docs/databases/postgresql-pools.md with SQLAlchemy.

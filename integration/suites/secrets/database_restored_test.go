@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // onAllEngines runs a test with an agent, and a server that is ready for database add.

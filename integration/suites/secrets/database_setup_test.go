@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func TestDatabaseSetUp(t *testing.T) {

@@ -17,7 +17,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func newDBWorld(t *testing.T, engine string) *harness.DBWorld { return newDBWorldOf(t, engine, 1) }

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 func TestDatabaseUpdateProtectsVaultClients(t *testing.T) {

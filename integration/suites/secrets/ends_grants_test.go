@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/integration/issuer"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // This file grants the things that TestAccessEndsAsDocumented takes away.

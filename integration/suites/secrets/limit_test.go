@@ -20,7 +20,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // TestSecretsAtTheLimit fills a member with all the values that it takes, and gets every one back from a backup. It

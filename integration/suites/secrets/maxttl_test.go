@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestMaxSecretTTL turns the limit on member by member, in a cluster that has a secret without an expiry.

@@ -19,7 +19,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestProviderManual runs docs/identities/ci-jobs.md with three members and npm's oidc-provider, and adds a database

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/secrets/dblogin"
+	"countersign.io/countersign/secrets/dblogin"
 )
 
 // TestVaultAPISpringPool runs a Spring Cloud Vault application with a pool for more than three token lifetimes.

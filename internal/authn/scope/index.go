@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // This file pairs records with scopes, without comparing each with each. A scope can hold a record only if they share a

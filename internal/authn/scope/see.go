@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // A reader sees what decides about its scope, whoever may change that, and what others have granted to its IDs.

@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // A record is stranded if it was a team's, and no team can manage it any more. It looks like one that an operator

@@ -5,9 +5,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/text/errtext"
-	"countersign.io/countersign/internal/text/reasontext"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/mesh/reasontext"
 )
 
 // Reason rewords a reason from an audit or traffic record. It returns any other text unchanged.

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 func TestDecisions(t *testing.T) {

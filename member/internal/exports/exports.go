@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/mesh/imports"
+	"countersign.io/countersign/mesh/imports"
 )
 
 // Path is followed by the name of a kube cluster. The query's "after" is the version that the client has.

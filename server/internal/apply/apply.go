@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/internal/accounts"
 	"countersign.io/countersign/server/internal/effects"

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/accounts"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"

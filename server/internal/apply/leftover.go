@@ -5,11 +5,11 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
 )
 

@@ -15,10 +15,10 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/secrets/secretcopy"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/peers"
 )
 

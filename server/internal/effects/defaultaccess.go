@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // This file finds the secret policies and intentions that stop applying to pods when a change of an entry takes their

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/internal/authn/origin"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/secrets/dblogin"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/view"
 )

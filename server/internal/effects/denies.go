@@ -6,12 +6,12 @@ import (
 	"strconv"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // This file finds the denies that workloads would escape by getting another ID. A refusal rests on that search, so a

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/peers"

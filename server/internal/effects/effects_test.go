@@ -16,9 +16,9 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"

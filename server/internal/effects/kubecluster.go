@@ -6,11 +6,11 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/internal/secrets/vaultlogin"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"

@@ -6,7 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // This file warns before a change takes a transit key from a KMS provider, because that stops a Kubernetes cluster.

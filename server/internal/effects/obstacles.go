@@ -13,10 +13,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
 )
 
 // Obstacle is something that stops a call, whatever the intentions say.

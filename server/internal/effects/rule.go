@@ -6,10 +6,10 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/intention"
 )
 
 func (p *plan) enforced(r *identity.Intention) bool {

@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/simulate"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/server/simulate"
 )
 
 // maxIntentions bounds the intentions that are compared for one caller and destination.

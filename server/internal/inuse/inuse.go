@@ -18,7 +18,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/internal/worked"

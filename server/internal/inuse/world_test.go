@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/newest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/issuance"

@@ -15,10 +15,10 @@ import (
 	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/mesh/meshoff"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/mesh/meshoff"
 	"countersign.io/countersign/server/checkup"
 )
 

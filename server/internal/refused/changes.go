@@ -9,9 +9,9 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/egress"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/worked"
 )
 

@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/peers"

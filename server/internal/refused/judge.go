@@ -10,7 +10,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/worked"
 )

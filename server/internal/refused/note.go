@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/text/reasontext"
+	"countersign.io/countersign/mesh/reasontext"
 )
 
 // Note takes an event on its way to the audit log, before the log limits its rate. code is the name of its gRPC code.

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/effects"

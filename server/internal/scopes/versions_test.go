@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 func entryVersion(id, namespace string) string {

@@ -6,7 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/overlap"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // overlay holds the changes to a kind of record that is found by two overlapping names.

@@ -14,7 +14,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // State is the present replicated state; package store documents the methods.

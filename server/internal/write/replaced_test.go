@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/internal/state/featurelevel"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 type stateAtLevel struct {

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/rpc"
 )

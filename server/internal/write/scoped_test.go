@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/testing/newest"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/rpc"

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // The model follows Consul's documentation, and shares no code with the translation.

@@ -15,7 +15,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/yamlfile"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // MaxBytes limits a file.

@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/admin/secretfile"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/secretexpiry"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretexpiry"
 )
 
 // What an import does with a secret.

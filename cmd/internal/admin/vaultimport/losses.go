@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // This file finds the service accounts that lose access. It decides nothing about the result. It records what Vault

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // mount is a KV engine of version 2 whose secrets have been imported.

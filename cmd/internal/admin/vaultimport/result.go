@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/importer"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // maxAllowances bounds the memory of an expansion. It is far above what can be stored.

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // role is a role of Vault's Kubernetes auth method.

@@ -17,7 +17,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/importer"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 )
 
 // Options say how Vault's names correspond to Countersign's.

@@ -20,16 +20,16 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/egress"
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh/imports"
+	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/mesh/lookup"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // endpointWait is how long a connection that would otherwise be refused waits to learn that it leads to a Service.

@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/codes"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
 )
 
 // fakeAgent serves one stream of the directory, on which it sends whatever the test pushes.

@@ -16,7 +16,7 @@ import (
 
 	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/proxy"
 	"countersign.io/countersign/workloadapi/envoy"
 )
 

@@ -18,7 +18,7 @@ import (
 
 	runproxy "countersign.io/countersign/cmd/internal/run/proxy"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 func TestBootstrapQuotes(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // RBAC cannot decode or fold, so it decides exactly only about plain requests. Any other request matches every HTTP

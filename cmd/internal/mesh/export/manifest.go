@@ -13,8 +13,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"sigs.k8s.io/yaml"
 
-	"countersign.io/countersign/internal/mesh/imports"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/imports"
 )
 
 type object = map[string]any

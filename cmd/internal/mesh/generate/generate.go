@@ -11,8 +11,8 @@ import (
 
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/callers"
+	"countersign.io/countersign/mesh/callers"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // Why a call gets no intention. Each is the heading of a list in the file.

@@ -9,7 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/rulefile"
+	"countersign.io/countersign/mesh/rulefile"
 )
 
 const (

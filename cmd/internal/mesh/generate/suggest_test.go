@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/callers"
+	"countersign.io/countersign/mesh/callers"
 )
 
 func TestPlaintextCallersAreOnlySuggested(t *testing.T) {

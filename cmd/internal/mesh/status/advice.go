@@ -8,9 +8,9 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/callers"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/callers"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // This file judges pods and their plaintext callers. Following the advice must not break a call that works. So

@@ -9,8 +9,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/callers"
+	"countersign.io/countersign/mesh/callers"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // route is who called whom.

@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/hostnames"
 )
 
 // This file judges the destinations outside the cluster that have DNS names.

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/hostnames"
+	"countersign.io/countersign/mesh/hostnames"
 )
 
 func TestAdviceAboutHosts(t *testing.T) {

@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/callers"
-	"countersign.io/countersign/internal/mesh/hostnames"
+	"countersign.io/countersign/mesh/callers"
+	"countersign.io/countersign/mesh/hostnames"
 )
 
 // place is a namespace of a cluster.

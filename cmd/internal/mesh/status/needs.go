@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/callers"
+	"countersign.io/countersign/mesh/callers"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // This file reports the plaintext calls whose next connection uses mutual TLS.

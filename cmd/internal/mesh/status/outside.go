@@ -9,9 +9,9 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
-	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh/hostnames"
 )
 
 // This file judges the calls that leave the mesh.

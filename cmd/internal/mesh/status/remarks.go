@@ -6,9 +6,9 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
 )
 
 // This file words the doubts and the notes, and decides nothing.

@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/intention"
 )
 
 var update = flag.Bool("update", false, "rewrite testdata/page.txt")

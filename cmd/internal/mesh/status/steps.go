@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	"countersign.io/countersign/api"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
 )
 
 // This file gives the verdicts: one for each step, and the namespace's own for taking both at once.

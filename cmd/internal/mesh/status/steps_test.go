@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
 )
 
 // stepCase expects the verdicts of the first step, the second step and the namespace, and a text on the page.

@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/text/auditwords"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh/intention"
 )
 
 // maxRows ends a list that strangers can make as long as they like.

@@ -7,8 +7,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/intention"
 )
 
 const (

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/internal/mesh/hostnames"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/mesh/hostnames"
 )
 
 // This file words the findings, and decides nothing.

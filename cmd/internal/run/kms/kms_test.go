@@ -29,7 +29,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/peercred"
-	"countersign.io/countersign/secret/transit"
+	"countersign.io/countersign/secrets/transit"
 )
 
 // members stands for an agent and its members, with a real key.

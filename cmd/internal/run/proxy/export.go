@@ -12,10 +12,10 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/intention"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // This file is for commands that configure another proxy.

@@ -21,8 +21,8 @@ import (
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/gateway"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 const gatewayPrefix = "countersign_gateway_"

@@ -21,16 +21,16 @@ import (
 
 	"countersign.io/countersign/cmd/internal/mesh/directory"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/mesh/egress"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/capture"
+	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/probe"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 const captureTimeout = 10 * time.Second // of a request, and of a test

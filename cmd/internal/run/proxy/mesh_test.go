@@ -22,8 +22,8 @@ import (
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/mesh/gateway"
 	"countersign.io/countersign/mesh/lookup"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // fakeDirectory knows the answers that the test has set.

@@ -7,8 +7,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"countersign.io/countersign/internal/telemetry/metrics"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // The two ports use different names, so that a sum over both counts nothing twice.

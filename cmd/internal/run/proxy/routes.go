@@ -17,7 +17,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 // maxSocketPath is what sockaddr_un holds besides the final zero.

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/proxy"
+	"countersign.io/countersign/mesh/proxy"
 )
 
 const (

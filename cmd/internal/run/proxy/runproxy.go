@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/proxy"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // startGrace is how long the first clients wait in the listeners' queues for the identity and the rules.

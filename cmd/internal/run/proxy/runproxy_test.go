@@ -29,7 +29,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // wireSet has one rule for each action, from the whole trust domain to db.

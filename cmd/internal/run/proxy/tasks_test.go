@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/capture"
-	"countersign.io/countersign/proxy/feed"
+	"countersign.io/countersign/mesh/proxy/feed"
 )
 
 // The proxy serves real sockets, so it cannot run on a fake clock. The test therefore takes a context from the running

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	secretv1 "countersign.io/countersign/api/secret/v1"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
+	"countersign.io/countersign/secrets/secrettemplate"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

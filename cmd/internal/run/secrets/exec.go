@@ -18,7 +18,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/secret"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

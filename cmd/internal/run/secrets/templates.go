@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/secrets/secrettemplate"
+	"countersign.io/countersign/secrets/secrettemplate"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 
