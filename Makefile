@@ -41,7 +41,7 @@ demo: ## Three members, an agent, two pods; a new root, the leader dies; nothing
 ALL       ?=
 RACE      ?=
 TESTFLAGS ?= -timeout 25m -p $(shell echo $$(($$(nproc) + $(if $(RACE),1,3))))
-PACKAGES  ?= ./cmd/internal/admin ./integration ./member ./raft ./server ./...
+PACKAGES  ?= ./cmd/internal/admin ./integration ./server/member ./raft ./server ./...
 GOTEST    ?= $(if $(ALL)$(RACE)$(filter-out file,$(origin PACKAGES)),$(GO) test $(PACKAGES),$(QUICKTEST))
 
 # A plain make test leaves out what takes longest to compile or run. CI runs all of it, because it sets its own GOTEST.
@@ -144,7 +144,7 @@ fuzz: ## Every fuzzer for FUZZTIME, which is a count (100000x) or a duration (5m
 	    echo "$$p $$f"; $(GO) test -run '^$$' -fuzz "^$$f$$" -fuzzminimizetime 10x -fuzztime $(FUZZTIME) $$p; done; done
 
 MUTATE ?=
-mutate: ## Remove each security condition in turn, and list those that no test notices (MUTATE=internal/authn for one package)
+mutate: ## Remove each security condition in turn, and list those that no test notices (MUTATE=server/authn for one package)
 	GO=$(GO) $(GO) run ./integration/mutate $(MUTATE)
 
 lint: ## Formatting, golangci-lint (with vet and staticcheck), actionlint, tidy module files

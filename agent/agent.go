@@ -38,6 +38,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/link"
@@ -50,7 +51,6 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
 )

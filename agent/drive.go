@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )

@@ -13,7 +13,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/internal/testing/failovertest"
+	"countersign.io/countersign/server/servertest/failovertest"
 )
 
 // agentAt returns an agent of the cluster that is not running.

@@ -13,10 +13,10 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
 // misdate moves a certificate's dates by the error of the member's clock.

@@ -15,7 +15,7 @@ import (
 	cbasn1 "golang.org/x/crypto/cryptobyte/asn1"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/revocation"
 )
 

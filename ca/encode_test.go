@@ -21,7 +21,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/revocation"
 )
 

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/server/checks/subject"
 )
 
 // failingCheck is the check that finds the calls, identities and secrets that keep failing. Its findings are only

@@ -7,7 +7,7 @@ import (
 
 // Basis says what an SVID was issued on, by short hashes of its entry, its node and its pod. A member that is shown the
 // SVID can then tell whether those still stand, although nothing was stored. Only package
-// internal/authn/origin knows the layout. That of a person's SVID names a role binding instead.
+// identity/origin knows the layout. That of a person's SVID names a role binding instead.
 //
 // It is the start of an X.509-SVID's serial number, and a JWT-SVID's claim "basis". Minted SVIDs, and those of agents,
 // members and older releases, have the zero Basis. In any other the first byte is from 0x40 to 0x7f.

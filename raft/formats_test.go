@@ -9,7 +9,7 @@ import (
 )
 
 // TestPeersFile reads peers.json as it was written, writes the same bytes, and refuses the file of a newer release. Log
-// and snapshots are in member/testdata/release1.
+// and snapshots are in server/member/testdata/release1.
 func TestPeersFile(t *testing.T) {
 	t.Parallel()
 	book, err := os.ReadFile("testdata/peers.json")

@@ -20,11 +20,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/mesh/rulefile"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/manifest"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 )
@@ -379,7 +379,7 @@ func TestApplyOwners(t *testing.T) {
 
 func TestApplyRecordsEachChange(t *testing.T) {
 	w := newApplyWorld(t)
-	sample, err := os.ReadFile("../internal/manifest/testdata/all.yaml")
+	sample, err := os.ReadFile("manifest/testdata/all.yaml")
 	w.state.Must(err)
 	file := string(sample[bytes.Index(sample, []byte("\nintentions:")):])
 	res, err := w.send(file, pruning(), false)

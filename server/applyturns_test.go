@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/server/manifest"
 )
 
 // hookedTxns calls a function before each trial or commit. Its error replaces the result.

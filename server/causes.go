@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/server/checks/cause"
 )
 
 // causeOfRefusal returns the cause of the finding about an error of Ready.

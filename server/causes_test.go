@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/server/checks/cause"
 )
 
 func TestCausesOfRefusals(t *testing.T) {

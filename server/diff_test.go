@@ -18,7 +18,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/server/manifest"
 	"countersign.io/countersign/server/servertest"
 )
 

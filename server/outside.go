@@ -1,7 +1,7 @@
 package server
 
 import (
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/internal/accounts"
 	"countersign.io/countersign/server/secrets"

@@ -21,9 +21,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )

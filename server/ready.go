@@ -11,13 +11,13 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/cause"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/dependencies"
 )

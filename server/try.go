@@ -10,7 +10,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/operator"
 	"countersign.io/countersign/server/rpc"

@@ -12,8 +12,8 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/mesh/rulefile"
+	"countersign.io/countersign/server/manifest"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -72,7 +72,7 @@ func newVersionsWorld(t *testing.T) applyWorld {
 // applySample stores records of every kind, with every field.
 func (w applyWorld) applySample() {
 	w.t.Helper()
-	sample, err := os.ReadFile("../internal/manifest/testdata/all.yaml")
+	sample, err := os.ReadFile("manifest/testdata/all.yaml")
 	w.state.Must(err)
 	var in manifest.Input
 	in.Read("all.yaml", sample)

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 )
 
 // acmeFixture has the account shop, at level 4.

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 )
 
 // Tagged returns the names of the records to which an SVID's tag may refer. A table's index is built at its first use,

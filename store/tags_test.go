@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 )
 
 // The indexes follow random commands of level 5, and its generations survive a snapshot.

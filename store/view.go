@@ -8,7 +8,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secrets/secret"

@@ -21,11 +21,11 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )

@@ -9,8 +9,8 @@ import (
 
 	"k8s.io/client-go/util/cert"
 
+	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/task/probe"
 )
 

@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/api"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/failovertest"
+	"countersign.io/countersign/server/servertest/failovertest"
 )
 
 // fakeAgent gives the member its SVID in the upstream cluster.

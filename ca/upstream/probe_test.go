@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/failovertest"
 	"countersign.io/countersign/internal/testing/roottest"
+	"countersign.io/countersign/server/servertest/failovertest"
 )
 
 // diskWith returns an intermediate below a root. edit changes their templates.

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/manifest"
 )
 
 // servicesFile returns a file with n records: of each five, two entries, two intentions and a secret policy.

@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/manifest"
 )
 
 const teamIDs = "spiffe://" + trustDomain + "/ns/team-0/"

@@ -17,7 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/internal/state/anchor"
-	"countersign.io/countersign/member/datadir"
+	"countersign.io/countersign/server/member/datadir"
 )
 
 // ledger compares what was handed out with the audit logs on all disks that the members have had.

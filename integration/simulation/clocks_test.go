@@ -11,7 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
-	"countersign.io/countersign/internal/simulated/hostclock"
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/mesh/proxy"
 )
 

@@ -11,8 +11,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
 )

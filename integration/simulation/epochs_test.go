@@ -15,8 +15,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/member/datadir"
 )
 
 // historyBreak is a fixed schedule for one agent, and one member unless it needs more.

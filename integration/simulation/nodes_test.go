@@ -17,11 +17,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/agent/hostclock"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor"
 	evidence "countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/workloadapi/secrets"
 )

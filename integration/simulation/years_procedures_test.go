@@ -12,7 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/member/datadir"
+	"countersign.io/countersign/server/member/datadir"
 )
 
 // procedures are those of the manual. They set no deadline and force no step, because their pages do not.

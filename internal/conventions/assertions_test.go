@@ -11,16 +11,16 @@ import (
 
 // assertedInterfaces lists the assertions of an interface that concern a value, and no dependency.
 var assertedInterfaces = map[string][]string{
-	"server/mtls/mtls.go":                {"c"}, // a connection
-	"member/internal/acmeport/revoke.go": {"leaf.PublicKey"},
-	"mesh/proxy/socket.go":               {"c"},    // a connection
-	"member/syslog.go":                   {"sink"}, // a failure panics
-	"member/sealkey/sealkey.go":          {"kek"},  // only some kinds of key hold a connection
+	"server/mtls/mtls.go":                       {"c"}, // a connection
+	"server/member/internal/acmeport/revoke.go": {"leaf.PublicKey"},
+	"mesh/proxy/socket.go":                      {"c"},    // a connection
+	"server/member/syslog.go":                   {"sink"}, // a failure panics
+	"server/member/sealkey/sealkey.go":          {"kek"},  // only some kinds of key hold a connection
 }
 
 // enforces reports whether a package is part of the member, the agent's APIs or the proxy.
 func enforces(pkg string) bool {
-	return slices.ContainsFunc([]string{"server/", "member/", "internal/authn/", "workloadapi/", "proxy/"},
+	return slices.ContainsFunc([]string{"server/", "member/", "server/authn/", "workloadapi/", "proxy/"},
 		func(dir string) bool { return strings.HasPrefix(pkg+"/", dir) })
 }
 

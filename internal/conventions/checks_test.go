@@ -47,7 +47,7 @@ func TestHouseFindingsAreBuiltWhole(t *testing.T) {
 
 func TestHouseFindingsStateEveryPart(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || !slices.Contains(imports(s), "internal/checks/finding") {
+		if s.test || !slices.Contains(imports(s), "server/checks/finding") {
 			continue
 		}
 		ast.Inspect(s.file, func(n ast.Node) bool {

@@ -63,7 +63,7 @@ func TestStepsAndShards(t *testing.T) {
 		},
 		"FAIL=skips .ci/run race demo": {fails: true, unwanted: "make demo"},
 
-		".ci/slow": {unwanted: "-count 1 ./member", want: []string{
+		".ci/slow": {unwanted: "-count 1 ./server/member", want: []string{
 			"SLOW=1 RACE= newsuite ^(TestNew)", "SLOW=1 RACE=1 process ^(TestNew)", "-run '^(TestAged)",
 			"./newpackage RACE=1", "isolate make mutate", "-fuzztime 10000x ./newpackage",
 			"install verifiers rustls", "-run TestRealVerifiers ./server/",

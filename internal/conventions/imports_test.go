@@ -22,7 +22,7 @@ func isOurs(pkg string) bool {
 
 func isTestCode(pkg string) bool {
 	namedSo := isOurs(pkg) && strings.Contains(pkg+"/", "test/") && !strings.HasSuffix(pkg, "attest")
-	return namedSo || within(pkg, "integration internal/testing backup/bucket/standin")
+	return namedSo || within(pkg, "integration internal/testing server/backup/bucket/standin")
 }
 
 // anyOf forbids every import of the packages in a list.

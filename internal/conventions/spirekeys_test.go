@@ -12,7 +12,7 @@ import (
 var seeSPIREKeys = []string{
 	"identity/migration.go", "store/bundle.go", "store/migration.go", "api/convert.go",
 	"internal/revocation/distrust/distrust.go", "server/partners/admin.go",
-	"member/listen.go", "member/federation.go", "member/acme.go", "member/control/control.go",
+	"server/member/listen.go", "server/member/federation.go", "server/member/acme.go", "server/member/control/control.go",
 	"agent/internal/trust/bundles.go", "agent/internal/state/formats.go",
 	"cmd/internal/admin/bundle.go", "cmd/internal/admin/mint.go",
 }

@@ -72,7 +72,7 @@ func constantsOf(t *testing.T, pkg string) map[string]string {
 func TestHouseTasksNameExistingChecks(t *testing.T) {
 	var checks []string // quoted, as in the source
 	for _, s := range sources(t) {
-		if s.path != "server/checks.go" && s.path != "member/checks.go" {
+		if s.path != "server/checks.go" && s.path != "server/member/checks.go" {
 			continue
 		}
 		for n := range ast.Preorder(s.file) {

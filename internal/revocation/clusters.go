@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 )
 
 // The clusters of a trust domain accept each other's SVIDs, but each counts its own marks. This file decides whether an

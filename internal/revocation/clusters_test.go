@@ -10,7 +10,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 )
 
 const mainCluster, site, sibling Cluster = 1, 2, 3

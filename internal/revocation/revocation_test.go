@@ -14,7 +14,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 )
 
 var (

@@ -11,8 +11,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"go.yaml.in/yaml/v3"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/parse/yamlfile"
 )

@@ -10,8 +10,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/peers"
 )
 

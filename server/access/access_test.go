@@ -8,9 +8,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // TestEvictedAgentIsToldWhatToDo: the advice depends on how the agent joined.

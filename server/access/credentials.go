@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 )
 

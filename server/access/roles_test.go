@@ -13,10 +13,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 

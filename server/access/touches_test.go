@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 func TestEveryChangingCallDeclaresWhatItTouches(t *testing.T) {

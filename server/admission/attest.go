@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"

@@ -10,9 +10,9 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // returning is an agent on record that attests again, an hour later.

@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 )

@@ -4,8 +4,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // The first authorities are recorded before they are stored, and are made once.

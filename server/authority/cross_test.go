@@ -16,9 +16,9 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 

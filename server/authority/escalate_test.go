@@ -8,8 +8,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // site is a downstream cluster. The test takes the steps of both of the leader's loops.

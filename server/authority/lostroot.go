@@ -2,9 +2,9 @@ package authority
 
 import (
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -6,8 +6,8 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/finding"
 	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/holders"

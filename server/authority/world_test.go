@@ -13,7 +13,6 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
@@ -21,6 +20,7 @@ import (
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 

@@ -7,10 +7,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/checks/cause"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
+	"countersign.io/countersign/server/checks/subject"
 )
 
 func TestFindingHasOnePrefix(t *testing.T) {

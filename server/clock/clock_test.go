@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 const year = 365 * 24 * time.Hour

@@ -11,8 +11,8 @@ import (
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // started returns a member that was off for that long; zero: it starts for the first time.

@@ -12,16 +12,16 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/cause"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/databases/internal/renewals"
 	"countersign.io/countersign/server/internal/checks"
-	"countersign.io/countersign/server/internal/renewals"
 )
 
 const leasePage = 1000

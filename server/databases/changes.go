@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"slices"
 
-	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/protocol/callmeta"
 )
 

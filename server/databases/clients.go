@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/renewals"
+	"countersign.io/countersign/server/databases/internal/renewals"
 	"countersign.io/countersign/server/secrets"
 )
 

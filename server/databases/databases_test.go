@@ -13,9 +13,9 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/secrets/dblogin"
+	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -8,11 +8,11 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn"
 )
 
 // expireOwner leaves an expired login that waits for its objects, in a database with room for one login.

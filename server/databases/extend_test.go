@@ -8,8 +8,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/secrets"
 )
 

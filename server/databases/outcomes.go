@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/internal/renewals"
+	"countersign.io/countersign/server/databases/internal/renewals"
 )
 
 // Renewals returns this member's record of failing requests for logins, for its checks and metrics.

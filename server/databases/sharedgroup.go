@@ -8,9 +8,9 @@ import (
 	"strings"
 	"sync"
 
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checkup"
 )
 

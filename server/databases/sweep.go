@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/renewals"
+	"countersign.io/countersign/server/databases/internal/renewals"
 )
 
 const (

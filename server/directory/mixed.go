@@ -6,10 +6,10 @@ import (
 	"net/netip"
 	"slices"
 
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // stalledClient never reads.

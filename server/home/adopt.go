@@ -7,8 +7,8 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/kubetwin"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/shellword"
 )

@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/directory"
 )

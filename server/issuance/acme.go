@@ -12,8 +12,8 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 

@@ -12,10 +12,10 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/testing/newest"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 

@@ -4,7 +4,7 @@ import (
 	"sync/atomic"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/server/rpc"
 )
 

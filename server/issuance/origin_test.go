@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 )
 
 func TestSharedTagsAreEachWorkloadsOwn(t *testing.T) {

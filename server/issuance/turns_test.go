@@ -12,8 +12,8 @@ import (
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 func TestBatchesTakeTurns(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )

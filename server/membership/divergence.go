@@ -6,8 +6,8 @@ import (
 	"maps"
 	"slices"
 
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 

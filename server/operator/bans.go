@@ -6,8 +6,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"

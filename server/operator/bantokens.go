@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"time"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/nodenames"

@@ -5,10 +5,10 @@ import (
 	"sync"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/subject"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
+	"countersign.io/countersign/server/checks/subject"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/gather"

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"slices"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/kubetwin"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )

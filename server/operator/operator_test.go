@@ -4,11 +4,11 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // rotor is the service on a member whose clock stands still.

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 type groupOfOne struct{ Cluster }

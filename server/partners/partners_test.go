@@ -11,10 +11,10 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/internal/distinct"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // A partner that publishes our root could otherwise merge the two trust domains.

@@ -4,9 +4,9 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/state/bundlesize"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 

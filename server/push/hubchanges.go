@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 )
 
 // Apply passes on changes of the state, which must be visible to matching already.

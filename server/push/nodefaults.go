@@ -8,9 +8,9 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/finding"
-	where "countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks/finding"
+	where "countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 

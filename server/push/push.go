@@ -18,8 +18,8 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )

@@ -9,10 +9,10 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/internal/checks/finding"
-	checkplace "countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/checks/finding"
+	checkplace "countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 

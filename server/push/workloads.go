@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/server/usage"
 )
 

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/server/authn"
 )
 
 // The console tells the two refusals apart by their code, and advises a wider role only for the second.

@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 )
 
 // nextRequest returns a call ID that is unique across all members and all their runs.

@@ -6,8 +6,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // fixedVerdict gives every caller the same answer.

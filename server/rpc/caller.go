@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 )
 
 // Kind is what a connection proved about its other end. The zero Kind may do nothing.

@@ -9,7 +9,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 )
 
 // calls has one row for each method. Nobody may call a method without a row. docs/admin/roles.md explains the roles.

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // evenIfTainted is for the calls that end a tainted authority, which may be that of the admin's own SVID. Their

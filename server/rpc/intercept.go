@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/telemetry/trace"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // MetadataStale, set to "true" in a call's metadata, asks for this member's own state without the leader's

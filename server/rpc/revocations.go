@@ -11,8 +11,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/authn"
 )
 
 // revocationCalls holds the rows for revocations.

@@ -3,7 +3,7 @@ package rpc
 import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
+	"countersign.io/countersign/server/authn"
 )
 
 // Row holds everything that the interceptors need to know about one method.

@@ -23,9 +23,9 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/telemetry/trace"
+	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // Policy judges callers by the member's state. Its methods run on every call: they must be safe for concurrent use, and

@@ -8,9 +8,9 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // This file serves the admins who have a method's role only in some scopes. It applies Config.Scoped.

@@ -10,9 +10,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 const jobID = "spiffe://example.org/job"

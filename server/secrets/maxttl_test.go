@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checkup"
 )
 

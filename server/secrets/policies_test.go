@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 func TestCheckIgnoresForeignIDs(t *testing.T) {

@@ -13,10 +13,10 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rules"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 func TestUsesAddUpAndNameTheirGaps(t *testing.T) {

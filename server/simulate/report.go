@@ -11,9 +11,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/mesh/callers"
 	"countersign.io/countersign/mesh/rulefile"
+	"countersign.io/countersign/server/manifest"
 )
 
 // Report is the answer of intention simulate.

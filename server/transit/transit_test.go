@@ -13,11 +13,11 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )

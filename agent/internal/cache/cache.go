@@ -15,11 +15,11 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/task/retry"
 )
 

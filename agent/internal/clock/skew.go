@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
 // This file handles clock skew between the node and the members. A few seconds must do no harm. More must be reported,

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/trust"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/internal/testing/failovertest"
+	"countersign.io/countersign/server/servertest/failovertest"
 )
 
 func TestFailoverOfATokenRefusedForItsTime(t *testing.T) {

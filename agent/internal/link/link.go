@@ -18,6 +18,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
 	nodev1 "countersign.io/countersign/api/node/v1"
@@ -26,7 +27,6 @@ import (
 	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
 )

@@ -9,10 +9,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/simulated/hostclock"
 	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/task/retry"
 )

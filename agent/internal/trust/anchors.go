@@ -12,12 +12,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
+	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/selfsigned"
 	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/simulated/hostclock"
 )
 
 // Anchors holds the trust anchors for verifying a member. The pin counts only at first contact. Later only the newest

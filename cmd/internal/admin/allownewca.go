@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/durable/firststart"
-	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member/sealkey"
 )
 
 func allowNewCACommand(a *admin) *cobra.Command {

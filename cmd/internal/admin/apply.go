@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/manifest"
 )
 
 // recordTime is what each record adds to --timeout, which is meant for one change.

@@ -15,9 +15,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/manifest"
 )
 
 // reportFaults returns an error with a line for each fault. cause decides the exit code.

@@ -15,13 +15,13 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/backup"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/member/backups"
+	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/member/backups"
 )
 
 func backupCommand(a *admin) *cobra.Command {

@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/check"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/server/checks/cause"
 )
 
 func TestCheckBlocks(t *testing.T) {

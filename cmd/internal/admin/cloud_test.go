@@ -9,8 +9,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"countersign.io/countersign/backup/bucket/standin"
 	"countersign.io/countersign/internal/testing/cloudtest"
+	"countersign.io/countersign/server/backup/bucket/standin"
 )
 
 // startClouds is "clouds SUBJECT". It sets $OIDC to a member's settings for a public bucket, and $STS to the URL of a

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/console"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/server/checks/subject"
 )
 
 // consoleCommand returns "countersign console".

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/manifest"
 )
 
 // slowAnswer is a connection with one stream, which pauses before each of its empty messages.

@@ -26,14 +26,14 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/backup"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/internal/durable/firststart"
-	"countersign.io/countersign/member"
 	"countersign.io/countersign/seal"
+	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member"
 	"countersign.io/countersign/store"
 )
 

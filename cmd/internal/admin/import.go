@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/importer"
 	"countersign.io/countersign/internal/importer/spire"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/parse/yamlfile"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/manifest"
 )
 
 // The limits of the files that import reads. An export of SPIRE has about 800 bytes for each entry.

@@ -20,10 +20,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/rulefile"
+	"countersign.io/countersign/server/manifest"
 )
 
 const ruleFileHelp = `The file is YAML or JSON, as list and show print it. An intention with the id of an existing one

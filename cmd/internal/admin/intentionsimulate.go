@@ -11,9 +11,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/rulefile"
+	"countersign.io/countersign/server/manifest"
 	"countersign.io/countersign/server/simulate"
 )
 

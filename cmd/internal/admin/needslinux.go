@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/member/backups"
+	"countersign.io/countersign/server/member/backups"
 )
 
 // This file replaces the commands that run a member or use its files, so that other systems do not link the member.

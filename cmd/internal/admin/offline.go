@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/member"
+	"countersign.io/countersign/server/member"
 )
 
 // preflight adds what a member's start would find to a report.

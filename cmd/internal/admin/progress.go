@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/member/backups"
+	"countersign.io/countersign/server/member/backups"
 )
 
 // progress shows the progress of a long operation: as a bar on a terminal, and otherwise as an occasional line.

@@ -10,8 +10,8 @@ import (
 
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/member/datadir"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/member/datadir"
 )
 
 func recoverCommand(a *admin) *cobra.Command {

@@ -18,10 +18,10 @@ import (
 	"countersign.io/countersign/cmd/internal/service"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/member"
-	"countersign.io/countersign/member/backups"
-	"countersign.io/countersign/member/datadir"
-	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/server/member"
+	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/server/member/datadir"
+	"countersign.io/countersign/server/member/sealkey"
 )
 
 func backupRestore(a *admin) *cobra.Command {

@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/configcheck"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/checks/kubesettings"
+	"countersign.io/countersign/server/checks/kubesettings"
 )
 
 // Root returns the command tree, given the version that the linker set.

@@ -11,11 +11,11 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/cmd/internal/admin/secretfile"
 	"countersign.io/countersign/cmd/internal/admin/secretimport"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 )
 
 func (a *admin) secretImport() *cobra.Command {

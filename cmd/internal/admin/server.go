@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/footprint"
 	"countersign.io/countersign/internal/telemetry/health"
-	"countersign.io/countersign/member"
+	"countersign.io/countersign/server/member"
 )
 
 func serverRun() *cobra.Command {

@@ -13,9 +13,9 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/backup/bucket"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/server/backup/bucket"
 )
 
 // TestBackupsInS3: members make their backups in a real server's bucket, and report its refusals. A restore from the

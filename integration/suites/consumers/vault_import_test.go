@@ -17,8 +17,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/manifest"
 )
 
 // randomVaultPolicy has few different segments, so that its rules often compete for a path.

@@ -22,11 +22,11 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/backup"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/seal"
+	"countersign.io/countersign/server/backup"
 )
 
 // TestRestoreOfALargeState measures a restore: of 16 MiB, or of as many as COUNTERSIGN_RESTORE_MIB says.

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/backup/bucket/standin"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
+	"countersign.io/countersign/server/backup/bucket/standin"
 )
 
 // TestManualOnMachines runs the plans that need machines of their own. Each plan has its own network, with no route

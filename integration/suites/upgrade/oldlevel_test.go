@@ -13,13 +13,13 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/backup"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/seal"
+	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/store/storetest"
 )
 

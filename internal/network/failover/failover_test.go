@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/internal/network/resolve"
 )
 
-// The table in internal/testing/failovertest runs beside each caller. These tests cover what it does not show.
+// The table in server/servertest/failovertest runs beside each caller. These tests cover what it does not show.
 
 func TestOnlyAFinalErrorIsWrapped(t *testing.T) {
 	answers := map[string]error{"127.0.0.1:1": identity.ErrUnavailable, "127.0.0.1:2": identity.ErrDenied}

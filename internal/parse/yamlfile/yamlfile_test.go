@@ -7,8 +7,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/mesh/rulefile"
+	"countersign.io/countersign/server/manifest"
 )
 
 const rule = "from: spiffe://a/web, to: spiffe://a/db, action: allow"

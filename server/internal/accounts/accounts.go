@@ -1,4 +1,4 @@
-// Package accounts is the cluster's side of ACME. This file gives the port (member/internal/acmeport) the accounts and
+// Package accounts is the cluster's side of ACME. This file gives the port (server/member/internal/acmeport) the accounts and
 // the issuing path, clients.go changes their clients, revoke.go revokes for them, admin.go serves the admin calls,
 // members.go reaches the other members, and holdings.go tells which certificates are in use. It knows nothing of the
 // protocol.
@@ -21,8 +21,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/peers"

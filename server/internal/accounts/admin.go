@@ -16,8 +16,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/rpc"

@@ -6,10 +6,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/internal/write"
+	"countersign.io/countersign/server/manifest"
 )
 
 // kind says how the records of one type in a file are paired with the stored ones.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/server/manifest"
 )
 
 func TestEveryKindHasARow(t *testing.T) {

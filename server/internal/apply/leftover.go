@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"slices"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/intention"

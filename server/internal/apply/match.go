@@ -7,12 +7,12 @@ import (
 	"slices"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/manifest"
 )
 
 // pairing is a record of the files with the stored one that it stands for.

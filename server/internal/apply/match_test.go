@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/server/manifest"
 )
 
 func namedScopes(n int) (records []manifest.Record, values []any) {

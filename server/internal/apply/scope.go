@@ -6,12 +6,12 @@ import (
 	"slices"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/manifest"
 )
 
 // withScopesOfApply limits a Diff to the scopes that the caller's Apply would have. A Diff needs only the role reader,

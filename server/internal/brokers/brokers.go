@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -8,10 +8,10 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/cause"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task/probe"
+	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -1,8 +1,8 @@
 package dependencies
 
 import (
-	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/task/probe"
+	"countersign.io/countersign/server/checks/place"
 )
 
 // wording says how the failure of one kind of dependency is reported.

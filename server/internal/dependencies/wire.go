@@ -3,7 +3,7 @@ package dependencies
 import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
-	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -3,11 +3,11 @@ package effects
 import (
 	"slices"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/gather"
 )
 

@@ -6,8 +6,8 @@ import (
 	"sort"
 	"strings"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/rpc"
 )
 

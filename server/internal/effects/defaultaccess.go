@@ -5,11 +5,11 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // This file finds the secret policies and intentions that stop applying to pods when a change of an entry takes their

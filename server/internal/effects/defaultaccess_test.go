@@ -6,10 +6,10 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/store"
 )
 

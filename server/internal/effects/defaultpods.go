@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/defaultid"
 )
 

@@ -4,9 +4,9 @@ import (
 	"slices"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/view"
 )
 

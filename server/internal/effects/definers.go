@@ -8,9 +8,9 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
-	"countersign.io/countersign/internal/checks/warning"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"

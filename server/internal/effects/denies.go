@@ -5,13 +5,13 @@ import (
 	"slices"
 	"strconv"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // This file finds the denies that workloads would escape by getting another ID. A refusal rests on that search, so a

@@ -8,11 +8,11 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/internal/testing/randomrecords"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
 )

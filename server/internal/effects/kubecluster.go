@@ -6,12 +6,12 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
 )

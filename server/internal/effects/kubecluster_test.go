@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/store"

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/secrets/secret"
 )
 

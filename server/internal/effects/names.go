@@ -6,8 +6,8 @@ import (
 	"strconv"
 	"strings"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/server/access"
 )

@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/server/internal/view"
 )
 

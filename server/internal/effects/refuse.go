@@ -6,12 +6,12 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
 )

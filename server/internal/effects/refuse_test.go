@@ -10,12 +10,12 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
 )

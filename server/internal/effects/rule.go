@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"

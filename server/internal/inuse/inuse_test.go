@@ -13,8 +13,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/peers"
 )
 

@@ -8,8 +8,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // The kinds of cuts, in the order in which they are listed.

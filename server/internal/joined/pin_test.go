@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/cause"
+	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/internal/crosscert"
 )
 

@@ -10,9 +10,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/testing/newest"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/newest"
 )
 
 // restarted returns a member that has taken five writes since its restart, and its position before that.

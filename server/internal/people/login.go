@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/origin"
+	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/internal/logsearch"

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // selection returns the one field by which a binding selects people.

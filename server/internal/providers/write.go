@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"

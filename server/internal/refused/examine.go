@@ -8,9 +8,9 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
 	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -11,10 +11,10 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/worked"
 )

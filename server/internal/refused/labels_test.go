@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checkup"
 )
 

@@ -12,11 +12,11 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/rollcall"

@@ -7,9 +7,9 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // secretsState has two names on each page.

@@ -7,8 +7,8 @@ import (
 	"sync"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/usage"
 )

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/usage"
 )

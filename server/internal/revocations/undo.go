@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/rpc"
 )

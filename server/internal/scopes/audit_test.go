@@ -8,7 +8,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 const ours, theirs = "spiffe://example.org/ns/shop/web", "spiffe://example.org/ns/pay/web"

@@ -8,8 +8,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // Rules returns the table of the calls that an admin may make with a role in a scope. Package rpc refuses all others.

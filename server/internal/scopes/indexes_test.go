@@ -9,11 +9,11 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/warning"
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/testing/randomrecords"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"

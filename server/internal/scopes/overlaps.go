@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // overlapIndex finds the scopes that overlap one without comparing it with all. Two scopes can overlap only if an own

@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 func TestIndexMissesNoOverlap(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
+	"countersign.io/countersign/server/authn/scope"
 )
 
 // This file has the forms of the rules in calls.go.

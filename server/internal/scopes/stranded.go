@@ -10,18 +10,18 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/warning"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/server/manifest"
 )
 
 // This file reports stranded records, which package scope defines.

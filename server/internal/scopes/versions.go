@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/authn/scope"
-	"countersign.io/countersign/internal/manifest"
+	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/manifest"
 )
 
 // withholdVersions removes the versions that are not within a scope from the details of one audit record, and reports

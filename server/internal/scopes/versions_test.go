@@ -9,8 +9,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/manifest"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/manifest"
 )
 
 func entryVersion(id, namespace string) string {

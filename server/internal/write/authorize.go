@@ -8,10 +8,10 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/authn"
-	"countersign.io/countersign/internal/authn/scope"
 	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/checks/finding"
-	"countersign.io/countersign/internal/checks/place"
-	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
+	"countersign.io/countersign/server/checks/subject"
 )
 
 func TestCheckClock(t *testing.T) {

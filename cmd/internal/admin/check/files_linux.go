@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/memberfiles"
+	"countersign.io/countersign/server/checks/memberfiles"
 )
 
 // ExamineLocal examines the files of the member whose configuration is in file. If file is empty it tries the default

@@ -2,7 +2,7 @@ package check
 
 import (
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/durable/firststart"
+	"countersign.io/countersign/server/firststart"
 )
 
 // examineFirstStart reports a member on this machine that refuses to create a CA. It reads the member's note, because

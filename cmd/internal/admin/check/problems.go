@@ -3,8 +3,8 @@ package check
 import (
 	"cmp"
 
-	"countersign.io/countersign/internal/checks/cause"
-	"countersign.io/countersign/internal/checks/subject"
+	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/subject"
 )
 
 // Problem is a finding together with the other findings that have the same cause.

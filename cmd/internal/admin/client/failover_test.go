@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/internal/network/resolve"
-	"countersign.io/countersign/internal/testing/failovertest"
+	"countersign.io/countersign/server/servertest/failovertest"
 )
 
 func targetOf(t *testing.T, c *failovertest.Cluster) Target {

@@ -12,7 +12,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/kubesettings"
+	"countersign.io/countersign/server/checks/kubesettings"
 )
 
 // Check parses the rendered configurations as the pods will. The chart cannot validate members.config and

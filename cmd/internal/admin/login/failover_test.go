@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/cmd/internal/admin/contexts"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
-	"countersign.io/countersign/internal/testing/failovertest"
+	"countersign.io/countersign/server/servertest/failovertest"
 )
 
 func TestARefusalForTheTimeNamesTheMember(t *testing.T) {

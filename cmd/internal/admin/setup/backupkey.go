@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/keys/keyfile"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/server/member/sealkey"
 )
 
 // This file decides what becomes of --backup-key-file. A first member stores the key wrapped under its seal key, and

@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/keyfile"
-	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/server/member/sealkey"
 )
 
 const (

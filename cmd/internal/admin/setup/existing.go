@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/internal/keys/lostkey"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/member/sealkey"
+	"countersign.io/countersign/server/member/sealkey"
 )
 
 // machine is what init finds before it writes anything.

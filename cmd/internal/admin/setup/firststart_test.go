@@ -6,8 +6,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/internal/durable/firststart"
 	"countersign.io/countersign/seal"
+	"countersign.io/countersign/server/firststart"
 )
 
 const grantFile = "data/" + firststart.FileName

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/durable/firststart"
+	"countersign.io/countersign/server/firststart"
 )
 
 //go:embed defaults/server.yaml

@@ -26,7 +26,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/member/control"
+	"countersign.io/countersign/server/member/control"
 )
 
 // follow runs the controller with settings that Run has checked.

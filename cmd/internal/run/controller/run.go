@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/checks/kubesettings"
-	"countersign.io/countersign/member/control"
+	"countersign.io/countersign/server/checks/kubesettings"
+	"countersign.io/countersign/server/member/control"
 )
 
 // Config holds the flags of countersign controller run.

@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/manifest"
-	"countersign.io/countersign/member"
+	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/member"
 )
 
 // startTimeout keeps a start that is stuck from blocking a test job. A start normally takes less than a second.

@@ -1,0 +1,297 @@
+package datadir
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/raft"
+	"countersign.io/countersign/seal"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store"
+)
+
+// restoringFile marks a restore in progress. It is written first, and removed after member.json is written. A folder
+// with this mark and no member.json holds an interrupted restore.
+const restoringFile = "restoring"
+
+// Restored describes a finished restore and the operator's next steps.
+type Restored struct {
+	Member  string               `json:"member"`
+	DataDir string               `json:"data_dir"`
+	Backup  backups.Report       `json:"backup"`
+	State   *backups.StateReport `json:"state"` // as restored
+	Next    []string             `json:"next"`
+	Trusted []string             `json:"trusted_authorities"` // kind and ID of each
+}
+
+// restoreRevision returns a revision above any that the cluster or an earlier restore can have reached. Revisions grow
+// by one per write, and this value by a million per second.
+func restoreRevision(of uint64, now time.Time) uint64 {
+	return max(of+1<<32, uint64(now.Unix())<<20)
+}
+
+// Restore makes a member's data folder from a backup. It reads the file twice: to verify it, and to write the folder.
+// Writing a sibling folder and renaming it would need one pass, but cannot replace a mount point, and needs twice the
+// room after an attempt with a damaged file. The second pass authenticates every byte again, so a file that changes in
+// between is detected, and leaves a folder on which no member starts.
+func (d *Dir) Restore(
+	ctx context.Context, c *config.Server, path string, now time.Time, p backups.Progress,
+) (*Restored, error) {
+	f, err := backups.Open(ctx, c.Backup, path)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	h, err := backups.ReadHeader(f)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	if h.TrustDomain != d.TrustDomain.Name() {
+		return nil, fmt.Errorf("%w: the backup %s belongs to trust domain %q, but the configuration is for %q. Use a "+
+			"backup of this trust domain, or correct trust_domain",
+			identity.ErrPrecondition, path, h.TrustDomain, d.TrustDomain.Name())
+	}
+	if h.Level > store.Level {
+		return nil, fmt.Errorf("%w: the backup %s needs feature level %d, but this release only supports up to %d. "+
+			"Use release %s, which made the backup, or a newer one",
+			identity.ErrPrecondition, path, h.Level, store.Level, h.Version)
+	}
+	if err := d.checkEmpty(); err != nil {
+		return nil, err
+	}
+	if err := new(distrust.List).Load(d.File(distrust.FileName)); err != nil {
+		return nil, err
+	}
+	if _, err := d.LoadRevocations(); err != nil {
+		return nil, err
+	}
+	rescue := kubernetesRescue(h, now)
+	var keySteps []string
+	noteKey := func(key *secret.Sealed, r *seal.Keyring) {
+		keySteps = append(keySteps, d.kubernetesSteps(key, r, rescue)...)
+	}
+	sum, authorities, err := backups.VerifyKeys(ctx, cmp.Or(d.KeysOf, c), f, d.TrustDomain, p, noteKey)
+	if err == nil {
+		err = backups.CheckRestorable(sum.Authorities)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	res := &Restored{
+		Member: c.Name, DataDir: c.DataDir,
+		Backup: backups.Report{File: path, Header: h, State: backups.ReportState(sum)},
+	}
+	out, err := d.writeRestored(ctx, c, p, f, sum, h.CreatedAt, now)
+	if err != nil {
+		return nil, fmt.Errorf("restoring %s into %s: %w", path, c.DataDir, err)
+	}
+	res.State = backups.ReportState(out)
+	res.Next = append(nextSteps(sum, h, cmp.Or(d.StartCommand, "countersign server run")), keySteps...)
+	res.Next = append(res.Next, BackupKeyStep(c, sum.BackupKey))
+	res.Next = append(res.Next, laterKeysStep(sum.KubeClusters > 0 || len(keySteps) > 0, rescue))
+	for _, a := range authorities {
+		if a.State.Vouched() {
+			res.Trusted = append(res.Trusted, string(a.Kind)+" "+a.ID)
+			res.Next = append(res.Next, fmt.Sprintf("The %s authority %s (%s) is trusted again. If it was revoked as "+
+				"compromised after this backup, revoke it again immediately: %s",
+				a.Kind, a.ID, a.State, distrust.Advice(a)))
+		}
+		if a.State == identity.AuthorityActive && len(a.Roots) > 0 {
+			res.Next = append(res.Next, "If a rotation revoked x509 authority "+a.ID+" after this backup, agents "+
+				"will reject the members until you rotate again: `countersign bundle rotate --kind x509 "+
+				"--ack-deadline 10s --use-deadline 10s`")
+		}
+	}
+	return res, nil
+}
+
+// checkEmpty refuses a folder that holds anything but the keys, the lock, the note about the first start, the lists of
+// compromised keys and of revocations, and the remains of an interrupted restore.
+func (d *Dir) checkEmpty() error {
+	list, err := os.ReadDir(d.path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("%w: data_dir: %w", identity.ErrPrecondition, err)
+	}
+	var names []string
+	for _, e := range list {
+		names = append(names, e.Name())
+	}
+	if slices.Contains(names, restoringFile) && !slices.Contains(names, "member.json") {
+		return nil
+	}
+	names = slices.DeleteFunc(names, func(n string) bool {
+		return n == "kek" || n == "lock" || n == "lost+found" || n == distrust.FileName || n == revocation.FileName ||
+			n == firststart.FileName || n == sealkey.BackupKeyFile
+	})
+	if len(names) > 0 {
+		return fmt.Errorf("%w: cannot restore, because data_dir %s is not empty (%s). Use another directory, or move "+
+			"everything away except %s, %s and the key files kek and %s. The restore uses those files if they exist",
+			identity.ErrPrecondition, d.path, strings.Join(names[:min(len(names), 5)], ", "),
+			distrust.FileName, revocation.FileName, sealkey.BackupKeyFile)
+	}
+	return nil
+}
+
+// writeRestored writes the folder. A crash before restoringFile is written changes nothing. After that no member starts
+// on the folder until member.json completes it, and another restore first removes the remains.
+func (d *Dir) writeRestored(
+	ctx context.Context, c *config.Server, p backups.Progress, f io.ReadSeeker, sum store.Summary, made, now time.Time,
+) (_ store.Summary, err error) {
+	if d.lock == nil { // a starting member holds the lock already
+		if err := durable.PrivateDir(d.path); err != nil {
+			return store.Summary{}, err
+		}
+		lock, err := durable.Lock(d.File("lock"))
+		if err != nil {
+			return store.Summary{}, err
+		}
+		defer lock.Close()
+	}
+	if err := d.checkEmpty(); err != nil { // the first check ran without the lock
+		return store.Summary{}, err
+	}
+	kek, closeKEK, err := sealkey.Open(ctx, c)
+	if err != nil {
+		return store.Summary{}, err
+	}
+	defer closeKEK()
+	if err := durable.WriteFile(d.File(restoringFile),
+		[]byte("A restore of a backup was begun here and has not ended.\n"), 0o600); err != nil {
+		return store.Summary{}, err
+	}
+	if err := d.removeRestored(); err != nil {
+		return store.Summary{}, err
+	}
+	out, keyring, err := d.restoreState(ctx, c, p, f, sum, now)
+	if err != nil {
+		return store.Summary{}, err
+	}
+	if err := seal.SaveKeyring(ctx, d.File("keyring"), kek, d.TrustDomain, keyring); err != nil {
+		return store.Summary{}, err
+	}
+	// The clock decides which records have expired. This machine may be new, so its clock is not trusted yet.
+	if err := d.SaveTime(made); err != nil {
+		return store.Summary{}, err
+	}
+	if err := d.SaveOwnBackups(backups.Owned{}); err != nil {
+		return store.Summary{}, err
+	}
+	// Without authorities.json the member has no certificate until it has its state; it needs none before, being alone.
+	// And it is no bootstrap: should raft/ be lost, it must not begin another cluster under this one's name.
+	raw, err := json.Marshal(memberFile{Version: 1, TrustDomain: c.TrustDomain, Name: c.Name})
+	if err != nil {
+		return store.Summary{}, err
+	}
+	if err := durable.WriteFile(d.File("member.json"), raw, 0o600); err != nil {
+		return store.Summary{}, err
+	}
+	return out, errors.Join(os.Remove(d.File(restoringFile)), firststart.Spend(d.path))
+}
+
+// WithdrawGrant keeps a start from creating a CA if a restore fails. Whoever tries a restore has had a CA, so this
+// comes before the search for the backup.
+func (d *Dir) WithdrawGrant(now time.Time) error {
+	note, _ := firststart.Read(d.path) // a damaged note grants nothing
+	if note.State != firststart.Granted && note.State != firststart.Forced {
+		return nil
+	}
+	return firststart.Write(d.path, firststart.Note{
+		State: firststart.Refused, At: now, Sign: "somebody has tried to restore a backup of an earlier one here",
+	})
+}
+
+// DiscardRestore removes the remains of this member's own interrupted restore.
+func (d *Dir) DiscardRestore() error {
+	if !exists(d.File(restoringFile)) {
+		return nil
+	}
+	if err := errors.Join(d.removeRestored(), os.Remove(d.File(restoringFile))); err != nil {
+		return fmt.Errorf("removing the files of an interrupted restore: %w", err)
+	}
+	return nil
+}
+
+// removeRestored removes the remains of an interrupted restore, except restoringFile.
+func (d *Dir) removeRestored() error {
+	for _, name := range []string{"raft", "raft.restoring", "state", "keyring", "authorities.json", ownBackupsFile} {
+		if err := os.RemoveAll(d.File(name)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *Dir) restoreState(
+	ctx context.Context, c *config.Server, p backups.Progress, f io.ReadSeeker, sum store.Summary, now time.Time,
+) (out store.Summary, keyring *seal.Keyring, err error) {
+	revision := restoreRevision(sum.Revision, now)
+	err = backups.Read(ctx, cmp.Or(d.KeysOf, c), f, d.TrustDomain, p, "restoring", func(b *backup.Backup) error {
+		keyring = b.Keyring
+		return raft.RestoreSnapshot(d.File("raft"), c.Name, c.Advertise, revision, now, func(w io.Writer) error {
+			var err error
+			if out, err = store.Rewrite(w, b.State, store.RewriteOptions{
+				Now: now, Revision: revision, TrustDomain: d.TrustDomain,
+			}); err != nil {
+				return err
+			}
+			return backups.ExpectEOF(b.State)
+		})
+	})
+	return out, keyring, err
+}
+
+// nextSteps lists the steps that are left to the operator.
+func nextSteps(sum store.Summary, h backup.Header, startCommand string) []string {
+	repeat := "Repeat the changes made since " + h.CreatedAt.UTC().Format(time.RFC3339) + ". Later"
+	if !h.Confirmed { // its member may have been cut off for any length of time, so the date would mislead
+		repeat = "Look in your audit log for the changes that the backup lacks, and repeat them. No leader confirmed " +
+			"the backup, so its data may be much older than the file. Missing"
+	}
+	save := "If a secret and its policy or entry are both newer than the backup, save the secret from a workload " +
+		"now. Workloads lose that secret once this member starts"
+	put := "Store again any secrets that were written after the backup"
+	if h.Level < featurelevel.Epochs {
+		save = fmt.Sprintf("If a secret was written after the backup, save it from a workload now. The backup has "+
+			"feature level %d, so workloads lose that secret or get its older value once this member starts", h.Level)
+	} else {
+		put += ". To see which of them workloads still have, run: `countersign check`"
+	}
+	return []string{
+		"Make sure that no member of the old cluster is running, or can restart with its old data directory",
+		save,
+		"Start this member, which is now the only one in the cluster: `" + startCommand + "`. If the backup is " +
+			"days old, \"countersign status\" explains how to confirm that the clock is correct",
+		"Join the other members again, with empty data directories. Create a token for each: `countersign token " +
+			"create --server`",
+		fmt.Sprintf("%s bans, evictions, revocations, entries and rotations are lost (agents in the backup: %d, "+
+			"banned: %d)", repeat, sum.Agents, sum.Banned),
+		"Anything that was deleted after the backup is back, so delete it again: entries, intentions, admin roles, " +
+			"federations, secrets and secret policies",
+		"Replace any join tokens that you have handed out, because the restore invalidated all of them",
+		"Check the agents. Those in the backup reconnect if this member is at an address that they know. Newer " +
+			"agents must attest again",
+		put,
+	}
+}
