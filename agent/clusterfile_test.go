@@ -14,7 +14,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/state"
-	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/api/distrust"
 )
 
 // certificateMachine returns a cluster of two members, and the configuration of an x509pop agent that names the first.

@@ -10,9 +10,9 @@ import (
 
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/distrust"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )

@@ -10,8 +10,8 @@ import (
 
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/link"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 func TestCompromisedKeyStaysRefused(t *testing.T) {

@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // secondTry holds the requests of a batch that other members may answer better, with the best result of each so far.

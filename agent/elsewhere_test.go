@@ -12,9 +12,9 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 var errNoAPIServer = fmt.Errorf("%w: %w", identity.ErrUnavailable, errcode.ErrKubeUnreachable)

@@ -33,6 +33,7 @@ import (
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/capability"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
@@ -40,7 +41,6 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 )
 

@@ -15,10 +15,10 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 

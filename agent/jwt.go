@@ -21,8 +21,8 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
 

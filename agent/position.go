@@ -3,7 +3,7 @@ package agent
 import (
 	"countersign.io/countersign/agent/internal/trust"
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 )
 
 // sawPush notes the position of a push.

@@ -11,9 +11,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/agent/internal/fault"
+	"countersign.io/countersign/api/delta"
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/identity/revocation"
 )
 
 var errRevoked = errors.New("the SVID is revoked")

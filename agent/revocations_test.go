@@ -10,11 +10,11 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api/delta"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/identity/revocation"
 )
 
 func (c *cluster) revoke(r revocation.Record) {

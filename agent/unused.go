@@ -8,8 +8,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/internal/protocol/x509pop"
 )
 
 // A restarted agent goes on with its saved SVID, even if it now has another credential. Attesting would give it another

@@ -13,9 +13,9 @@ import (
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/relay"
+	"countersign.io/countersign/api/distrust"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/identity/revocation"
 )
 
 func TestWhichJWTsTheAgentPassesOn(t *testing.T) {

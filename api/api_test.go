@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/errcode"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 func TestErrorsGoThereAndBack(t *testing.T) {

@@ -5,8 +5,8 @@ import (
 	"encoding/hex"
 	"errors"
 
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
 )
 
 // Head returns the newest record that is durable in the files, which no crash can take back, and a channel that is

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/internal/text/prose"
 )
 

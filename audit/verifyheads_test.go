@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/audit/anchor"
 )
 
 // headsOf returns a log of member m1 with the heads of these lines, which count from 1.

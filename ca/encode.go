@@ -16,7 +16,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // The encoder writes the TBSCertificate of a leaf with the same bytes as x509.CreateCertificate and smallstep's

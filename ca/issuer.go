@@ -15,8 +15,8 @@ import (
 	casapi "github.com/smallstep/certificates/cas/apiv1"
 	kmsapi "go.step.sm/crypto/kms/apiv1"
 
+	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // issuer is this member's intermediate. Only long ever changes. Its key is in memory alone, and is left to the garbage

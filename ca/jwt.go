@@ -23,7 +23,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // jwtSigner is the trust domain's shared JWT key. It never changes.

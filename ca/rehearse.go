@@ -5,8 +5,8 @@ import (
 	"crypto/x509"
 	"slices"
 
+	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // Rehearse continues the trial of NewX509AuthorityUnder with the names of real certificates. That trial has covered

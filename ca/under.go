@@ -19,8 +19,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // The limits of an upstream's response. Every SVID carries the chain.

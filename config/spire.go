@@ -5,8 +5,8 @@ import (
 	"regexp"
 	"strings"
 
+	"countersign.io/countersign/config/spireparent"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer/spireparent"
 )
 
 // SPIRE is how the resources of SPIRE's controller manager are followed (docs/migrate/from-spire.md).

@@ -11,8 +11,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // A page is a heading, an optional form, and parts that load side by side.

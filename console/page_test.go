@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 func TestScopedReaderIsNotSentForAWiderRole(t *testing.T) {

@@ -13,10 +13,10 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // The members refuse a change that would open access as a side effect, unless the resource accepts that by an

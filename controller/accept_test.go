@@ -15,10 +15,10 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // refusal is the member's answer to a record with a side effect. Any name accepts it.

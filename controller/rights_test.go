@@ -19,8 +19,8 @@ import (
 	"sigs.k8s.io/controller-runtime/pkg/client/fake"
 	"sigs.k8s.io/controller-runtime/pkg/client/interceptor"
 
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/controller/v1alpha1"
-	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 )
 

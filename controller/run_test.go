@@ -20,7 +20,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/federation"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 )
 

@@ -26,8 +26,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer"
 )
 
 // SPIREConfig says which resources of SPIRE's controller manager are followed, and how. The fields mean what that

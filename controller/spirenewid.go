@@ -6,8 +6,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/config/importer/spire"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer/spire"
 )
 
 // A new ID in one of SPIRE's resources creates entries and deletes others, so the members would never compare the two

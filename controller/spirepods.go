@@ -12,8 +12,8 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/labels"
 
+	"countersign.io/countersign/config/importer/spire"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer/spire"
 )
 
 // SPIRE's controller manager makes an entry for each pod that a ClusterSPIFFEID selects. We make one for the whole

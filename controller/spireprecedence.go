@@ -8,8 +8,8 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 
+	"countersign.io/countersign/config/importer/spire"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer/spire"
 )
 
 // Of a workload's entries with one hint, SPIRE serves the oldest, and members would serve all. So a resource gives

@@ -14,10 +14,10 @@ import (
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
 
+	"countersign.io/countersign/config/importer"
+	"countersign.io/countersign/config/importer/spire"
 	"countersign.io/countersign/controller/v1alpha1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer"
-	"countersign.io/countersign/internal/importer/spire"
 )
 
 // staticEntry is a ClusterStaticEntry that has been read.

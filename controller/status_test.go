@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/api/errcode"
 )
 
 func TestConditionsRewordFrozenErrors(t *testing.T) {

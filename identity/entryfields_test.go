@@ -9,7 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/entryfields"
+	"countersign.io/countersign/identity/identitytest/entryfields"
 )
 
 // CheckEntry must limit each field that a caller can fill.

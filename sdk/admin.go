@@ -16,10 +16,10 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/adminconn"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/protocol/adminconn"
 	"countersign.io/countersign/mesh/proxy/feed"
 )
 

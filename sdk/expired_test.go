@@ -19,7 +19,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/proto/spiffe/workload"
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/sdk"
 )
 

@@ -12,9 +12,9 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/servertest"

@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/store/txn"
 )
 
 // hookedTxns calls a function before each trial or commit. Its error replaces the result.

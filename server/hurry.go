@@ -4,8 +4,8 @@ import (
 	"context"
 	"sync"
 
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 )

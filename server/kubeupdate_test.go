@@ -6,7 +6,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/server/servertest"
 )
 

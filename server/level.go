@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // A member's state is below featurelevel.Oldest at the beginning of a new log, after the restore of an old backup, and

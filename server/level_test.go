@@ -12,9 +12,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // The test never calls RunLeader, so the member raises the level as a follower would.

@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/health"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checks/cause"

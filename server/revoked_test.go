@@ -14,10 +14,10 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/distrust"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"

@@ -13,7 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/servertest"
 )
 

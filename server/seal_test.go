@@ -18,11 +18,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
 )
 

@@ -19,11 +19,11 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/seal"
 )
 
 const (

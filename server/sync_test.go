@@ -15,11 +15,11 @@ import (
 	"google.golang.org/grpc/codes"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/capability"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"

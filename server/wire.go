@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/reflection"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
@@ -19,7 +20,6 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"

@@ -10,9 +10,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
 )
 

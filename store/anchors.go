@@ -11,8 +11,8 @@ import (
 
 	"go.etcd.io/bbolt"
 
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
 )
 
 // The tables of this file are not kept in memory, and no watcher hears of them: they decide nothing.

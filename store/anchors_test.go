@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
 )
 
 func TestEndedAuditLogSample(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/ruleindex"

@@ -13,7 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/bundlesize"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 type (

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/bundlesize"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 func bundleWithKeys(t *testing.T, roots, jwtKeys, kidBytes int) identity.FederatedBundle {

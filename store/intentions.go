@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/overlap"
+	"countersign.io/countersign/store/overlap"
 )
 
 // intentionIndex finds rules by ID, by destination, by destination and source, and by overlapping names.

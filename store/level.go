@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // Level is the highest level that this version knows. A cluster's level says which commands, records and fields all its

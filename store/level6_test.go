@@ -3,7 +3,7 @@ package store
 import (
 	"testing"
 
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 )
 
 // TestLevel6Stays replays testdata/level6, which has commands of all six levels as release 0.5.0 applied them. If it

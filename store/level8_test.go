@@ -3,7 +3,7 @@ package store
 import (
 	"testing"
 
-	"countersign.io/countersign/internal/state/bundlesize"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 // TestLevel8Stays replays testdata/level8, which has commands of all eight levels as release 0.7.0 applied them. It

@@ -7,11 +7,11 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
-	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/txn"
 )
 
 // This file generates the commands about the cluster itself, and those that hold other commands.

@@ -5,9 +5,9 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/entryset"
+	"countersign.io/countersign/store/overlap"
 )
 
 // This file finds the records that a change concerns. No read here depends on the number of other records.

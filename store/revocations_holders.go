@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // Members refuse the SVIDs of a banned machine or a removed kube cluster by themselves, but proxies need a revocation.

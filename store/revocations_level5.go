@@ -1,7 +1,7 @@
 package store
 
 import (
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // At level 5 a mark is a log index, or else the revision of the record revocation.FloorID if that is higher.

@@ -34,8 +34,8 @@ import (
 	"go.etcd.io/bbolt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/raft"
 )

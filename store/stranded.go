@@ -7,7 +7,7 @@ import (
 
 	"go.etcd.io/bbolt"
 
-	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/store/stranded"
 )
 
 // strandedTable has at most one note for each record. A command brings them (conditionalData), and table.delete

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/store/stranded"
 )
 
 func TestStrandedNotes(t *testing.T) {

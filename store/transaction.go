@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/store/entryset"
+	"countersign.io/countersign/store/txn"
 )
 
 // A transaction is one command that holds other commands, its steps. They share one log index, so reads and watchers

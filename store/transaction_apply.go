@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/store/txn"
 )
 
 // These commands have no row in handlers, because they look up that table themselves.

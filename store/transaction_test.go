@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/store/txn"
 )
 
 // txnRig is a store at level 4 with a transaction that is being collected.

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"testing"
 
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/store/txn"
 )
 
 // betweenSteps is a context that calls a function whenever a trial that holds the state asks whether to go on.

@@ -5,8 +5,8 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/store/txn"
 )
 
 // try runs a command on this member's state and rolls it back. It returns the command's refusal, or txn.ErrTried.

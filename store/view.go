@@ -9,10 +9,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/overlap"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/store/entryset"
+	"countersign.io/countersign/store/overlap"
 	"countersign.io/countersign/store/ruleindex"
 )
 

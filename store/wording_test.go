@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/store/txn"
 )
 
 // withoutWording returns the part of a command's answer that every release must give: the code, the data, and the

@@ -9,8 +9,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/store/txn"
 )
 
 // Log replicates commands. Propose returns the command's result from ApplyBatch once this member has applied it too, so

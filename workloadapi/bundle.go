@@ -1,8 +1,8 @@
 package workloadapi
 
 import (
+	"countersign.io/countersign/api/bundledoc"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // MarshalBundle is the bundle's SPIFFE document: X.509 and JWT authorities, sequence and refresh hint. It is

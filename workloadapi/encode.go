@@ -20,8 +20,8 @@ import (
 	"google.golang.org/grpc/mem"
 	protobuf "google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/api/bundledoc"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // message is a response in wire format, encoded once for all its recipients.

@@ -24,9 +24,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // raw is a client that speaks HTTP/2 as badly as it wants.

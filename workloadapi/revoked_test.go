@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 type revokingSource struct {

@@ -17,8 +17,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api/bundledoc"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // JWT-SVID sections 2 to 2.3: no header but alg, kid, typ; no other algorithm; typ JWT or JOSE or absent. (The

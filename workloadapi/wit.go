@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/status"
 	protobuf "google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/api/bundledoc"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/bundledoc"
 )
 
 // WITSource provides WIT-SVIDs. The rules of Source apply.

@@ -30,7 +30,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/telemetry/trace"
 )

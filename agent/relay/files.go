@@ -18,8 +18,8 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/revocation"
 )
 
 const (

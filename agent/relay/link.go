@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/api/delta"
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
 )
 

@@ -12,11 +12,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/api/delta"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )

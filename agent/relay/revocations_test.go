@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/revocation"
 )
 
 const unknown = -1

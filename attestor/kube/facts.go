@@ -14,8 +14,8 @@ import (
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // Facts are the properties of a pod that its token does not carry: its labels, its namespace's labels, and its owner.

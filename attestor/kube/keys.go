@@ -24,10 +24,10 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	lru "github.com/hashicorp/golang-lru/v2"
 
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/certfile"
-	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/parse/textfile"
 )
 

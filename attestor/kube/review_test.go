@@ -13,8 +13,8 @@ import (
 
 	authv1 "k8s.io/api/authentication/v1"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 func (f *fakeAPI) cluster(t *testing.T, jwks []byte) identity.KubeCluster {

@@ -49,7 +49,7 @@ type Kind struct {
 // Kinds returns all kinds.
 func Kinds() []Kind { return slices.Clone(kinds) }
 
-// TPMKind returns the row for the verifier in internal/keys/tpm, which is apart because of its libraries.
+// TPMKind returns the row for the verifier in attestor/tpm, which is apart because of its libraries.
 func TPMKind() Kind { return kindNamed(KindTPM) }
 
 // kindNamed returns the zero Kind for an unknown name.

@@ -18,8 +18,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/x509pop"
 )
 
 // Limits of an x509pop exchange.

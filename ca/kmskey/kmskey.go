@@ -11,9 +11,9 @@ import (
 	"fmt"
 	"strings"
 
+	"countersign.io/countersign/ca/kmsscheme"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/hsm"
-	"countersign.io/countersign/internal/keys/kmsscheme"
 )
 
 // Key is a P-256 key that signs.

@@ -28,7 +28,7 @@ import (
 	"countersign.io/countersign/agent"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/mesh/proxy"
 )

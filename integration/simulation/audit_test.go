@@ -16,7 +16,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/server/member/datadir"
 )
 

@@ -26,7 +26,6 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/peercred"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/databases"
@@ -34,6 +33,7 @@ import (
 	"countersign.io/countersign/server/member/simulated"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // The lifetimes are scaled so that a rotation takes two minutes, and a failover still fits into half an SVID's life.

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/server/rpc"

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/api/callmeta"
 )
 
 // hangMember measures, in virtual time, how long the calls before a ban or a revocation wait for a silent follower.

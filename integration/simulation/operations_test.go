@@ -20,10 +20,10 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/mesh/rulefile"
 )
 

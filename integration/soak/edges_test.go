@@ -17,8 +17,8 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
+	"countersign.io/countersign/ca/federation"
 	upstreams "countersign.io/countersign/ca/upstream"
-	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 )

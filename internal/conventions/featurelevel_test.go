@@ -46,11 +46,11 @@ func numberedLevels(f *ast.File) (found []ast.Node) {
 // So are the integration tests, which state the levels of earlier releases.
 func TestHouseLevelsAreInTheTable(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || under(s.pkg, "internal/state/featurelevel", "store", "integration") {
+		if s.test || under(s.pkg, "store/featurelevel", "store", "integration") {
 			continue
 		}
 		for _, n := range numberedLevels(s.file) {
-			t.Errorf("%s: a feature level is written as a number: use a constant of internal/state/featurelevel",
+			t.Errorf("%s: a feature level is written as a number: use a constant of store/featurelevel",
 				s.fset.Position(n.Pos()))
 		}
 	}

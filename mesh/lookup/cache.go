@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"

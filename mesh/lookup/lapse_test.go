@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"countersign.io/countersign/internal/protocol/errcode"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/internal/testing/oldtext"
 )
 

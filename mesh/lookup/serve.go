@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 )

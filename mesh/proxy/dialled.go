@@ -9,8 +9,8 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"
 )

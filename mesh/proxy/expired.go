@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // TLS 1.3 cannot show a renewed certificate, so a connection may outlast its peer's SVID. A peer behind a proxy loses

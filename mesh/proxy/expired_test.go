@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 func stampedBy(cluster revocation.Cluster) func(*x509.Certificate) {

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/imports"

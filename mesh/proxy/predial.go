@@ -10,8 +10,8 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"
 )

@@ -18,7 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/gateway"
 )

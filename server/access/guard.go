@@ -7,8 +7,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/store/idindex"
 )
 
 // This file keeps operators from the secrets that a guarded policy covers. An ID is guarded if a guarded policy allows

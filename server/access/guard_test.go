@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"

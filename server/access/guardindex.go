@@ -6,9 +6,9 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
-	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/store/idindex"
+	"countersign.io/countersign/store/overlap"
 )
 
 // guards holds the guarded policies at one revision, and the indexes that spare each change a look at all of them.

@@ -9,12 +9,12 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/pages"
-	"countersign.io/countersign/internal/testing/randomrecords"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/pages"
 	"countersign.io/countersign/store/storetest"
+	"countersign.io/countersign/store/storetest/randomrecords"
 )
 
 // future has the reads of a view, and the other methods of the store.

@@ -8,7 +8,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // Undoing needs the role that granting would. Deleting a revocation gives back all SVIDs that it covers. Ending a block

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"

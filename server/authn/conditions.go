@@ -9,9 +9,9 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // denied is the sentinel for a credential that no longer counts at this door.

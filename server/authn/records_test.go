@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // records is a state with one record of most kinds, which a test edits directly. The real store's indexes and

@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // revoked leaves out the time of issue, which only serves to spare the SVIDs of other issuers. No door admits those.

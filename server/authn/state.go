@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // State is the part of the replicated state that a Checker reads. Package store documents the methods. None may wait

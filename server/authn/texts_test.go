@@ -4,8 +4,8 @@ import (
 	"errors"
 	"testing"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/store"
 )
 

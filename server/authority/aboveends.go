@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/holders"

@@ -12,10 +12,10 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/crosscert"

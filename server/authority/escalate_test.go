@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
 )

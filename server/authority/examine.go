@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
-	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checks/cause"

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 )

@@ -6,7 +6,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/servertest"
 )
 

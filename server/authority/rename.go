@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 
+	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/nameconstraint"
 	"countersign.io/countersign/server/rpc"
 )
 

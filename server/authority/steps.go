@@ -9,9 +9,9 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 )
 
 // This file keeps an upstream's stolen root from returning to the bundle.

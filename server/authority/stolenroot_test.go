@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/servertest"
 )

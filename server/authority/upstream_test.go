@@ -12,8 +12,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/servertest"
 )

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/clock"

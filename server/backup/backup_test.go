@@ -19,7 +19,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 func kek(t testing.TB) seal.KEK {

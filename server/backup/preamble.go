@@ -14,7 +14,7 @@ import (
 	"io"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 const (

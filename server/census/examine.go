@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"

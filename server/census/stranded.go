@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/peers"
 )
 

@@ -8,12 +8,12 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // Members cannot tell a restart from a return to a snapshot of their disks, nor a pause from a return to a snapshot of

@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/featurelevel"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/store/featurelevel"
+	"countersign.io/countersign/store/txn"
 )
 
 // started returns a member that was off for that long; zero: it starts for the first time.

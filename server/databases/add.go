@@ -9,13 +9,13 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/store/txn"
 )
 
 // AddDatabase stores settings that it has tested.

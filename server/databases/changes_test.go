@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 func newCA(t *testing.T) string {

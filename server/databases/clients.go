@@ -9,11 +9,11 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/databases/internal/renewals"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // This file has what is special about Vault clients, many of which can only renew their login and cannot switch to a

@@ -11,9 +11,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 func atBothLevels(t *testing.T, test func(*testing.T, *world)) {

@@ -8,7 +8,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secrets/dblogin"
 )

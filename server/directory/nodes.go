@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/api/delta"
 	"countersign.io/countersign/mesh/kernel"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"

@@ -7,9 +7,9 @@ import (
 
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh/lookup"
 	"countersign.io/countersign/server/rpc"
 )

@@ -15,9 +15,9 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/egress"

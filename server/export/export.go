@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"

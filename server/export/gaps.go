@@ -11,9 +11,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )

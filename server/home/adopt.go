@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/store/txn"
 )
 
 // adopt makes a joined cluster the members' own, after they were restored into it. The join cannot last there, because

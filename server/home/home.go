@@ -18,7 +18,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checks/finding"

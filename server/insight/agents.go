@@ -10,8 +10,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/server/peers"
 )
 

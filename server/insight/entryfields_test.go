@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/entryfields"
+	"countersign.io/countersign/identity/identitytest/entryfields"
 )
 
 func TestEveryEntryFieldIsSearched(t *testing.T) {

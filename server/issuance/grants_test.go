@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )

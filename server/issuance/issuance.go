@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"

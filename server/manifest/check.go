@@ -11,9 +11,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 )

@@ -11,11 +11,11 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"go.yaml.in/yaml/v3"
 
-	"countersign.io/countersign/federation"
+	"countersign.io/countersign/api/pubkeys"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/duration"
-	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/parse/yamlfile"
 	"countersign.io/countersign/mesh/rulefile"
 )

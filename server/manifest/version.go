@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/telemetry/redact"
 )
 

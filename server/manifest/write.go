@@ -15,7 +15,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"go.yaml.in/yaml/v3"
 
-	"countersign.io/countersign/federation"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/typed"
 )

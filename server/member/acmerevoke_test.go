@@ -18,7 +18,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 func (c acmeClient) obtainWithKey(name string) (*x509.Certificate, crypto.Signer) {

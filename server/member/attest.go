@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/attestor/tpm"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/text/prose"

@@ -7,14 +7,14 @@ import (
 	"io"
 	"time"
 
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store/seal"
 )
 
 // confirmTimeout is how long a backup waits for a leader to confirm that this member's state is current; meanwhile the

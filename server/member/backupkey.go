@@ -11,11 +11,11 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/keyfile"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store/featurelevel"
+	"countersign.io/countersign/store/seal"
 )
 
 // This file chooses the key of this member's backups, and keeps the cluster's backup key in step with the member's

@@ -21,9 +21,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/keyfile"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store/seal"
 )
 
 const (

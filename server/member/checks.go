@@ -14,11 +14,10 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/attestor/tpm"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/mesh/meshoff"
@@ -29,6 +28,7 @@ import (
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/pages"
 )
 
 // namespacesWait keeps a silent API server from holding up a check.

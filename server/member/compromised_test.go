@@ -14,8 +14,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/server/member/backups"
 )
 

@@ -10,8 +10,8 @@ import (
 	"countersign.io/countersign/api"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/membership"
+	"countersign.io/countersign/store/seal"
 )
 
 // maxKeyring bounds another member's answer: a full keyring has some 36 KiB.

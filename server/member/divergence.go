@@ -14,8 +14,8 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/state/epoch"
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/peers"

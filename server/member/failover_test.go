@@ -11,8 +11,8 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/servertest/failovertest"
+	"countersign.io/countersign/store/seal"
 )
 
 func admitMember(c *failovertest.Cluster, _ func(proto.Message) error) (proto.Message, error) {

@@ -28,10 +28,10 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/control"
 	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/store/seal"
 )
 
 // fakeFormHome is the namespace of a StatefulSet.

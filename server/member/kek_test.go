@@ -19,7 +19,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // standIn answers like a Vault with a transit engine and AppRole, as far as a member asks.

@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/store"

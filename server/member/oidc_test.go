@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/federation"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 )
 

@@ -10,10 +10,10 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // sample prepares a copy of what a release has stored.

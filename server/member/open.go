@@ -7,11 +7,11 @@ import (
 	"net"
 	"strings"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"

@@ -16,13 +16,13 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/ca/kmsscheme"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
-	"countersign.io/countersign/internal/keys/kmsscheme"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup/bucket"
 	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store/seal"
 )
 
 // Preflight runs those steps of a start that change nothing, and returns their faults. It binds no port, takes no lock

@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/task/probe"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/store/seal"
 )
 
 // probedKeys holds what the probes of keys reuse, because opening a key in a KMS creates a client and logs in. A

@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/internal/task/probe"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // encryptOnly is a key whose policy forbids decryption.

@@ -19,9 +19,9 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/testing/idptest"

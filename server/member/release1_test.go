@@ -18,9 +18,9 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/store/seal"
 )
 
 // testdata/release1 comes from a member of the first release (commit c55a31e) that was stopped on 18 December 2026. It

@@ -9,8 +9,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/member/internal/levelhold"
 	"countersign.io/countersign/store"

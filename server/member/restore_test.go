@@ -27,11 +27,11 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 )
 
 func token(name string) identity.JoinToken {

@@ -13,8 +13,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/datadir"
+	"countersign.io/countersign/store/seal"
 )
 
 // TestDropDataKeys rotates and drops data keys on a cluster that runs. Each member forgets them, and comes back without

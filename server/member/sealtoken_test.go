@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/internal/keys/hsm/hsmtest"
 	"countersign.io/countersign/internal/task/probe"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/datadir"
+	"countersign.io/countersign/store/seal"
 )
 
 // TestKeysInToken has all the tests that need SoftHSM, which reads its settings once in a process.

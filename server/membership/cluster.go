@@ -12,8 +12,8 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"

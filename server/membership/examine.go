@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api/capability"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checks/cause"

@@ -9,11 +9,11 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // holdReminder is the age from which check warns of a hold.

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 const levelBefore = store.Level - 1

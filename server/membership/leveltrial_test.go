@@ -4,9 +4,9 @@ import (
 	"errors"
 	"testing"
 
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/txn"
 )
 
 func TestDryRunOfFinishUpgradeKeepsTheLevel(t *testing.T) {

@@ -14,11 +14,11 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
 )
 

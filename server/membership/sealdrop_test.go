@@ -10,8 +10,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/seal"
 )
 
 // newRotatedSim is a cluster at level 3 whose members have a secret of their own under the first of n data keys.

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/rpc"

@@ -9,10 +9,10 @@ import (
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // A join token admits a banned machine again, which is how an admin readmits it. But a repeated script or an unfinished

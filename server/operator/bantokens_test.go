@@ -11,8 +11,8 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/store/txn"
 )
 
 // beforeRevoking lets a test act between the ban and the revocation of a token.

@@ -13,9 +13,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
+	"countersign.io/countersign/store/txn"
 )
 
 // Entries returns the kind of entries. An update requires the new record's Revision, unless that is 0.

@@ -10,18 +10,18 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // KubeClusters returns the kind of Kubernetes clusters. Of options, only Try, KeyReplaced, JoinAccount,

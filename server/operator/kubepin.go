@@ -6,10 +6,10 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 func withSelector(e *identity.Entry, s identity.Selector) *identity.Entry {

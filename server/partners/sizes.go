@@ -4,10 +4,10 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/bundlesize"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 // examineSizes warns before a partner's bundle outgrows its limit, or the room that the other bundles leave for it.

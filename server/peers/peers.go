@@ -11,9 +11,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api/distrust"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/trace"
 	"countersign.io/countersign/server/internal/rollcall"

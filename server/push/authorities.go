@@ -5,9 +5,9 @@ import (
 	"encoding/hex"
 	"slices"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
-	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/internal/rootban"
 )
 

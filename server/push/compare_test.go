@@ -12,7 +12,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/issuance"

@@ -16,7 +16,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn"
 )
 

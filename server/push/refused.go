@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"sync"
 
-	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -17,7 +17,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"

@@ -7,9 +7,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/api/delta"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/rpc"
 )

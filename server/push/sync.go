@@ -11,10 +11,10 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/capability"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/internal/entrydigest"
 	"countersign.io/countersign/server/rpc"

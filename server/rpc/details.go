@@ -14,7 +14,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/bundlesize"
+	"countersign.io/countersign/store/bundlesize"
 )
 
 // This file holds the On, With and After functions of the rows: what an audit record takes from a message.

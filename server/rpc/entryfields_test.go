@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/entryfields"
+	"countersign.io/countersign/identity/identitytest/entryfields"
 )
 
 func TestEveryEntryFieldIsAudited(t *testing.T) {

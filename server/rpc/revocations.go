@@ -11,7 +11,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/authn/scope"
 )

@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"

@@ -9,7 +9,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest/newest"

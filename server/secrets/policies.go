@@ -10,16 +10,16 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/featurelevel"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/featurelevel"
+	"countersign.io/countersign/store/txn"
 )
 
 // maxNamed is how many identities a message names.

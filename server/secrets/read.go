@@ -12,12 +12,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/issuance"

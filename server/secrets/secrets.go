@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"

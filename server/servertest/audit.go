@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
 )
 
 // Audit keeps events, and fails when told to.

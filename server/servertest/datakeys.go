@@ -7,7 +7,7 @@ import (
 	"slices"
 	"sync"
 
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // DataKeys is a member's keyring with a simulated disk. The member can crash before and after each write.

@@ -13,12 +13,12 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
 )
 

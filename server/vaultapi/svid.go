@@ -14,8 +14,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/keys/fips"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/server/authn"
 )
 

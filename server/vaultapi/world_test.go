@@ -25,7 +25,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 const (

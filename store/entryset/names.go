@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
-	"countersign.io/countersign/internal/state/sortedset"
+	"countersign.io/countersign/store/idindex"
+	"countersign.io/countersign/store/sortedset"
 )
 
 // nameIndex knows the SPIFFE IDs that entries give, and the agents that they select.

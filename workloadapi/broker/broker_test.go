@@ -29,9 +29,9 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/anypb"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/workloadapi"
 )
 

@@ -34,7 +34,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/workloadapi"
 )
 

@@ -7,8 +7,8 @@ import (
 	"path/filepath"
 	"testing"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/workloadapi/secrets"
 )
 

@@ -16,10 +16,10 @@ import (
 	"strings"
 	"sync"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // These are the reasons why a volume is not served. Only an unmount is a denial. In the other cases the pod may still

@@ -22,11 +22,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/delta"
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/mesh/proxy"
 )

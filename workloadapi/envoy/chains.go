@@ -16,7 +16,7 @@ import (
 
 	"countersign.io/countersign/api"
 	envoyv1 "countersign.io/countersign/api/envoy/v1"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh/proxy"
 )
 

@@ -14,8 +14,8 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/api/delta"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh/proxy"
 )
 

@@ -12,9 +12,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/api/capability"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"
 )

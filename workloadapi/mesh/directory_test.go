@@ -17,10 +17,10 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 
+	"countersign.io/countersign/api/capability"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/lookup"

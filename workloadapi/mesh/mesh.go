@@ -16,12 +16,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/capability"
+	"countersign.io/countersign/api/delta"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/protocol/capability"
-	"countersign.io/countersign/internal/revocation/delta"
 	"countersign.io/countersign/internal/task/retry"
 )
 

@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // A member cannot answer a pod's read while it cannot verify the pod, as in an outage of the API server. The pod then

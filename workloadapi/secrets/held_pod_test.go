@@ -13,12 +13,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api/errcode"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // podRig is a rig whose workloads are pods. Its member answers CheckHeld even while reads fail. rig.mu guards it.

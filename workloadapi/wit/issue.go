@@ -22,7 +22,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // issue makes a key and has a member bind the workload's identities to it.

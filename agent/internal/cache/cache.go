@@ -17,9 +17,9 @@ import (
 
 	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/pace"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
 )
 

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // When its entries change, a workload keeps the SVIDs that the member would sign the same again. The others get a new

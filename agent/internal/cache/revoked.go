@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 var errStillRevoked = fmt.Errorf("%w: cannot replace a revoked SVID, because the member that answered has not "+

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // Workload is one caller that has an identity or a pending request. Its exported fields never change, and Cache.mu

@@ -8,8 +8,8 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // ErrBadResponse marks an invalid response from a member. The next member may give a valid one.

@@ -19,8 +19,8 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // waitForCurrent is how long the agent waits for other members after a lagging one has answered.

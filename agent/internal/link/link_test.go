@@ -25,10 +25,10 @@ import (
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/trust"
+	"countersign.io/countersign/api/capability"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 )
 

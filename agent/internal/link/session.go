@@ -17,9 +17,9 @@ import (
 	"countersign.io/countersign/agent/internal/trust"
 	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/capability"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/internal/task/retry"
 )
 

@@ -5,7 +5,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 )
 
 // PositionEvery is the least time between two writes for revisions that responses merely name. In a busy cluster each

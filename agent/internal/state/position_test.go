@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 )
 
 func TestPositionFile(t *testing.T) {

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/api/distrust"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/internal/task/retry"
 )
 

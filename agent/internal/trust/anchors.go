@@ -14,10 +14,10 @@ import (
 
 	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/clock"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/selfsigned"
-	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // Anchors holds the trust anchors for verifying a member. The pin counts only at first contact. Later only the newest

@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/agent/internal/clock"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // Recheck decides which SVIDs a trust no longer accepts. It caches the result for each shared chain.

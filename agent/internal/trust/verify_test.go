@@ -14,8 +14,8 @@ import (
 
 	"countersign.io/countersign/agent/internal/agenttest"
 	"countersign.io/countersign/agent/internal/fault"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 const (

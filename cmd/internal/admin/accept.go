@@ -7,9 +7,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/mesh/rulefile"
 )
 

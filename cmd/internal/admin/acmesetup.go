@@ -10,10 +10,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/api/acmetimer"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/acmetimer"
 )
 
 // printBinding prints a new binding key. As text, it adds the set-up of the common clients.

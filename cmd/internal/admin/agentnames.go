@@ -12,10 +12,10 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/protocol/x509pop"
 	"countersign.io/countersign/internal/text/prose"
 )
 

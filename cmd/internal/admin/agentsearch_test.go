@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/protocol/callmeta"
+	"countersign.io/countersign/api/callmeta"
 )
 
 // listingMember has a peer that never answers, and one that answers after a second. A page has one agent.

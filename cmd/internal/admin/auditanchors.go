@@ -10,11 +10,11 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"
-	"countersign.io/countersign/internal/state/anchor"
 )
 
 // maxAnchorBytes is room for the roots of a rotation every hour for ten years.

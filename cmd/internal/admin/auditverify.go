@@ -14,11 +14,11 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/state/anchor"
 	"countersign.io/countersign/internal/text/prose"
 )
 

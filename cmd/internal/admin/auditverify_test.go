@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/state/anchor"
+	"countersign.io/countersign/audit/anchor"
 )
 
 func TestAdviceAfterALoss(t *testing.T) {

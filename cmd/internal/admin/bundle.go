@@ -17,13 +17,13 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/bundledoc"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/protocol/bundledoc"
 	"countersign.io/countersign/internal/text/shellword"
 )
 

@@ -13,12 +13,12 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/api/words"
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/text/prose"
 )
 

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/entryfields"
+	"countersign.io/countersign/identity/identitytest/entryfields"
 )
 
 // Each field needs a flag, and "entry update" must copy whatever that flag sets for "entry create".

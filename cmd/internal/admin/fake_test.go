@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // startFakeMember is "fake-member SOCKET". It serves a fakeMember, and adds two commands to the script: "calls" prints

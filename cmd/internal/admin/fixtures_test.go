@@ -30,11 +30,11 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 )
 
 // startMember is "member VAR TRUST-DOMAIN [SETTING...]". It runs a one-member cluster in this process, in a folder

@@ -12,9 +12,9 @@ import (
 
 	"countersign.io/countersign/cmd/internal/admin/consul"
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/config/importer"
+	"countersign.io/countersign/config/importer/spire"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer"
-	"countersign.io/countersign/internal/importer/spire"
 	"countersign.io/countersign/internal/parse/yamlfile"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/manifest"

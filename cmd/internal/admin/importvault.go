@@ -5,7 +5,7 @@ import (
 
 	"countersign.io/countersign/cmd/internal/admin/vaultimport"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/importer"
+	"countersign.io/countersign/config/importer"
 )
 
 func importVault() *cobra.Command {

@@ -6,9 +6,9 @@ import (
 	"github.com/spf13/cobra"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 )
 
 // askInUse makes the command's previews say what is in use and would be cut.

@@ -10,12 +10,12 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/parse/pubkeys"
 )
 
 func kubeCommand(a *admin, version string) *cobra.Command {

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/cmd/internal/clitest/clidoc"
-	"countersign.io/countersign/internal/state/featurelevel"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 func TestRecordOfFlags(t *testing.T) {

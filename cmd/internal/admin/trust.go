@@ -14,9 +14,9 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 )
 

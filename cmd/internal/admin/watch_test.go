@@ -13,9 +13,9 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // endedWatches reports a rotation in its last phase, and ends each watch with the next of its errors.

@@ -10,10 +10,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/internal/text/errtext"

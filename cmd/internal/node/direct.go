@@ -17,13 +17,13 @@ import (
 	"github.com/spiffe/go-spiffe/v2/workloadapi"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/cmd/internal/cli"
 	runagent "countersign.io/countersign/cmd/internal/run/agent"
 	"countersign.io/countersign/cmd/internal/run/platform"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // tokenFlags say where a workload without an agent has its token.

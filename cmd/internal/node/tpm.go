@@ -3,9 +3,9 @@ package node
 import (
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/attestor/tpm"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/internal/keys/tpm"
 )
 
 func tpmKeyCommand() *cobra.Command {

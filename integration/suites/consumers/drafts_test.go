@@ -31,7 +31,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"countersign.io/countersign/federation"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )

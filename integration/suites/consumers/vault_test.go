@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/task/probe"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // realVault is a Vault server in development mode: in memory, unsealed, on loopback.

@@ -25,8 +25,8 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/store/seal"
 )
 
 // TestRestoreOfALargeState measures a restore: of 16 MiB, or of as many as COUNTERSIGN_RESTORE_MIB says.

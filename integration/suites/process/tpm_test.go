@@ -21,10 +21,10 @@ import (
 	"github.com/google/go-tpm/tpmutil"
 
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/attestor/tpm"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/keys/tpm"
 )
 
 // makeTPM manufactures an swtpm in a new folder of dir. With certified, the CA in dir signs its endorsement key.

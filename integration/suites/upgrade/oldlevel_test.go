@@ -17,9 +17,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/state/featurelevel"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/store/featurelevel"
+	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
 )
 

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/internal/revocation"
 	"countersign.io/countersign/store"
 )
 

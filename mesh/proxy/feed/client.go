@@ -26,7 +26,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/intention"

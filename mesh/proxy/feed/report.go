@@ -14,9 +14,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/callmeta"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )

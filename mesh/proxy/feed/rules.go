@@ -15,12 +15,12 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/delta"
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
-	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/mesh/intention"
 )
 

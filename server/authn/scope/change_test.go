@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 func TestChangeWithoutARecordIsDenied(t *testing.T) {

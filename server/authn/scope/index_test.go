@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/randomrecords"
+	"countersign.io/countersign/store/storetest/randomrecords"
 )
 
 func TestIndexesAgreeWithTheWholeSet(t *testing.T) {

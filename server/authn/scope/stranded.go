@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/store/stranded"
 )
 
 // A record is stranded if it was a team's, and no team can manage it any more. It looks like one that an operator

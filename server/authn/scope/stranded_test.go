@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
+	"countersign.io/countersign/store/stranded"
 )
 
 func TestWhatATeamMayWithdraw(t *testing.T) {

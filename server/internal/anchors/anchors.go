@@ -13,10 +13,10 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/anchor"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"

@@ -22,8 +22,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/anchor"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"

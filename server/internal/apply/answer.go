@@ -10,9 +10,9 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 )

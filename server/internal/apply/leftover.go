@@ -6,11 +6,11 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
+	"countersign.io/countersign/store/overlap"
 )
 
 // This file refuses files that narrow an allow or an entry while the owner's wider version would stay. A record in a

@@ -9,10 +9,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/store/txn"
 )
 
 // pairing is a record of the files with the stored one that it stands for.

@@ -9,8 +9,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/store/txn"
 )
 
 func namedScopes(n int) (records []manifest.Record, values []any) {

@@ -14,17 +14,17 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/manifest"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 const (

@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"

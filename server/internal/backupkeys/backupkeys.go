@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/keyfile"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // State is the part of the replicated state that the service uses.

@@ -15,11 +15,11 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store/txn"
 )
 
 // State is the replicated state; package store documents the methods.

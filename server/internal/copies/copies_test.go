@@ -11,9 +11,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/epoch"
-	"countersign.io/countersign/internal/state/txn"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/authn/scope"
@@ -21,7 +19,9 @@ import (
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
+	"countersign.io/countersign/store/txn"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/rpc"
 )
 

@@ -14,14 +14,14 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/txn"
 )
 
 // barrierTime is how long a change that is not strict waits for the newest state. Without a leader its write fails

@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/store/txn"
 )
 
 // This file finds the secret policies and intentions that stop applying to pods when a change of an entry takes their

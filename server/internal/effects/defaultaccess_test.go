@@ -8,9 +8,9 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/txn"
 )
 
 const (

@@ -9,7 +9,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"

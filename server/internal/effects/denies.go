@@ -7,11 +7,11 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/overlap"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/store/overlap"
+	"countersign.io/countersign/store/txn"
 )
 
 // This file finds the denies that workloads would escape by getting another ID. A refusal rests on that search, so a

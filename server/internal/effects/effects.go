@@ -14,15 +14,15 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/idindex"
-	"countersign.io/countersign/internal/state/overlap"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store/idindex"
+	"countersign.io/countersign/store/overlap"
+	"countersign.io/countersign/store/txn"
 )
 
 const (

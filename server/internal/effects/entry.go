@@ -7,12 +7,12 @@ import (
 	"strings"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/gather"
+	"countersign.io/countersign/store/txn"
 )
 
 // changeEntry judges the replacement of old by e. Either may be nil.

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/entryfields"
+	"countersign.io/countersign/identity/identitytest/entryfields"
 	"countersign.io/countersign/store"
 )
 

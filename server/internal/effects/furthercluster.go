@@ -7,9 +7,9 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
 	"countersign.io/countersign/internal/text/prose"
 )
 

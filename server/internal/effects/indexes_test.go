@@ -10,11 +10,11 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
-	"countersign.io/countersign/internal/testing/randomrecords"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/idindex"
+	"countersign.io/countersign/store/storetest/randomrecords"
 )
 
 // These tests compare each search that uses an index with one that reads all records.

@@ -8,10 +8,10 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/txn"
 )
 
 func TestOnlyAPreviewThatAsksLearnsWhatIsInUse(t *testing.T) {

@@ -9,8 +9,8 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
-	"countersign.io/countersign/internal/state/pages"
+	"countersign.io/countersign/store/idindex"
+	"countersign.io/countersign/store/pages"
 )
 
 // maxLeftSentences is how many sentences name the intentions of one kind that a deleted cluster leaves behind.

@@ -14,9 +14,9 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/txn"
 )
 
 // newWorldWithNorth has the clusters main and north, and an entry for pods of north.

@@ -8,8 +8,8 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/store/idindex"
 )
 
 // This file finds the patterns in rules and policies that probably do not cover the workloads that they are meant for.

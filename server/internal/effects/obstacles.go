@@ -13,10 +13,10 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/idindex"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
+	"countersign.io/countersign/store/idindex"
 )
 
 // Obstacle is something that stops a call, whatever the intentions say.

@@ -10,9 +10,9 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/store/txn"
 )
 
 // policiesOverlapping returns the policies that share a name and an ID with the arguments.

@@ -6,11 +6,11 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"

@@ -10,14 +10,14 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
+	"countersign.io/countersign/api/callmeta"
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/callmeta"
-	"countersign.io/countersign/internal/protocol/errcode"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/txn"
 )
 
 const withDefault = "cluster main /ns/{k8s:ns}/sa/{k8s:sa};"

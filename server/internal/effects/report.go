@@ -9,10 +9,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/txn"
 )
 
 // A report travels in a trailer, so each of its three lists has at most maxSentences of maxSentenceBytes.

@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/store/txn"
 )
 
 func (p *plan) enforced(r *identity.Intention) bool {

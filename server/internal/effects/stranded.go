@@ -4,10 +4,10 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/view"
+	"countersign.io/countersign/store/stranded"
 )
 
 // teams has the scopes before and after a view's changes, which may change a scope together with its records.

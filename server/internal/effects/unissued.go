@@ -5,8 +5,8 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/store/idindex"
 )
 
 // This file finds the allows that are left over from a retired service. They seem harmless, but whoever is given the ID

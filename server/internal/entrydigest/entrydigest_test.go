@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/entryfields"
+	"countersign.io/countersign/identity/identitytest/entryfields"
 )
 
 // A new field of an entry fails this test until it is either in the digest or listed as harmless.

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/api/acmetimer"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/acmetimer"
 )
 
 // Kind says how a holder gets the keys. The values appear in the admin API.

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
-	"countersign.io/countersign/internal/protocol/x509pop"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/usage"
 )

@@ -13,9 +13,9 @@ import (
 	"countersign.io/countersign/api"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/worked"
+	"countersign.io/countersign/store/overlap"
 )
 
 const (

@@ -10,9 +10,9 @@ import (
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh/meshoff"

@@ -16,10 +16,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checkup"

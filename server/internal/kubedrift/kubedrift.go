@@ -12,11 +12,11 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/pages"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/store/pages"
 )
 
 // State is the replicated state; package store documents the methods.

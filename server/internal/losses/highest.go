@@ -1,6 +1,6 @@
 package losses
 
-import "countersign.io/countersign/internal/state/epoch"
+import "countersign.io/countersign/identity/epoch"
 
 // narrow makes a position of an agent's highest sequence and highest revision. That revision can be newer than the
 // position that the agent reports, because some responses, such as a secret's, name no sequence. The two may come from

@@ -9,7 +9,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/epoch"
+	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"

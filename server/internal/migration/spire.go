@@ -22,7 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/rpc"
 )
 

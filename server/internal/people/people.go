@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"

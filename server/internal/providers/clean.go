@@ -7,13 +7,13 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // Cleaner rewrites providers and Kubernetes clusters whose files an earlier release stored with more than public keys.

@@ -10,9 +10,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"

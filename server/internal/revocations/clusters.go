@@ -6,7 +6,7 @@ import (
 	"time"
 
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/internal/holders"

@@ -16,14 +16,14 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // maxBlock bounds a block. An ID that must stay out for longer should lose its entry.

@@ -14,12 +14,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/store/txn"
 )
 
 // A person's revocation is stored under the name that was typed, and covers whoever logs in under that name. From level

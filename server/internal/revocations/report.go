@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/usage"

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/usage"

@@ -14,12 +14,12 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // An agent asks for all X.509-SVIDs of a workload with one key, and certificates are public. So whoever has stolen the

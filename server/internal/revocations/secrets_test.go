@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/internal/logsearch"
 )
 

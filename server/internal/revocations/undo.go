@@ -7,11 +7,11 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // Package access decides which role may undo a revocation or a block. This file adds what a scope may.

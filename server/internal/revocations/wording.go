@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"

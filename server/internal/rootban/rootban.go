@@ -14,10 +14,10 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/rootcert"
-	"countersign.io/countersign/internal/revocation/distrust"
+	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/internal/holders"
 )
 

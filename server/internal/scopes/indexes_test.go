@@ -11,13 +11,13 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/testing/randomrecords"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
+	"countersign.io/countersign/store/storetest/randomrecords"
+	"countersign.io/countersign/store/stranded"
 )
 
 // scanStranded is inventory.strand without an index.

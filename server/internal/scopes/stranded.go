@@ -12,7 +12,6 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
@@ -22,6 +21,7 @@ import (
 	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/store/stranded"
 )
 
 // This file reports stranded records, which package scope defines.

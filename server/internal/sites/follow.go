@@ -12,11 +12,11 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api/delta"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )

@@ -7,11 +7,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/api/delta"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/delta"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/rpc"
 )

@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
+	"countersign.io/countersign/store/idindex"
 )
 
 // entries holds the changes of entries.

@@ -5,8 +5,8 @@ import (
 	"strconv"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/overlap"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/store/overlap"
 )
 
 // overlay holds the changes to a kind of record that is found by two overlapping names.

@@ -8,13 +8,13 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/txn"
 )
 
 // scopeTable names the scopes in a precondition.

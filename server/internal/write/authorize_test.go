@@ -6,11 +6,11 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/store/txn"
 )
 
 func TestNoCallerMeansNo(t *testing.T) {

@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"slices"
 
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
+	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/txn"
 )
 
 // Batch takes several changes through their steps, each beside the results of all others.

@@ -6,8 +6,8 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 // Describe returns the details that the audit record of an authorized change has beyond those of its call.

@@ -4,8 +4,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 type stateAtLevel struct {

@@ -8,10 +8,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // This file has the kinds that need no service of their own. Each other kind is in the package of its handlers.

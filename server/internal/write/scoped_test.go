@@ -13,9 +13,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/authn/scope"
@@ -25,6 +23,8 @@ import (
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
+	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/txn"
 )
 
 const (

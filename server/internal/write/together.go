@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/txn"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/txn"
 )
 
 // CommitAfter is Commit for a change that needs others, which must only take access away. One transaction makes all of

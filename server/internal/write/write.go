@@ -18,12 +18,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/state/stranded"
-	"countersign.io/countersign/internal/state/txn"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/txn"
 )
 
 // Kind says how the records of one type are changed. In its functions, old is nil for a creation and next for a

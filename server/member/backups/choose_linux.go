@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/backup"
 )

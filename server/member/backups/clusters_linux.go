@@ -12,11 +12,11 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 )
 
 const (

@@ -14,9 +14,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store/seal"
 )
 
 // Progress lets a command show how far a backup has been read. It wraps r, which holds size bytes, for one stage of

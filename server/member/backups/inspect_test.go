@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/store/seal"
 )
 
 // TestMayReplace checks which files --force may replace with an unconfirmed backup.

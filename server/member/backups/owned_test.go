@@ -14,9 +14,9 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/store/seal"
 )
 
 // storage is a backup.dir, which outlives the data directories of the member ca-1.

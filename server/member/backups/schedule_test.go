@@ -19,8 +19,8 @@ import (
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/store/seal"
 )
 
 // scheduled is a schedule whose time passes when it waits.

@@ -9,10 +9,10 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 )
 
 // Reading the state in a backup takes the store, which is built for Linux only.

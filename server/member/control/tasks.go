@@ -11,10 +11,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/kube"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/controller"
 	"countersign.io/countersign/deploy"
-	"countersign.io/countersign/federation"
 )
 
 type (

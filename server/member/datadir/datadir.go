@@ -21,10 +21,10 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store/seal"
 )
 
 // Dir is a member's folder:

@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/seal"
 )
 
 func serverConfig(dir string) *config.Server {

@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // DataKeys are a member's data keys and the file that holds them wrapped. A key is saved before it is used.

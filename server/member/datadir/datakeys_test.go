@@ -15,7 +15,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // testKeys are data keys with a file, as a member has them.

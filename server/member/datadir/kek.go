@@ -14,10 +14,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
-	"countersign.io/countersign/internal/keys/lostkey"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store/seal"
+	"countersign.io/countersign/store/seal/lostkey"
 )
 
 // openKEKs opens seal.key and, if a keyring exists, seal.old_keys. An old key that fails to open is reported only if no

@@ -5,11 +5,11 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/secrets/transit"
 	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/store/seal"
 )
 
 // kubernetesRescue says what to do about lost versions of a key that Kubernetes uses. They are younger than the backup,

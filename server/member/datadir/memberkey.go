@@ -19,7 +19,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // MemberKey is a member's lasting key. All its certificates are for this key, by which other members recognize it.

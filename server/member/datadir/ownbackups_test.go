@@ -6,8 +6,8 @@ import (
 	"reflect"
 	"testing"
 
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/store/seal"
 )
 
 func TestOwnBackupsFile(t *testing.T) {

@@ -13,20 +13,20 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/revocation"
-	"countersign.io/countersign/internal/revocation/distrust"
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/featurelevel"
+	"countersign.io/countersign/store/seal"
 )
 
 // restoringFile marks a restore in progress. It is written first, and removed after member.json is written. A folder

@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/internal/state/featurelevel"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 func TestRestorePromisesCopiesOnlyWithEpochs(t *testing.T) {

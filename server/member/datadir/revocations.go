@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"io/fs"
 
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/revocation"
 )
 
 // maxRevocationsFile has room for the most records there can be, with the longest IDs.

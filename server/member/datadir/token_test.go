@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/internal/keys/hsm/hsmtest"
-	"countersign.io/countersign/internal/keys/lostkey"
+	"countersign.io/countersign/store/seal/lostkey"
 )
 
 func TestMain(m *testing.M) { os.Exit(hsmtest.Run(m)) }

@@ -16,8 +16,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/origins"
 	"countersign.io/countersign/internal/parse/input"

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/keys/keyfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // This file has the copies of the cluster's backup key that a machine keeps, wrapped under its seal key. With them,

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 const (

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/vault"
-	"countersign.io/countersign/seal"
+	"countersign.io/countersign/store/seal"
 )
 
 // Open opens seal.key and tests it, so that a fault such as a missing PIN shows before the key is needed.

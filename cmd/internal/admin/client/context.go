@@ -10,9 +10,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/x509bundle"
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
+	"countersign.io/countersign/api/adminconn"
 	"countersign.io/countersign/cmd/internal/admin/contexts"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 // ContextVariable selects a context for one shell.

@@ -7,11 +7,11 @@ import (
 	"log/slog"
 	"time"
 
+	"countersign.io/countersign/api/adminconn"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 // reach connects to one of the remote members. The link records its address, and stays with that member.

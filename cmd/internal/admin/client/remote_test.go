@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/api/adminconn"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
-	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 func TestHungMemberDoesNotHoldUpTheNext(t *testing.T) {

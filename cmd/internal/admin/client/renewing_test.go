@@ -20,10 +20,10 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/adminconn"
 	"countersign.io/countersign/cmd/internal/admin/client/clienttest"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/resolve"
-	"countersign.io/countersign/internal/protocol/adminconn"
 )
 
 // TestLasting checks that a long-running process always uses a valid SVID and an available member, and loses no call

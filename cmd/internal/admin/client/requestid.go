@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
-	"countersign.io/countersign/internal/protocol/adminconn"
+	"countersign.io/countersign/api/adminconn"
 )
 
 // requestID remembers the ID of the last call if it failed. The ID identifies the call in the member's audit log.

@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"countersign.io/countersign/api/adminconn"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/cmd/internal/localsocket"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -25,8 +27,6 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
-	"countersign.io/countersign/internal/protocol/adminconn"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/text/prose"
 )
 

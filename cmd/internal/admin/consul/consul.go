@@ -11,8 +11,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer"
 )
 
 // File is HCL, JSON or Kubernetes YAML.

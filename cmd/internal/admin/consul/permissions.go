@@ -10,8 +10,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer"
 )
 
 // maxPermissions limits the work for one source, in which each triple of permissions may be compared.

@@ -9,7 +9,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"countersign.io/countersign/internal/importer"
+	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/internal/parse/hclfile"
 	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/internal/parse/yamlfile"

@@ -12,10 +12,10 @@ import (
 	"sigs.k8s.io/yaml"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/cmd/internal/admin/install"
 	"countersign.io/countersign/deploy"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/parse/pubkeys"
 	"countersign.io/countersign/internal/task/retry"
 )
 

@@ -21,9 +21,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/testing/idptest"
 )
 

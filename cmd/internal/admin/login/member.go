@@ -20,13 +20,13 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/network/selfsigned"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/revocation/distrust"
 )
 
 // connectTime is how long one member may take to accept a connection, if Config has no Timeout.

@@ -17,10 +17,10 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/keys/lostkey"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/server/member/sealkey"
+	"countersign.io/countersign/store/seal/lostkey"
 )
 
 // machine is what init finds before it writes anything.

@@ -6,8 +6,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/seal"
 	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/store/seal"
 )
 
 const grantFile = "data/" + firststart.FileName

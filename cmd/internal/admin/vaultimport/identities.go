@@ -10,7 +10,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/state/idindex"
+	"countersign.io/countersign/store/idindex"
 )
 
 // anyName stands for all values of an account's field.

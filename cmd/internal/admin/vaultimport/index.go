@@ -5,7 +5,7 @@ import (
 	"strconv"
 	"strings"
 
-	"countersign.io/countersign/internal/state/idindex"
+	"countersign.io/countersign/store/idindex"
 )
 
 // A Vault with many roles has about as many directories, entities and entries. These lookups let each role visit only

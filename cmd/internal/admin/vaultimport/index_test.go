@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/testing/randomrecords"
+	"countersign.io/countersign/store/storetest/randomrecords"
 )
 
 // manyRoles returns a Vault in which each application has its own role, policy, directory and entity, and gives each

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer"
 	"countersign.io/countersign/secrets/secret"
 )
 

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"countersign.io/countersign/internal/importer"
+	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/internal/parse/hclfile"
 )
 

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/importer"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
 )

@@ -18,10 +18,10 @@ import (
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/capability"
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/capability"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/egress"

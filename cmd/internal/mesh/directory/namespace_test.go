@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/egress"
 )

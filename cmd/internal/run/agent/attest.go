@@ -11,11 +11,11 @@ import (
 
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/attestor/tpm"
 	"countersign.io/countersign/cmd/internal/run/platform"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/parse/textfile"

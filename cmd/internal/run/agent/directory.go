@@ -12,8 +12,8 @@ import (
 
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/api"
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/protocol/errcode"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh/lookup"
 )

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
-	"countersign.io/countersign/internal/protocol/errcode"
 )
 
 // directoryMember is a member and its one stream. It fails at once, or passes on the problems that it is given.

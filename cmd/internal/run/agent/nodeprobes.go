@@ -12,9 +12,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/attestor"
+	"countersign.io/countersign/attestor/tpm"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/keys/tpm"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"

@@ -16,12 +16,12 @@ import (
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/cmd/internal/otlp"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"

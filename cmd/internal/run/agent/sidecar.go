@@ -11,10 +11,10 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"countersign.io/countersign/agent"
+	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/attestor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/internal/revocation/distrust"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"
 	"countersign.io/countersign/internal/telemetry/health"

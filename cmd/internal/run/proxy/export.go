@@ -12,7 +12,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/mesh/proxy"
 	"countersign.io/countersign/mesh/proxy/feed"

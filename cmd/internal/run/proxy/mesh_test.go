@@ -15,9 +15,9 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/api/capability"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/protocol/capability"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/capture"
 	"countersign.io/countersign/mesh/gateway"

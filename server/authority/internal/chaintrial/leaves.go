@@ -6,8 +6,8 @@ import (
 	"net"
 	"slices"
 
+	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // rehearsal is the function that ca.Rehearse returns. If it is nil, the chain allows all names.

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // This file tries a record that is about to be written against the chain that signs today. Package ca refuses the

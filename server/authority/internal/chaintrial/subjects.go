@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/keys/nameconstraint"
 )
 
 // This file tries the cluster's certificates against other verifiers than Go's, which package ca has already asked.

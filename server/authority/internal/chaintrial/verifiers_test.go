@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/internal/keys/nameconstraint"
+	"countersign.io/countersign/ca/nameconstraint"
 )
 
 // folder holds a sample in the files svid.pem and root.pem, and each certificate of its chain in a numbered file.

@@ -14,7 +14,7 @@ import (
 	acmeapi "github.com/smallstep/certificates/acme/api"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/revocation"
+	"countersign.io/countersign/identity/revocation"
 )
 
 // reasons are the codes of RFC 5280, section 5.3.1, that a certificate's holder can know.

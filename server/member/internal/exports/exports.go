@@ -18,7 +18,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/federation"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/authn"

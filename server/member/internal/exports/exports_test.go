@@ -18,7 +18,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/federation"
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/authn"

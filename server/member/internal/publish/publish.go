@@ -20,8 +20,8 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"

@@ -1,0 +1,282 @@
+package federation
+
+import (
+	"bytes"
+	"crypto/ecdsa"
+	"crypto/rsa"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/spiffe/go-spiffe/v2/spiffeid"
+
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/keys/fips"
+	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/store/bundlesize"
+)
+
+// MaxDocument bounds a bundle document, in bytes. Real ones are a few KiB.
+const MaxDocument = 1 << 20
+
+const (
+	useX509 = "x509-svid"
+	useJWT  = "jwt-svid"
+	useWIT  = "wit-svid"
+)
+
+// document is the SPIFFE bundle format (SPIFFE Trust Domain and Bundle, section 4).
+type document struct {
+	Keys        []jose.JSONWebKey `json:"keys"` // never null: it must be there (section 4.1.3)
+	Sequence    uint64            `json:"spiffe_sequence"`
+	RefreshHint int64             `json:"spiffe_refresh_hint"` // seconds
+}
+
+// Marshal writes the document of a bundle. The same bundle gives the same bytes, on every member.
+func Marshal(b *identity.Bundle, hint time.Duration) ([]byte, error) { return marshal(b, hint, nil) }
+
+// marshal also lists the keys of WIT-SVIDs, by kid.
+func marshal(b *identity.Bundle, hint time.Duration, wit map[string][]byte) ([]byte, error) {
+	doc := document{
+		Keys: []jose.JSONWebKey{}, Sequence: b.Sequence, RefreshHint: int64((hint + time.Second - 1) / time.Second),
+	}
+	for i, der := range b.X509 {
+		c, err := x509.ParseCertificate(der)
+		if err != nil {
+			return nil, fmt.Errorf("encoding X.509 authority %d of the bundle: %w", i+1, err)
+		}
+		doc.Keys = append(doc.Keys, jose.JSONWebKey{
+			Key: c.PublicKey, Certificates: []*x509.Certificate{c}, Use: useX509,
+		})
+	}
+	for _, kid := range slices.Sorted(maps.Keys(b.JWT)) {
+		key, err := x509.ParsePKIXPublicKey(b.JWT[kid])
+		if err != nil {
+			return nil, fmt.Errorf("encoding JWT authority %q of the bundle: %w", kid, err)
+		}
+		doc.Keys = append(doc.Keys, jose.JSONWebKey{Key: key, KeyID: kid, Use: useJWT})
+	}
+	for _, kid := range slices.Sorted(maps.Keys(wit)) {
+		key, err := x509.ParsePKIXPublicKey(wit[kid])
+		if err != nil {
+			return nil, fmt.Errorf("encoding WIT authority %q of the bundle: %w", kid, err)
+		}
+		doc.Keys = append(doc.Keys, jose.JSONWebKey{Key: key, KeyID: kid, Use: useWIT})
+	}
+	raw, err := fips.MarshalKeys(doc)
+	if err != nil {
+		return nil, fmt.Errorf("encoding the bundle: %w", err)
+	}
+	return raw, nil
+}
+
+// Parse reads the bundle document of another trust domain. It ignores unknown parameters, key types and key uses. Any
+// fault in a known part rejects the whole document, because a partial bundle is a different bundle. Its errors wrap
+// identity.ErrInvalid.
+func Parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
+	return parseAt(td, raw, time.Time{})
+}
+
+// parseAt is Parse without the roots that have expired at now, which then do not count towards the limits. If all have
+// expired, all stay. A bundle without roots would say that the partner has revoked them, and would hide the expiry from
+// "countersign check". The cause may also be this member's clock.
+func parseAt(td spiffeid.TrustDomain, raw []byte, now time.Time) (*identity.Bundle, error) {
+	b, err := parse(td, raw)
+	if err == nil {
+		if live, _, _ := identity.LiveRoots(b.X509, now); len(live) > 0 {
+			b.X509 = live
+		}
+		err = CheckBounds(b)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: cannot read the SPIFFE bundle: %w", identity.ErrInvalid, err)
+	}
+	return b, nil
+}
+
+func parse(td spiffeid.TrustDomain, raw []byte) (*identity.Bundle, error) {
+	if len(raw) > MaxDocument {
+		return nil, fmt.Errorf("the document has more than %d bytes", MaxDocument)
+	}
+	raw, err := textfile.Decode(raw)
+	if err != nil {
+		return nil, fmt.Errorf("the document is not UTF-8: %w", err)
+	}
+	if !utf8.Valid(raw) {
+		return nil, errors.New("the document is not UTF-8")
+	}
+	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("-----BEGIN ")) {
+		return nil, errors.New("the bundle document is PEM, not the SPIFFE format. To import PEM into an existing " +
+			"federation, run: `countersign bundle set " + td.Name() + " --format pem --file FILE`")
+	}
+	var doc struct {
+		Keys        *[]json.RawMessage `json:"keys"`
+		Sequence    *uint64            `json:"spiffe_sequence"`
+		RefreshHint *int64             `json:"spiffe_refresh_hint"`
+	}
+	dec := json.NewDecoder(bytes.NewReader(raw))
+	if err := dec.Decode(&doc); err != nil {
+		return nil, fmt.Errorf("the bundle document is not a JSON Web Key Set: %w", plain(err))
+	}
+	if _, err := dec.Token(); err != io.EOF {
+		return nil, errors.New("unexpected data after the end of the JSON document")
+	}
+	if doc.Keys == nil {
+		return nil, errors.New("the bundle document has no \"keys\" field, which is required even if the list is empty")
+	}
+	if len(*doc.Keys) > maxKeys {
+		return nil, fmt.Errorf("the bundle document has too many keys (%d, the limit is %d)", len(*doc.Keys), maxKeys)
+	}
+	if doc.Sequence == nil && doc.RefreshHint == nil && forOIDC(*doc.Keys) {
+		return nil, fmt.Errorf("the bundle document has keys for OIDC and none for SPIFFE. Countersign serves OIDC "+
+			"keys at %s, and the SPIFFE bundle at %s", KeysPath, EndpointPath)
+	}
+	b := &identity.Bundle{TrustDomain: td, JWT: map[string][]byte{}}
+	if doc.Sequence != nil {
+		b.Sequence = *doc.Sequence
+	}
+	if doc.RefreshHint != nil {
+		if *doc.RefreshHint < 0 || *doc.RefreshHint > maxHintSeconds {
+			return nil, fmt.Errorf("the bundle's refresh hint of %d seconds is out of range", *doc.RefreshHint)
+		}
+		b.RefreshHint = time.Duration(*doc.RefreshHint) * time.Second
+	}
+	for i, k := range *doc.Keys {
+		if err := addKey(b, k); err != nil {
+			return nil, fmt.Errorf("key %d: %w", i+1, err)
+		}
+	}
+	slices.SortFunc(b.X509, bytes.Compare)
+	b.X509 = slices.CompactFunc(b.X509, bytes.Equal)
+	return b, nil
+}
+
+// forOIDC reports whether there are keys, and all have a use of plain JOSE or none. The standard would have them
+// ignored, but the result would be an empty bundle that looks healthy, and the cause is always a wrong URL.
+func forOIDC(keys []json.RawMessage) bool {
+	return len(keys) > 0 && !slices.ContainsFunc(keys, func(raw json.RawMessage) bool {
+		var k struct {
+			Use string `json:"use"`
+		}
+		return json.Unmarshal(raw, &k) != nil || k.Use != "" && k.Use != "sig" && k.Use != "enc"
+	})
+}
+
+const (
+	maxKeys        = 8 * bundlesize.MaxKeys // of all kinds; some may be expired, or of no use here
+	maxHintSeconds = 10 * 365 * 24 * 3600
+)
+
+// CheckBounds refuses a bundle that is too large for every agent to hold. A cluster below feature level 8 has lower
+// limits, which its store enforces.
+func CheckBounds(b *identity.Bundle) error {
+	if size := bundlesize.Of(b.X509, b.JWT); size.Exceeds(bundlesize.Largest()) {
+		return fmt.Errorf("the bundle is too large. It has %v, and the limits are %v", size, bundlesize.Largest())
+	}
+	return nil
+}
+
+// addKey takes one key, or ignores it.
+func addKey(b *identity.Bundle, raw json.RawMessage) error {
+	var k struct {
+		Type  string   `json:"kty"`
+		Use   string   `json:"use"`
+		Chain []string `json:"x5c"`
+	}
+	if err := json.Unmarshal(raw, &k); err != nil {
+		return fmt.Errorf("not a JSON Web Key: %w", plain(err))
+	}
+	if k.Type != "EC" && k.Type != "RSA" && (k.Type != "OKP" || k.Use != useX509) ||
+		k.Use != useX509 && k.Use != useJWT {
+		return nil // section 4.2: unknown types and uses are ignored
+	}
+	if k.Use == useX509 {
+		return addX509(b, k.Chain)
+	}
+	var jwk jose.JSONWebKey
+	if err := fips.Exempt(func() error { return jwk.UnmarshalJSON(raw) }); err != nil {
+		return plain(err)
+	}
+	if !jwk.Valid() || !jwk.IsPublic() {
+		return errors.New("not a public key")
+	}
+	return addJWT(b, &jwk)
+}
+
+// addX509 takes a CA certificate, which may name any trust domain (X509-SVID, section 3.2). Section 6.2 has a key
+// without a certificate ignored, and all certificates but the first. The key's other parameters repeat what is in the
+// certificate, and are not read.
+func addX509(b *identity.Bundle, chain []string) error {
+	if len(chain) == 0 {
+		return nil
+	}
+	der, err := base64.StdEncoding.Strict().DecodeString(chain[0])
+	if err != nil {
+		return fmt.Errorf("decoding the certificate: %w", err)
+	}
+	c, err := x509.ParseCertificate(der)
+	if err != nil {
+		return fmt.Errorf("parsing the certificate: %w", err)
+	}
+	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
+		return errors.New("a certificate in the bundle is not a CA certificate, so it cannot be a trusted root")
+	}
+	for _, u := range c.URIs {
+		if u.Scheme != "spiffe" {
+			continue
+		}
+		if _, err := spiffeid.FromURI(u); err != nil {
+			return fmt.Errorf("the certificate has the invalid SPIFFE ID %q", cut(u.String(), 300))
+		}
+	}
+	b.X509 = append(b.X509, der)
+	return nil
+}
+
+func addJWT(b *identity.Bundle, jwk *jose.JSONWebKey) error {
+	if jwk.KeyID == "" || len(jwk.KeyID) > identity.MaxFederatedKeyID {
+		return fmt.Errorf("the kid of a %s key has %d bytes, expected 1 to %d",
+			useJWT, len(jwk.KeyID), identity.MaxFederatedKeyID)
+	}
+	switch key := jwk.Key.(type) {
+	case *ecdsa.PublicKey:
+		if key.Curve.Params().BitSize < 256 {
+			return fmt.Errorf("the curve of key %q is too small (%d bits, the minimum is 256)",
+				cut(jwk.KeyID, 100), key.Curve.Params().BitSize)
+		}
+	case *rsa.PublicKey:
+		if n := key.N.BitLen(); n < 2048 || n > 8192 {
+			return fmt.Errorf("RSA key %q has %d bits, expected 2048 to 8192", cut(jwk.KeyID, 100), n)
+		}
+	default:
+		return fmt.Errorf("key %q has the type %T, which is not supported for JWT-SVIDs", cut(jwk.KeyID, 100), jwk.Key)
+	}
+	der, err := x509.MarshalPKIXPublicKey(jwk.Key)
+	if err != nil {
+		return fmt.Errorf("key %q: %w", cut(jwk.KeyID, 100), err)
+	}
+	if old, ok := b.JWT[jwk.KeyID]; ok && !bytes.Equal(old, der) {
+		return fmt.Errorf("two different keys have the kid %q", cut(jwk.KeyID, 100))
+	}
+	b.JWT[jwk.KeyID] = der
+	return nil
+}
+
+// plain shortens an error, which may quote any amount of untrusted input.
+func plain(err error) error { return errors.New(cut(err.Error(), 200)) }
+
+func cut(s string, n int) string {
+	if len(s) <= n {
+		return s
+	}
+	return strings.ToValidUTF8(s[:n], "") + "..."
+}
