@@ -17,10 +17,10 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/duration"
-	"countersign.io/countersign/internal/text/auditwords"
 )
 
 func auditCommand(a *admin) *cobra.Command {

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // TestRecordLine checks that text from callers cannot control a terminal or pass for another field.

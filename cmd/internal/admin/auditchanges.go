@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // This file prints the lines of "audit query --changes".

@@ -10,9 +10,9 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // recordPrinter prints the lines of one stream unchanged, or as sentences.

@@ -13,12 +13,12 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/console"
 	"countersign.io/countersign/cmd/internal/admin/browser"
 	"countersign.io/countersign/cmd/internal/admin/check"
 	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/console"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks/subject"
 )

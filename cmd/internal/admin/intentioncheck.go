@@ -10,9 +10,9 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/auditwords"
 	"countersign.io/countersign/mesh/intention"
 )
 

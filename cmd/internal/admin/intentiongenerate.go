@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/mesh/generate"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/mesh/generate"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 )

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	meshstatus "countersign.io/countersign/cmd/internal/admin/mesh/status"
 	"countersign.io/countersign/cmd/internal/cli"
-	meshstatus "countersign.io/countersign/cmd/internal/mesh/status"
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/mesh/callers"
 )

@@ -5,8 +5,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"countersign.io/countersign/cmd/internal/admin/mesh/export"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/mesh/export"
 	"countersign.io/countersign/identity"
 )
 

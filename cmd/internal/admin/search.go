@@ -13,9 +13,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/api/words"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // searchCommand returns the command "search".

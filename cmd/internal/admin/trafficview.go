@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/api/words"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/auditwords"
 	"countersign.io/countersign/server/simulate"
 )
 

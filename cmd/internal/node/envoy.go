@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/cmd/internal/mesh/envoyconf"
+	"countersign.io/countersign/cmd/internal/node/envoyconf"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 )

@@ -128,7 +128,7 @@ func TestNoticesOfCountersign(t *testing.T) {
 	}
 	for _, want := range []string{
 		"Source: https://github.com/hashicorp/raft\n", "Mozilla Public License, version 2.0",
-		"console/static/idiomorph-LICENSE", "gRPC authors",
+		"cmd/console/static/idiomorph-LICENSE", "gRPC authors",
 	} {
 		if !strings.Contains(string(text), want) {
 			t.Errorf("the notices lack %q", want)

@@ -69,7 +69,7 @@ func TestEveryCommandHasARowOrAReason(t *testing.T) {
 
 func TestEveryConsolePageHasARow(t *testing.T) {
 	rows := slices.Concat(sequences()...)
-	for _, page := range matchesIn(t, "console/*.go", `\bpath: "([a-z-]+)", title: `) {
+	for _, page := range matchesIn(t, "cmd/console/*.go", `\bpath: "([a-z-]+)", title: `) {
 		if !slices.ContainsFunc(rows, func(r row) bool { return r.page == page }) {
 			t.Errorf("the console's page %q is not timed. Add a row to routes.go", page)
 		}

@@ -18,7 +18,7 @@ import (
 	"time"
 
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/console"
+	"countersign.io/countersign/cmd/console"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 )

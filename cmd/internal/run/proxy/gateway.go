@@ -13,7 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/sync/errgroup"
 
-	"countersign.io/countersign/cmd/internal/mesh/directory"
+	"countersign.io/countersign/cmd/internal/run/proxy/directory"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/telemetry/diagnostics"

@@ -19,7 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 
-	"countersign.io/countersign/cmd/internal/mesh/directory"
+	"countersign.io/countersign/cmd/internal/run/proxy/directory"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"

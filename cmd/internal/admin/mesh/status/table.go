@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/auditwords"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/egress"

@@ -13,9 +13,9 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/duration"
-	"countersign.io/countersign/internal/text/auditwords"
 )
 
 // An eventPage is one page of audit records.

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/internal/text/auditwords"
+	"countersign.io/countersign/cmd/internal/auditwords"
 )
 
 // An eventRow is one thing that happened. A change has several audit records: one before it is made, and one with its

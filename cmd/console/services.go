@@ -18,9 +18,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/api/words"
-	"countersign.io/countersign/console/graph"
+	"countersign.io/countersign/cmd/console/graph"
+	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/internal/text/auditwords"
 )
 
 const (

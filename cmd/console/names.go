@@ -12,7 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/api/words"
-	"countersign.io/countersign/internal/text/auditwords"
+	"countersign.io/countersign/cmd/internal/auditwords"
 )
 
 // This file calls rules and agents by the names that people know. Their IDs stay in links and commands.

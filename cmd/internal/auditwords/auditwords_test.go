@@ -45,7 +45,7 @@ func TestActionsPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	} else if want != string(raw) {
-		t.Errorf("%s is out of date: run go test ./internal/text/auditwords -update", path)
+		t.Errorf("%s is out of date: run go test ./cmd/internal/auditwords -update", path)
 	}
 }
 
@@ -79,7 +79,7 @@ func checkList(t *testing.T, file, embedded string, actions []string) {
 			t.Fatal(err)
 		}
 	} else if want != embedded {
-		t.Errorf("%s is out of date: run go test ./internal/text/auditwords -run TestActionsOfCalls -update", file)
+		t.Errorf("%s is out of date: run go test ./cmd/internal/auditwords -run TestActionsOfCalls -update", file)
 	}
 }
 
