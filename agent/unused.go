@@ -8,7 +8,6 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/attestor/node"
 )
 
@@ -105,5 +104,5 @@ func certificateFingerprint(p *node.X509PopProver) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("parsing the node's certificate: %w", err)
 	}
-	return x509pop.Fingerprint(leaf), nil
+	return node.X509PopFingerprint(leaf), nil
 }

@@ -15,7 +15,7 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/servertest"
 )
@@ -90,7 +90,7 @@ func TestACMECertificates(t *testing.T) {
 	findings := func(after time.Duration) (text string) {
 		w.ahead.Store(int64(after))
 		defer w.ahead.Store(0)
-		var x checkup.Report
+		var x checks.Report
 		service.Examine(ctx, &x)
 		for _, f := range x.Findings {
 			text += f.What

@@ -6,9 +6,9 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/backupkeys"
 	"countersign.io/countersign/server/peers"
 )
@@ -22,7 +22,7 @@ func (s *Server) backupKeys() backupkeys.Service {
 // examineBackupKeys finds members whose backups open only with a file that is lost together with them, and members
 // whose key file overrides the cluster's backup key. These are only notices, because a cluster may save all its backups
 // at one member, and the operator may have a copy of the file.
-func examineBackupKeys(x *checkup.Report, clusterHasKey bool) {
+func examineBackupKeys(x *checks.Report, clusterHasKey bool) {
 	members := slices.Sorted(maps.Keys(x.Infos))
 	safe := slices.IndexFunc(members, func(id string) bool {
 		return x.Infos[id].BackupKeyInData != nil && !backupKeyDiesWith(x.Infos[id])
@@ -49,7 +49,7 @@ func examineBackupKeys(x *checkup.Report, clusterHasKey bool) {
 		default:
 			continue
 		}
-		x.Put(finding.Finding{Severity: checkup.Notice, Subject: place.Member(id), Problem: problem, Remedy: remedy})
+		x.Put(finding.Finding{Severity: checks.Notice, Subject: place.Member(id), Problem: problem, Remedy: remedy})
 	}
 }
 
@@ -60,7 +60,7 @@ func backupKeyDiesWith(member peers.MemberInfo) bool {
 // examineUnsavedAuthorities finds authorities that sign, and that have changed since the newest backup. A scheduled
 // rotation brings that about without any command. Members forget a requested backup when they restart, so nothing is
 // said unless they report one.
-func examineUnsavedAuthorities(x *checkup.Report, all []identity.Authority) {
+func examineUnsavedAuthorities(x *checks.Report, all []identity.Authority) {
 	var saved uint64
 	for _, info := range x.Infos {
 		saved = max(saved, info.BackupRevision)
@@ -70,7 +70,7 @@ func examineUnsavedAuthorities(x *checkup.Report, all []identity.Authority) {
 			continue
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Authority(a.Kind, a.ID),
 			Problem: "this active authority has changed since the newest backup. After a restore, its SVIDs may no " +
 				"longer be trusted",

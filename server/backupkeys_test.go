@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -28,7 +28,7 @@ func TestExamineBackupKeys(t *testing.T) {
 		"both use the cluster's key":  {elsewhere, elsewhere, true, nil},
 		"a conversion is unfinished":  {elsewhere, keyFile, true, []string{"member b"}},
 	} {
-		x := &checkup.Report{Infos: map[string]peers.MemberInfo{"a": c.a, "b": c.b}}
+		x := &checks.Report{Infos: map[string]peers.MemberInfo{"a": c.a, "b": c.b}}
 		examineBackupKeys(x, c.clusterHasKey)
 		var got []string
 		for _, f := range x.Findings {
@@ -47,7 +47,7 @@ func TestExamineUnsavedAuthorities(t *testing.T) {
 		{Kind: identity.AuthorityJWT, ID: "same", State: identity.AuthorityActive, Revision: 2},
 	}
 	for saved, want := range map[uint64][]string{0: nil, 19: {"x509 authority new"}, 20: nil} {
-		x := &checkup.Report{Infos: map[string]peers.MemberInfo{"a": {}, "b": {BackupRevision: saved}}}
+		x := &checks.Report{Infos: map[string]peers.MemberInfo{"a": {}, "b": {BackupRevision: saved}}}
 		examineUnsavedAuthorities(x, all)
 		var got []string
 		for _, f := range x.Findings {

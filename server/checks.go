@@ -3,8 +3,7 @@ package server
 import (
 	"context"
 
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/kubedrift"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -24,11 +23,11 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("authorities", cluster(s.authority.ExamineAuthorities)),
 		checks.New("roots", cluster(s.authority.ExamineRoots), cluster(s.partners.ExamineRoots)),
 		checks.New("seal", cluster(s.membership.ExamineSeal)),
-		checks.New("kek", cluster(func(ctx context.Context, x *checkup.Report) {
+		checks.New("kek", cluster(func(ctx context.Context, x *checks.Report) {
 			examineSealKeyPlaces(x)
 			s.membership.ExamineKEKs(ctx, x)
 		})),
-		checks.New("backups", cluster(func(ctx context.Context, x *checkup.Report) {
+		checks.New("backups", cluster(func(ctx context.Context, x *checks.Report) {
 			s.membership.ExamineBackups(ctx, x)
 			_, hasKey := s.cfg.State.BackupKey()
 			examineBackupKeys(x, hasKey)
@@ -42,7 +41,7 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("revocations", cluster(s.sites.Examine)),
 		checks.New("federation", cluster(s.partners.ExamineEndpoints)),
 		checks.New("migration", cluster(s.migration.Examine)),
-		checks.New("agents", member(func(ctx context.Context, x *checkup.Report) {
+		checks.New("agents", member(func(ctx context.Context, x *checks.Report) {
 			s.losses.Examine(x)
 			s.census.ExamineAgents(ctx, x)
 		})),
@@ -50,7 +49,7 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("refused-agents", member(s.refused.ExamineAgents)),
 		checks.New("refused-workloads", checks.OfMembersRecords(s.refused.ExamineWorkloads)),
 		checks.New("failing-workloads", records(s.failing.Examine)),
-		checks.New("nodes", member(func(_ context.Context, x *checkup.Report) { s.push.ExamineNodes(x) })),
+		checks.New("nodes", member(func(_ context.Context, x *checks.Report) { s.push.ExamineNodes(x) })),
 		checks.New("sds", member(s.push.ExamineSDS)),
 		checks.New("name-constraint", cluster(s.authority.ExamineConstraint)),
 		// Only an admin without a scope can grant privileges, and the advice may name agents.
@@ -78,22 +77,22 @@ func (s *Server) declaredChecks() checks.List {
 	return all
 }
 
-func (s *Server) checks() []checkup.Check { return s.declaredChecks().Runnable() }
+func (s *Server) checks() []checks.Runnable { return s.declaredChecks().Runnable() }
 
-func (s *Server) checksForOtherMember() []checkup.Check {
+func (s *Server) checksForOtherMember() []checks.Runnable {
 	return s.declaredChecks().ForOtherMember().Runnable()
 }
 
 // examineRenewals answers another member. The member that was asked reports its own failures with the databases, so
 // that a scoped admin sees them too.
-func (s *Server) examineRenewals(ctx context.Context, x *checkup.Report) {
+func (s *Server) examineRenewals(ctx context.Context, x *checks.Report) {
 	if rollcall.IsAlone(ctx) {
 		s.databases.Renewals().Examine(ctx, x)
 	}
 }
 
 // rereadPins brings the other members' metrics up to date. The member that was asked has just read the pins.
-func (s *Server) rereadPins(ctx context.Context, _ *checkup.Report) {
+func (s *Server) rereadPins(ctx context.Context, _ *checks.Report) {
 	if rollcall.IsAlone(ctx) {
 		s.joined.RereadPins()
 	}

@@ -24,7 +24,7 @@ import (
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/census"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
@@ -83,7 +83,7 @@ type Config struct {
 	// NodeVerifiers turn on kinds of node attestation besides join tokens and Kubernetes tokens. They are optional.
 	NodeVerifiers []node.Verifier
 	// Checks are further parts of countersign check, which the owner of the Server implements.
-	Checks []checkup.Check
+	Checks []checks.Runnable
 	// Development is for countersign dev. It drops the notices and warnings that only matter in production.
 	Development bool
 	// FetchExports is optional. It is that of directory.Config.

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/kernel"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -158,9 +158,9 @@ func TestWhatAnAgentSaysReachesTheOperator(t *testing.T) {
 	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp), "Replace the pod") {
 		t.Errorf("ListMesh = %v, %v; want web-0 as outdated", resp, err)
 	}
-	report := &checkup.Report{}
+	report := &checks.Report{}
 	w.srv.directory.Examine(t.Context(), report)
-	if f := report.Findings; len(f) != 1 || f[0].Severity != checkup.Error ||
+	if f := report.Findings; len(f) != 1 || f[0].Severity != checks.Error ||
 		!strings.Contains(f[0].What, "nft_reject_inet") {
 		t.Errorf("findings = %v, want an error that names nft_reject_inet", f)
 	}

@@ -15,7 +15,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/partners"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -318,7 +318,7 @@ func TestExamineTellsNotTooMuch(t *testing.T) {
 			func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.DiskFree = 1 << 30 })), nil)
 	}
 	got := x.examine(t)
-	if len(got) != checkup.MaxFindings+1 || !strings.Contains(got[len(got)-1], "20 similar findings") {
+	if len(got) != checks.MaxFindings+1 || !strings.Contains(got[len(got)-1], "20 similar findings") {
 		t.Errorf("found %d: %q", len(got), got)
 	}
 }
@@ -367,9 +367,9 @@ func TestExamineRoots(t *testing.T) {
 		servertest.RootUntil(t, now.Add(-time.Hour))
 	name := regexp.MustCompile(`"CN=root [^"]*" `)
 	examine := func() (out []string) {
-		x := &checkup.Report{Now: time.Now()}
-		checks := w.srv.checks()
-		checks[slices.IndexFunc(checks, func(c checkup.Check) bool { return c.Name == "roots" })].Run(t.Context(), x)
+		x := &checks.Report{Now: time.Now()}
+		all := w.srv.checks()
+		all[slices.IndexFunc(all, func(c checks.Runnable) bool { return c.Name == "roots" })].Run(t.Context(), x)
 		for _, found := range x.Findings {
 			if found.Todo == "" {
 				t.Errorf("%v says not what to do", found)
@@ -428,7 +428,7 @@ func TestExamineRoots(t *testing.T) {
 func TestExaminePartners(t *testing.T) {
 	w, f := newFederatedWorld(t) // not started: the test sets the partners' status
 	examine := func() (out []string) {
-		x := &checkup.Report{Now: time.Now()}
+		x := &checks.Report{Now: time.Now()}
 		w.srv.partners.ExamineEndpoints(servertest.Context(t), x)
 		for _, found := range x.Findings {
 			out = append(out, found.Severity+" "+found.Where+": "+found.What)

@@ -17,7 +17,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store"
 )
@@ -186,7 +186,7 @@ func TestExamineFindsLooseEntries(t *testing.T) {
 		}
 		out := map[string]string{}
 		for _, f := range res.Findings {
-			if f.Check == "powers" && f.Severity == checkup.Error {
+			if f.Check == "powers" && f.Severity == checks.Error {
 				out[f.Where] = f.Todo
 			}
 		}

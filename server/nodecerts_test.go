@@ -14,7 +14,7 @@ import (
 
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -57,7 +57,7 @@ func TestCheckJudgesTheCertificateOnDisk(t *testing.T) {
 	finds := func(words string) {
 		t.Helper()
 		servertest.Eventually(t, "the check finds: "+words, func() bool {
-			x := checkup.Report{Now: time.Now()}
+			x := checks.Report{Now: time.Now()}
 			for _, c := range w.srv.checksForOtherMember() {
 				if c.Name == "attestation" {
 					c.Run(ctx, &x)

@@ -24,7 +24,7 @@ import (
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -306,7 +306,7 @@ func TestProviderPowerForAWholeTenant(t *testing.T) {
 			t.Errorf("the warnings are %q", got)
 		}
 		servertest.WantCode(t, servertest.ErrOf(w.svid(token)), codes.PermissionDenied, "already requires")
-		var x checkup.Report
+		var x checks.Report
 		if w.srv.access.ExaminePowers(t.Context(), &x); !slices.ContainsFunc(x.Findings, func(f *adminv1.Finding) bool {
 			return strings.Contains(f.What, path[1:])
 		}) {

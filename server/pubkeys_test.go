@@ -10,7 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/servertest"
 )
@@ -50,7 +50,7 @@ func TestPrivateKeyInCAFile(t *testing.T) {
 			t.Errorf("%s: served %s, %v, %v, %v", when, served, err1, err2, err3)
 		}
 		k, p := stored()
-		var x checkup.Report
+		var x checks.Report
 		w.srv.providers.Examine(t.Context(), &x)
 		if strings.Count(string(k.CAPEM)+string(p.CAPEM), "BEGIN PRIVATE") != inStore ||
 			strings.Count(fmt.Sprint(x.Findings), "must be replaced") != findings {

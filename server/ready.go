@@ -15,10 +15,10 @@ import (
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/dependencies"
 )
 
@@ -233,14 +233,14 @@ func (s *Server) watchReady(ctx context.Context) error {
 	}
 }
 
-func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
+func (s *Server) examineIssuing(_ context.Context, x *checks.Report) {
 	refusal, auditErr := s.Ready(), s.cfg.Audit.Ready()
 	onlyAudit := auditErr != nil && errors.Is(refusal, identity.RefusedUnrecorded) // the last finding has that cause
 	if refusal != nil && !onlyAudit {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Member(s.cfg.MemberID),
-			Problem:  "the member is not issuing SVIDs: " + checkup.Reason(refusal),
+			Problem:  "the member is not issuing SVIDs: " + checks.Reason(refusal),
 			Remedy:   "fix the cause of this error. Until then, agents must use another member",
 			Cause:    s.causeOfRefusal(refusal),
 		})
@@ -253,7 +253,7 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 			link = cause.EffectOf(dependencies.CauseKey(probe.UpstreamID()))
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Member(s.cfg.MemberID),
 			Problem:  d,
 			Remedy:   "fix this soon, or the member may stop issuing SVIDs. The member's log has the details",
@@ -263,7 +263,7 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 	if s.cfg.Degraded != nil {
 		for _, d := range s.cfg.Degraded() {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Member(s.cfg.MemberID),
 				Problem:  d,
 				Remedy:   "fix this on the member, whose log has the details",
@@ -272,10 +272,10 @@ func (s *Server) examineIssuing(_ context.Context, x *checkup.Report) {
 	}
 	if auditErr != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Member(s.cfg.MemberID),
 			Problem: "the member is not issuing SVIDs, and rejects every other call that needs the audit log: " +
-				checkup.Reason(auditErr),
+				checks.Reason(auditErr),
 			Remedy: "fix the cause of this error (docs/admin/audit.md). Until then, agents must use another member",
 			Cause:  cause.OriginOf(cause.NotIssuing(s.cfg.MemberID)),
 		})

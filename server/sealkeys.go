@@ -4,14 +4,14 @@ import (
 	"maps"
 	"slices"
 
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // examineSealKeyPlaces warns of members that keep their seal key in data_dir while another member does not, as after a
 // rebuild with the default settings. All members hold the same data, so one such disk undoes the others' protection.
-func examineSealKeyPlaces(x *checkup.Report) {
+func examineSealKeyPlaces(x *checks.Report) {
 	var inData, elsewhere []string
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		if reported := x.Infos[id].SealKeyInData; reported != nil && *reported {
@@ -26,7 +26,7 @@ func examineSealKeyPlaces(x *checkup.Report) {
 
 	for _, id := range inData {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Member(id),
 			Problem: "the member keeps its seal key in its data directory, but " + elsewhere[0] + " does not. " +
 				"Anyone who copies this directory can decrypt the cluster's keys and secrets",

@@ -3,7 +3,7 @@ package server
 import (
 	"testing"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -19,7 +19,7 @@ func TestExamineSealKeyPlaces(t *testing.T) {
 		"the default and an older one": {inData, peers.MemberInfo{}, ""},
 		"a moved key and an older one": {elsewhere, peers.MemberInfo{}, ""},
 	} {
-		x := &checkup.Report{Infos: map[string]peers.MemberInfo{"a": c.a, "b": c.b}}
+		x := &checks.Report{Infos: map[string]peers.MemberInfo{"a": c.a, "b": c.b}}
 		examineSealKeyPlaces(x)
 
 		got := ""

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/seal"
@@ -243,7 +243,7 @@ func TestSecretsExpireWhateverTheClock(t *testing.T) {
 	w.want(1, "shop/a", "", codes.NotFound)
 	jump(-11 * time.Minute)
 	w.want(1, "shop/a", "", codes.NotFound)
-	var report checkup.Report
+	var report checks.Report
 	w.srv.secrets.Examine(t.Context(), &report)
 	found := fmt.Sprint(report.Findings)
 	if !strings.Contains(found, "secret shop/a") || !strings.Contains(found, "expired") {

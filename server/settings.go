@@ -9,9 +9,9 @@ import (
 	"strings"
 
 	"countersign.io/countersign/attestor/vaultlogin"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -27,33 +27,33 @@ type sharedSetting struct {
 const machineRootsSetting = "x509pop.ca_file"
 
 var sharedSettings = []sharedSetting{
-	{"ca.upstream", checkup.Warning, "Which CA signs the next authority depends on which member is the leader"},
-	{"ca.key", checkup.Warning, "Every member needs the authority's key to renew its issuing certificate"},
-	{"ca.name_constraint", checkup.Warning, "Whether the next authority has the constraint depends on which member " +
+	{"ca.upstream", checks.Warning, "Which CA signs the next authority depends on which member is the leader"},
+	{"ca.key", checks.Warning, "Every member needs the authority's key to renew its issuing certificate"},
+	{"ca.name_constraint", checks.Warning, "Whether the next authority has the constraint depends on which member " +
 		"is the leader"},
-	{"ca.rotation", checkup.Warning, "Whether authorities are rotated on schedule depends on which member is the " +
+	{"ca.rotation", checks.Warning, "Whether authorities are rotated on schedule depends on which member is the " +
 		"leader"},
-	{"ca.jwt_algorithm", checkup.Warning, "The algorithm of the next JWT key depends on which member is the leader"},
-	{"x509_hashed_subject", checkup.Warning, "Whether an SVID has a subject depends on which member signs it"},
-	{"max_secret_ttl", checkup.Warning, "How long a new secret may last depends on which member receives it"},
-	{"audit.syslog", checkup.Warning, "A member without this setting sends no audit records to the collector"},
-	{"x509pop", checkup.Warning, "A member without this setting cannot attest machines by certificate"},
-	{machineRootsSetting, checkup.Warning, "Whether a machine can attest depends on which members it reaches"},
-	{"tpm", checkup.Warning, "A member without this setting cannot attest machines by TPM"},
-	{"drafts.wit", checkup.Warning, "A member without this setting issues no WIT-SVIDs"},
-	{"oidc.issuer", checkup.Notice, "OIDC consumers reject JWT-SVIDs that have a different issuer"},
-	{"public", checkup.Notice, "Federated trust domains cannot fetch the bundle from a member without this setting"},
-	{"acme_server", checkup.Notice, "ACME clients cannot renew at a member without this setting"},
-	{"vault_api", checkup.Notice, "Vault clients cannot use a member without this setting"},
-	{vaultlogin.AudiencesSetting, checkup.Warning, vaultLoginsDiffer},
-	{vaultlogin.AccountTokensSetting, checkup.Warning, vaultLoginsDiffer},
-	{vaultlogin.ProvidersSetting, checkup.Warning, vaultLoginsDiffer},
-	{"vault_api.kv_mounts", checkup.Warning, "Which secret a Vault client reads depends on which member it reaches"},
-	{"x509_ttl", checkup.Warning, "How long an X.509-SVID lasts depends on which member signs it"},
-	{"jwt_ttl", checkup.Warning, "How long a JWT-SVID lasts depends on which member signs it"},
-	{"ca.ttl", checkup.Notice, "How long the next authority lasts depends on which member is the leader"},
-	{"vault_api.token_ttl", checkup.Warning, vaultTokensDiffer},
-	{"vault_api.token_max_ttl", checkup.Warning, vaultTokensDiffer},
+	{"ca.jwt_algorithm", checks.Warning, "The algorithm of the next JWT key depends on which member is the leader"},
+	{"x509_hashed_subject", checks.Warning, "Whether an SVID has a subject depends on which member signs it"},
+	{"max_secret_ttl", checks.Warning, "How long a new secret may last depends on which member receives it"},
+	{"audit.syslog", checks.Warning, "A member without this setting sends no audit records to the collector"},
+	{"x509pop", checks.Warning, "A member without this setting cannot attest machines by certificate"},
+	{machineRootsSetting, checks.Warning, "Whether a machine can attest depends on which members it reaches"},
+	{"tpm", checks.Warning, "A member without this setting cannot attest machines by TPM"},
+	{"drafts.wit", checks.Warning, "A member without this setting issues no WIT-SVIDs"},
+	{"oidc.issuer", checks.Notice, "OIDC consumers reject JWT-SVIDs that have a different issuer"},
+	{"public", checks.Notice, "Federated trust domains cannot fetch the bundle from a member without this setting"},
+	{"acme_server", checks.Notice, "ACME clients cannot renew at a member without this setting"},
+	{"vault_api", checks.Notice, "Vault clients cannot use a member without this setting"},
+	{vaultlogin.AudiencesSetting, checks.Warning, vaultLoginsDiffer},
+	{vaultlogin.AccountTokensSetting, checks.Warning, vaultLoginsDiffer},
+	{vaultlogin.ProvidersSetting, checks.Warning, vaultLoginsDiffer},
+	{"vault_api.kv_mounts", checks.Warning, "Which secret a Vault client reads depends on which member it reaches"},
+	{"x509_ttl", checks.Warning, "How long an X.509-SVID lasts depends on which member signs it"},
+	{"jwt_ttl", checks.Warning, "How long a JWT-SVID lasts depends on which member signs it"},
+	{"ca.ttl", checks.Notice, "How long the next authority lasts depends on which member is the leader"},
+	{"vault_api.token_ttl", checks.Warning, vaultTokensDiffer},
+	{"vault_api.token_max_ttl", checks.Warning, vaultTokensDiffer},
 }
 
 const vaultTokensDiffer = "How long a Vault client's token lasts depends on which member it reaches"
@@ -61,7 +61,7 @@ const vaultTokensDiffer = "How long a Vault client's token lasts depends on whic
 const vaultLoginsDiffer = "Whether a Vault client is accepted depends on which member it reaches"
 
 // examineSettings compares the members' shared settings.
-func examineSettings(_ context.Context, x *checkup.Report) {
+func examineSettings(_ context.Context, x *checks.Report) {
 	ids := slices.DeleteFunc(slices.Sorted(maps.Keys(x.Infos)), func(id string) bool {
 		return x.Infos[id].Settings == nil
 	})

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -31,7 +31,7 @@ func TestExamineSettings(t *testing.T) {
 		"the same lifetime":    {settings{"jwt_ttl": "5m"}, settings{"jwt_ttl": "5m"}, nil},
 		"of a later version":   {settings{"unknown": "set"}, settings{}, nil},
 	} {
-		x := &checkup.Report{Infos: map[string]peers.MemberInfo{}}
+		x := &checks.Report{Infos: map[string]peers.MemberInfo{}}
 		for id, own := range map[string]settings{"a": c.a, "b": c.b} { // as the members exchange them
 			raw, err := peers.MemberInfo{Settings: own}.Marshal()
 			if err != nil {

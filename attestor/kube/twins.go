@@ -9,12 +9,11 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/util/cert"
 
-	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 )
 
-// This file deals with two registrations that lead to one cluster. Package kubetwin says how that comes about.
+// This file deals with two registrations that lead to one cluster. Package kube says how that comes about.
 
 // move is the state of members whose settings say that they run in a joined cluster, while the registration of their
 // former cluster still has their kubeconfig.
@@ -107,7 +106,7 @@ func (v *Verifier) checkNotFormer(c *cluster, issuer string) error {
 		clone := joined.api != nil && joined.api.notHome.Load()
 		if joined.Name == v.cfg.HomeCluster || (!ownIssuer && !clone && c.findsKeyOf(joined)) {
 			return fmt.Errorf("the members seem to run in the joined cluster %q. Check kubernetes.cluster (chart: "+
-				"cluster), and see %s", joined.Name, kubetwin.Guide)
+				"cluster), and see %s", joined.Name, LostClusterGuide)
 		}
 	}
 	return nil
@@ -154,7 +153,7 @@ func (v *Verifier) ruleOutClones(ctx context.Context, c *cluster, t *token) {
 
 // CheckNotMoved checks that what the members find with a cluster's kubeconfig, such as a request for a certificate or a
 // secret, belongs to the cluster of that name. After a restore into a joined cluster, it does not. Verify makes the
-// same check for tokens. The error wraps identity.ErrUnavailable, and also kubetwin.ErrMoved if the check found a move.
+// same check for tokens. The error wraps identity.ErrUnavailable, and also kube.ErrMoved if the check found a move.
 func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	all := v.clusters.Load().all
 	i := slices.IndexFunc(all, func(c *cluster) bool { return c.Name == name })
@@ -190,7 +189,7 @@ func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 
 	if err := v.checkNotFormer(c, issuer); err != nil {
 		err = fmt.Errorf("%w: Kubernetes cluster %q gets no identities: %w", identity.ErrUnavailable, name, err)
-		return withCause{err, kubetwin.ErrMoved}
+		return withCause{err, ErrMoved}
 	}
 	return nil
 }
@@ -217,7 +216,7 @@ func (c *cluster) membersToken() *token {
 	return client.ownJWT()
 }
 
-// findTwin returns a fault that wraps a *kubetwin.Error if c seems to be registered under another name too. rejects
+// findTwin returns a fault that wraps a *kube.TwinError if c seems to be registered under another name too. rejects
 // says that c accepts no token for that reason.
 func (v *Verifier) findTwin(set *clusterSet, c *cluster) (rejects bool, fault error) {
 	for _, other := range set.all {
@@ -225,7 +224,7 @@ func (v *Verifier) findTwin(set *clusterSet, c *cluster) (rejects bool, fault er
 			continue
 		}
 
-		twin := probe.Certain.On(&kubetwin.Error{Other: other.Name, Survivor: survivorOf(c, other)})
+		twin := probe.Certain.On(&TwinError{Other: other.Name, Survivor: survivorOf(c, other)})
 		switch m := set.move; {
 		case m != nil && c == m.home && v.usesHomeKubeconfig(other):
 			fault = twin

@@ -9,7 +9,6 @@ import (
 
 	"k8s.io/client-go/util/cert"
 
-	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 )
@@ -54,7 +53,7 @@ func TestMembersRestoredIntoAJoinedCluster(t *testing.T) {
 			}
 
 			for _, s := range r.Status() {
-				twin, found := errors.AsType[*kubetwin.Error](s.JWKSFault)
+				twin, found := errors.AsType[*TwinError](s.JWKSFault)
 				if found != tc.moved || (found && twin.Survivor != "edge") {
 					t.Errorf("%s has the fault %v, want the advice to keep edge: %t", s.Cluster, s.JWKSFault, tc.moved)
 				}
@@ -153,7 +152,7 @@ func TestRestoredMembersSignNoRequestAsTheLostCluster(t *testing.T) {
 			_, err := r.VerifyCertificateRequest(t.Context(), &identity.PodCertificateRequest{
 				Cluster: "main", Namespace: "prod", PodName: "web-0", PodUID: testUID,
 			})
-			if strings.Contains(fmt.Sprint(err), kubetwin.Guide) != tc.moved {
+			if strings.Contains(fmt.Sprint(err), LostClusterGuide) != tc.moved {
 				t.Errorf("the request fails with %v, want the guide as the reason: %t", err, tc.moved)
 			}
 			if err := r.CheckNotMoved(t.Context(), "main"); errors.Is(err, identity.ErrUnavailable) != tc.moved {
@@ -283,7 +282,7 @@ func TestMoveOfAClusterWithoutFetchedKeys(t *testing.T) {
 				if !errors.Is(err, want) {
 					t.Errorf("CheckNotMoved = %v, want %v", err, want)
 				}
-				if detected := tc.restored && tc.status == 0; errors.Is(err, kubetwin.ErrMoved) != detected {
+				if detected := tc.restored && tc.status == 0; errors.Is(err, ErrMoved) != detected {
 					t.Errorf("CheckNotMoved = %v, want a detected move: %t", err, detected)
 				}
 			})

@@ -18,7 +18,6 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/identity"
 )
 
@@ -217,7 +216,7 @@ func VerifyX509Pop(chain [][]byte, roots *x509.CertPool, challenge, publicKey, s
 			"Check that the agent's key file belongs to its certificate",
 			identity.ErrUnauthenticated, leaf.Subject.CommonName)
 	}
-	return leaf.Subject.CommonName, x509pop.Fingerprint(leaf), nil
+	return leaf.Subject.CommonName, X509PopFingerprint(leaf), nil
 }
 
 // VerifyX509PopChain does the checks of VerifyX509Pop on the certificates alone, so that a member can refuse a stranger

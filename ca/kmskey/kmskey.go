@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"strings"
 
-	"countersign.io/countersign/ca/kmsscheme"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/hsm"
 )
@@ -116,13 +115,13 @@ func OpenOrCreate(ctx context.Context, uri string) (*Key, error) {
 }
 
 func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error) {
-	scheme, err := kmsscheme.Of(uri)
+	scheme, err := SchemeOf(uri)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 	}
 	var s crypto.Signer
 	switch scheme {
-	case kmsscheme.PKCS11:
+	case SchemePKCS11:
 		u, err := hsm.ParseURI(uri)
 		if err != nil {
 			return nil, sentinel(err)
@@ -130,15 +129,15 @@ func open(ctx context.Context, uri string, public crypto.PublicKey) (*Key, error
 		if s, err = hsm.OpenSigner(u); err != nil {
 			return nil, sentinel(err)
 		}
-	case kmsscheme.AWS:
+	case SchemeAWS:
 		s, err = openAWS(ctx, uri, public)
-	case kmsscheme.Google:
+	case SchemeGoogle:
 		if !strings.Contains(uri, "/cryptoKeyVersions/") { // Google requires a version
 			return nil, fmt.Errorf("%w: the Google Cloud KMS key URI has no key version. Append /cryptoKeyVersions/N",
 				identity.ErrInvalid)
 		}
 		s, err = openGCP(ctx, uri)
-	case kmsscheme.Azure:
+	case SchemeAzure:
 		ref, err := parseAzure(uri)
 		if err != nil {
 			return nil, err

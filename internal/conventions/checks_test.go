@@ -8,10 +8,10 @@ import (
 	"testing"
 )
 
-// The type checkup.Check lets its author forget AtEveryMember, which would hide the other members' findings.
+// The type checks.Runnable lets its author forget AtEveryMember, which would hide the other members' findings.
 func TestHouseChecksStateWhatTheyExamine(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || !slices.Contains(imports(s), "server/checkup") {
+		if s.test || !slices.Contains(imports(s), "server/checks") {
 			continue
 		}
 		if all, stated := len(fieldValues(s.file, "Run")), len(fieldValues(s.file, "AtEveryMember")); all != stated {
@@ -24,7 +24,7 @@ func TestHouseChecksStateWhatTheyExamine(t *testing.T) {
 // The released methods Report.Add and Report.Command build a finding in steps, and leave it without a subject.
 func TestHouseFindingsAreBuiltWhole(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || !slices.Contains(imports(s), "server/checkup") {
+		if s.test || !slices.Contains(imports(s), "server/checks") {
 			continue
 		}
 		ast.Inspect(s.file, func(n ast.Node) bool {

@@ -8,15 +8,12 @@ import (
 
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
-	"countersign.io/countersign/mesh/othermesh"
-	"countersign.io/countersign/mesh/postquantum"
 )
 
 var podAnnotations = []string{
 	mesh.AnnotationInject, mesh.AnnotationSkipInbound, mesh.AnnotationSkipOutbound, mesh.AnnotationProtocols,
 	mesh.AnnotationOutside, mesh.AnnotationProxyPort, mesh.AnnotationPermissive, mesh.AnnotationResources,
-	mesh.AnnotationOutsideHosts, postquantum.Annotation,
+	mesh.AnnotationOutsideHosts, mesh.PostQuantumAnnotation,
 }
 
 const optOut = "To keep a pod out of the mesh, give it the annotation " + mesh.AnnotationInject + ": \"false\""
@@ -24,7 +21,7 @@ const optOut = "To keep a pod out of the mesh, give it the annotation " + mesh.A
 // readAnnotations returns nil if it cannot tell the pod's settings.
 func (in *injection) readAnnotations() *mesh.Pod {
 	annotations, labels := in.Metadata.Annotations, in.Metadata.Labels
-	for _, name := range []string{mesh.AnnotationInject, postquantum.Annotation} {
+	for _, name := range []string{mesh.AnnotationInject, mesh.PostQuantumAnnotation} {
 		if value, ok := annotations[name]; ok && value != "true" && value != "false" {
 			in.refuse("annotation %s is %.40q, but must be \"true\" or \"false\"", name, value)
 		}
@@ -37,8 +34,8 @@ func (in *injection) readAnnotations() *mesh.Pod {
 			"value %s or %s. %s",
 			mesh.Label, value, mesh.Permissive, mesh.Strict, optOut)
 	}
-	if annotations[egress.Label] != "" || labels[egress.Label] != "" {
-		in.warn("%s has no effect on a pod. Set it as a label of the namespace", egress.Label)
+	if annotations[mesh.EgressLabel] != "" || labels[mesh.EgressLabel] != "" {
+		in.warn("%s has no effect on a pod. Set it as a label of the namespace", mesh.EgressLabel)
 	}
 	for _, name := range podAnnotations {
 		if _, ok := labels[name]; ok {
@@ -58,16 +55,16 @@ func (in *injection) readAnnotations() *mesh.Pod {
 	return settings
 }
 
-// postQuantum returns the pod's postquantum.Annotation, or else that of its namespace. It is empty if neither has one.
+// postQuantum returns the pod's mesh.PostQuantumAnnotation, or else that of its namespace. It is empty if neither has one.
 func (in *injection) postQuantum(s Settings, ns *Namespace) string {
-	value := in.Metadata.Annotations[postquantum.Annotation]
+	value := in.Metadata.Annotations[mesh.PostQuantumAnnotation]
 	if value != "" {
 		return value
 	}
 	value = ns.PostQuantum
 	if value != "" && value != "true" && value != "false" {
 		in.refuse("annotation %s of namespace %s is %.40q, but must be \"true\" or \"false\"",
-			postquantum.Annotation, s.Namespace, value)
+			mesh.PostQuantumAnnotation, s.Namespace, value)
 	}
 	return value
 }
@@ -137,7 +134,7 @@ func (in *injection) check(settings *mesh.Pod) {
 // warnOfOtherMesh does not refuse the pod, because a container's name is only a sign of another mesh.
 func (in *injection) warnOfOtherMesh() {
 	for _, c := range in.programs {
-		if other := othermesh.Of(c.Name); other != "" {
+		if other := mesh.OtherMeshOf(c.Name); other != "" {
 			in.warn("the pod also has %s's proxy, so its calls may fail. Turn off %[1]s's injection, or give the pod "+
 				"the annotation %s: \"false\"", other, mesh.AnnotationInject)
 			return

@@ -20,7 +20,6 @@ import (
 	kubejson "k8s.io/apimachinery/pkg/util/json"
 
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/postquantum"
 )
 
 const driver = "csi.countersign.io"
@@ -296,7 +295,7 @@ func (in *injection) addProxy(settings *mesh.Pod, s Settings) {
 		"volumeMounts":             []any{object{"name": mesh.Volume, "mountPath": mesh.VolumePath, "readOnly": true}},
 	}
 	if value := in.postQuantum(s, ns); value != "" {
-		proxy["env"] = append(items(proxy, "env"), object{"name": postquantum.Variable, "value": value})
+		proxy["env"] = append(items(proxy, "env"), object{"name": mesh.PostQuantumVariable, "value": value})
 	}
 	if len(settings.MetricsReaders) > 0 {
 		port := func(name string, number uint16) object {

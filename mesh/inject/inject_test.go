@@ -12,7 +12,6 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/postquantum"
 )
 
 var settings = Settings{Image: "agent:1"}
@@ -292,7 +291,7 @@ func TestPostQuantumAnnotation(t *testing.T) {
 		if value != "" {
 			// A GODEBUG here would replace that of the image, which may select FIPS mode.
 			want = append(want, corev1.EnvVar{Name: "COUNTERSIGN_POST_QUANTUM", Value: value})
-			p.Annotations = map[string]string{postquantum.Annotation: value}
+			p.Annotations = map[string]string{mesh.PostQuantumAnnotation: value}
 		}
 		p, _ = reinjected(t, p, settings)
 		if got := p.Spec.InitContainers[0].Env; !reflect.DeepEqual(got, want) {

@@ -9,11 +9,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/intention"
 )
 
-var permissiveEgress = egress.Mode{Strict: true, PermissiveEgress: true}
+var permissiveEgress = mesh.NamespaceMode{Strict: true, PermissiveEgress: true}
 
 // TestEgressDecisions calls only the decision, so it dials nothing.
 func TestEgressDecisions(t *testing.T) {
@@ -22,7 +21,7 @@ func TestEgressDecisions(t *testing.T) {
 	call := func(answer *Destination) *conn {
 		return &conn{p: w.Proxy, plain: newOutside(netip.MustParseAddrPort("192.0.2.1:443"), answer)}
 	}
-	check := func(name string, c *conn, mode egress.Mode, want string) {
+	check := func(name string, c *conn, mode mesh.NamespaceMode, want string) {
 		t.Helper()
 		w.SetMode(mode)
 		d := c.decide(w.state.Load(), nil, time.Now())
@@ -53,8 +52,8 @@ func TestEgressDecisions(t *testing.T) {
 		"an endpoint":                       {externalEndpoint(deny(other)), reasonOutside, ""},
 		"an endpoint with unreadable rules": {unreadableEndpoint, reasonOutside, ""},
 	} {
-		check(name, call(c.answer), egress.Mode{PermissiveEgress: true}, "")
-		check(name, call(c.answer), egress.Mode{Strict: true}, c.restricted)
+		check(name, call(c.answer), mesh.NamespaceMode{PermissiveEgress: true}, "")
+		check(name, call(c.answer), mesh.NamespaceMode{Strict: true}, c.restricted)
 		check(name, call(c.answer), permissiveEgress, c.permissive)
 		if got := call(c.answer).shadow(w.state.Load(), nil, time.Now()).Reason; got != c.restricted {
 			t.Errorf("%s: the record warns of %q, want %q", name, got, c.restricted)
@@ -83,7 +82,7 @@ func TestWhichCallsKeepTheirAddress(t *testing.T) {
 }
 
 func TestServerNamesAreLearned(t *testing.T) {
-	for name, mode := range map[string]egress.Mode{"permissive mode": {}, "permissive egress": permissiveEgress} {
+	for name, mode := range map[string]mesh.NamespaceMode{"permissive mode": {}, "permissive egress": permissiveEgress} {
 		t.Run(name, func(t *testing.T) {
 			w := newHostWorld(t, "", Limits{DialTimeout: time.Hour}) // A wait for the name would never end.
 			w.SetMode(mode)

@@ -16,7 +16,6 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/hostnames"
 	"countersign.io/countersign/mesh/intention"
 )
@@ -228,7 +227,7 @@ func TestHostServerNameHasADeadline(t *testing.T) {
 
 func TestHostsOfAPermissivePod(t *testing.T) {
 	w := newHostWorld(t, "*.example.com:443", Limits{})
-	w.SetMode(egress.Mode{PermissiveEgress: true}) // The label changes nothing in a permissive namespace.
+	w.SetMode(mesh.NamespaceMode{PermissiveEgress: true}) // The label changes nothing in a permissive namespace.
 	w.point("192.0.2.1", "192.0.2.1")
 	client, server := w.callByName("a.example.com")
 	w.point("192.0.2.9", "192.0.2.1")

@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/internal/keys/fips/fipstest"
 	"countersign.io/countersign/internal/testing/tlstap"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/postquantum"
 )
 
 func echoAll(l net.Listener) {
@@ -91,7 +90,7 @@ func TestKeyExchangeWithAClassicalServer(t *testing.T) {
 }
 
 func TestKeyExchangeWithPostQuantumOff(t *testing.T) {
-	t.Setenv(postquantum.Variable, "false")
+	t.Setenv(mesh.PostQuantumVariable, "false")
 	wantKeyExchange(t, tls.X25519)
 }
 
@@ -101,27 +100,27 @@ func TestKeyExchangeIsClassicalIfEitherEndSaysSo(t *testing.T) {
 		want                tls.CurveID
 	}{{"false", "true", tls.X25519}, {"true", "false", tls.X25519}, {"true", "true", tls.X25519MLKEM768}} {
 		t.Run(c.caller+" to "+c.destination, func(t *testing.T) {
-			t.Setenv(postquantum.Variable, c.destination)
+			t.Setenv(mesh.PostQuantumVariable, c.destination)
 			w := newWorld(t)
 			go echoAll(w.program)
 			tap := tlstap.Start(t, w.address)
-			t.Setenv(postquantum.Variable, c.caller)
+			t.Setenv(mesh.PostQuantumVariable, c.caller)
 			wantHandshakes(t, w.callerOf(tap.Address, db, Limits{}), tap, tlstap.Handshake{Group: c.want})
 		})
 	}
 }
 
 func TestKeyExchangeStaysApprovedWithPostQuantumOff(t *testing.T) {
-	t.Setenv(postquantum.Variable, "false")
+	t.Setenv(mesh.PostQuantumVariable, "false")
 	if fipstest.Strict(t) {
 		wantKeyExchange(t, tls.CurveP256)
 	}
 }
 
 func TestKeyExchangeSettingIsChecked(t *testing.T) {
-	t.Setenv(postquantum.Variable, "off")
-	if _, err := New(Config{}); err == nil || !strings.Contains(err.Error(), postquantum.Variable) {
-		t.Errorf("got the error %v, want one that names %s", err, postquantum.Variable)
+	t.Setenv(mesh.PostQuantumVariable, "off")
+	if _, err := New(Config{}); err == nil || !strings.Contains(err.Error(), mesh.PostQuantumVariable) {
+		t.Errorf("got the error %v, want one that names %s", err, mesh.PostQuantumVariable)
 	}
 }
 

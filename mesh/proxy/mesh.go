@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/hostnames"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/mesh/intention"
@@ -88,7 +87,7 @@ type OutsideService struct {
 // SetMode sets both labels of the pod's namespace in one step, so that a namespace that gets both at once loses no
 // connection to the outside. Until the first call the proxy is strict and not ready. When SetMode returns, the
 // plaintext connections that the mode forbids are closed.
-func (p *Proxy) SetMode(m egress.Mode) {
+func (p *Proxy) SetMode(m mesh.NamespaceMode) {
 	p.change(func(s *state) {
 		s.hasMode, s.permissive, s.permissiveEgress = true, !m.Strict, m.Strict && m.PermissiveEgress
 	})

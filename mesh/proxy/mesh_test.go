@@ -15,7 +15,6 @@ import (
 	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/mesh/intention"
 )
@@ -378,4 +377,4 @@ func TestInboundIsNoRelay(t *testing.T) {
 	}
 }
 
-func (p *Proxy) SetStrict(strict bool) { p.SetMode(egress.Mode{Strict: strict}) }
+func (p *Proxy) SetStrict(strict bool) { p.SetMode(mesh.NamespaceMode{Strict: strict}) }

@@ -28,8 +28,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/hostnames"
-	"countersign.io/countersign/mesh/postquantum"
 )
 
 // Proxy serves the listeners of one identity.
@@ -87,7 +87,7 @@ func New(cfg Config) (*Proxy, error) {
 	}
 	p := &Proxy{cfg: cfg, conns: map[*conn]struct{}{}, open: map[bool]int{}, bySource: map[string]int{}}
 	var err error
-	if p.keyExchanges, err = postquantum.KeyExchanges(os.Getenv(postquantum.Variable)); err != nil {
+	if p.keyExchanges, err = mesh.KeyExchanges(os.Getenv(mesh.PostQuantumVariable)); err != nil {
 		return nil, err
 	}
 	if p.sockets, err = newSockets(); err != nil {

@@ -13,7 +13,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"
 )
 
@@ -41,7 +41,7 @@ const (
 	reasonLateHello    = "the mesh's handshake came after the program's greeting"
 	reasonNoAnswer     = "the directory gave no answer about the address"
 	reasonUnreachable  = "the directory refuses the address"
-	reasonOutside      = egress.ReasonNotListed
+	reasonOutside      = mesh.ReasonNotListed
 	reasonOutsideRules = "the rules about the destination are too many or unreadable"
 	reasonNotOutside   = "the destination is no longer outside the mesh"
 )

@@ -8,14 +8,14 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // ExaminePowers reports admin and downstream entries with looser selectors than a new entry may have. Those keep
 // working for their earlier workloads.
-func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
+func (s *Service) ExaminePowers(_ context.Context, x *checks.Report) {
 	configured := map[string]bool{}
 	for id := range s.cfg.AdminRoles {
 		configured[id.String()] = true
@@ -26,7 +26,7 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 			if !e.Powerful() && !configured[e.SPIFFEID] { // nearly all, so this must be cheap
 				if e.NamesProvider() && !e.Expired(x.Now) && s.checkGuardedEntry(e) != nil {
 					x.Put(finding.Finding{
-						Severity: checkup.Error,
+						Severity: checks.Error,
 						Subject:  place.Entry(e.ID),
 						Problem: "the entry cannot issue IDs that a guarded secret policy protects, because " +
 							s.openToOthers(e),
@@ -42,7 +42,7 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 			}
 			if e.NamesProvider() {
 				x.Put(finding.Finding{
-					Severity: checkup.Error,
+					Severity: checks.Error,
 					Subject:  place.Entry(e.ID),
 					Problem:  "this admin entry issues no SVIDs, because " + why,
 					Remedy: "delete the entry, or narrow it: `countersign entry update " + shellword.Quote(e.ID) +
@@ -51,7 +51,7 @@ func (s *Service) ExaminePowers(_ context.Context, x *checkup.Report) {
 				continue
 			}
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Entry(e.ID),
 				Problem: fmt.Sprintf("the entry issues %s, which has admin or downstream privileges. "+
 					"It works only for Kubernetes clusters and agents that were registered before the upgrade, "+

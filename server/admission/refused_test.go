@@ -8,7 +8,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -52,7 +52,7 @@ func (c podCall) Recv() (*nodev1.AttestRequest, error) {
 func TestOnlyVerifiedCallersReachTheCheck(t *testing.T) {
 	m := newest.Member(t)
 	s := New(Config{Self: m.Self, State: m.State, Ready: m.Ready, Issuer: namedTokens{}})
-	for token, want := range map[string]string{"agent": checkup.Warning, "web": checkup.Notice, "forged": ""} {
+	for token, want := range map[string]string{"agent": checks.Warning, "web": checks.Notice, "forged": ""} {
 		tracker := refused.New(refused.Config{
 			State: m.State, HomeCluster: "main", HomeAccounts: []string{"ns/agent", "ns/forged"}, Uptime: m.Uptime,
 		})
@@ -63,7 +63,7 @@ func TestOnlyVerifiedCallersReachTheCheck(t *testing.T) {
 				t.Fatal("the pod was admitted, want a refusal because its cluster is not registered")
 			}
 		}
-		var x checkup.Report
+		var x checks.Report
 		tracker.Examine(t.Context(), &x)
 		got := ""
 		for _, f := range x.Findings {
@@ -100,9 +100,9 @@ func TestFailingRenewalsReachTheCheck(t *testing.T) {
 				t.Fatalf("%s: the SVID was renewed, want an error", name)
 			}
 		}
-		var x checkup.Report
+		var x checks.Report
 		tracker.Examine(t.Context(), &x)
-		if len(x.Findings) != c.warnings || (c.warnings > 0 && x.Findings[0].Severity != checkup.Warning) {
+		if len(x.Findings) != c.warnings || (c.warnings > 0 && x.Findings[0].Severity != checks.Warning) {
 			t.Errorf("%s: found %v, want %d warnings", name, x.Findings, c.warnings)
 		}
 	}

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/holders"
 )
@@ -41,7 +41,7 @@ func (s *Service) nearsEnd(c *x509.Certificate, now time.Time) bool {
 	life := c.NotAfter.Sub(c.NotBefore)
 	notice := life / 3
 	if s.belowCluster() {
-		notice = time.Duration(checkup.LifeWarn * float64(life))
+		notice = time.Duration(checks.LifeWarn * float64(life))
 	}
 	return c.NotAfter.Sub(now) < min(notice, mostNotice)
 }

@@ -19,7 +19,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
@@ -122,9 +122,9 @@ func TestCertificateAboveNearsItsEnd(t *testing.T) {
 		!strings.Contains(s, "countersign bundle rotate") {
 		t.Errorf("it says %q", s)
 	}
-	x := &checkup.Report{Now: r.Now}
+	x := &checks.Report{Now: r.Now}
 	r.srv.ExamineAuthorities(t.Context(), x)
-	if f := x.Findings; len(f) != 1 || f[0].Severity != checkup.Warning || !strings.Contains(f[0].What, "the middle") {
+	if f := x.Findings; len(f) != 1 || f[0].Severity != checks.Warning || !strings.Contains(f[0].What, "the middle") {
 		t.Errorf("check finds %v", f)
 	}
 	if up.Signed > 3 { // the first, and at half of each one's life
@@ -150,7 +150,7 @@ func TestGivenUpRootEnds(t *testing.T) {
 	settle()
 	old, oldRoot := r.Active(x509Kind), up.Root.Raw
 	finds := func() []*adminv1.Finding {
-		x := &checkup.Report{Now: r.Now}
+		x := &checks.Report{Now: r.Now}
 		r.srv.examineGivenUpRoots(x)
 		return x.Findings
 	}
@@ -167,7 +167,7 @@ func TestGivenUpRootEnds(t *testing.T) {
 		t.Fatal("the old authority still signs")
 	}
 	f := finds()
-	if len(f) != 1 || f[0].Severity != checkup.Notice ||
+	if len(f) != 1 || f[0].Severity != checks.Notice ||
 		!strings.Contains(f[0].What, old.NotAfter.UTC().Format(time.RFC3339)) ||
 		!strings.Contains(f[0].Todo, "countersign bundle revoke "+old.ID) {
 		t.Errorf("check finds %v", f)

@@ -8,9 +8,9 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 )
 
@@ -51,7 +51,7 @@ func (g gate) of(r *identity.Rotation) gate {
 
 // examineInstalledRoots announces a new root to operators of ACME hosts, whose visitors often have one installed by
 // hand. Cross-certificates keep those working only until the old root expires.
-func (s *Service) examineInstalledRoots(x *checkup.Report) {
+func (s *Service) examineInstalledRoots(x *checks.Report) {
 	if !slices.ContainsFunc(s.cfg.State.ACMEAccounts(),
 		func(a identity.ACMEAccount) bool { return len(a.Clients) > 0 }) {
 		return
@@ -73,7 +73,7 @@ func (s *Service) examineInstalledRoots(x *checkup.Report) {
 		switch {
 		case a.State == identity.AuthorityActive && s.schedules(a.Kind):
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  where,
 				Problem: fmt.Sprintf("a scheduled rotation replaces this root at %s. %s%s",
 					due.UTC().Format(time.RFC3339), who, ends),
@@ -81,7 +81,7 @@ func (s *Service) examineInstalledRoots(x *checkup.Report) {
 			})
 		case !a.RetiredAt.IsZero() && !x.Now.Before(due):
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  where,
 				Problem:  "this root was replaced. " + who + ends,
 				Remedy:   todo,

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -102,7 +102,7 @@ func TestCheckAnnouncesANewRootToACMEHosts(t *testing.T) {
 				r.toRevokeQuietly()
 			}
 			age := time.Duration(c.age * float64(root.NotAfter.Sub(root.NotBefore)))
-			x := checkup.Report{Now: root.NotBefore.Add(age)}
+			x := checks.Report{Now: root.NotBefore.Add(age)}
 			r.srv.ExamineRotations(t.Context(), &x)
 			var got string
 			for _, f := range x.Findings {

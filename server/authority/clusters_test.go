@@ -7,7 +7,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/servertest"
 )
@@ -32,7 +32,7 @@ func (s *site) wantHolder(kind identity.AuthorityKind, who holders.Kind, state h
 			gotState = h.State
 		}
 	}
-	x := &checkup.Report{Now: s.Now}
+	x := &checks.Report{Now: s.Now}
 	s.srv.ExamineRotations(s.T.Context(), x)
 	for _, f := range x.Findings {
 		if strings.HasPrefix(f.Where, string(who)) {
@@ -88,7 +88,7 @@ func TestJWTTaintNamesTheUpstreamCluster(t *testing.T) {
 	s.taintNow(jwt)
 	s.wantHolder(jwt, holders.Upstream, holders.NotYet, "")
 	s.loop.receive(nil, errLost)
-	s.wantHolder(jwt, holders.Upstream, holders.CannotKnow, checkup.Warning)
+	s.wantHolder(jwt, holders.Upstream, holders.CannotKnow, checks.Warning)
 	s.publish()
 	s.wantHolder(jwt, holders.Upstream, holders.HasIt, "")
 }
@@ -99,9 +99,9 @@ func TestX509TaintNamesTheUpstreamCluster(t *testing.T) {
 	s.taintNow(x509Kind)
 	s.wantHolder(x509Kind, holders.Upstream, "", "") // so far the upstream is a company's CA
 	s.publish()
-	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checkup.Warning)
+	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checks.Warning)
 	s.Now = s.Now.Add(strandedWarning)
-	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checkup.Notice)
+	s.wantHolder(x509Kind, holders.Upstream, holders.NotYet, checks.Notice)
 	s.up.Rotate(t)
 	s.publish()
 	s.taintNow(x509Kind)
@@ -120,12 +120,12 @@ func TestDownstreamClusterHasATaintOnlyWithoutItsRoot(t *testing.T) {
 	first := s.Active(x509Kind).ID
 	s.taintNow(x509Kind)
 	report()
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
 	s.up.Rotate(t)
 	s.loop.receive(&identity.Above{Foreign: identity.Foreign{X509: [][]byte{s.up.Root.Raw}}}, nil)
 	s.taintNow(x509Kind)
 	report(first)
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
 	report()
 	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
 }
@@ -173,7 +173,7 @@ func TestSiteFollowsARestoredUpstream(t *testing.T) {
 				}
 			}
 			findings := func() int {
-				x := &checkup.Report{Now: s.Now}
+				x := &checks.Report{Now: s.Now}
 				s.srv.examineLostRoot(x)
 				return len(x.Findings)
 			}
@@ -266,11 +266,11 @@ func TestReplacedRootCountsUntilItLeavesTheBundles(t *testing.T) {
 	s.companyReports(s.up.Root.Raw)
 	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
 	report()
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
 	s.wantWarning("while the bundle has the old root", "taint --now "+second.ID)
 	s.State.Must(s.srv.revoke(t.Context(), &second))
 	report(second.ID)
-	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checkup.Warning)
+	s.wantHolder(x509Kind, holders.Downstream, holders.NotYet, checks.Warning)
 	report()
 	s.wantHolder(x509Kind, holders.Downstream, holders.HasIt, "")
 }

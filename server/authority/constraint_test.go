@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -66,7 +66,7 @@ func TestNameConstraintGoesOnce(t *testing.T) {
 				t.Errorf("%d authorities were signed, want %d; it signs by another: %t, constrained: %t",
 					n, row.signed, active.ID != first.ID, w.srv.constrained(active))
 			}
-			x := &checkup.Report{}
+			x := &checks.Report{}
 			w.srv.ExamineConstraint(t.Context(), x)
 			if f := x.Findings; len(f) != 1 || !strings.HasPrefix(f[0].Severity+": "+f[0].What, row.check) {
 				t.Errorf("check says %v, want %s", f, row.check)
@@ -95,14 +95,14 @@ func TestUpstreamIgnoresTheConstraint(t *testing.T) {
 			for _, row := range []struct {
 				constrains bool
 				severity   string
-			}{{false, checkup.Error}, {true, checkup.Notice}} {
+			}{{false, checks.Error}, {true, checks.Notice}} {
 				before := w.x509By(identity.AuthorityActive).ID
 				u.Set(func() { u.Constrains = row.constrains })
 				w.pass(u.TTL/2 + time.Hour)
 				servertest.Eventually(t, "the renewed authority signs", func() bool {
 					return w.x509By(identity.AuthorityActive).ID != before
 				})
-				x := &checkup.Report{}
+				x := &checks.Report{}
 				w.srv.ExamineConstraint(t.Context(), x)
 				if f := x.Findings; len(f) != 1 || f[0].Severity != row.severity {
 					t.Errorf("check says %v, want one finding of severity %s", f, row.severity)

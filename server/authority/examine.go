@@ -14,10 +14,10 @@ import (
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/rootban"
@@ -26,7 +26,7 @@ import (
 const (
 	// lifeError is the remaining fraction of an authority's lifetime below which the check reports an error.
 	lifeError = 0.04
-	// lifeUpstream replaces checkup.LifeWarn under an upstream, which should have renewed the authority at half-life.
+	// lifeUpstream replaces checks.LifeWarn under an upstream, which should have renewed the authority at half-life.
 	lifeUpstream = 0.33
 	// lastHours is the period before an authority's expiry in which it shortens the SVIDs that it signs.
 	lastHours = identity.MaxX509TTL
@@ -35,7 +35,7 @@ const (
 )
 
 // ExamineConstraint explains the consequences of having or lacking a name constraint. See constraint.go.
-func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineConstraint(_ context.Context, x *checks.Report) {
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if !ok {
 		return
@@ -44,7 +44,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 	switch constrained := s.constrained(active); {
 	case s.lacksConstraint(active):
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  where,
 			Problem: "ca.name_constraint is on, but the upstream CA signed this authority without the constraint. " +
 				"The authority can therefore sign SVIDs for other trust domains that share the root",
@@ -53,7 +53,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 		})
 	case s.cfg.Keys.NameConstraint:
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: "ca.name_constraint is on, so libraries that do not support URI name constraints reject every " +
 				"SVID. These include rustls and Python's cryptography",
@@ -62,7 +62,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 		})
 	case constrained && s.cfg.Rotating.Manual:
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem: "this authority has a name constraint, so rustls, Python's cryptography and some other " +
 				"libraries reject every SVID",
@@ -71,7 +71,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 		})
 	case constrained:
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: "this authority has a name constraint, so rustls, Python's cryptography and some other " +
 				"libraries reject every SVID",
@@ -80,7 +80,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 		})
 	case len(active.Roots) > 0:
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: "this authority was signed by your upstream CA without a name constraint. Another trust domain " +
 				"that shares the root could sign SVIDs for this trust domain",
@@ -92,7 +92,7 @@ func (s *Service) ExamineConstraint(_ context.Context, x *checkup.Report) {
 
 // ExamineRoots checks when the upstream's roots in the bundle expire. ExamineAuthorities covers the cluster's own
 // roots.
-func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineRoots(_ context.Context, x *checks.Report) {
 	own, signing := [][]byte{}, []byte(nil)
 	for _, a := range s.cfg.State.Authorities() {
 		switch {
@@ -108,12 +108,12 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 		if err != nil || contains(own, der) {
 			continue
 		}
-		switch what, ended := checkup.Ending(c, x.Now); {
+		switch what, ended := checks.Ending(c, x.Now); {
 		case what == "":
 		case bytes.Equal(der, signing):
-			severity := checkup.Warning
+			severity := checks.Warning
 			if ended {
-				severity = checkup.Error
+				severity = checks.Error
 			}
 			x.Put(finding.Finding{
 				Severity: severity,
@@ -123,7 +123,7 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 			})
 		case ended:
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General("trust bundle"),
 				Problem:  "the root " + what + ". Some programs reject a bundle that contains an expired root",
 				Remedy:   "remove the expired root from the upstream's roots (ca.upstream.disk.roots_file)",
@@ -134,13 +134,13 @@ func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
 }
 
 // reportedAsRoot reports whether ExamineRoots already reports the certificate.
-func (s *Service) reportedAsRoot(x *checkup.Report, a *identity.Authority, c *x509.Certificate) bool {
-	what, _ := checkup.Ending(c, x.Now)
+func (s *Service) reportedAsRoot(x *checks.Report, a *identity.Authority, c *x509.Certificate) bool {
+	what, _ := checks.Ending(c, x.Now)
 	return what != "" && bytes.Equal(c.Raw, a.Roots[0])
 }
 
 // examineGivenUpRoots reports withdrawn roots that stay in the bundle because of retired authorities.
-func (s *Service) examineGivenUpRoots(x *checkup.Report) {
+func (s *Service) examineGivenUpRoots(x *checks.Report) {
 	current := s.upstreamBundle().X509
 	for _, a := range onGivenUp(s.cfg.State.Authorities(), current, x.Now) {
 		if rootcert.In(a.Roots[0], current...) {
@@ -151,7 +151,7 @@ func (s *Service) examineGivenUpRoots(x *checkup.Report) {
 			name = fmt.Sprintf("this authority's root %q", c.Subject.String())
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Authority(identity.AuthorityX509, a.ID),
 			Problem: name + " was withdrawn by the upstream, but stays trusted until no valid SVID depends on it, " +
 				"at the latest until " + a.NotAfter.UTC().Format(time.RFC3339),
@@ -163,7 +163,7 @@ func (s *Service) examineGivenUpRoots(x *checkup.Report) {
 
 // ExamineAuthorities checks that each kind has an active authority, when those expire, and how their keys are
 // protected.
-func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineAuthorities(_ context.Context, x *checks.Report) {
 	active := map[identity.AuthorityKind]bool{}
 	for _, a := range s.cfg.State.Authorities() {
 		if a.State == identity.AuthorityRevoked { // its key is gone, and the record stays for information
@@ -174,9 +174,9 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 			active[a.Kind] = true
 			s.examineKeyPlace(x, where, &a)
 			if c := firstAbove(&a); s.nearsEnd(c, x.Now) && !s.reportedAsRoot(x, &a, c) {
-				severity, left := checkup.Warning, c.NotAfter.Sub(x.Now)
+				severity, left := checks.Warning, c.NotAfter.Sub(x.Now)
 				if left < lastHours {
-					severity = checkup.Error
+					severity = checks.Error
 				}
 				x.Put(finding.Finding{
 					Severity: severity,
@@ -192,14 +192,14 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				todo = "the upstream CA (" + a.Upstream + ") should have renewed the authority by now. To see " +
 					"whether the upstream is reachable, run this on the leader: `countersign status`"
 			}
-			warn := checkup.LifeWarn
+			warn := checks.LifeWarn
 			if a.Upstream != "" {
 				warn = lifeUpstream
 			}
 			switch part := float64(left) / float64(max(life, 1)); {
 			case left <= 0:
 				x.Put(finding.Finding{
-					Severity: checkup.Error,
+					Severity: checks.Error,
 					Subject:  where,
 					Problem: "this authority expired at " + a.NotAfter.UTC().Format(time.RFC3339) +
 						", so it cannot issue SVIDs",
@@ -208,7 +208,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				})
 			case part < lifeError || left < lastHours && life > 4*lastHours:
 				x.Put(finding.Finding{
-					Severity: checkup.Error,
+					Severity: checks.Error,
 					Subject:  where,
 					Problem: "this authority expires in " + prose.Duration(left) + ", and none of its SVIDs is " +
 						"valid after that",
@@ -217,7 +217,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 				})
 			case part < warn:
 				x.Put(finding.Finding{
-					Severity: checkup.Warning,
+					Severity: checks.Warning,
 					Subject:  where,
 					Problem:  "this authority expires in " + prose.Duration(left),
 					Remedy:   todo,
@@ -231,7 +231,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		}
 		if len(a.SealedKey) == 0 && a.KeyURI == "" {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  where,
 				Problem:  "this authority has no stored key and no key URI, so it cannot sign",
 				Remedy: "report this as a bug. To replace the authority, run: `countersign bundle rotate --kind " +
@@ -241,7 +241,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 		if len(a.SealedKey) > 0 && s.cfg.Keys.SealTerm != nil {
 			if _, ok := s.cfg.Keys.SealTerm(a.SealedKey); !ok {
 				x.Put(finding.Finding{
-					Severity: checkup.Error,
+					Severity: checks.Error,
 					Subject:  where,
 					Problem: "this authority's private key is not encrypted in a format that this version knows, so " +
 						"the key may have been exposed",
@@ -253,7 +253,7 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 	for _, k := range []identity.AuthorityKind{identity.AuthorityX509, identity.AuthorityJWT} {
 		if !active[k] {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Cluster(),
 				Problem:  "there is no active " + string(k) + " authority",
 				Remedy:   "see the leader's log",
@@ -263,12 +263,12 @@ func (s *Service) ExamineAuthorities(_ context.Context, x *checkup.Report) {
 }
 
 // examineLeftOverTaint reports a tainted authority that the current rotation does not revoke.
-func (s *Service) examineLeftOverTaint(x *checkup.Report, where place.Place, a *identity.Authority) {
+func (s *Service) examineLeftOverTaint(x *checks.Report, where place.Place, a *identity.Authority) {
 	which := "--kind " + string(a.Kind) + " -- " + a.ID
 	sameUpstream := s.cfg.Upstream != nil && a.Upstream == s.cfg.Upstream.String()
 	if sameUpstream && s.hasLostRoot(a) { // see endOfRetired
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: "this authority's SVIDs are being replaced, because the upstream cluster no longer trusts its " +
 				"root",
@@ -281,7 +281,7 @@ func (s *Service) examineLeftOverTaint(x *checkup.Report, where place.Place, a *
 		return
 	}
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  where,
 		Problem:  "this authority is tainted but still trusted, and no rotation will revoke it",
 		Remedy:   "once the authority's SVIDs are replaced, run: `countersign bundle revoke " + which + "`",
@@ -298,7 +298,7 @@ func (s *Service) belowRoutineKey(a *identity.Authority) bool {
 
 // ExamineRotations reports rotations that will not proceed without an operator, and those for which one must install a
 // root.
-func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 	if !s.rotates() {
 		return
 	}
@@ -322,7 +322,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 		where, age := place.General(string(kind)+" rotation"), x.Now.Sub(clock.Later(r.PhaseAt, r.NotBefore))
 		if problem := s.rotations.problemOf(kind); problem != "" {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  where,
 				Problem:  "the rotation is stuck: " + problem,
 				Remedy:   "fix the cause of this error. The rotation then continues automatically",
@@ -357,7 +357,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 			names += fmt.Sprintf(" and %d more", more)
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem: fmt.Sprintf("the rotation has been in phase %s for %s, and is waiting for %s",
 				w.Phase, prose.Duration(age), names),
@@ -370,16 +370,16 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checkup.Report) {
 
 // ExamineRevocations reports the authorities that agents refuse, and that a restore of the newest backup would bring
 // back.
-func (s *Service) ExamineRevocations(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineRevocations(_ context.Context, x *checks.Report) {
 	for _, a := range s.cfg.State.Authorities() {
 		what := "no member reports a backup since this authority was tainted and revoked. Restoring an older backup " +
 			"would bring its key back"
-		severity := checkup.Warning
+		severity := checks.Warning
 		if !distrust.Compromised(a) {
 			if a.State != identity.AuthorityRevoked || len(a.Roots) == 0 {
 				continue
 			}
-			severity, what = checkup.Notice, "no member reports a backup since this authority was revoked. If you "+
+			severity, what = checks.Notice, "no member reports a backup since this authority was revoked. If you "+
 				"restored an older backup, agents would reject the members until you rotate again"
 		}
 		saved := false
@@ -400,7 +400,7 @@ func (s *Service) ExamineRevocations(_ context.Context, x *checkup.Report) {
 }
 
 // examineKeyPlace finds an active authority whose key is still sealed, although the settings name a KMS or HSM.
-func (s *Service) examineKeyPlace(x *checkup.Report, where place.Place, a *identity.Authority) {
+func (s *Service) examineKeyPlace(x *checks.Report, where place.Place, a *identity.Authority) {
 	if a.Kind != identity.AuthorityX509 || s.cfg.Keys.X509Key == nil || a.KeyURI != "" {
 		return
 	}
@@ -408,7 +408,7 @@ func (s *Service) examineKeyPlace(x *checkup.Report, where place.Place, a *ident
 		return
 	}
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  where,
 		Problem: "ca.key is set, but this authority's key is still stored in the members' data. Scheduled rotation " +
 			"is off while ca.key is set, so the key will not be replaced automatically",

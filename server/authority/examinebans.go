@@ -6,9 +6,9 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -34,14 +34,14 @@ func (s *Service) stillTrusted(next *identity.Authority) (all []holders.Status) 
 }
 
 // examineBans reports the keys that are trusted despite a theft, and those that are needed despite a ban.
-func (s *Service) examineBans(x *checkup.Report) {
+func (s *Service) examineBans(x *checks.Report) {
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if !ok {
 		return
 	}
 	if pin := s.bannedIn(active); pin != "" { // an earlier release has activated it
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Authority(active.Kind, active.ID),
 			Problem: "this authority's chain contains the key of a banned root (CA pin " + pin +
 				"). The authority cannot be renewed with that chain, and proxies may reject its SVIDs",
@@ -51,7 +51,7 @@ func (s *Service) examineBans(x *checkup.Report) {
 	} else {
 		for _, h := range s.stillTrusted(active) {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Authority(active.Kind, h.Name),
 				Problem:  h.Why,
 				Remedy:   h.Todo,
@@ -66,11 +66,11 @@ func (s *Service) examineBans(x *checkup.Report) {
 			continue
 		}
 		for _, root := range f.Bundle.X509 {
-			severity, effect := checkup.Error, "reject"
+			severity, effect := checks.Error, "reject"
 			switch {
 			case rootcert.KeyIn(root, rejected...):
 			case slices.Contains(banned, pinOf(root)): // proxies remember a root for longer than the authorities show
-				severity, effect = checkup.Warning, "may reject"
+				severity, effect = checks.Warning, "may reject"
 			default:
 				continue
 			}

@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/api/x509pop"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/census"
@@ -164,7 +164,7 @@ func (s *Gates) bundleGate(c census.Result, sequence uint64, root holders.KeptRo
 		return ""
 	}
 	g.agents = s.cfg.Holders.Agents()
-	superseded := x509pop.Superseded(g.agents)
+	superseded := node.Superseded(g.agents)
 	for _, rec := range g.agents {
 		p, known := c.Parties[rec.ID]
 		switch {

@@ -11,9 +11,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/nodenames"
@@ -191,14 +191,14 @@ func countAgents(all []holders.Status, named int) (out []holders.Status) {
 }
 
 // examinePins names the pin that ends when the prepared root signs, which a scheduled rotation tells nobody else.
-func (s *Service) examinePins(x *checkup.Report) {
+func (s *Service) examinePins(x *checks.Report) {
 	active, signs := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if _, prepared := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityPrepared); !signs || !prepared {
 		return
 	}
 	for _, h := range s.cfg.Gates.cfg.Holders.ChainLimits(active, x.Now) {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  placeOfHolder(h.Holder),
 			Problem:  "a new root is prepared, and " + h.Why,
 			Remedy:   h.Todo,
@@ -207,7 +207,7 @@ func (s *Service) examinePins(x *checkup.Report) {
 }
 
 // examineHolders names those who may still trust a tainted authority, and will not follow without an operator.
-func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
+func (s *Service) examineHolders(ctx context.Context, x *checks.Report) {
 	const namedAgents, censuses = 3, 4
 	tainted := slices.DeleteFunc(slices.Clone(s.cfg.State.Authorities()), func(a identity.Authority) bool {
 		return a.TaintedAt.IsZero() || !x.Now.Before(a.NotAfter)
@@ -227,9 +227,9 @@ func (s *Service) examineHolders(ctx context.Context, x *checkup.Report) {
 				continue
 			}
 			reported[h.Holder] = true
-			severity := checkup.Notice
+			severity := checks.Notice
 			if (recent && !h.Presumed) || (h.State == holders.NotYet && !h.KeepsRoot) {
-				severity = checkup.Warning
+				severity = checks.Warning
 			}
 			progress := "the members cannot confirm that it was replaced here"
 			if h.State == holders.NotYet {

@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -70,8 +70,8 @@ func TestCheckNamesStrandedHolders(t *testing.T) {
 			r.leadAfter(d)
 		}
 		r.at(x509Kind, identity.RotationDone)
-		for after, severity := range map[time.Duration]string{0: checkup.Warning, 25 * time.Hour: checkup.Notice} {
-			x := &checkup.Report{Now: r.Now.Add(after)}
+		for after, severity := range map[time.Duration]string{0: checks.Warning, 25 * time.Hour: checks.Notice} {
+			x := &checks.Report{Now: r.Now.Add(after)}
 			r.srv.ExamineRotations(t.Context(), x)
 			var got, want string
 			for _, f := range x.Findings {
@@ -121,7 +121,7 @@ func TestCheckBlamesOnlyHoldersFromBeforeTheTaint(t *testing.T) {
 		r.State.Must(r.State.RevokeAuthority(t.Context(), r.Now, x509Kind, old.ID))
 		addHolders("after")
 
-		x := &checkup.Report{Now: r.Now}
+		x := &checks.Report{Now: r.Now}
 		r.srv.examineHolders(t.Context(), x)
 		var found []string
 		for _, f := range x.Findings {
@@ -135,7 +135,7 @@ func TestCheckBlamesOnlyHoldersFromBeforeTheTaint(t *testing.T) {
 }
 
 func TestRestartKeepsTheWarningAboutReadersAfterATheft(t *testing.T) {
-	for theft, want := range map[bool]string{true: checkup.Warning, false: checkup.Notice} {
+	for theft, want := range map[bool]string{true: checks.Warning, false: checks.Notice} {
 		s, _ := newCompany(t)
 		old := s.Active(x509Kind).ID
 		s.switchRoot()
@@ -184,7 +184,7 @@ func TestEndingPinIsNamed(t *testing.T) {
 		return len(node.PinnedRoots(shown, pin, r.Now)) > 0
 	}
 	noticed := func() (where string) {
-		x := &checkup.Report{Now: r.Now}
+		x := &checks.Report{Now: r.Now}
 		r.srv.examinePins(x)
 		for _, f := range x.Findings {
 			where += strings.TrimPrefix(f.Where, string(holders.OldPin)+" ")

@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -28,7 +28,7 @@ func (s *site) rotateHurriedly() {
 // wantFinding checks the severity of the rotation check's finding with these words; empty: there must be none.
 func (s *site) wantFinding(words, severity string) {
 	s.T.Helper()
-	x, got := &checkup.Report{Now: s.Now}, ""
+	x, got := &checks.Report{Now: s.Now}, ""
 	s.srv.ExamineRotations(s.T.Context(), x)
 	for _, f := range x.Findings {
 		if strings.Contains(f.What, words) {
@@ -88,7 +88,7 @@ func TestHurriedTaintBansNoRoot(t *testing.T) {
 			}
 
 			s.federate(old.Root.Raw)
-			s.wantFinding("proxies reject", map[bool]string{false: checkup.Error}[c.returns])
+			s.wantFinding("proxies reject", map[bool]string{false: checks.Error}[c.returns])
 			s.wantReturn(old, c.returns)
 		})
 	}
@@ -126,7 +126,7 @@ func TestEmergencyClearsHurriedForGood(t *testing.T) {
 }
 
 func TestCrossSignedRootGetsNoNewBan(t *testing.T) {
-	for theft, severity := range map[bool]string{false: "", true: checkup.Warning} {
+	for theft, severity := range map[bool]string{false: "", true: checks.Warning} {
 		s, company := newCompany(t)
 		s.crossSign(company)
 		s.begin(x509Kind, func(r *identity.Rotation) {
@@ -176,7 +176,7 @@ func TestBanDoesNotYieldToForce(t *testing.T) {
 			t.Errorf("dry run = %t: got the error %v, want a failed precondition", req.DryRun, err)
 		}
 	}
-	s.wantFinding("key of a banned root", checkup.Error)
+	s.wantFinding("key of a banned root", checks.Error)
 	s.run(time.Second)
 	if a := s.x509By(identity.AuthorityPrepared); a != nil {
 		t.Errorf("authority %s is still prepared, want it dropped", a.ID)

@@ -3,9 +3,9 @@ package authority
 import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // An upstream cluster loses the root above this cluster's authority if it is restored to before a rotation, or if it
@@ -33,7 +33,7 @@ func (s *Service) hasLostRoot(a *identity.Authority) bool {
 }
 
 // examineLostRoot reports that the upstream cluster rejects what this cluster signs.
-func (s *Service) examineLostRoot(x *checkup.Report) {
+func (s *Service) examineLostRoot(x *checks.Report) {
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if !ok || !s.hasLostRoot(active) {
 		return
@@ -43,7 +43,7 @@ func (s *Service) examineLostRoot(x *checkup.Report) {
 		todo = "the leader is replacing the authority. To see what it is waiting for, run: `countersign bundle status`"
 	}
 	x.Put(finding.Finding{
-		Severity: checkup.Error,
+		Severity: checks.Error,
 		Subject:  place.Authority(identity.AuthorityX509, active.ID),
 		Problem: "the upstream cluster does not trust this authority's root, so its workloads reject this cluster's " +
 			"SVIDs. The upstream cluster may have been restored from a backup",

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/roottest"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -90,7 +90,7 @@ func TestExtendedRootIsRenewedButNotLost(t *testing.T) {
 		if r := s.srv.replacement(old, &active); r.Tainted != lost || r.RootStays == lost {
 			t.Errorf("Tainted = %t and RootStays = %t, want %t and %t", r.Tainted, r.RootStays, lost, !lost)
 		}
-		x := &checkup.Report{Now: s.Now}
+		x := &checks.Report{Now: s.Now}
 		s.srv.examineGivenUpRoots(x)
 		if reported := len(x.Findings) > 0; reported != lost {
 			t.Errorf("lost = %t: got the findings %v, want one only for a lost root", lost, x.Findings)
@@ -108,7 +108,7 @@ func TestCheckSaysWhoRevokesALeftOverAuthority(t *testing.T) {
 			s.says(agent, used(first.ID, 1, time.Time{}))
 			s.run(time.Second)
 		}
-		x := &checkup.Report{Now: s.Now}
+		x := &checks.Report{Now: s.Now}
 		s.srv.ExamineAuthorities(t.Context(), x)
 		var got []string
 		for _, f := range x.Findings {
@@ -123,9 +123,9 @@ func TestCheckSaysWhoRevokesALeftOverAuthority(t *testing.T) {
 	s.up.Rotate(t)
 	follow() // its rotation revokes it
 	s.up.Rotate(t)
-	follow(checkup.Notice) // the leader does
+	follow(checks.Notice) // the leader does
 	s.up.Root, s.up.Key = s.root, key
-	follow(checkup.Warning) // its root is back, so an operator must
+	follow(checks.Warning) // its root is back, so an operator must
 }
 
 func TestNewLeaderAcceptsARestoredRootUnlessItWasStolen(t *testing.T) {

@@ -13,9 +13,9 @@ import (
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authority/internal/chaintrial"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // This file keeps a prepared authority from signing while its chain would break something that works today.
@@ -94,7 +94,7 @@ func (s *Service) heldRenewal(ctx context.Context) *adminv1.AuthorityResponse {
 }
 
 // examineChains reports what the prepared authority's chain would break, and what the active one's has broken.
-func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
+func (s *Service) examineChains(ctx context.Context, x *checks.Report) {
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if !ok {
 		return
@@ -103,7 +103,7 @@ func (s *Service) examineChains(ctx context.Context, x *checkup.Report) {
 		broken, err := s.trial.Try(ctx, old, next)
 		if err != nil {
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.Authority(next.Kind, next.ID),
 				Problem:  "under this authority's chain, " + err.Error(),
 				Remedy:   "fix any other findings, and run this check again",
@@ -161,7 +161,7 @@ func (s *Service) holdFinding(active, fresh *identity.Authority, b chaintrial.Br
 		discard, force = "countersign bundle rollback", "countersign bundle change --ignore "+newChain
 	}
 	return finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Authority(fresh.Kind, fresh.ID),
 		Problem: fmt.Sprintf("under this prepared authority's chain, %s. This delays the activation until %s "+
 			"at the latest", b, scheduledActivation(active).UTC().Format(time.RFC3339)),
@@ -172,9 +172,9 @@ func (s *Service) holdFinding(active, fresh *identity.Authority, b chaintrial.Br
 
 // chainFinding describes a failure that delays nothing.
 func chainFinding(a *identity.Authority, whose string, b chaintrial.Breakage) finding.Finding {
-	severity := checkup.Warning
+	severity := checks.Warning
 	if b.Minor() {
-		severity = checkup.Notice
+		severity = checks.Notice
 	}
 	return finding.Finding{
 		Severity: severity,

@@ -12,7 +12,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -77,10 +77,10 @@ func TestNewChainWaitsUntilFiveSixths(t *testing.T) {
 		}
 		s.wantMoveAfter(scheduledActivation(s.x509By(identity.AuthorityActive)).Sub(s.Now)-time.Minute, false)
 		s.wantHeld("web.other.example")
-		s.wantFinding("prepared authority's chain, entry web", checkup.Warning)
+		s.wantFinding("prepared authority's chain, entry web", checks.Warning)
 
 		s.wantMoveAfter(time.Minute, true)
-		s.wantFinding("this authority's chain, entry web", checkup.Warning)
+		s.wantFinding("this authority's chain, entry web", checks.Warning)
 		s.State.Must(s.State.DeleteEntry(t.Context(), "web"))
 		s.wantFinding("entry web", "")
 	}
@@ -149,7 +149,7 @@ func TestMoveBelowAPartnersRootIsHeld(t *testing.T) {
 	s.wantHeld("partner.org")
 
 	s.State.Must(s.srv.activate(t.Context(), s.x509By(identity.AuthorityPrepared), false))
-	s.wantFinding("partner.org rejects our bundle", checkup.Warning)
+	s.wantFinding("partner.org rejects our bundle", checks.Warning)
 	s.replaceRoot() // leaving the shared root is the cure
 	s.wantMoveAfter(time.Hour, true)
 }
@@ -212,10 +212,10 @@ func TestUnsupportedConstraintIsOnlyANotice(t *testing.T) {
 	s.renewBelow(x509.Certificate{PermittedURIDomains: []string{".org"}})
 	fresh := s.x509By(identity.AuthorityPrepared)
 	waitsFor(t, s.srv.chainGate(t.Context(), fresh, &identity.Rotation{}))
-	s.wantFinding("prepared authority's chain, every X.509-SVID is rejected by rustls", checkup.Notice)
+	s.wantFinding("prepared authority's chain, every X.509-SVID is rejected by rustls", checks.Notice)
 
 	s.State.Must(s.srv.activate(t.Context(), fresh, false))
-	s.wantFinding("this authority's chain, every X.509-SVID is rejected by rustls", checkup.Notice)
+	s.wantFinding("this authority's chain, every X.509-SVID is rejected by rustls", checks.Notice)
 	s.srv.cfg.Keys.NameConstraint = true
 	s.wantFinding("authority's chain", "")
 }

@@ -5,12 +5,12 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // findings returns the texts of this package's findings of one severity.
 func (r *rotor) findings(severity string) (text string) {
-	x := &checkup.Report{Now: r.Now}
+	x := &checks.Report{Now: r.Now}
 	r.srv.ExamineAuthorities(r.T.Context(), x)
 	r.srv.ExamineRoots(r.T.Context(), x)
 	r.srv.ExamineRotations(r.T.Context(), x)
@@ -25,7 +25,7 @@ func (r *rotor) findings(severity string) (text string) {
 // wantWarning checks that a warning has the words. Without words, there must be no warning.
 func (r *rotor) wantWarning(when, words string) {
 	r.T.Helper()
-	if got := r.findings(checkup.Warning); !strings.Contains(got, words) || (got == "") != (words == "") {
+	if got := r.findings(checks.Warning); !strings.Contains(got, words) || (got == "") != (words == "") {
 		r.T.Errorf("%s, the warnings are %q, want %q", when, got, words)
 	}
 }

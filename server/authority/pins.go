@@ -7,8 +7,8 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/rootban"
@@ -67,7 +67,7 @@ func (s *Service) newerRoots(a *identity.Authority) [][]byte {
 
 // examinePinChanges warns from the preparation of an authority under another root until a day after its activation.
 // Members cannot see an agent's ca_pin, so the finding is a notice before and after that time.
-func (s *Service) examinePinChanges(x *checkup.Report) {
+func (s *Service) examinePinChanges(x *checks.Report) {
 	active, ok := s.findAuthority(identity.AuthorityX509, "", identity.AuthorityActive)
 	if !ok {
 		return
@@ -76,9 +76,9 @@ func (s *Service) examinePinChanges(x *checkup.Report) {
 	attestsAgain := func(a identity.Agent) bool { return a.Kind != node.KindJoin }
 	report := func(old, fresh *identity.Authority, urgent bool) {
 		for _, h := range s.pinChanges(old, fresh) {
-			severity := checkup.Notice
+			severity := checks.Notice
 			if urgent && slices.ContainsFunc(s.cfg.Gates.cfg.Holders.Agents(), attestsAgain) {
-				severity = checkup.Warning
+				severity = checks.Warning
 			}
 			x.Put(finding.Finding{
 				Severity: severity,

@@ -8,7 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // withAgentOfKind makes the cluster know one agent.
@@ -19,7 +19,7 @@ func (s *site) withAgentOfKind(kind string) {
 }
 
 func TestNewCompanyRootAnnouncesItsPin(t *testing.T) {
-	for kind, urgent := range map[string]string{node.KindX509Pop: checkup.Warning, node.KindJoin: checkup.Notice} {
+	for kind, urgent := range map[string]string{node.KindX509Pop: checks.Warning, node.KindJoin: checks.Notice} {
 		s := newSite(t)
 		s.withAgentOfKind(kind)
 		first := s.Active(x509Kind)
@@ -33,7 +33,7 @@ func TestNewCompanyRootAnnouncesItsPin(t *testing.T) {
 			}
 		}
 		s.companyReports(s.root.Raw, s.up.Root.Raw)
-		want("with both roots", checkup.Notice, false)
+		want("with both roots", checks.Notice, false)
 		s.Now = halfLife(&first)
 		s.run(time.Minute)
 		want("after the renewal", urgent, false)
@@ -41,7 +41,7 @@ func TestNewCompanyRootAnnouncesItsPin(t *testing.T) {
 		s.run(10 * time.Second)
 		want("after the switch", urgent, true)
 		s.Now = s.Now.Add(strandedWarning)
-		want("a day later", checkup.Notice, true)
+		want("a day later", checks.Notice, true)
 	}
 }
 

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -617,7 +617,7 @@ func TestSealedKeyBesideATokenIsReported(t *testing.T) {
 	r := newRotor(t)
 	expect := func(when string, want bool) {
 		t.Helper()
-		x := checkup.Report{Now: r.Now}
+		x := checks.Report{Now: r.Now}
 		r.srv.ExamineAuthorities(t.Context(), &x)
 		if got := strings.Contains(fmt.Sprint(x.Findings), "key is still stored in the members"); got != want {
 			t.Errorf("%s: check finds %v, want a finding about ca.key = %v", when, x.Findings, want)
@@ -823,7 +823,7 @@ func TestExamineRotations(t *testing.T) {
 			Kind: identity.AuthorityX509, New: "next", Phase: phase, StartedAt: time.Now().Add(-age),
 			PhaseAt: time.Now().Add(-age),
 		}
-		x := &checkup.Report{Now: time.Now()}
+		x := &checks.Report{Now: time.Now()}
 		w.srv.ExamineRotations(ctx, x)
 		for _, f := range x.Findings {
 			out = append(out, f.Severity+" "+f.Where+": "+f.What)

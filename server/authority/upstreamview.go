@@ -9,9 +9,9 @@ import (
 
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // upstreamView says what the upstream's last bundle means for this cluster's authorities.
@@ -82,11 +82,11 @@ func (v upstreamView) taintAbove(a *identity.Authority) (found taintAbove) {
 }
 
 // examineTaintsAbove reports the authorities that keep a revoked key of the upstream trusted.
-func (s *Service) examineTaintsAbove(x *checkup.Report) {
+func (s *Service) examineTaintsAbove(x *checks.Report) {
 	for _, a := range s.cfg.State.Authorities() {
 		if above := s.upstreamView().taintAbove(&a); above.revoked {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Authority(identity.AuthorityX509, a.ID),
 				Problem: "this cluster still trusts this authority, although the upstream cluster has revoked " +
 					"authority " + above.id + " in its certificate chain",

@@ -8,9 +8,9 @@ import (
 	"strings"
 
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -63,14 +63,14 @@ func machineOf(p usage.Party) string {
 }
 
 // examineCopies reports the agents that had several processes in both censuses. One alone may have met a restart.
-func examineCopies(x *checkup.Report, first, second Result) {
+func examineCopies(x *checks.Report, first, second Result) {
 	for _, id := range slices.Sorted(maps.Keys(second.copies)) {
 		if first.copies[id] == nil {
 			continue
 		}
 		machines := slices.Sorted(slices.Values(second.copies[id]))
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Agent(id),
 			Problem: fmt.Sprintf("%d processes use this agent's identity, for example because a machine was cloned "+
 				"with the agent's key. They run on %s",

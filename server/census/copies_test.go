@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -36,7 +36,7 @@ func TestClonesCountSeparately(t *testing.T) {
 		if p := census.Parties["a"]; p.Sequence != c.sequence || p.SVIDs != c.svids {
 			t.Errorf("%s: %+v", name, p)
 		}
-		var x checkup.Report
+		var x checks.Report
 		examineCopies(&x, Result{}, census) // seen only once
 		examineCopies(&x, census, census)
 		if len(x.Findings) != min(len(c.named), 1) || !strings.Contains(fmt.Sprint(x.Findings), c.named) {

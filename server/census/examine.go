@@ -8,14 +8,14 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/api/x509pop"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
@@ -34,7 +34,7 @@ const (
 
 // ExamineAgents reports agents that lack the current bundle, are ahead of the cluster, run several times, are
 // connected to no member, or have the name of a later agent.
-func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineAgents(ctx context.Context, x *checks.Report) {
 	if rollcall.IsAlone(ctx) {
 		return
 	}
@@ -72,7 +72,7 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Agent(id),
 			Problem:  what,
 			Remedy:   "see the agent's log, and restart it if it is stuck",
@@ -85,13 +85,13 @@ func (s *Service) ExamineAgents(ctx context.Context, x *checkup.Report) {
 	examineSharedNames(x, c, agents)
 }
 
-func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.Agent) {
+func (s *Service) examineAbsent(x *checks.Report, c Result, agents []identity.Agent) {
 	if len(c.Failed) > 0 { // agents may be connected to those members, which another check reports
 		return
 	}
 	instances := 0
 	var notices []finding.Finding
-	superseded := x509pop.Superseded(agents)
+	superseded := node.Superseded(agents)
 	for _, a := range agents {
 		if a.Banned || c.Parties[a.ID].Connected || superseded[a.ID] {
 			continue
@@ -113,7 +113,7 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 			instances++
 		case away <= absentTime:
 			notices = append(notices, finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.Agent(a.ID),
 				Problem:  absent + ", so new workloads on its node get no identities",
 				Remedy: "if its node is restarting, no action is needed. Otherwise, start the agent. If it is " +
@@ -122,7 +122,7 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 			})
 		default:
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Agent(a.ID),
 				Problem:  absent,
 				Remedy: "start the agent. If it is running, " + examineAgentAdvice + s.adviceAfterLoss(x) +
@@ -139,7 +139,7 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 	}
 	if others := len(notices) - maxAbsentNotices; others > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.General("absent agents"),
 			Problem: prose.Count(others, "more agent has", "more agents have") +
 				" not been connected to any member for over a minute",
@@ -149,7 +149,7 @@ func (s *Service) examineAbsent(x *checkup.Report, c Result, agents []identity.A
 	}
 	if instances > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.General("cloud instances"),
 			Problem:  fmt.Sprintf("%s not connected to any member", prose.Count(instances, "agent is", "agents are")),
 			Remedy: "if the instances are still running, start their agents, and check their clocks and the " +
@@ -186,8 +186,8 @@ func (s *Service) downstreamSeverity(acknowledged uint64, now time.Time) string 
 		lacksSigner := a.State == identity.AuthorityActive && acknowledged < max(1, a.Sequence)
 		recentTheft := !a.TaintedAt.IsZero() && now.Before(a.RevokedAt.Add(theftTime))
 		if lacksSigner || recentTheft {
-			return checkup.Warning
+			return checks.Warning
 		}
 	}
-	return checkup.Notice
+	return checks.Notice
 }

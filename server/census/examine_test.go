@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -26,7 +26,7 @@ func TestLaggingSiteIsNoAgent(t *testing.T) {
 			c.Access = agents
 		})
 		r.Other("m2", nil, connected("spiffe://example.org/site-b"))
-		x := &checkup.Report{Now: r.Now}
+		x := &checks.Report{Now: r.Now}
 		r.srv.ExamineAgents(t.Context(), x)
 		if len(x.Findings) != 1 || x.Findings[0].Command != "countersign bundle status" {
 			t.Errorf("the findings are %v, want one whose command works for a downstream cluster", x.Findings)
@@ -41,11 +41,11 @@ func TestDownstreamClusterIsOverdueOnceTheKeySigns(t *testing.T) {
 	next.ID, next.State = "next", identity.AuthorityPrepared
 	_, err := r.State.PrepareAuthority(t.Context(), r.Now, next)
 	r.State.Must(err)
-	if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != checkup.Notice {
+	if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != checks.Notice {
 		t.Errorf("while the key is prepared, the severity is %q, want a notice", got)
 	}
 	r.State.Must(r.State.ActivateAuthority(t.Context(), r.Now, next.Kind, next.ID, false))
-	if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != checkup.Warning {
+	if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != checks.Warning {
 		t.Errorf("once the key signs, the severity is %q, want a warning", got)
 	}
 }
@@ -63,7 +63,7 @@ func TestSupersededAgentIsNotMissed(t *testing.T) {
 		_, err = r.State.PutAgent(t.Context(), a)
 		r.State.Must(err)
 		r.Now = r.Now.Add(time.Hour)
-		x := &checkup.Report{Now: r.Now}
+		x := &checks.Report{Now: r.Now}
 		r.srv.ExamineAgents(t.Context(), x)
 		if len(x.Findings) != 1 || x.Findings[0].Command != "countersign agent show "+a.ID {
 			t.Fatalf("the findings are %v, want only one for the latest agent %s", x.Findings, a.ID)
@@ -76,7 +76,7 @@ func TestSupersededAgentIsNotMissed(t *testing.T) {
 }
 
 func TestDownstreamClusterIsOverdueAfterATheft(t *testing.T) {
-	for tainted, want := range map[bool]string{false: checkup.Notice, true: checkup.Warning} {
+	for tainted, want := range map[bool]string{false: checks.Notice, true: checks.Warning} {
 		r := newRotor(t, func(*Config) {})
 		old := r.Active(identity.AuthorityJWT)
 		next := old
@@ -92,7 +92,7 @@ func TestDownstreamClusterIsOverdueAfterATheft(t *testing.T) {
 		if got := r.srv.downstreamSeverity(acknowledged, r.Now); got != want {
 			t.Errorf("after the revocation (tainted: %t), the severity is %q, want %q", tainted, got, want)
 		}
-		if got := r.srv.downstreamSeverity(acknowledged, r.Now.Add(theftTime)); got != checkup.Notice {
+		if got := r.srv.downstreamSeverity(acknowledged, r.Now.Add(theftTime)); got != checks.Notice {
 			t.Errorf("a day later (tainted: %t), the severity is %q, want a notice", tainted, got)
 		}
 	}
@@ -112,7 +112,7 @@ func TestAbsentAgentsAfterARestart(t *testing.T) {
 	started := r.Now
 	examine := func(parties ...*memberv1.ReportResponse_Party) []*adminv1.Finding {
 		r.Other("m3", func(m *memberv1.ReportResponse_Self) { m.StartedAt = api.TimeToWire(started) }, parties...)
-		x := &checkup.Report{Now: r.Now}
+		x := &checks.Report{Now: r.Now}
 		r.srv.examineAbsent(x, r.srv.Take(t.Context(), identity.AuthorityX509, ""), r.srv.cfg.Access.ActiveAgents())
 		return x.Findings
 	}
@@ -124,7 +124,7 @@ func TestAbsentAgentsAfterARestart(t *testing.T) {
 
 	r.Now = r.Now.Add(time.Second)
 	got := examine(connected(present.ID))
-	if len(got) != 1 || got[0].Severity != checkup.Notice || got[0].Subject.Key != away.ID {
+	if len(got) != 1 || got[0].Severity != checks.Notice || got[0].Subject.Key != away.ID {
 		t.Errorf("a minute after the restart, the findings are %v, want one notice about %s", got, away.ID)
 	}
 
@@ -133,16 +133,16 @@ func TestAbsentAgentsAfterARestart(t *testing.T) {
 		t.Errorf("for an agent that was just seen, the findings are %v, want none", got)
 	}
 	r.Now = r.Now.Add(2 * time.Minute)
-	if got := examine(connected(present.ID), seen); len(got) != 1 || got[0].Severity != checkup.Notice {
+	if got := examine(connected(present.ID), seen); len(got) != 1 || got[0].Severity != checks.Notice {
 		t.Errorf("for an agent that was seen two minutes ago, the findings are %v, want one notice", got)
 	}
 
 	r.Now = started.Add(absentTime + time.Minute)
-	if got := examine(connected(present.ID)); len(got) != 1 || got[0].Severity != checkup.Warning {
+	if got := examine(connected(present.ID)); len(got) != 1 || got[0].Severity != checks.Warning {
 		t.Errorf("after ten minutes, the findings are %v, want one warning", got)
 	}
 
-	for i := range 2 * checkup.MaxFindings {
+	for i := range 2 * checks.MaxFindings {
 		r.Node(fmt.Sprint("node-", i))
 	}
 	r.Now = r.Now.Add(time.Minute)

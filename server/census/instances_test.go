@@ -9,7 +9,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -44,7 +44,7 @@ func TestForgetsInstances(t *testing.T) {
 	r.Now = r.Now.Add(23 * time.Hour)
 	wantAgents("within a day", terminated+4)
 
-	x := &checkup.Report{Now: r.Now}
+	x := &checks.Report{Now: r.Now}
 	r.Other("m3", nil)
 	r.srv.ExamineAgents(t.Context(), x)
 	if len(x.Findings) != 2 {

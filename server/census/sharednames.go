@@ -7,9 +7,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/nodenames"
 )
 
@@ -21,7 +21,7 @@ const maxSharedNames = 5
 //
 // One of the two must have joined with a token. Other agents share names routinely, as after the renewal of a
 // certificate, or as nodes of two Kubernetes clusters.
-func examineSharedNames(x *checkup.Report, c Result, agents []identity.Agent) {
+func examineSharedNames(x *checks.Report, c Result, agents []identity.Agent) {
 	latest := map[string]identity.Agent{}
 	for _, a := range agents {
 		name := nodenames.Listed(&a)
@@ -49,7 +49,7 @@ func examineSharedNames(x *checkup.Report, c Result, agents []identity.Agent) {
 			state = "is still connected"
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Agent(a.ID),
 			Problem:  fmt.Sprintf("the later agent %s is also named %q, and this agent %s", later.ID, name, state),
 			Remedy: "if they are two machines, no action is needed. If the later agent has replaced this one, run: " +
@@ -60,7 +60,7 @@ func examineSharedNames(x *checkup.Report, c Result, agents []identity.Agent) {
 
 	if more := found - maxSharedNames; more > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.General("agents"),
 			Problem:  prose.Count(more, "more agent has", "more agents have") + " the name of a later agent",
 			Remedy:   "if their machines were rebuilt, evict the earlier agents",

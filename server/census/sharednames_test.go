@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestSharedNames(t *testing.T) {
@@ -29,7 +29,7 @@ func TestSharedNames(t *testing.T) {
 		for i := range c.agents {
 			c.agents[i].ID, c.agents[i].Revision = strconv.Itoa(i), uint64(i)
 		}
-		x := &checkup.Report{}
+		x := &checks.Report{}
 		examineSharedNames(x, Result{}, c.agents)
 
 		if len(x.Findings) != c.want {
@@ -38,7 +38,7 @@ func TestSharedNames(t *testing.T) {
 		if c.want == 0 {
 			continue
 		}
-		if f := x.Findings[0]; f.Severity != checkup.Notice || f.Command != "countersign agent show 0" {
+		if f := x.Findings[0]; f.Severity != checks.Notice || f.Command != "countersign agent show 0" {
 			t.Errorf("%s: the first finding is %v, want a notice about the earliest agent", name, f)
 		}
 	}

@@ -7,9 +7,9 @@ import (
 
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -40,9 +40,9 @@ func isAhead(p usage.Party, sequence uint64, mark revocation.Mark) bool {
 	return p.Connected && (p.ClaimedSequence > sequence || revocation.Mark(p.ClaimedMark) > mark)
 }
 
-func reportStranded(x *checkup.Report, id string) {
+func reportStranded(x *checks.Report, id string) {
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Agent(id),
 		Problem: "the cluster was rolled back to an earlier state, and this agent still has a bundle or revocation " +
 			"that the cluster lost. The agent may reject new bundles, intentions and SVIDs",
@@ -52,7 +52,7 @@ func reportStranded(x *checkup.Report, id string) {
 }
 
 // adviceAfterLoss is for an absent agent, which may trust only authorities that the cluster has lost.
-func (s *Service) adviceAfterLoss(x *checkup.Report) string {
+func (s *Service) adviceAfterLoss(x *checks.Report) string {
 	const recent = 7 * 24 * time.Hour
 	if !slices.ContainsFunc(s.cfg.State.History().Epochs, func(e epoch.Epoch) bool {
 		return x.Now.Sub(e.Loss.At) < recent || (e.Cause.Discards() && x.Now.Sub(e.At) < recent)

@@ -9,9 +9,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -58,10 +58,10 @@ func (s *Service) Clock(context.Context, *adminv1.ClockRequest) (*adminv1.ClockR
 }
 
 // ExamineClocks compares the members' clocks with this one's, allowing for the time that their answers took.
-func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineClocks(_ context.Context, x *checks.Report) {
 	if doubt := s.Doubts(); s.jumped() != 0 && len(doubt) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Member(s.cfg.MemberID),
 			Problem:  doubt[0],
 			Remedy:   "compare the member's clock with the real time, and follow the advice above",
@@ -73,9 +73,9 @@ func (s *Service) ExamineClocks(_ context.Context, x *checkup.Report) {
 		}
 		off := Offset(info.Now, x.Now.Add(-x.Took), x.Now)
 		if d := off.Abs(); d >= clockWarn {
-			severity := checkup.Warning
+			severity := checks.Warning
 			if d >= clockError {
-				severity = checkup.Error
+				severity = checks.Error
 			}
 			x.Put(finding.Finding{
 				Severity: severity,

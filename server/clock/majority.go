@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -288,9 +288,9 @@ func (s *Service) Doubts() []string {
 	defer k.mu.Unlock()
 	switch _, doubt := k.checkDrift(); {
 	case !alone && k.poll.differs:
-		return []string{checkup.Reason(k.poll.err)}
+		return []string{checks.Reason(k.poll.err)}
 	case doubt:
-		return []string{checkup.Reason(k.doubtError(alone))}
+		return []string{checks.Reason(k.doubtError(alone))}
 	}
 	return nil
 }

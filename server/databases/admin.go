@@ -16,12 +16,11 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/databases/internal/renewals"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 const leasePage = 1000
@@ -74,7 +73,7 @@ func (s *Service) describe(name string) *adminv1.Database {
 	out.State, out.Trouble = "ready", d.Trouble
 	c, err := s.load(name)
 	if err != nil {
-		c, out.State, out.Trouble = &settings{}, "incomplete", checkup.Reason(err)
+		c, out.State, out.Trouble = &settings{}, "incomplete", checks.Reason(err)
 	}
 	switch {
 	case d.Restored:
@@ -166,7 +165,7 @@ func (s *Service) trouble(l *secret.Lease) string {
 }
 
 // Examine reports databases that wait for an operator, logins that cannot be renewed or ended, and risky set-ups.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	s.renewals.ExamineStored(ctx, x)
 	s.renewals.Examine(ctx, x)
 	s.examineRecords(ctx, x)
@@ -175,14 +174,14 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 
 func subjectOf(d secret.Database) any { return checks.Secret(secret.DatabasePrefix + d.Name) }
 
-func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
+func (s *Service) examineRecords(ctx context.Context, x *checks.Report) {
 	for d := range checks.Each(ctx, x, s.cfg.State.Databases(), subjectOf) {
 		where, stuck, why := place.Database(d.Name), 0, ""
 		now := s.describe(d.Name)
 		switch now.State {
 		case "restored":
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  where,
 				Problem: "no logins are created or dropped in this database, because this cluster was restored from " +
 					"a backup",
@@ -192,7 +191,7 @@ func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
 			continue
 		case "incomplete":
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  where,
 				Problem:  now.Trouble,
 				Remedy: "set all of the database's settings again with \"countersign database add " + d.Name +
@@ -200,7 +199,7 @@ func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
 			})
 		case "rotating":
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  where,
 				Problem:  "a rotation of the management account's password has not finished",
 				Remedy:   "rotate the password again to finish",
@@ -216,7 +215,7 @@ func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
 		s.examineLostExtensions(x, d.Name)
 		if stuck > 0 {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  where,
 				Problem: fmt.Sprintf("%s cannot be dropped, and may still work: %s",
 					prose.Count(stuck, "login", "logins"), why),
@@ -230,7 +229,7 @@ func (s *Service) examineRecords(ctx context.Context, x *checkup.Report) {
 }
 
 // examineWaiting names the logins that stay for the sake of their objects.
-func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
+func (s *Service) examineWaiting(x *checks.Report, d *adminv1.Database) {
 	var working, broken []string
 	for _, l := range s.cfg.State.Leases(d.Name) {
 		if !l.Waits() {
@@ -258,7 +257,7 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 			what += ". " + definersBreak
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Database(d.Name),
 			Problem:  what,
 			Remedy:   advice,
@@ -267,7 +266,7 @@ func (s *Service) examineWaiting(x *checkup.Report, d *adminv1.Database) {
 	}
 	if len(broken) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Database(d.Name),
 			Problem:  describe(broken, "lost access and all privileges, so dependent database objects no longer work"),
 			Remedy:   advice,

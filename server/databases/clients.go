@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/databases/internal/renewals"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/store/featurelevel"
@@ -138,7 +138,7 @@ func (s *Service) noteOutcome(ctx context.Context, l *secret.Lease, outcome erro
 	case isOutdated:
 		noted.Refusal, noted.Failure = string(outdated.difference), ""
 	case noted.Failure == "": // the text may differ at each attempt, and a retry must not cause a write
-		noted.Failure = checkup.Reason(outcome)
+		noted.Failure = checks.Reason(outcome)
 	}
 
 	toStore := noted

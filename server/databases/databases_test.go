@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
-	"countersign.io/countersign/server/checkup"
 )
 
 func TestReplacement(t *testing.T) {
@@ -179,7 +179,7 @@ func TestMarkedLeaseIsNotHandedOut(t *testing.T) {
 }
 
 func (w *world) findings() string {
-	var x checkup.Report
+	var x checks.Report
 	w.Examine(w.t.Context(), &x)
 	return fmt.Sprint(x.Findings)
 }
@@ -207,7 +207,7 @@ func TestTroubleHoldsUpNothingElse(t *testing.T) {
 		if got := w.findings(); !strings.Contains(got, "connection refused") || !strings.Contains(got, "lock timeout") {
 			t.Error(got)
 		}
-		var x checkup.Report
+		var x checks.Report
 		w.Examine(t.Context(), &x)
 		for _, f := range x.Findings {
 			if f.Cause.GetKind() != cause.Origin || f.Cause.GetKey() != f.Where {

@@ -14,10 +14,9 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 const (
@@ -38,9 +37,9 @@ type setupFinding struct {
 }
 
 // addTo keeps notices within the report's limit, because exceeding that is itself a warning.
-func (f setupFinding) addTo(x *checkup.Report, name string) {
-	switch room := checkup.MaxFindings - len(x.Findings); {
-	case f.severity != checkup.Notice || room > 1:
+func (f setupFinding) addTo(x *checks.Report, name string) {
+	switch room := checks.MaxFindings - len(x.Findings); {
+	case f.severity != checks.Notice || room > 1:
 		x.Put(finding.Finding{
 			Severity: f.severity,
 			Subject:  place.Database(name),
@@ -58,8 +57,8 @@ func (f setupFinding) addTo(x *checkup.Report, name string) {
 }
 
 func notInspected(err error) setupFinding {
-	return setupFinding{severity: checkup.Notice, Advice: dblogin.Advice{
-		Problem: "the database's set-up and accounts could not be checked: " + checkup.Reason(err),
+	return setupFinding{severity: checks.Notice, Advice: dblogin.Advice{
+		Problem: "the database's set-up and accounts could not be checked: " + checks.Reason(err),
 		Remedy:  "fix the cause, and check again",
 	}}
 }
@@ -83,7 +82,7 @@ func (s *Service) ask(ctx context.Context, name string, c *settings, question fu
 }
 
 // examineSetups connects to each database that is in use.
-func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
+func (s *Service) examineSetups(ctx context.Context, x *checks.Report) {
 	ctx, cancel := context.WithTimeout(ctx, inspectTime)
 	defer cancel()
 	all := slices.Collect(checks.Each(ctx, x, s.cfg.State.Databases(), subjectOf)) // those that the caller may see
@@ -105,7 +104,7 @@ func (s *Service) examineSetups(ctx context.Context, x *checkup.Report) {
 		})
 	}
 	inspections.Wait()
-	for _, severity := range []string{checkup.Warning, checkup.Notice} { // notices must not crowd out warnings
+	for _, severity := range []string{checks.Warning, checks.Notice} { // notices must not crowd out warnings
 		for i, d := range all {
 			for _, f := range found[i] {
 				if f.severity == severity {
@@ -123,9 +122,9 @@ func (s *Service) inspect(ctx context.Context, session Session, name string, c *
 	setup, setupErr := session.Inspect(ctx)
 	found = s.adviseOnSharedGroup(ctx, name, c, aliases, setup.Logins)
 	for _, advice := range setup.Advice {
-		severity := checkup.Notice
+		severity := checks.Notice
 		if advice.Fault {
-			severity = checkup.Warning
+			severity = checks.Warning
 		}
 		found = append(found, setupFinding{advice, severity})
 	}
@@ -136,7 +135,7 @@ func (s *Service) inspect(ctx context.Context, session Session, name string, c *
 		unknown = withoutLease(unknown, s.cfg.State.Leases(""))
 	}
 	if len(unknown) > 0 {
-		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
+		found = append(found, setupFinding{severity: checks.Warning, Advice: dblogin.Advice{
 			Problem: fmt.Sprintf("%s no lease in this cluster and may still work, including %s. This happens after "+
 				"the CA cluster or the database has gone back to a backup or snapshot",
 				prose.Count(len(unknown), "login has", "logins have"), dblogin.Username(unknown[0])),
@@ -178,7 +177,7 @@ func (s *Service) adviseOnAccounts(ctx context.Context, session Session, name st
 	}
 
 	if len(locked) > 0 {
-		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
+		found = append(found, setupFinding{severity: checks.Warning, Advice: dblogin.Advice{
 			Problem: fmt.Sprintf("%s connect and will not be extended, including %s of %s, because %s",
 				prose.Count(len(locked), "login cannot", "logins cannot"), dblogin.Username(locked[0].ID),
 				locked[0].Identity, dblogin.Locked),
@@ -188,7 +187,7 @@ func (s *Service) adviseOnAccounts(ctx context.Context, session Session, name st
 		}})
 	}
 	if len(recreated) > 0 {
-		found = append(found, setupFinding{severity: checkup.Warning, Advice: dblogin.Advice{
+		found = append(found, setupFinding{severity: checks.Warning, Advice: dblogin.Advice{
 			Problem: fmt.Sprintf("the roles of %s were created again, including %s of %s. If they come from a dump "+
 				"without passwords, as in some major upgrades, those logins cannot connect",
 				prose.Count(len(recreated), "login", "logins"), dblogin.Username(recreated[0].ID),
@@ -223,7 +222,7 @@ func adviseOnLostGroup(withoutGroup []string, leases []*secret.Lease) []setupFin
 		return nil
 	}
 
-	return []setupFinding{{severity: checkup.Warning, Advice: dblogin.Advice{
+	return []setupFinding{{severity: checks.Warning, Advice: dblogin.Advice{
 		Problem: fmt.Sprintf("%s lost the group and its privileges, including %s of %s. One cause is REVOKE ... "+
 			"CASCADE or DROP OWNED for the management account that created the logins",
 			prose.Count(len(lost), "login has", "logins have"), dblogin.Username(lost[0].ID), lost[0].Identity),
@@ -241,7 +240,7 @@ func adviseOnDefiners(definers map[string]string, leases []*secret.Lease, unknow
 		if objects := definers[l.ID]; objects != "" && !l.Waits() { // examineWaiting reports the others
 			problem := fmt.Sprintf("some objects have a temporary login as their DEFINER, including %q. %s",
 				objects, definersBreak)
-			found = append(found, setupFinding{dblogin.Advice{Problem: problem, Remedy: remedy}, checkup.Notice})
+			found = append(found, setupFinding{dblogin.Advice{Problem: problem, Remedy: remedy}, checks.Notice})
 			break
 		}
 	}
@@ -249,7 +248,7 @@ func adviseOnDefiners(definers map[string]string, leases []*secret.Lease, unknow
 		if objects := definers[id]; objects != "" {
 			problem := fmt.Sprintf("some objects have a login without a lease as their DEFINER, including %q. "+
 				"Those objects will fail if you drop such logins with --end-unknown", objects)
-			found = append(found, setupFinding{dblogin.Advice{Problem: problem, Remedy: remedy}, checkup.Warning})
+			found = append(found, setupFinding{dblogin.Advice{Problem: problem, Remedy: remedy}, checks.Warning})
 			break
 		}
 	}

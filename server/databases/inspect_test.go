@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secrets/dblogin"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func (w *world) wantFinding(want bool, text string) {
@@ -154,8 +154,8 @@ func TestChangedGroupReplacesItsLogins(t *testing.T) {
 
 func TestAdviceStaysWithinTheLimit(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		w.servers["a:1"].advice = make([]dblogin.Advice, 2*checkup.MaxFindings)
-		var x checkup.Report
+		w.servers["a:1"].advice = make([]dblogin.Advice, 2*checks.MaxFindings)
+		var x checks.Report
 		w.Examine(t.Context(), &x)
 		if x.Omitted != 0 || x.Findings[0].Subject.GetKey() != "shop" {
 			t.Errorf("check omits %d findings and lists %v, want none omitted, and shop", x.Omitted, x.Findings[0])
@@ -184,7 +184,7 @@ func TestChecksOfAHungServer(t *testing.T) {
 			}
 			return open(ctx, target, password)
 		}
-		reports := make([]checkup.Report, 5)
+		reports := make([]checks.Report, 5)
 		for i := range reports {
 			go w.Examine(t.Context(), &reports[i])
 		}
@@ -195,7 +195,7 @@ func TestChecksOfAHungServer(t *testing.T) {
 		w.pass(inspectTime)
 		for i := range reports {
 			got := fmt.Sprint(reports[i].Findings)
-			if !strings.Contains(got, "reserve one") || strings.Contains(got, checkup.Warning) {
+			if !strings.Contains(got, "reserve one") || strings.Contains(got, checks.Warning) {
 				t.Errorf("check finds %s, want only notices, with the advice on the server that answers", got)
 			}
 		}

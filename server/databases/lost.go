@@ -10,9 +10,9 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // leastLost is the smallest difference that counts as a lost extension. A login always outlasts its lease a little.
@@ -84,7 +84,7 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 
 // examineLostExtensions reports a database that cannot tell what a loss of history has taken from its leases, for as
 // long as a lost extension can last.
-func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
+func (s *Service) examineLostExtensions(x *checks.Report, name string) {
 	c, err := s.load(name)
 	if err != nil || c.Engine == dblogin.PostgreSQL {
 		return
@@ -92,7 +92,7 @@ func (s *Service) examineLostExtensions(x *checkup.Report, name string) {
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
 		if end := e.Loss.At.Add(c.TTL); e.Loss.Agent != "" && s.cfg.Now().Before(end) {
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.Database(name),
 				Problem: "the cluster has lost recent changes, which may include lease renewals. MariaDB and MySQL " +
 					"keep no record of renewals, so a login in this database may expire earlier than its workload " +

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // maxNamed is how many logins a warning names.
@@ -44,7 +44,7 @@ func (s *Service) ResumeDatabase(ctx context.Context, req *adminv1.DatabaseReque
 	out := s.describe(name)
 	if err != nil {
 		out.Warnings = append(out.Warnings, "logins that were created after the backup may still work, and cannot be "+
-			"listed ("+checkup.Reason(err)+"). Fix that, and then run: `countersign database resume "+
+			"listed ("+checks.Reason(err)+"). Fix that, and then run: `countersign database resume "+
 			shellword.Quote(name)+"`")
 	}
 	if len(unknown) > 0 {

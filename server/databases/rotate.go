@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/dblogin"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // RotateDatabase replaces the broker's password. After a crash between any two steps the settings hold the password
@@ -73,7 +73,7 @@ func (s *Service) checkSoleUser(ctx context.Context, session Session, name strin
 			if same, err = s.sameServer(ctx, session, d.Name); err != nil {
 				return fmt.Errorf("%w: the password was not rotated, because database %s may use the same account. "+
 					"That database could not be checked (%s). Make sure that it is reachable, and try again",
-					identity.ErrPrecondition, d.Name, checkup.Reason(err))
+					identity.ErrPrecondition, d.Name, checks.Reason(err))
 			}
 		}
 		if same {

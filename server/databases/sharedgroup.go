@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // A role belongs to the whole server. So if two databases on one server have the same group, the logins of each also
@@ -83,7 +83,7 @@ func (s *Service) adviseOnSharedGroup(ctx context.Context, name string, c *setti
 		if set, limited := scope.From(ctx); limited && !set.HasSecret(secret.DatabasePrefix+other) {
 			which = "a database outside your scopes"
 		}
-		found = []setupFinding{{severity: checkup.Warning, Advice: dblogin.Advice{
+		found = []setupFinding{{severity: checks.Warning, Advice: dblogin.Advice{
 			Risk: true, Wrong: sameServer,
 			Problem: fmt.Sprintf("%s uses the same group %q on the same server, so a login for either database also "+
 				"opens the other", which, c.Group),

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/databases/internal/renewals"
 )
 
@@ -304,7 +304,7 @@ func (w *sweeper) report(ctx context.Context, cause error) error {
 	d, ok := w.cfg.State.Database(w.name)
 	text, now := "", w.cfg.Clock.Uptime()
 	if cause != nil {
-		text = checkup.Reason(cause)
+		text = checks.Reason(cause)
 	}
 	if !ok || d.Trouble == text || d.Trouble != "" && text != "" && now-w.reported < reportEvery {
 		return nil

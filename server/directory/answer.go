@@ -16,7 +16,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 )
 
 const (
@@ -48,7 +47,7 @@ func (v *view) answer(key mesh.Key) *meshv1.Answer {
 		a.About = &meshv1.Answer_Source{Source: from}
 	default:
 		if ns := v.namespaces[key.Namespace]; ns != nil && ns.known {
-			about := &meshv1.Namespace{Strict: ns.strict(), PermissiveEgress: egress.IsPermissive(ns.egress)}
+			about := &meshv1.Namespace{Strict: ns.strict(), PermissiveEgress: mesh.IsPermissiveEgress(ns.egress)}
 			for prefix := range v.ranges {
 				about.Ranges = append(about.Ranges, prefix.String())
 			}

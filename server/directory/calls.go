@@ -21,10 +21,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -273,7 +273,7 @@ func brokenAmong(all map[importName]*importHealth) map[importName]*imports.Fault
 	return broken
 }
 
-func (s *Service) examineImports(ctx context.Context, x *checkup.Report) {
+func (s *Service) examineImports(ctx context.Context, x *checks.Report) {
 	watchable := func(k identity.KubeCluster) bool { return k.Kubeconfig != "" }
 	if !slices.ContainsFunc(s.cfg.State.KubeClusters(), watchable) {
 		return
@@ -288,7 +288,7 @@ func (s *Service) examineImports(ctx context.Context, x *checkup.Report) {
 			link = cause.EffectOf(place.KubeCluster(h.unwatched).String())
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.KubeCluster(name.cluster).Part(fmt.Sprintf("import %s in", name.Service)),
 			Problem:  broken[name].Cause,
 			Remedy:   broken[name].Cure,

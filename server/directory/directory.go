@@ -20,10 +20,10 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/imports"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -268,7 +268,7 @@ func (s *Service) SetReady(ready bool) {
 
 // Examine reports what this member cannot watch, what its agents' kernels lack, the imports that do not work, and the
 // pods that lack a proxy. It starts no watch of a cluster without the mesh.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	s.mu.Lock()
 	views := maps.Clone(s.views)
 	maps.DeleteFunc(views, func(_ string, l *lease) bool { return l.searched })
@@ -284,9 +284,9 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 				effect += " (" + prose.Count(others, "more error", "more errors") + " not shown)"
 			}
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.KubeCluster(name),
-				Problem:  fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checkup.Reason(faults[0])),
+				Problem:  fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checks.Reason(faults[0])),
 				Remedy: "fix the reported error. If the Kubernetes cluster does not use the mesh, this finding " +
 					"clears ten minutes after the last lookup",
 				Cause: cause.EffectOf(place.KubeCluster(name).String()),

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -110,7 +110,7 @@ func TestGaps(t *testing.T) {
 				t.Errorf("%s: %s, want %q", cluster, got, want)
 			}
 		}
-		var report checkup.Report
+		var report checks.Report
 		if s.Examine(t.Context(), &report); len(report.Findings) != 2 {
 			t.Errorf("findings: %v", report.Findings)
 		}

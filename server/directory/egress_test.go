@@ -10,14 +10,13 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 )
 
 func TestEgressLabelReachesProxies(t *testing.T) {
 	w := newWorld(t, namespaceOf("shop", mesh.Strict))
 	for _, value := range []string{mesh.Permissive, "permisive", mesh.Permissive, ""} {
 		woken, ns := w.watch("namespace/shop"), namespaceOf("shop", mesh.Strict)
-		ns.Labels[egress.Label] = value
+		ns.Labels[mesh.EgressLabel] = value
 		w.Put(ns)
 		got := w.Answer(w.key("namespace/shop")).GetNamespace()
 		if want := value == mesh.Permissive; !woken() || !got.Strict || got.PermissiveEgress != want {

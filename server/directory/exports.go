@@ -16,9 +16,9 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // This file makes the catalog of a cluster's exports, from the answers that its gateway gets.
@@ -89,12 +89,12 @@ func (v *view) catalogFor(partner string) (_ *imports.Catalog, changed <-chan st
 }
 
 // examineGateway reports a gateway whose address is mistyped. Other clusters learn only that it has none.
-func (v *view) examineGateway(x *checkup.Report) {
+func (v *view) examineGateway(x *checks.Report) {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 	if s := v.gatewayService(); s != nil && s.fault != "" {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.KubeCluster(v.cluster).Part(fmt.Sprintf("gateway %s in", s.Service)),
 			Problem:  s.fault,
 			Remedy: "correct the annotation. Until then, other clusters cannot discover this gateway's address for " +

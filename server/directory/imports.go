@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // This file follows the catalogs that a cluster's imports name, and answers for those imports.
@@ -174,7 +174,7 @@ func (s *Service) fetch(ctx context.Context, from imports.Source, known source) 
 	}
 	fault, ok := errors.AsType[*imports.Fault](err)
 	if !ok {
-		fault = &imports.Fault{Cause: checkup.Reason(err), Cure: "resolve the reported error"}
+		fault = &imports.Fault{Cause: checks.Reason(err), Cure: "resolve the reported error"}
 	}
 	return source{catalog: known.catalog, fault: imports.Faultf(fault.Cure,
 		"member %s cannot read the exports of %s: %s", s.cfg.MemberID, from, fault.Cause)}

@@ -28,7 +28,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -114,7 +114,7 @@ func (w *twoClusters) fetch(ctx context.Context, _ identity.Federation, cluster,
 // wantFault checks what mesh status and check say of the import web.shop.
 func (w *twoClusters) wantFault(want string) {
 	w.t.Helper()
-	l, report, fault := &listStream{ctx: w.t.Context()}, &checkup.Report{}, ""
+	l, report, fault := &listStream{ctx: w.t.Context()}, &checks.Report{}, ""
 	if err := w.s.ListMesh(&adminv1.ListMeshRequest{Cluster: "main", Namespace: "shop"}, l); err != nil {
 		w.t.Fatal(err)
 	}
@@ -182,7 +182,7 @@ func TestAnImportFollowsItsExport(t *testing.T) {
 		step("MESH db a.org:1 b.org:2 80", "")
 		wantGatewayFault := func(want bool) {
 			t.Helper()
-			report := &checkup.Report{}
+			report := &checks.Report{}
 			w.s.Examine(t.Context(), report)
 			if strings.Contains(fmt.Sprint(report.Findings), "gateway countersign-gateway.system in") != want {
 				t.Errorf("check says %v", report.Findings)

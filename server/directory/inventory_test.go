@@ -11,7 +11,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestInventoriesHavePodsOutsideTheMesh(t *testing.T) {
@@ -32,7 +32,7 @@ func TestInventoriesHavePodsOutsideTheMesh(t *testing.T) {
 			!strings.Contains(strings.Join(gaps, ""), "allow watch") {
 			t.Errorf("%+v, %q", main, gaps)
 		}
-		var x checkup.Report
+		var x checks.Report
 		if s.Examine(t.Context(), &x); len(x.Findings) > 0 {
 			t.Errorf("a search caused findings about the mesh: %v", x.Findings)
 		}

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 const (
@@ -91,7 +91,7 @@ func (s *Service) ListMesh(req *adminv1.ListMeshRequest,
 		if req.GetCallbacks() && len(names) > 0 {
 			var err error
 			if callbacks, err = s.cfg.Kube.Callbacks(ctx, v.cluster, v.kubeconfig); err != nil {
-				gaps = append(gaps, "cannot determine which Services the API server calls: "+checkup.Reason(err))
+				gaps = append(gaps, "cannot determine which Services the API server calls: "+checks.Reason(err))
 			}
 		}
 		for _, name := range names {
@@ -118,7 +118,7 @@ func (v *view) await(ctx context.Context) (complete bool, gaps []string) {
 			effect = "may be out of date"
 		}
 		for _, fault := range faults {
-			gaps = append(gaps, fmt.Sprintf("Kubernetes cluster %q %s: %s", v.cluster, effect, checkup.Reason(fault)))
+			gaps = append(gaps, fmt.Sprintf("Kubernetes cluster %q %s: %s", v.cluster, effect, checks.Reason(fault)))
 		}
 		if complete || len(faults) > 0 {
 			return complete, gaps

@@ -8,9 +8,9 @@ import (
 
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // This file is about Services that have pods with a proxy and pods without one, as during a rollout into the mesh or
@@ -59,7 +59,7 @@ func proxiesBehind(clusterIP netip.Addr, backends []backend) []string {
 }
 
 // examineMixed reports the Services of a strict namespace that have ready pods of both kinds. No caller can use both.
-func (v *view) examineMixed(x *checkup.Report, ns *namespace) {
+func (v *view) examineMixed(x *checks.Report, ns *namespace) {
 	for _, name := range slices.Sorted(maps.Keys(ns.services)) {
 		s := ns.services[name]
 		if len(s.addrs) == 0 || s.imports != nil {
@@ -80,7 +80,7 @@ func (v *view) examineMixed(x *checkup.Report, ns *namespace) {
 		}
 		where := "Service " + s.String() + " of Kubernetes cluster " + v.cluster
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.KubeCluster(v.cluster).Called(where),
 			Problem: fmt.Sprintf("the namespace is in strict mode, but port %d of the Service leads both to pods "+
 				"with a proxy and to pods without one. %s", s.ports[i].number, effect),

@@ -12,7 +12,7 @@ import (
 
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func sticky(s *corev1.Service) { s.Spec.SessionAffinity = corev1.ServiceAffinityClientIP }
@@ -57,7 +57,7 @@ func TestMixedServiceInAStrictNamespace(t *testing.T) {
 				w.want("dialled/[fd00:96::1]:80", "MESH web [fd00:1::1]:8080.")
 			}
 
-			var x checkup.Report
+			var x checks.Report
 			w.examineStrict(&x)
 			got := fmt.Sprint(x.Findings)
 			if (len(x.Findings) > 0) != (c.check != "") || !strings.Contains(got, c.check) {
@@ -245,7 +245,7 @@ func (r *rollout) verify() {
 		fail("plaintext may reach a strict proxy")
 	}
 
-	var x checkup.Report
+	var x checks.Report
 	r.examineStrict(&x)
 	if named := strings.Contains(fmt.Sprint(x.Findings), "Service web.shop"); named != (r.strict && isMixed(ready)) {
 		fail(fmt.Sprint("check found ", x.Findings))

@@ -10,16 +10,16 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/delta"
 	"countersign.io/countersign/mesh/kernel"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/usage"
 )
 
 // This file reports what only the agents know: what their kernels lack, and which of their proxies are outdated.
 
 // examineKernels reports the agents that are connected to this member, grouped by what their kernels lack.
-func (s *Service) examineKernels(x *checkup.Report, views map[string]*lease) {
+func (s *Service) examineKernels(x *checks.Report, views map[string]*lease) {
 	nodes := map[string]map[kernel.Features][]string{} // by kube cluster
 	for id, lacks := range s.cfg.KernelLacks() {
 		a, ok := s.cfg.State.Agent(id)
@@ -41,21 +41,21 @@ func (s *Service) examineKernels(x *checkup.Report, views map[string]*lease) {
 			switch fatal := lacks&kernel.Required != 0; {
 			case inUse && fatal:
 				x.Put(finding.Finding{
-					Severity: checkup.Error,
+					Severity: checks.Error,
 					Subject:  where,
 					Problem:  lacks.String(),
 					Remedy:   cure + ". Until then, keep the mesh's pods on other nodes",
 				})
 			case inUse:
 				x.Put(finding.Finding{
-					Severity: checkup.Warning,
+					Severity: checks.Warning,
 					Subject:  where,
 					Problem:  lacks.String(),
 					Remedy:   cure,
 				})
 			case fatal:
 				x.Put(finding.Finding{
-					Severity: checkup.Notice,
+					Severity: checks.Notice,
 					Subject:  where,
 					Problem:  lacks.String(),
 					Remedy:   "before you use the mesh in this Kubernetes cluster, " + cure,

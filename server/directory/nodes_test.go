@@ -12,7 +12,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/kernel"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -35,7 +35,7 @@ func TestCheckNamesWhatKernelsLack(t *testing.T) {
 			"plain/a": reject, "plain/b": socket, "evicted": reject,
 		}
 	}
-	s, report := New(cfg), &checkup.Report{}
+	s, report := New(cfg), &checks.Report{}
 	s.cfg.State = agentsByName{s.cfg.State}
 	s.Examine(t.Context(), report)
 	want := []string{

@@ -22,7 +22,6 @@ import (
 
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/mesh/othermesh"
 )
 
 // This file reduces Kubernetes' objects to what answers depend on. The results are immutable.
@@ -131,7 +130,7 @@ func trimPod(p *corev1.Pod) podSpec {
 	out.rolledOut = rolledOutAt(p, out.job)
 	for _, containers := range [][]corev1.Container{p.Spec.Containers, p.Spec.InitContainers} {
 		for i := range containers {
-			out.otherMesh = cmp.Or(out.otherMesh, othermesh.Of(containers[i].Name))
+			out.otherMesh = cmp.Or(out.otherMesh, mesh.OtherMeshOf(containers[i].Name))
 			for _, port := range containers[i].Ports {
 				if isTCP(port.Protocol) {
 					out.ports = append(out.ports, namedPort{port.Name, uint16(port.ContainerPort)})

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestAnOutageOfAnAPIServerIsOneProblem(t *testing.T) {
@@ -16,7 +16,7 @@ func TestAnOutageOfAnAPIServerIsOneProblem(t *testing.T) {
 		w := newTwoClusters(t, importFrom("far"))
 		wantCauses := func(want ...string) {
 			t.Helper()
-			var x checkup.Report
+			var x checks.Report
 			w.s.Examine(t.Context(), &x)
 			var got []string
 			for _, f := range x.Findings {

@@ -12,15 +12,15 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/rollcall"
 )
 
 // examineStrict reports the running pods that strict mode does not protect, because they have no proxy. It also watches
 // the joined clusters that have the mesh: if none of their pods has a proxy, no lookup has started a watch.
-func (s *Service) examineStrict(ctx context.Context, x *checkup.Report, watched map[string]*lease) {
+func (s *Service) examineStrict(ctx context.Context, x *checks.Report, watched map[string]*lease) {
 	views := map[string]*view{}
 	for name, l := range watched {
 		views[name] = l.view
@@ -42,7 +42,7 @@ func (s *Service) examineStrict(ctx context.Context, x *checkup.Report, watched 
 	for _, v := range started {
 		if _, gaps := v.await(ctx); len(gaps) > 0 {
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.KubeCluster(v.cluster),
 				Problem:  "cannot check for pods without a proxy: " + gaps[0],
 				Remedy:   "run the check again",
@@ -59,7 +59,7 @@ func (s *Service) examineStrict(ctx context.Context, x *checkup.Report, watched 
 // exemptNamespaces returns those for which the webhook is not called.
 func (v *view) exemptNamespaces() []string { return append(v.ownNamespaces(), metav1.NamespaceSystem) }
 
-func (v *view) examineStrict(x *checkup.Report) {
+func (v *view) examineStrict(x *checks.Report) {
 	exempt := v.exemptNamespaces()
 	v.mu.RLock()
 	defer v.mu.RUnlock()
@@ -79,7 +79,7 @@ func (v *view) examineStrict(x *checkup.Report) {
 			continue
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.KubeCluster(v.cluster).Part("namespace " + name + " of"),
 			Problem: fmt.Sprintf("the namespace is in strict mode, but %s no proxy (such as %s). A pod without a "+
 				"proxy accepts plaintext from anybody, and intentions do not protect it",

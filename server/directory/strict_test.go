@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func runs(p *corev1.Pod) { p.Status.Phase = corev1.PodRunning }
@@ -38,7 +38,7 @@ func TestStrictPodWithoutProxyIsReported(t *testing.T) {
 		w := newWorld(t, podOf("web-0", "10.1.0.1", plain, pending))
 		w.Put(namespaceOf(p.Namespace, c.label))
 		w.Put(p)
-		var x checkup.Report
+		var x checks.Report
 		w.examineStrict(&x)
 		if len(x.Findings) != c.want {
 			t.Errorf("%s: found %v, want %d findings", name, x.Findings, c.want)
@@ -52,7 +52,7 @@ func TestJoinedMeshIsExaminedWithoutALookup(t *testing.T) {
 			load(to, namespaceOf("shop", mesh.Strict), podOf("web-0", "10.1.0.1", plain, runs))
 		})
 		for want, meshes := range [][]string{nil, {"far"}} {
-			var x checkup.Report
+			var x checks.Report
 			s.cfg.JoinedMeshes = func() []string { return meshes }
 			s.Examine(t.Context(), &x)
 			if len(x.Findings) != want || int(running.Load()) != want {

@@ -20,7 +20,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/imports"
 )
 
@@ -59,7 +58,7 @@ type view struct {
 type namespace struct {
 	known    bool // the Namespace object exists
 	label    string
-	egress   string // the value of egress.Label
+	egress   string // the value of mesh.EgressLabel
 	pods     map[string]*pod
 	services map[string]*service
 	slices   map[string]*slice
@@ -262,7 +261,7 @@ func (v *view) tidy(name string, ns *namespace) {
 
 func (v *view) setLabels(ns *namespace, name string, known bool, labels map[string]string) {
 	wasKnown, wasStrict, wasEgress := ns.known, ns.strict(), ns.egress
-	ns.known, ns.label, ns.egress = known, labels[mesh.Label], labels[egress.Label]
+	ns.known, ns.label, ns.egress = known, labels[mesh.Label], labels[mesh.EgressLabel]
 	if wasKnown != known || wasStrict != ns.strict() || wasEgress != ns.egress {
 		v.wake(topic{namespace: name})
 		for _, s := range ns.services {

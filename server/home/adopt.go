@@ -7,7 +7,6 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/store/txn"
@@ -35,7 +34,7 @@ func (s *Service) adopt(ctx context.Context, k *identity.KubeCluster) error {
 		return err
 	case !same:
 		return fmt.Errorf("kubernetes.cluster (chart: cluster) is %q, but the members' API server does not have that "+
-			"joined cluster's issuer and keys. Correct the value, or see %s", k.Name, kubetwin.Guide)
+			"joined cluster's issuer and keys. Correct the value, or see %s", k.Name, kube.LostClusterGuide)
 	case former != "":
 		return fmt.Errorf("the members now run in Kubernetes cluster %q, but their former cluster is still "+
 			"registered. Once all members have the new name, run: `countersign kube delete %s`",
@@ -86,7 +85,7 @@ func (s *Service) checkNotJoined(ctx context.Context) error {
 		if same {
 			return fmt.Errorf("cannot register the members' Kubernetes cluster as %q, because it has the issuer and "+
 				"keys of the joined cluster %q. If the members run there, follow %s",
-				s.cfg.Home.Cluster, k.Name, kubetwin.Guide)
+				s.cfg.Home.Cluster, k.Name, kube.LostClusterGuide)
 		}
 	}
 	return nil

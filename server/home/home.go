@@ -21,9 +21,9 @@ import (
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -399,11 +399,11 @@ func (s *Service) Troubles() []string {
 }
 
 // Examine reports the leader's problems in the members' own kube cluster.
-func (s *Service) Examine(_ context.Context, x *checkup.Report) {
+func (s *Service) Examine(_ context.Context, x *checks.Report) {
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		for _, what := range x.Infos[id].Home {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Member(id),
 				Problem:  what,
 				Remedy:   "see the member's log for details, and fix the cause",

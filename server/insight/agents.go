@@ -10,7 +10,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/api/x509pop"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
 )
@@ -35,7 +35,7 @@ func (s *Service) ListLaggingAgents(ctx context.Context,
 		away = "not connected to any member that answered"
 	}
 	agents := s.cfg.Access.ActiveAgents()
-	superseded := x509pop.Superseded(agents)
+	superseded := node.Superseded(agents)
 	for _, a := range agents {
 		p, because := census.Parties[a.ID], away
 		if superseded[a.ID] && !p.Connected {

@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"
@@ -231,7 +231,7 @@ func (s *Service) ownEvents(ctx context.Context, q audit.Back) *seenEvents {
 	case errors.Is(err, context.DeadlineExceeded):
 		out.Gap = "searching its audit log timed out. Try again"
 	case err != nil:
-		out.Gap = "cannot read all of its audit log: " + checkup.Reason(err)
+		out.Gap = "cannot read all of its audit log: " + checks.Reason(err)
 	case found.Next != 0 && len(found.Records) < q.Limit:
 		out.Gap = "its audit log was only searched back to " + found.Reached.UTC().Format(time.RFC3339) + ". To " +
 			"search the whole log, run: `countersign audit query`"

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/directory"
 )
 
@@ -109,7 +109,7 @@ func (s *Service) searchSecrets(q *query, secrets *group) (gap string) {
 	for after, more := "", true; more; more = after != "" {
 		page, next, err := s.cfg.State.SecretNames(secret.Root, after, 0)
 		if err != nil {
-			return "the names of secrets cannot be read: " + checkup.Reason(err)
+			return "the names of secrets cannot be read: " + checks.Reason(err)
 		}
 		for _, name := range page {
 			if q.without(q.all, name) == 0 {

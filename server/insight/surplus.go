@@ -9,10 +9,9 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -25,7 +24,7 @@ const (
 
 // ExamineSurplus reports the entries that give a live workload nothing, because too many older ones match it. If the
 // entries' selectors differ, only a workload shows that they meet.
-func (s *Service) ExamineSurplus(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineSurplus(ctx context.Context, x *checks.Report) {
 	var entries []string
 	// The request is valid. Other checks report the members that are silent, or too old to know the question.
 	_, _ = s.askShares(ctx, &memberv1.ShareRequest{Surplus: true}, func(p *share) {
@@ -50,7 +49,7 @@ func (s *Service) ExamineSurplus(ctx context.Context, x *checkup.Report) {
 		checks.About(ctx, x, e, func() {
 			named++
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Entry(e.ID),
 				Problem: fmt.Sprintf("a running workload matches too many entries (the limit is %d identities), so "+
 					"it gets no SVID from this entry or from newer ones", rpc.MaxIdentities),

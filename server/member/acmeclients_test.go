@@ -21,7 +21,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // createWith is create, with other rules.
@@ -125,9 +125,9 @@ func TestACMECheckAfterARestart(t *testing.T) {
 	for range 2 {
 		w.stop(0)
 		w.start(0)
-		var x checkup.Report
+		var x checks.Report
 		until(t, "check reports the certificate", func() bool {
-			x = checkup.Report{}
+			x = checks.Report{}
 			w.members[0].server.ACME().Examine(ctx, &x)
 			return strings.Contains(fmt.Sprint(x.Findings), "a.stopped.test expire")
 		})

@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // nodeVerifiers returns a verifier for each kind of node attestation that the configuration turns on.
@@ -59,12 +59,12 @@ func rootsDigest(path string) string {
 
 // examineMachineRoots compares two results of rootsDigest. Agents are judged by the loaded roots, so a replaced file
 // would otherwise go unnoticed until the member restarts, perhaps in a power failure that also reboots the machines.
-func examineMachineRoots(x *checkup.Report, member, loaded, onDisk string) {
+func examineMachineRoots(x *checks.Report, member, loaded, onDisk string) {
 	if onDisk == loaded {
 		return
 	}
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Member(member),
 		Problem: "the roots in x509pop.ca_file have changed since this member started. It still attests machines by " +
 			"the earlier roots, so this check cannot tell whether they could attest after the member's next restart",

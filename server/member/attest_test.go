@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -36,7 +36,7 @@ func TestRootsDigest(t *testing.T) {
 
 func TestChangedMachineRootsAreReported(t *testing.T) {
 	for onDisk, want := range map[string]int{"loaded": 0, "replaced": 1, "": 1} {
-		var x checkup.Report
+		var x checks.Report
 		examineMachineRoots(&x, "ca-1", "loaded", onDisk)
 		if len(x.Findings) != want {
 			t.Errorf("with the roots %q on disk, the findings are %v, want %d", onDisk, x.Findings, want)

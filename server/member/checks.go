@@ -22,11 +22,11 @@ import (
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/mesh/meshoff"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/memberfiles"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/pages"
 )
@@ -35,40 +35,40 @@ import (
 const namespacesWait = 2 * time.Second
 
 // checks lists the parts of countersign check that read this member's configuration.
-func (m *member) checks() []checkup.Check {
+func (m *member) checks() []checks.Runnable {
 	files := memberfiles.Files{Config: m.c, ConfigPath: m.configPath, InMember: true}
-	return []checkup.Check{
-		ofMember("peers", func(ctx context.Context, x *checkup.Report) {
+	return []checks.Runnable{
+		ofMember("peers", func(ctx context.Context, x *checks.Report) {
 			examineFirstMember(x, m.c, len(m.store.Members()))
 			m.examinePeers(ctx, x)
 		}),
 		ofMember("first-start", m.examineFirstStart),
 		ofMember("next-start", m.examineNextStart),
 		ofMember("unloaded-settings", m.examineUnloaded),
-		ofMember("tpm", func(_ context.Context, x *checkup.Report) {
+		ofMember("tpm", func(_ context.Context, x *checks.Report) {
 			examineTPMAgents(x, m.c.TPM.KeysFile, m.store.Agents)
 		}),
-		ofMember("disk-error", func(_ context.Context, x *checkup.Report) {
+		ofMember("disk-error", func(_ context.Context, x *checks.Report) {
 			examineDiskError(x, m.c.Name, m.data.File(diskErrorFile))
 		}),
-		ofMember("tasks", func(_ context.Context, x *checkup.Report) {
+		ofMember("tasks", func(_ context.Context, x *checks.Report) {
 			examineTasks(x, m.c.Name, m.failingTasks())
 		}),
-		ofCluster("resources-off", func(_ context.Context, x *checkup.Report) {
+		ofCluster("resources-off", func(_ context.Context, x *checks.Report) {
 			examineUnfollowed(x, &m.c.Kubernetes, m.managers)
 		}),
 		ofCluster("intention-resources", m.examineIntentionResources),
-		ofCluster("mesh-off", func(ctx context.Context, x *checkup.Report) {
+		ofCluster("mesh-off", func(ctx context.Context, x *checks.Report) {
 			examineMeshLabels(ctx, x, &m.c.Kubernetes, m.home.Namespaces)
 		}),
-		ofMember("certificates", func(ctx context.Context, x *checkup.Report) {
+		ofMember("certificates", func(ctx context.Context, x *checks.Report) {
 			ofFiles(func(x *memberfiles.Report) {
 				m.examineListeners(x, files)
 				files.ExamineCertificates(x)
 			})(ctx, x)
 			examineMachineRoots(x, m.c.Name, m.machineRoots, rootsDigest(m.c.X509Pop.CAFile))
 		}),
-		ofMember("vault-logins", func(_ context.Context, x *checkup.Report) {
+		ofMember("vault-logins", func(_ context.Context, x *checks.Report) {
 			examineVaultLogins(x, vaultLogins(&m.c.VaultAPI), m.store.KubeCluster, m.store.Provider)
 		}),
 		ofMember("kek-here", ofFiles(files.ExamineKeyDisks)),
@@ -83,20 +83,20 @@ func (m *member) noteDistrust(from netip.Addr) {
 	}
 }
 
-type checkFunc = func(context.Context, *checkup.Report)
+type checkFunc = func(context.Context, *checks.Report)
 
 // ofMember declares a check that reads this member's memory, settings or files. Every member runs it.
-func ofMember(name string, run checkFunc) checkup.Check {
-	return checkup.Check{Name: name, Run: run, AtEveryMember: true}
+func ofMember(name string, run checkFunc) checks.Runnable {
+	return checks.Runnable{Name: name, Run: run, AtEveryMember: true}
 }
 
 // ofCluster declares a check that finds the same on every member. Only the member that was asked runs it.
-func ofCluster(name string, run checkFunc) checkup.Check {
-	return checkup.Check{Name: name, Run: run, AtEveryMember: false}
+func ofCluster(name string, run checkFunc) checks.Runnable {
+	return checks.Runnable{Name: name, Run: run, AtEveryMember: false}
 }
 
 func ofFiles(examine func(*memberfiles.Report)) checkFunc {
-	return func(_ context.Context, x *checkup.Report) {
+	return func(_ context.Context, x *checks.Report) {
 		found := memberfiles.Report{Now: x.Now, Check: x.Check}
 		examine(&found)
 		x.Findings = append(x.Findings, found.Findings...)
@@ -130,7 +130,7 @@ func (m *member) failingTasks() []task.Failure {
 
 // examineTasks reports the failing background tasks that no other check reports. An error may quote the
 // answer of an outside service, so credentials are removed from it, as they are in the log.
-func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
+func examineTasks(x *checks.Report, member string, failing []task.Failure) {
 	for _, f := range failing {
 		if f.ReportedBy != "" {
 			continue
@@ -140,7 +140,7 @@ func examineTasks(x *checkup.Report, member string, failing []task.Failure) {
 			name += " (" + rpc.ShortText(f.Subject) + ")"
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Member(member),
 			Problem: fmt.Sprintf("the background task %s has been failing for %v, most recently with this error: %s",
 				name, f.For.Round(time.Second), rpc.ShortText(redact.String(f.Error))),
@@ -184,7 +184,7 @@ func (m *member) managers(yield func(string) bool) {
 }
 
 // examineUnfollowed finds a record whose resource nobody follows, as after an installation has lost that value.
-func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Seq[string]) {
+func examineUnfollowed(x *checks.Report, k *config.Kubernetes, managers iter.Seq[string]) {
 	if !k.Forms() || k.Resources {
 		return
 	}
@@ -193,7 +193,7 @@ func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Se
 		case "workloadidentity", "intention", "federatedtrustdomain", "kubecluster":
 			if strings.HasPrefix(rest, k.Cluster+"/") {
 				x.Put(finding.Finding{
-					Severity: checkup.Warning,
+					Severity: checks.Warning,
 					Subject:  place.KubeCluster(k.Cluster),
 					Problem: "the members no longer watch this cluster's custom resources. Records created from " +
 						"them, such as " + manager + ", stay in effect even if you change or delete the resource",
@@ -208,7 +208,7 @@ func examineUnfollowed(x *checkup.Report, k *config.Kubernetes, managers iter.Se
 }
 
 // examineMeshLabels finds namespaces that rely on a webhook which the members, as the chart's pods, do not serve.
-func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kubernetes,
+func examineMeshLabels(ctx context.Context, x *checks.Report, k *config.Kubernetes,
 	namespaces func(context.Context, string) (metav1.PartialObjectMetadataList, error)) {
 	servesMesh := k.Mesh.Listen != "" && !k.Mesh.Tokens.Only
 	if !k.Forms() || servesMesh {
@@ -220,14 +220,14 @@ func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kuberne
 	labelled, err := namespaces(ctx, meshoff.Query)
 	if err != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
-			Problem:  "cannot check which namespaces have the mesh label: " + checkup.Reason(err),
+			Problem:  "cannot check which namespaces have the mesh label: " + checks.Reason(err),
 			Remedy:   "fix the error, and run the check again",
 		})
 	} else if what := meshoff.Describe(&labelled); what != "" {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem:  what,
 			Remedy:   meshoff.Cure,
@@ -236,10 +236,10 @@ func examineMeshLabels(ctx context.Context, x *checkup.Report, k *config.Kuberne
 }
 
 // examineFirstMember finds a member that could take a rebuilt machine for a new installation, although it has peers.
-func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
+func examineFirstMember(x *checks.Report, c *config.Server, members int) {
 	if members > 1 && c.JoinTokenFile == "" && len(c.Cluster.Peers) == 0 && c.Kubernetes.StatefulSet == "" {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Member(c.Name),
 			Problem:  "this member could start a second, separate CA if its machine were rebuilt",
 			Remedy: "list the other members' addresses in cluster.peers in this member's server.yaml, and restart " +
@@ -249,14 +249,14 @@ func examineFirstMember(x *checkup.Report, c *config.Server, members int) {
 }
 
 // examineTPMAgents finds agents whose key has left the list, which is read only when an agent attests.
-func examineTPMAgents(x *checkup.Report, keysFile string, agents func(string, int) ([]*identity.Agent, string)) {
+func examineTPMAgents(x *checks.Report, keysFile string, agents func(string, int) ([]*identity.Agent, string)) {
 	if keysFile == "" {
 		return
 	}
 	v, err := tpm.NewVerifier(keysFile, "")
 	if err != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.General("tpm.keys_file"),
 			Problem:  "no machine can join with TPM attestation: " + err.Error(),
 			Remedy:   "correct the file",
@@ -267,7 +267,7 @@ func examineTPMAgents(x *checkup.Report, keysFile string, agents func(string, in
 		for _, s := range a.Selectors {
 			if !a.Banned && s.Name() == identity.SelectorTPMKey && v.Unlisted(s.Value()) {
 				x.Put(finding.Finding{
-					Severity: checkup.Warning,
+					Severity: checks.Warning,
 					Subject:  place.Agent(a.ID),
 					Problem:  "the agent's TPM key is not in tpm.keys_file, but the agent still receives SVIDs",
 					Remedy:   "ban the agent, or add its key back to tpm.keys_file on every member",

@@ -14,9 +14,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/member/internal/intentionstatus"
 )
 
@@ -32,7 +32,7 @@ var errNoKubeconfig = errors.New("the members have no kubeconfig for it")
 // unappliedReader returns what intentionstatus.List does for one cluster.
 type unappliedReader func(context.Context, *identity.KubeCluster) ([]intentionstatus.Unapplied, int, error)
 
-func (m *member) examineIntentionResources(ctx context.Context, x *checkup.Report) {
+func (m *member) examineIntentionResources(ctx context.Context, x *checks.Report) {
 	if m.c.Kubernetes.Resources || hasController(m.store.AllAdminEntries(), m.managers) {
 		examineUnapplied(ctx, x, clustersToAsk(&m.c.Kubernetes, m.store.KubeClusters()), m.readUnapplied)
 	}
@@ -79,7 +79,7 @@ func (m *member) readUnapplied(ctx context.Context,
 }
 
 // examineUnapplied reports the Intention resources that are rejected or on hold, and the clusters that it cannot ask.
-func examineUnapplied(ctx context.Context, x *checkup.Report, clusters []identity.KubeCluster, read unappliedReader) {
+func examineUnapplied(ctx context.Context, x *checks.Report, clusters []identity.KubeCluster, read unappliedReader) {
 	ctx, cancel := context.WithTimeout(ctx, intentionsWait)
 	defer cancel()
 	answers := make([]struct {
@@ -102,7 +102,7 @@ func examineUnapplied(ctx context.Context, x *checkup.Report, clusters []identit
 		case errors.Is(a.err, errNoKubeconfig):
 			unseen = append(unseen, name)
 		case a.err != nil:
-			unseen = append(unseen, fmt.Sprintf("%s (%.200s)", name, checkup.Reason(a.err)))
+			unseen = append(unseen, fmt.Sprintf("%s (%.200s)", name, checks.Reason(a.err)))
 		}
 
 		shown := a.first[:min(len(a.first), room)]
@@ -119,7 +119,7 @@ func examineUnapplied(ctx context.Context, x *checkup.Report, clusters []identit
 		"`kubectl get intentions -A`"
 	if len(further) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem:  "further Intention resources are rejected or on hold: " + strings.Join(further, ", "),
 			Remedy:   lookThere,
@@ -127,7 +127,7 @@ func examineUnapplied(ctx context.Context, x *checkup.Report, clusters []identit
 	}
 	if len(unseen) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem: fmt.Sprintf("this check cannot see whether Intention resources are rejected or on hold in %s: %s",
 				prose.Count(len(unseen), "Kubernetes cluster", "Kubernetes clusters"), strings.Join(unseen, ", ")),
@@ -142,7 +142,7 @@ func unappliedFinding(cluster string, u intentionstatus.Unapplied) finding.Findi
 		remedy = "correct or delete the resource, because a rejected deny holds back new allows for its destination"
 	}
 	return finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.KubeCluster(cluster),
 		Problem:  fmt.Sprintf("the Intention resource %.320q is rejected or on hold: %.500q", u.Name, u.Why),
 		Remedy:   remedy,

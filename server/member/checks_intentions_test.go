@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/member/internal/intentionstatus"
 )
 
@@ -43,14 +43,14 @@ func TestCheckReportsUnappliedIntentions(t *testing.T) {
 		for name := range strings.FieldsSeq(c.clusters) {
 			clusters = append(clusters, identity.KubeCluster{Name: name})
 		}
-		var x checkup.Report
+		var x checks.Report
 		examineUnapplied(t.Context(), &x, clusters, read)
 
 		if len(x.Findings) != c.notices {
 			t.Fatalf("%s: got %v, want %d notices", c.clusters, x.Findings, c.notices)
 		}
 		for i, f := range x.Findings {
-			if f.Severity != checkup.Notice || (i == c.notices-1 && !strings.HasSuffix(f.What, c.last)) {
+			if f.Severity != checks.Notice || (i == c.notices-1 && !strings.HasSuffix(f.What, c.last)) {
 				t.Errorf("%s: got %v, want notices, of which the last ends in %q", c.clusters, f, c.last)
 			}
 		}

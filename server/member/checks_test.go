@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/hsm"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -32,7 +32,7 @@ func TestFirstMemberWithoutPeersIsReported(t *testing.T) {
 		"one that joined":    {config.Server{JoinTokenFile: "/token"}, 3, 0},
 		"a pod":              {config.Server{Kubernetes: config.Kubernetes{StatefulSet: "countersign"}}, 3, 0},
 	} {
-		var x checkup.Report
+		var x checks.Report
 		examineFirstMember(&x, &c.config, c.members)
 		if len(x.Findings) != c.want {
 			t.Errorf("%s: found %v, want %d findings", name, x.Findings, c.want)
@@ -63,7 +63,7 @@ func TestMeshLabelWithoutTheMeshIsReported(t *testing.T) {
 		"no label":               {config: pods, want: "^$"},
 		"the API server is down": {config: pods, err: errors.New("no answer"), want: "notice: .*no answer"},
 	} {
-		var x checkup.Report
+		var x checks.Report
 		examineMeshLabels(t.Context(), &x, &c.config,
 			func(context.Context, string) (metav1.PartialObjectMetadataList, error) { return c.labelled, c.err })
 		got := ""
@@ -91,7 +91,7 @@ func TestRecordsOfUnfollowedResourcesAreReported(t *testing.T) {
 		"of others":           {off, []string{"workloadidentity/main-2/web", "git/main/web", ""}, 0},
 		"members on machines": {config.Kubernetes{Cluster: "main"}, []string{"workloadidentity/main/web"}, 0},
 	} {
-		var x checkup.Report
+		var x checks.Report
 		examineUnfollowed(&x, &c.config, slices.Values(c.managers))
 		if len(x.Findings) != c.want {
 			t.Errorf("%s: found %v, want %d findings", name, x.Findings, c.want)
@@ -117,7 +117,7 @@ func TestAgentWithUnlistedTPMIsReported(t *testing.T) {
 		}, ""
 	}
 	for path, want := range map[string]string{file: "agent removed", file + ".missing": "tpm.keys_file"} {
-		var x checkup.Report
+		var x checks.Report
 		examineTPMAgents(&x, path, agents)
 		if len(x.Findings) != 1 || x.Findings[0].Where != want {
 			t.Errorf("%s: found %v, want only %s", path, x.Findings, want)

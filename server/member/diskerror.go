@@ -7,9 +7,9 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // After a failed sync, the kernel may have dropped data without a further error. A supervisor starts the member again
@@ -31,10 +31,10 @@ func noteDiskError(file string, cause error) error {
 	return cause
 }
 
-func examineDiskError(x *checkup.Report, member, file string) {
+func examineDiskError(x *checks.Report, member, file string) {
 	if info, err := os.Stat(file); err == nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Member(member),
 			Problem: "a disk I/O error stopped this member at " + info.ModTime().UTC().Format(time.RFC3339) +
 				", so it may have lost data without noticing",

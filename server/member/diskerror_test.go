@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"testing"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestOnlyAnIOErrorIsNoted(t *testing.T) {
@@ -21,7 +21,7 @@ func TestOnlyAnIOErrorIsNoted(t *testing.T) {
 		if err := noteDiskError(file, cause); !errors.Is(err, cause) {
 			t.Errorf("%v became %v", cause, err)
 		}
-		var x checkup.Report
+		var x checks.Report
 		examineDiskError(&x, "ca-1", file)
 		if len(x.Findings) != want {
 			t.Errorf("after %v: found %v, want %d findings", cause, x.Findings, want)

@@ -14,9 +14,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // firstStart compares the settings that act on an empty data_dir with what the member has stored since. The member
@@ -28,24 +28,24 @@ type firstStart struct {
 	authorities  []identity.Authority
 }
 
-func (m *member) examineFirstStart(ctx context.Context, x *checkup.Report) {
+func (m *member) examineFirstStart(ctx context.Context, x *checks.Report) {
 	firstStart{m.c, m.data.Bootstrapped(), m.store.Members(), m.store.Authorities()}.examine(ctx, x)
 }
 
 // logFirstStart tells an operator who has just changed such a setting that it had no effect.
 func (m *member) logFirstStart(ctx context.Context) {
-	var x checkup.Report
+	var x checks.Report
 	m.examineFirstStart(ctx, &x)
 	for _, f := range x.Findings {
 		m.log.Warn("a setting disagrees with this member's data; run countersign check", "problem", f.What)
 	}
 }
 
-func (f firstStart) examine(ctx context.Context, x *checkup.Report) {
+func (f firstStart) examine(ctx context.Context, x *checks.Report) {
 	c, where := f.config, place.Member(f.config.Name)
 	if t, written, ok := f.leftoverToken(ctx); ok && f.isForeign(t, written) {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem: "the token in join_token_file seems to be for another cluster, at " +
 				identity.Printable(strings.Join(t.Addresses, ", ")) + ". The member ignores it, because data_dir " +
@@ -57,7 +57,7 @@ func (f firstStart) examine(ctx context.Context, x *checkup.Report) {
 	// The value "newest" may stay set for a later disaster, so only a backup's name shows that a restore was wanted.
 	if name := c.Backup.Restore; f.bootstrapped && name != "" && name != config.RestoreNewest {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem: "backup.restore names the backup " + name + ", but it was not restored, because this member " +
 				"had already created a new cluster",
@@ -67,7 +67,7 @@ func (f firstStart) examine(ctx context.Context, x *checkup.Report) {
 	}
 	if signs := f.jwtAlgorithm(); signs != "" && signs != c.CA.JWTAlgorithm {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: "ca.jwt_algorithm is " + c.CA.JWTAlgorithm + ", but the cluster signs with " + signs +
 				" until its next rotation",

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/simnet"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestFirstStartSettings(t *testing.T) {
@@ -60,7 +60,7 @@ func TestFirstStartSettings(t *testing.T) {
 		} {
 			f := firstStart{new(*m.c), true, m.store.Members(), m.store.Authorities()}
 			row.change(&f)
-			var x checkup.Report
+			var x checks.Report
 			f.examine(t.Context(), &x)
 			got := ""
 			for _, found := range x.Findings {

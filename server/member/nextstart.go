@@ -18,10 +18,10 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/server/rpc"
 )
@@ -31,7 +31,7 @@ import (
 //
 // The advice does not rely on the exit code of "config check". Without the packaged unit, that command only warns of a
 // missing file or a wrong key.
-func (m *member) examineNextStart(ctx context.Context, x *checkup.Report) {
+func (m *member) examineNextStart(ctx context.Context, x *checks.Report) {
 	if !m.canRereadSettings() {
 		return
 	}
@@ -48,7 +48,7 @@ func (m *member) examineNextStart(ctx context.Context, x *checkup.Report) {
 
 	reason := redact.String(strings.Join(strings.Fields(fault.Error()), " "))
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Member(m.c.Name),
 		Problem: "the member is running, but a restart would fail with the settings on its disk: " +
 			rpc.ShortText(reason),

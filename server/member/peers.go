@@ -8,9 +8,9 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/mtls"
 )
 
@@ -42,7 +42,7 @@ func (m *member) checkNoCluster(ctx context.Context) error {
 
 // examinePeers looks for members of another cluster of this trust domain, at cluster.peers and at the addresses of
 // unreachable members. Such a cluster arises if the first member loses its data while its peers are down.
-func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
+func (m *member) examinePeers(ctx context.Context, x *checks.Report) {
 	m.examineDuplicates(x)
 	if len(x.Healths) == 0 && x.HealthErr == nil { // another member asks, and makes its own probes
 		return
@@ -72,7 +72,7 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 		}
 		if err := verify(p.chain, nil); err != nil {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.General("peer " + p.address),
 				Problem: fmt.Sprintf("the server at this address (%s) belongs to another cluster or was removed from "+
 					"this one: %v", p.id, err),
@@ -84,11 +84,11 @@ func (m *member) examinePeers(ctx context.Context, x *checkup.Report) {
 	}
 }
 
-func (m *member) examineDuplicates(x *checkup.Report) {
+func (m *member) examineDuplicates(x *checks.Report) {
 	found := m.node.Duplicates()
 	for _, id := range slices.Sorted(maps.Keys(found)) {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Member(id),
 			Problem:  found[id],
 			Remedy: "disable the service on the machine that you do not want to keep. To keep the instance that " +

@@ -16,7 +16,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/ca/kmsscheme"
+	"countersign.io/countersign/ca/kmskey"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
@@ -124,7 +124,7 @@ func preflightBackupKey(ctx context.Context, c *config.Server) error {
 
 // preflightKeyScheme refuses a URI whose scheme package kmskey does not know.
 func preflightKeyScheme(uri string) error {
-	if _, err := kmsscheme.Of(uri); err != nil && uri != "" {
+	if _, err := kmskey.SchemeOf(uri); err != nil && uri != "" {
 		return fmt.Errorf("%w. The member cannot sign with this key", err)
 	}
 	return nil

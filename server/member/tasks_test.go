@@ -27,8 +27,8 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
-	"countersign.io/countersign/server/checkup"
 )
 
 func TestTaskFindings(t *testing.T) {
@@ -48,7 +48,7 @@ func TestTaskFindings(t *testing.T) {
 		"control characters":      {task.Failure{Name: "sweep", Error: "a\x1b[2J\nb"}, `^[[:print:]]+$`},
 		"with a check of its own": {task.Failure{Name: "sweep", ReportedBy: "seal", Error: "no answer"}, `^$`},
 	} {
-		var x checkup.Report
+		var x checks.Report
 		examineTasks(&x, "ca-1", []task.Failure{c.failure})
 		got := ""
 		for _, f := range x.Findings {
@@ -68,10 +68,10 @@ func TestCausesOfFailingTasks(t *testing.T) {
 		"sweep":         {Name: "sweep", Error: "another service has no leader", Cause: io.EOF},
 	} {
 		// The task that exceeds the report's limit must not give its cause to the last finding.
-		failing := append(slices.Repeat([]task.Failure{failure}, checkup.MaxFindings), task.Failure{Name: "omitted"})
-		var x checkup.Report
+		failing := append(slices.Repeat([]task.Failure{failure}, checks.MaxFindings), task.Failure{Name: "omitted"})
+		var x checks.Report
 		examineTasks(&x, "ca-1", failing)
-		if got := x.Findings[checkup.MaxFindings-1].Cause; got.GetKind() != cause.Effect || got.GetKey() != want {
+		if got := x.Findings[checks.MaxFindings-1].Cause; got.GetKind() != cause.Effect || got.GetKey() != want {
 			t.Errorf("got the subject %v, want an effect of %q", got, want)
 		}
 	}

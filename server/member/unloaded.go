@@ -7,14 +7,14 @@ import (
 	"strings"
 
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // examineUnloaded reports the settings that were changed on disk after the member had started. It names no value,
 // because every admin of the cluster can read findings.
-func (m *member) examineUnloaded(ctx context.Context, x *checkup.Report) {
+func (m *member) examineUnloaded(ctx context.Context, x *checks.Report) {
 	if !m.canRereadSettings() {
 		return
 	}
@@ -32,7 +32,7 @@ func (m *member) examineUnloaded(ctx context.Context, x *checkup.Report) {
 	}
 
 	x.Put(finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.Member(m.c.Name),
 		Problem: "the member has not loaded the settings that are now on its disk. A restart would change " +
 			strings.Join(changed, ", "),

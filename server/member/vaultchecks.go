@@ -10,9 +10,9 @@ import (
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // sharedVaultSettings returns the settings of the port for Vault's clients that the check "settings" compares.
@@ -49,21 +49,21 @@ func describeSet(items []string) string {
 
 // examineVaultLogins compares the settings with the records that they name. The findings name no member, so that those
 // of members with equal settings are listed once.
-func examineVaultLogins(x *checkup.Report, s vaultlogin.Settings, clusters func(string) (*identity.KubeCluster, bool),
+func examineVaultLogins(x *checks.Report, s vaultlogin.Settings, clusters func(string) (*identity.KubeCluster, bool),
 	providers func(string) (*identity.Provider, bool)) {
 	const rename = "correct the name or remove it from the setting, unless you are about to register it"
 	examineCluster := func(setting, name string) {
 		switch k, ok := clusters(name); {
 		case !ok:
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General(setting),
 				Problem:  fmt.Sprintf("Kubernetes cluster %q is not registered", name),
 				Remedy:   rename,
 			})
 		case k.Kubeconfig == "":
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General(setting),
 				Problem: fmt.Sprintf("these logins need a TokenReview, but Kubernetes cluster %q is registered "+
 					"without a kubeconfig, so they get status 503", name),
@@ -83,7 +83,7 @@ func examineVaultLogins(x *checkup.Report, s vaultlogin.Settings, clusters func(
 	}
 	if len(exposed) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.General(vaultlogin.AudiencesSetting),
 			Problem: fmt.Sprintf("Vault clients may log in with tokens for the API server (%s). "+
 				"The members therefore receive credentials for Kubernetes, and any other service that receives such a "+
@@ -100,14 +100,14 @@ func examineVaultLogins(x *checkup.Report, s vaultlogin.Settings, clusters func(
 		switch p, ok := providers(name); {
 		case !ok:
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General(vaultlogin.ProvidersSetting),
 				Problem:  fmt.Sprintf("identity provider %q is not registered", name),
 				Remedy:   rename,
 			})
 		case p.Login != nil:
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General(vaultlogin.ProvidersSetting),
 				Problem:  fmt.Sprintf("identity provider %q is for people, who cannot log in as Vault clients", name),
 				Remedy:   "remove it from the setting",

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestExamineVaultLogins(t *testing.T) {
@@ -25,7 +25,7 @@ func TestExamineVaultLogins(t *testing.T) {
 		`"sso" is for people`:                      {Providers: []string{"sso"}},
 		`"cd" is not registered`:                   {Providers: []string{"cd"}},
 	} {
-		var x checkup.Report
+		var x checks.Report
 		examineVaultLogins(&x, settings,
 			func(name string) (*identity.KubeCluster, bool) { return clusters[name], clusters[name] != nil },
 			func(name string) (*identity.Provider, bool) { return providers[name], providers[name] != nil })

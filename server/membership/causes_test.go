@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -29,7 +29,7 @@ func TestCausesOfMemberFindings(t *testing.T) {
 		"stale and disputed": {health: stale, info: peers.MemberInfo{Disputed: "x"}},
 	} {
 		c.health.ID, c.health.Voter, c.health.Info = "b", name != "not voting", []byte("{}")
-		x := checkup.Report{Healths: []peers.MemberHealth{c.health}, Infos: map[string]peers.MemberInfo{"b": c.info}}
+		x := checks.Report{Healths: []peers.MemberHealth{c.health}, Infos: map[string]peers.MemberInfo{"b": c.info}}
 		s.ExamineMembers(t.Context(), &x)
 		if len(x.Findings) != 2 {
 			t.Fatalf("%s: found %v, want one finding for the member and one for the cluster", name, x.Findings)

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
@@ -186,7 +186,7 @@ func TestAdviceToRemoveAMember(t *testing.T) {
 		"one is sick": {func(all []peers.MemberHealth) { all[2].Problem = "its disk hangs" }, false},
 		"cut off":     {func(all []peers.MemberHealth) { all[1].Reachable, all[2].Reachable = false, false }, false},
 	} {
-		var x checkup.Report
+		var x checks.Report
 		for _, id := range []string{"m1", "m2", "m3"} {
 			x.Healths = append(x.Healths,
 				peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: id, Voter: true}, Reachable: true})

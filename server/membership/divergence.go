@@ -6,20 +6,20 @@ import (
 	"maps"
 	"slices"
 
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // ExamineDivergence reports members whose states differ without a majority, and each saved copy of a diverged state. A
 // member that is being rebuilt does not issue, which ExamineMembers reports.
-func (s *Service) ExamineDivergence(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineDivergence(_ context.Context, x *checks.Report) {
 	const runbook = "docs/RUNBOOKS.md#countersignstatediverged"
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		info := x.Infos[id]
 		if info.Disputed != "" {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Member(id),
 				Problem:  info.Disputed,
 				Remedy: "start and upgrade all members, so that a majority can agree on the correct state. " +
@@ -27,9 +27,9 @@ func (s *Service) ExamineDivergence(_ context.Context, x *checkup.Report) {
 			})
 		}
 		for _, c := range info.SavedCopies {
-			severity := checkup.Warning
+			severity := checks.Warning
 			if c.Urgent {
-				severity = checkup.Error
+				severity = checks.Error
 			}
 			x.Put(finding.Finding{
 				Severity: severity,

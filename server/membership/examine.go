@@ -14,10 +14,10 @@ import (
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -29,10 +29,10 @@ const (
 )
 
 // ExamineMembers checks each member's health, the leader, and how many failures the cluster survives.
-func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineMembers(_ context.Context, x *checks.Report) {
 	if x.HealthErr != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Cluster(),
 			Problem:  "cannot get the status of the members: " + x.HealthErr.Error(),
 			Remedy:   "for details, run: `countersign cluster status`",
@@ -57,9 +57,9 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 			lag = 0
 		}
 		if why := unhealthy(h, x.Infos[h.ID], lag); why != "" {
-			severity := checkup.Error
+			severity := checks.Error
 			if h.Reachable && !h.Voter {
-				severity = checkup.Notice
+				severity = checks.Notice
 			}
 			todo := "check the member's log and \"countersign cluster status\""
 			if !h.Reachable && !cutOff { // one that answers is not lost, and a member that is cut off cannot tell
@@ -78,7 +78,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 	switch {
 	case !leader && cutOff:
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Cluster(),
 			Problem: "this member cannot reach a leader or a majority of the members. It accepts no changes, and " +
 				"stops issuing SVIDs after max_staleness",
@@ -88,7 +88,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 		})
 	case !leader:
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.Cluster(),
 			Problem:  "the cluster has no leader. It accepts no changes, and stops issuing SVIDs after max_staleness",
 			Remedy: "a majority of the members is reachable, so they should elect a leader. If they do not, check " +
@@ -102,7 +102,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 			command = ""
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem:  "the cluster has only one voting member, so no SVIDs can be issued while that member is down",
 			Remedy:   "add two more members. " + s.joinBy(),
@@ -110,7 +110,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 		})
 	case voters%2 == 0:
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem: fmt.Sprintf("the cluster has an even number of voters, and %d members tolerate no more failures "+
 				"than %d would", voters, voters-1),
@@ -118,7 +118,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checkup.Report) {
 		})
 	case up-peers.Quorum(voters) == 0:
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Cluster(),
 			Problem:  "if one more member fails, the cluster will lose its quorum and accept no changes",
 			Remedy:   "start or repair the unhealthy members",
@@ -166,7 +166,7 @@ func (s *Service) joinBy() string {
 }
 
 // ExamineVersions checks that all members run one version and that the cluster has its level.
-func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineVersions(_ context.Context, x *checks.Report) {
 	by := map[string][]string{}
 	for id, info := range x.Infos {
 		by[info.Version] = append(by[info.Version], id)
@@ -179,7 +179,7 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 		}
 		slices.Sort(all)
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Cluster(),
 			Problem:  "members run different versions: " + strings.Join(all, "; "),
 			Remedy:   "upgrade all members to the newest version, one at a time (see docs/operate/upgrade.md)",
@@ -191,11 +191,11 @@ func (s *Service) ExamineVersions(_ context.Context, x *checkup.Report) {
 
 // examineUnsupported names the members that are too old to run beside this release. The feature level does not keep
 // them out, because several releases share a level.
-func examineUnsupported(x *checkup.Report) {
+func examineUnsupported(x *checks.Report) {
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
 		if !x.Infos[id].IssuerRenamed {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Member(id),
 				Problem: "the member is too old to run beside this release, which needs " + capability.OldestRelease +
 					" or later on every member",
@@ -206,11 +206,11 @@ func examineUnsupported(x *checkup.Report) {
 }
 
 // ExamineDisks checks the members' free disk space.
-func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineDisks(_ context.Context, x *checks.Report) {
 	for id, info := range x.Infos {
 		if info.DiskTotal > 0 && float64(info.DiskFree) < diskWarn*float64(info.DiskTotal) {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Member(id),
 				Problem: fmt.Sprintf("the member's disk has only %d%% free (%d MiB)",
 					info.DiskFree*100/info.DiskTotal, info.DiskFree>>20),
@@ -225,7 +225,7 @@ func (s *Service) ExamineDisks(_ context.Context, x *checkup.Report) {
 const pendingTooLong = 10 * time.Minute
 
 // ExamineSeal checks the data keys and that every member could open its keyring again.
-func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineSeal(_ context.Context, x *checks.Report) {
 	c := &s.cfg.Sealing
 	trouble := map[string]string{s.cfg.MemberID: strings.Join(s.SealTroubles(), "; ")}
 	for id, info := range x.Infos {
@@ -236,7 +236,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	for id, what := range trouble {
 		if what != "" {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Member(id),
 				Problem:  what,
 				Remedy: "fix this before the member restarts, and do not change its data directory (see " +
@@ -258,7 +258,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 		}
 		if old > 0 {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Cluster(),
 				Problem: fmt.Sprintf("%s still encrypted with an old data key",
 					prose.Count(old, "key is", "keys are")),
@@ -270,7 +270,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	for _, t := range s.cfg.State.SealTerms() {
 		if age := x.Now.Sub(t.CreatedAt); t.State == identity.SealPending && age > pendingTooLong {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General("data key " + strconv.FormatUint(uint64(t.Number), 10)),
 				Problem: fmt.Sprintf("the new data key is still not active after %s, because some members do not "+
 					"have it (received by: %s)", prose.Duration(age), strings.Join(t.Holders, ", ")),
@@ -282,7 +282,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	}
 	if n := len(s.cfg.State.SealTerms()); n > keepTerms+1 {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Cluster(),
 			Problem: fmt.Sprintf("%d data keys have accumulated. Old keys cannot be dropped while a member is "+
 				"unreachable", n),
@@ -293,7 +293,7 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 	for _, m := range s.sealReportsOf(x.Healths, x.HealthErr) {
 		if m.Problem == "" && ok && !slices.Contains(m.Terms, active.Number) {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Member(m.Id),
 				Problem:  fmt.Sprintf("the member does not have the active data key (number %d)", active.Number),
 				Remedy:   "check the member's log to see why it has not fetched the key",
@@ -303,11 +303,11 @@ func (s *Service) ExamineSeal(_ context.Context, x *checkup.Report) {
 }
 
 // ExamineKEKs checks where the key-encryption keys are. A file gives no protection against someone who has the disk.
-func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineKEKs(_ context.Context, x *checks.Report) {
 	for id, info := range x.Infos {
 		if strings.HasPrefix(info.KEK, "file:") {
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.Member(id),
 				Problem: "the member's key-encryption key is a local file. If the data is on the same disk, anyone " +
 					"who obtains the disk can decrypt it",
@@ -320,7 +320,7 @@ func (s *Service) ExamineKEKs(_ context.Context, x *checkup.Report) {
 }
 
 // ExamineBackups checks that scheduled backups exist and are recent.
-func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineBackups(_ context.Context, x *checks.Report) {
 	some := false
 	for id, info := range x.Infos {
 		if info.BackupEvery <= 0 {
@@ -331,14 +331,14 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 		switch age := x.Now.Sub(info.BackupAt); {
 		case info.BackupAt.IsZero() && x.Now.Sub(info.StartedAt) > oldBackups*every:
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Member(id),
 				Problem:  "the member has made no backup, although one is scheduled every " + every.String(),
 				Remedy:   "check the member's log, and run \"countersign status\" on that member",
 			})
 		case !info.BackupAt.IsZero() && age > oldBackups*every+time.Minute:
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Member(id),
 				Problem: fmt.Sprintf("the member's newest backup is %s old, although one is scheduled every %v",
 					prose.Duration(age), every),
@@ -348,7 +348,7 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 	}
 	if !some && len(x.Infos) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem:  "no member has scheduled backups",
 			Remedy: "set backup.dir on one or more members. If you save backups from your own scheduled job " +
@@ -359,7 +359,7 @@ func (s *Service) ExamineBackups(_ context.Context, x *checkup.Report) {
 }
 
 // ExamineAdmins checks that all members configure the same admins, because each uses its own list.
-func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineAdmins(_ context.Context, x *checks.Report) {
 	own, ok := x.Infos[s.cfg.MemberID]
 	if !ok {
 		return
@@ -367,7 +367,7 @@ func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
 	for id, info := range x.Infos {
 		if info.Admins != own.Admins && info.Level >= own.Level {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Member(id),
 				Problem:  "admin.ids differs between this member and " + s.cfg.MemberID,
 				Remedy: "set the same admin.ids on every member. A member that does not list an admin's SPIFFE ID " +
@@ -379,7 +379,7 @@ func (s *Service) ExamineAdmins(_ context.Context, x *checkup.Report) {
 
 // ExamineStaleness checks that all members have the same max_staleness. Irreversible steps, such as the start of an
 // admin's power, wait for the longest known value.
-func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineStaleness(_ context.Context, x *checks.Report) {
 	own, ok := x.Infos[s.cfg.MemberID]
 	if !ok || own.MaxStaleness == 0 {
 		return
@@ -389,7 +389,7 @@ func (s *Service) ExamineStaleness(_ context.Context, x *checkup.Report) {
 		explained := stalenessFollowsLifetime(own) && stalenessFollowsLifetime(info)
 		if info.MaxStaleness != 0 && info.MaxStaleness != own.MaxStaleness && !explained {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Member(id),
 				Problem: fmt.Sprintf("max_staleness is %v on this member, but %v on %s",
 					time.Duration(info.MaxStaleness)*time.Second, time.Duration(own.MaxStaleness)*time.Second,

@@ -9,9 +9,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store/featurelevel"
 )
@@ -152,7 +152,7 @@ func (s *Service) setLevel(ctx context.Context, level uint32) error {
 // raiseTime is how long after the last member's upgrade the leader may take to raise the level.
 const raiseTime = 30 * time.Second
 
-func hasJustStartedMember(x *checkup.Report) bool {
+func hasJustStartedMember(x *checks.Report) bool {
 	for _, info := range x.Infos {
 		if x.Now.Sub(info.StartedAt).Abs() < raiseTime {
 			return true
@@ -162,7 +162,7 @@ func hasJustStartedMember(x *checkup.Report) bool {
 }
 
 // examineLevel says why the cluster is below this version's level.
-func (s *Service) examineLevel(x *checkup.Report) {
+func (s *Service) examineLevel(x *checks.Report) {
 	have := s.cfg.State.Level()
 	if have >= s.cfg.Level {
 		return
@@ -173,7 +173,7 @@ func (s *Service) examineLevel(x *checkup.Report) {
 	v := s.surveyLevels(x.Healths)
 	if len(v.holders) == 0 && len(v.older) == 0 && len(v.silent) == 0 && hasJustStartedMember(x) {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem:  what,
 			Remedy:   "wait a moment. All members are upgraded, so the leader will raise the level",
@@ -182,16 +182,16 @@ func (s *Service) examineLevel(x *checkup.Report) {
 	}
 	if len(v.holders) == 0 || len(v.older) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Cluster(),
 			Problem:  what,
 			Remedy:   "upgrade the members that run an older version",
 		})
 		return
 	}
-	severity := checkup.Notice
+	severity := checks.Notice
 	if x.Now.Sub(v.heldSince) >= holdReminder {
-		severity = checkup.Warning
+		severity = checks.Warning
 	}
 	x.Put(finding.Finding{
 		Severity: severity,

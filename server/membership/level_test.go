@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/featurelevel"
@@ -121,12 +121,12 @@ func TestCheckRemindsOfAHold(t *testing.T) {
 	r, all := upgrading(t, levelBefore,
 		&peers.MemberInfo{Level: store.Level, HoldsLevelSince: since.Add(48 * time.Hour)},
 		&peers.MemberInfo{Level: store.Level, HoldsLevelSince: since})
-	examine := func(days int) *checkup.Report {
-		x := &checkup.Report{Now: since.AddDate(0, 0, days), Healths: all, Infos: peers.InfosOf(all)}
+	examine := func(days int) *checks.Report {
+		x := &checks.Report{Now: since.AddDate(0, 0, days), Healths: all, Infos: peers.InfosOf(all)}
 		r.srv.ExamineVersions(t.Context(), x)
 		return x
 	}
-	for days, want := range map[int]string{6: checkup.Notice, 7: checkup.Warning} {
+	for days, want := range map[int]string{6: checks.Notice, 7: checks.Warning} {
 		got := examine(days).Findings
 		if len(got) != 1 || got[0].Severity != want || !strings.Contains(got[0].What, "m2, m3 since 2027-01-02") {
 			t.Errorf("after %d days: %v, want a %s that names the holders", days, got, want)
@@ -145,12 +145,12 @@ func TestCheckGivesTheLeaderTimeToRaiseTheLevel(t *testing.T) {
 		after time.Duration
 		want  string
 	}{
-		"just upgraded": {store.Level, time.Second, checkup.Notice},
-		"never raised":  {store.Level, raiseTime, checkup.Warning},
-		"not upgraded":  {levelBefore, time.Second, checkup.Warning},
+		"just upgraded": {store.Level, time.Second, checks.Notice},
+		"never raised":  {store.Level, raiseTime, checks.Warning},
+		"not upgraded":  {levelBefore, time.Second, checks.Warning},
 	} {
 		r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: c.level, StartedAt: started})
-		x := &checkup.Report{Now: started.Add(c.after), Healths: all, Infos: peers.InfosOf(all)}
+		x := &checks.Report{Now: started.Add(c.after), Healths: all, Infos: peers.InfosOf(all)}
 		r.srv.ExamineVersions(t.Context(), x)
 		if len(x.Findings) != 1 || x.Findings[0].Severity != c.want {
 			t.Errorf("%s: got %v, want one %s", name, x.Findings, c.want)

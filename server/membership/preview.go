@@ -8,7 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -29,7 +29,7 @@ func (s Previews) RemoveMember(ctx context.Context, req *adminv1.NameRequest) (*
 		return nil, fmt.Errorf("removing member %q: %w", req.Name, err)
 	}
 	rest := slices.DeleteFunc(slices.Clone(all), func(h peers.MemberHealth) bool { return h.ID == m.ID })
-	var out checkup.Effects
+	var out checks.Effects
 	out.Addf("Member %s at %s would be removed permanently", m.ID, m.Address)
 	if m.Leader {
 		out.Addf("The member is the leader, so leadership would be transferred first")
@@ -51,7 +51,7 @@ func (s Previews) RotateSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Pr
 			"shortly",
 			identity.ErrUnavailable)
 	}
-	var out checkup.Effects
+	var out checks.Effects
 	next := active.Number + 1
 	for _, t := range s.cfg.State.SealTerms() {
 		next = max(next, t.Number+1)
@@ -78,7 +78,7 @@ func (s Previews) DropSeal(ctx context.Context, _ *adminv1.Empty) (*adminv1.Prev
 	if err != nil {
 		return nil, err
 	}
-	var out checkup.Effects
+	var out checks.Effects
 	for _, n := range retired {
 		out.Addf("Data key %d would be dropped on every member. No current data is encrypted with it", n)
 	}

@@ -3,7 +3,7 @@ package membership
 import (
 	"testing"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -24,7 +24,7 @@ func TestStalenessIsNotBlamedForALifetime(t *testing.T) {
 		"both differ":               {member(2, "1h"), 1},
 		"a member of release 0.9.0": {member(1, ""), 1},
 	} {
-		x := &checkup.Report{Infos: map[string]peers.MemberInfo{"a": member(12, "12h"), "b": c.other}}
+		x := &checks.Report{Infos: map[string]peers.MemberInfo{"a": member(12, "12h"), "b": c.other}}
 		s.ExamineStaleness(t.Context(), x)
 		if len(x.Findings) != c.want {
 			t.Errorf("%s: findings = %v, want %d", name, x.Findings, c.want)

@@ -6,11 +6,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checks/subject"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/rollcall"
@@ -23,7 +22,7 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 	asked := make(chan gather.Findings, 1) // at the same time as the health, so that a dead member is awaited once
 	go func(ctx context.Context) { asked <- s.cfg.Gather.AskOthers(ctx) }(ctx)
 	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
-	var input checkup.Report
+	var input checks.Report
 	began := s.cfg.Clock.Uptime()
 	input.Healths, input.HealthErr = s.cfg.Cluster.Health(ctx)
 	input.Now, input.Took = s.cfg.Now(), s.cfg.Clock.Uptime()-began
@@ -41,7 +40,7 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 		out.Examined, out.Findings = append(out.Examined, c.Name), append(out.Findings, x.Findings...)
 		if x.Omitted > 0 {
 			more := finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Cluster(),
 				Problem:  prose.Count(x.Omitted, "similar finding is", "similar findings are") + " not shown",
 				Remedy:   "fix the listed findings, then check again to see the others",

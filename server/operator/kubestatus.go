@@ -10,10 +10,10 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/dependencies"
 	"countersign.io/countersign/server/peers"
 )
@@ -44,7 +44,7 @@ func (s *Service) KubeTroubles() (out []peers.KubeTrouble) {
 
 // trimKubeError removes the sentinel and the cluster's name from an error, because the surrounding text gives both.
 func trimKubeError(err error, cluster string) string {
-	return strings.TrimPrefix(checkup.Reason(err), fmt.Sprintf("Kubernetes cluster %q: ", cluster))
+	return strings.TrimPrefix(checks.Reason(err), fmt.Sprintf("Kubernetes cluster %q: ", cluster))
 }
 
 // kubeState is one cluster's status across the members that answered.
@@ -122,14 +122,14 @@ func (s *Service) KubeStates(ctx context.Context) ([]*adminv1.KubeClusterStatus,
 }
 
 // ExamineKubeClusters checks that the members accept the tokens of pods, and that joined clusters work.
-func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineKubeClusters(ctx context.Context, x *checks.Report) {
 	for _, st := range s.kubeStates(x.Infos) {
 		where := place.KubeCluster(st.name)
 		todo := "fix the cause. " + dependencies.WithoutAPIServer + ". To see the cluster's state, run: " +
 			"`countersign kube list`"
-		severity := checkup.Warning
+		severity := checks.Warning
 		if st.nowhere {
-			severity = checkup.Error
+			severity = checks.Error
 		}
 		for _, what := range slices.Sorted(maps.Keys(st.problems)) {
 			x.Put(finding.Finding{
@@ -142,7 +142,7 @@ func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 		}
 		for _, what := range describeByMember(st.warningsWithoutProbe(ctx)) {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  where,
 				Problem:  what,
 				Remedy:   todo,
@@ -160,11 +160,11 @@ func (s *Service) ExamineKubeClusters(ctx context.Context, x *checkup.Report) {
 }
 
 // examineTerminating names the pods that cannot outlast their last token: the kubelet gives a terminating pod no other.
-func (s *Service) examineTerminating(x *checkup.Report) {
+func (s *Service) examineTerminating(x *checks.Report) {
 	for _, info := range x.Infos {
 		if info.Sidecars {
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.General("pods with a sidecar"),
 				Problem: "these pods use no node agent, so a terminating pod gets no SVID after its last token has " +
 					"expired",
@@ -177,7 +177,7 @@ func (s *Service) examineTerminating(x *checkup.Report) {
 	for _, k := range s.cfg.State.KubeClusters() {
 		if k.Kubeconfig == "" {
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.KubeCluster(k.Name),
 				Problem: "the members do not watch this cluster's pods, so a terminating pod gets no SVID after its " +
 					"last token has expired",

@@ -7,7 +7,6 @@ import (
 
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/attestor/kube"
-	"countersign.io/countersign/attestor/kubetwin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
@@ -57,11 +56,11 @@ func acceptSameTokens(a, b *identity.KubeCluster) bool {
 // cluster that publishes another's keys must not be able to keep itself registered.
 func (s *Service) warnOfRemainingTwin(r *effects.Report, deleted *identity.KubeCluster) {
 	for _, status := range s.cfg.Pods.Status() {
-		twin, ok := errors.AsType[*kubetwin.Error](status.JWKSFault)
+		twin, ok := errors.AsType[*kube.TwinError](status.JWKSFault)
 		if ok && status.Cluster == deleted.Name && twin.Survivor == deleted.Name {
 			r.Warn(warning.AccessRemains, "Kubernetes cluster %s has the same signing key, so the pods of %s can "+
 				"get the IDs of %[1]s. If the members were restored into %[2]s, follow %s instead",
-				twin.Other, deleted.Name, kubetwin.Guide)
+				twin.Other, deleted.Name, kube.LostClusterGuide)
 		}
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/census"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/joined"
@@ -52,7 +52,7 @@ type Cluster interface {
 type Health struct {
 	Ready    func() error                        // why the member does not issue
 	Degraded func() []string                     // what needs attention although it issues
-	Checks   func() []checkup.Check              // what countersign check runs, in order
+	Checks   func() []checks.Runnable            // what countersign check runs, in order
 	Census   func(context.Context) census.Result // who is connected to which member
 }
 

@@ -10,15 +10,15 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
 
 // examinePartnerRoots judges by the longest-lived root, because a partner that rotates regularly has a root that
 // expires soon.
-func (s *Service) examinePartnerRoots(x *checkup.Report, name string, roots [][]byte) {
+func (s *Service) examinePartnerRoots(x *checks.Report, name string, roots [][]byte) {
 	where := place.Federation(name)
 	var last *x509.Certificate
 	for _, der := range roots {
@@ -35,17 +35,17 @@ func (s *Service) examinePartnerRoots(x *checkup.Report, name string, roots [][]
 	}
 	refresh := "fetch the bundle again: `countersign federation refresh " + shellword.Quote(name) + "`. If it has no " +
 		"newer root, ask the trust domain's operators for one"
-	switch what, ended := checkup.Ending(last, x.Now); {
+	switch what, ended := checks.Ending(last, x.Now); {
 	case ended:
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  where,
 			Problem:  "the trust domain's last root " + what + ", so none of its SVIDs is trusted",
 			Remedy:   refresh,
 		})
 	case what != "":
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem:  "the trust domain's last root " + what + ". After that, none of its SVIDs is trusted",
 			Remedy:   refresh,
@@ -54,7 +54,7 @@ func (s *Service) examinePartnerRoots(x *checkup.Report, name string, roots [][]
 }
 
 // ExamineEndpoints checks that the partners' bundle endpoints can be read. Only the leader fetches from them.
-func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineEndpoints(ctx context.Context, x *checks.Report) {
 	c := &s.cfg.Federation
 	if !c.enabled() {
 		return
@@ -69,7 +69,7 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 	if err != nil {
 		// This happens at each change of the leader. The check "members" reports a leader that is missing or silent.
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem:  "cannot get the status of the federated bundle endpoints: " + rpc.ShortText(err.Error()),
 			Remedy: "check again. If this notice stays, make sure that the cluster has a leader that this member " +
@@ -81,7 +81,7 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 		held := s.cfg.State.Federated(f.TrustDomain)
 		if held == nil {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  where,
 				Problem:  "this cluster has no bundle for the trust domain, so none of its SVIDs is trusted",
 				Remedy:   "fetch the bundle now to see why",
@@ -93,9 +93,9 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 			continue
 		}
 		if st.Failures > 0 && !s.probeFails(ctx, f.TrustDomain) {
-			severity := checkup.Warning
+			severity := checks.Warning
 			if st.Failures < ToleratedFailures {
-				severity = checkup.Notice // the next attempt may succeed
+				severity = checks.Notice // the next attempt may succeed
 			}
 			x.Put(finding.Finding{
 				Severity: severity,
@@ -108,7 +108,7 @@ func (s *Service) ExamineEndpoints(ctx context.Context, x *checkup.Report) {
 		}
 		if st.Warning != "" {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  where,
 				Problem:  "the trust domain's published bundle has a problem: " + st.Warning,
 				Remedy:   "contact the trust domain's operators",
@@ -130,7 +130,7 @@ func unreadable(st *adminv1.RefreshStatus) string {
 const ToleratedFailures = 3
 
 // ExamineRoots checks when the partners' roots expire.
-func (s *Service) ExamineRoots(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineRoots(_ context.Context, x *checks.Report) {
 	if !s.cfg.Federation.enabled() {
 		return
 	}

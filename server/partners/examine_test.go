@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store/storetest"
 )
@@ -14,7 +14,7 @@ func TestOwnBundleTooLargeForPartners(t *testing.T) {
 	b := &identity.Bundle{JWT: map[string][]byte{}}
 	for i := range identity.MaxFederatedJWT + 1 {
 		b.JWT[fmt.Sprint(i)] = nil
-		var x checkup.Report
+		var x checks.Report
 		if examineOwnBundle(&x, b); (len(x.Findings) == 1) != (i == identity.MaxFederatedJWT) {
 			t.Errorf("with %d keys: %v", len(b.JWT), x.Findings)
 		}
@@ -41,7 +41,7 @@ func TestChangeOfLeaderIsOnlyANotice(t *testing.T) {
 	for want, held := range map[string]*identity.Bundle{"[notice]": {}, "[notice error]": nil} {
 		l := leaderless{held: held}
 		s := Service{Config{State: l, Cluster: l, Federation: Settings{Refresher: l}}}
-		var x checkup.Report
+		var x checks.Report
 		s.ExamineEndpoints(t.Context(), &x)
 		var got []string
 		for _, f := range x.Findings {

@@ -4,14 +4,14 @@ import (
 	"fmt"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/store/bundlesize"
 )
 
 // examineSizes warns before a partner's bundle outgrows its limit, or the room that the other bundles leave for it.
-func examineSizes(x *checkup.Report, all []identity.Federation) {
+func examineSizes(x *checks.Report, all []identity.Federation) {
 	limit, free := bundlesize.Largest(), bundlesize.MaxTotal
 	for _, f := range all {
 		free -= bundlesize.Share(&f)
@@ -31,7 +31,7 @@ func examineSizes(x *checkup.Report, all []identity.Federation) {
 				todo
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Federation(f.TrustDomain),
 			Problem: fmt.Sprintf("the trust domain's bundle is near its limit. It has %v, and may have %v. "+
 				"If it grows beyond that, this cluster stops following its rotations", size, room),
@@ -43,13 +43,13 @@ func examineSizes(x *checkup.Report, all []identity.Federation) {
 
 // examineOwnBundle warns if a partner that runs Countersign may refuse the bundle, and so miss the next rotation. This
 // cluster cannot tell which release a partner runs.
-func examineOwnBundle(x *checkup.Report, b *identity.Bundle) {
+func examineOwnBundle(x *checks.Report, b *identity.Bundle) {
 	size := bundlesize.Of(b.X509, b.JWT)
 	if !size.Exceeds(bundlesize.Original()) {
 		return
 	}
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Cluster(),
 		Problem: fmt.Sprintf("this cluster's bundle may be too large for federated trust domains that run "+
 			"Countersign, which then keep an earlier bundle. It has %v. They accept %v, or from feature level 8 on %v",

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
 )
@@ -25,7 +25,7 @@ func TestBundleNearItsLimit(t *testing.T) {
 		all := make([]identity.Federation, 1+row.others)
 		all[0].Bundle = &identity.FederatedBundle{X509: make([][]byte, row.roots)}
 		all[0].Bundle.X509[0] = make([]byte, row.bytes)
-		var x checkup.Report
+		var x checks.Report
 		examineSizes(&x, all)
 		var advice string
 		for _, f := range x.Findings {

@@ -9,9 +9,9 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	where "countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 const maxNodeFaults = 8
@@ -32,7 +32,7 @@ func (s *Session) setNodeFaults(reported []string) {
 }
 
 // ExamineNodes adds a warning for each fault that connected agents have found on their nodes.
-func (h *hub) ExamineNodes(x *checkup.Report) {
+func (h *hub) ExamineNodes(x *checks.Report) {
 	affected := map[string][]*Session{}
 	h.mu.Lock()
 	for _, all := range h.byAgent {
@@ -54,7 +54,7 @@ func (h *hub) ExamineNodes(x *checkup.Report) {
 			who += ", like " + prose.Count(more, "other agent", "other agents") + ","
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where.Agent(first.agentID),
 			Problem:  who + " reports that it " + fault,
 			Remedy: "fix this on the node, or correct the agent's configuration and restart it. The agent keeps " +

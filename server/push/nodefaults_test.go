@@ -5,13 +5,13 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/rpc"
 )
 
 func TestNodeFaultsBecomeWarnings(t *testing.T) {
 	h := hubWithoutState(nil, time.Now)
-	report := func(agent string, faults ...string) (x checkup.Report) {
+	report := func(agent string, faults ...string) (x checks.Report) {
 		s, err := h.OpenSession(rpc.Caller{}, agent, "test")
 		if err != nil {
 			t.Fatal(err)

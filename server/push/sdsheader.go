@@ -8,9 +8,9 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	checkplace "countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // missingHeaderMinutes is how long a rejection is reported. An Envoy retries within 30 seconds, and an agent reports
@@ -44,7 +44,7 @@ func (h *hub) withMissingHeader() (ids []string) {
 }
 
 // ExamineSDS reports this member's agents and sidecars that reject SDS calls because they lack the security header.
-func (s *Service) ExamineSDS(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineSDS(_ context.Context, x *checks.Report) {
 	what := fmt.Sprintf("an SDS call was rejected in the last %d minutes, because it lacked the header "+
 		"workload.spiffe.io. An Envoy or Istio sidecar there gets no certificate", missingHeaderMinutes)
 	for _, id := range s.hub.withMissingHeader() {
@@ -54,7 +54,7 @@ func (s *Service) ExamineSDS(_ context.Context, x *checkup.Report) {
 			cure = "start countersign-agent sidecar with --sds-without-header"
 		}
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem:  what,
 			Remedy: "add the header to Envoy's initial_metadata. Istio does not send it, so for Istio " + cure +

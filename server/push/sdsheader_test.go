@@ -8,7 +8,7 @@ import (
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestCheckReportsRecentCallsWithoutTheHeader(t *testing.T) {
@@ -23,7 +23,7 @@ func TestCheckReportsRecentCallsWithoutTheHeader(t *testing.T) {
 		wantPlaces := func(want ...string) {
 			t.Helper()
 			synctest.Wait()
-			var x checkup.Report
+			var x checks.Report
 			r.ExamineSDS(t.Context(), &x)
 			var got []string
 			for _, f := range x.Findings {

@@ -22,9 +22,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh/intention"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/write"
@@ -279,11 +279,11 @@ func parseFilter(from, to string) (f filter, err error) {
 }
 
 // Examine reports the rules that do not do what they seem to, and warns before the store refuses new rules.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	s.cfg.Planner.ExamineRules(ctx, x)
 	if count, share := s.cfg.State.IntentionUsage(); share >= 0.9 {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Cluster(),
 			Problem: fmt.Sprintf("%d intentions use %.0f%% of the limit. At 100%%, only deny intentions from "+
 				"operators can be added", count, 100*share),

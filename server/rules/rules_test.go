@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func TestWritesCanBeRepeated(t *testing.T) {
@@ -156,7 +156,7 @@ func (nearlyFull) IntentionUsage() (int, float64) { return 140_000, 0.93 }
 func TestExamineRoom(t *testing.T) {
 	w := newWorld(t)
 	for want, state := range []State{w.state, nearlyFull{}} {
-		var x checkup.Report
+		var x checks.Report
 		w.cfg.State = state
 		if w.Examine(t.Context(), &x); len(x.Findings) != want {
 			t.Errorf("findings: %v", x.Findings)

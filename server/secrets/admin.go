@@ -13,9 +13,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretexpiry"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
 )
@@ -142,7 +142,7 @@ func (s *Service) DestroySecret(ctx context.Context,
 const nearlyFull = 0.8
 
 // Examine warns of copies in trouble, of limits that are near, and of secrets that have expired or will soon.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	s.cfg.Copies.Examine(ctx, x)
 	u := s.cfg.State.SecretUsage()
 	for _, l := range []struct {
@@ -154,7 +154,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	} {
 		if float64(l.used) >= nearlyFull*float64(l.most) {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General("secrets"),
 				Problem:  fmt.Sprintf("there are %d %s, and the limit is %d", l.used, l.what, l.most),
 				Remedy: "remove unused secrets with \"countersign secret destroy NAME\", and unused policies with " +
@@ -166,7 +166,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	found, err := secretexpiry.Scan(ctx, s.cfg.State, s.cfg.TrustDomain, now, s.cfg.MaxTTL)
 	if err != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.General("secrets"),
 			Problem:  "this member cannot read the secrets: " + err.Error(),
 			Remedy:   "check the member's log and disk",

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/subject"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/peers"
@@ -81,7 +81,7 @@ type withoutPolicies struct{ effects.State }
 func (withoutPolicies) SecretPolicies() []secret.Policy { return nil }
 
 // examine returns one line for each finding.
-func (f *fixedState) examine(ctx context.Context) (text string, x checkup.Report) {
+func (f *fixedState) examine(ctx context.Context) (text string, x checks.Report) {
 	f.service().Examine(ctx, &x)
 	for _, found := range x.Findings {
 		text += fmt.Sprintf("%s %s: %s\n", found.Severity, found.Where, found.What)
@@ -106,13 +106,13 @@ func TestExpiryThresholds(t *testing.T) {
 	}{
 		{0, 0, "", ""},
 		{30 * day, 6*day + time.Second, "", ""},
-		{30 * day, 6 * day, checkup.Warning, "expires in 6 days"},
+		{30 * day, 6 * day, checks.Warning, "expires in 6 days"},
 		{365 * day, 14*day + time.Second, "", ""},
-		{365 * day, 14 * day, checkup.Warning, "expires in 14 days"},
-		{7 * day, time.Hour, checkup.Warning, "expires in 1 hour"},
-		{7*day - time.Second, time.Hour, checkup.Notice, "expires in 1 hour"},
+		{365 * day, 14 * day, checks.Warning, "expires in 14 days"},
+		{7 * day, time.Hour, checks.Warning, "expires in 1 hour"},
+		{7*day - time.Second, time.Hour, checks.Notice, "expires in 1 hour"},
 		{day, 5 * time.Hour, "", ""},
-		{30 * day, 0, checkup.Notice, "has expired"},
+		{30 * day, 0, checks.Notice, "has expired"},
 	} {
 		f := &fixedState{policies: []secret.Policy{allowRead("shop/", home+"/web")}}
 		f.add("shop/key", c.life, c.left)
@@ -161,7 +161,7 @@ func TestManyExpiries(t *testing.T) {
 		f.add(fmt.Sprintf("bank/%02d/short", i), day, time.Hour)
 	}
 	const otherNotices = 8 + 1 // about policies, and about max_secret_ttl
-	if got, x := f.examine(t.Context()); len(x.Findings)+otherNotices > checkup.MaxFindings {
+	if got, x := f.examine(t.Context()); len(x.Findings)+otherNotices > checks.MaxFindings {
 		t.Errorf("got these notices, want few enough that they cause no warning:\n%s", got)
 	}
 

@@ -11,10 +11,9 @@ import (
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secretexpiry"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 // maxExamples is how many secrets the notice about max_secret_ttl names.
@@ -37,7 +36,7 @@ func (s *Service) checkMaxTTL(name string, ttl time.Duration) error {
 }
 
 // examineMaxTTL counts the stored versions that exceed max_secret_ttl, among those that the caller may see.
-func (s *Service) examineMaxTTL(ctx context.Context, x *checkup.Report, versions []secretexpiry.Secret) {
+func (s *Service) examineMaxTTL(ctx context.Context, x *checks.Report, versions []secretexpiry.Secret) {
 	var names []string
 	listSome(ctx, x, versions, len(versions), func(v secretexpiry.Secret) { names = append(names, v.Name) })
 	if len(names) == 0 {
@@ -52,7 +51,7 @@ func (s *Service) examineMaxTTL(ctx context.Context, x *checkup.Report, versions
 	}
 
 	checks.ShowToScope(ctx, x, finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.General("secrets"),
 		Problem:  fmt.Sprintf("%s max_secret_ttl (%s), in %s", counted, typed.Format(s.cfg.MaxTTL), examples),
 		Remedy: `find the versions with "countersign secret versions NAME". If the newest is among them, ` +

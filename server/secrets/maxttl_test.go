@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // Each secret of the fixture also has an older version that exceeds the limit.
@@ -20,7 +20,7 @@ func TestVersionsThatExceedMaxTTL(t *testing.T) {
 
 	s := f.service()
 	s.cfg.MaxTTL = 30 * day
-	var all, scoped checkup.Report
+	var all, scoped checks.Report
 	s.Examine(t.Context(), &all)
 	s.Examine(scope.With(t.Context(), scope.Set{{Name: "bank", Secrets: []string{"bank/"}}}), &scoped)
 

@@ -21,10 +21,9 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/secrets/transit"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/secrets"
 )
@@ -182,7 +181,7 @@ func (s *Service) KubernetesKeys(prefix string) (marked []string) {
 
 // ExamineBackups reports each key of a Kubernetes cluster that has changed since the newest backup. The other such keys
 // share one notice, and only if a backup is known: members forget a requested one when they restart.
-func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineBackups(ctx context.Context, x *checks.Report) {
 	var saved uint64
 	for _, info := range x.Infos {
 		saved = max(saved, info.BackupRevision)
@@ -193,9 +192,9 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 		names, next, err := s.cfg.State.SecretNames(secret.TransitPrefix, after, listPage)
 		if err != nil {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.General("transit keys"),
-				Problem:  "cannot list the transit keys: " + checkup.Reason(err),
+				Problem:  "cannot list the transit keys: " + checks.Reason(err),
 				Remedy:   "check again",
 			})
 			return
@@ -218,7 +217,7 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 	}
 	if saved > 0 && len(others) > 0 {
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.General("transit keys"),
 			Problem: fmt.Sprintf("%s changed since the newest backup, such as %s. After a restore, data encrypted "+
 				"with the new versions would be lost", prose.Count(len(others), "key", "keys"), others[0]),
@@ -228,9 +227,9 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checkup.Report) {
 	}
 }
 
-func reportUnsaved(x *checkup.Report, name string, version uint32, revision uint64) {
+func reportUnsaved(x *checks.Report, name string, version uint32, revision uint64) {
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.TransitKey(name),
 		Problem: fmt.Sprintf("version %d of this key encrypts the Secrets of a Kubernetes cluster, but no member "+
 			"reports a backup since the key last changed", version),

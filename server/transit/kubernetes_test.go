@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/transit"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
@@ -195,7 +195,7 @@ func TestCheckAsksForABackupOfAMarkedKey(t *testing.T) {
 	w := newWorld(t)
 	want := func(backup uint64, findings int) {
 		t.Helper()
-		x := &checkup.Report{Infos: map[string]peers.MemberInfo{"a": {BackupRevision: backup}, "b": {}}}
+		x := &checks.Report{Infos: map[string]peers.MemberInfo{"a": {BackupRevision: backup}, "b": {}}}
 		if w.ExamineBackups(t.Context(), x); len(x.Findings) != findings {
 			t.Errorf("with a backup at revision %d: got %v, want %d findings", backup, x.Findings, findings)
 		}

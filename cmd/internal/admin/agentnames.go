@@ -13,7 +13,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/callmeta"
-	"countersign.io/countersign/api/x509pop"
+	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
@@ -159,7 +159,7 @@ func supersededAgents(agents []*adminv1.Agent, name string) []*adminv1.Agent {
 			records[i].Selectors = append(records[i].Selectors, identity.Selector(s))
 		}
 	}
-	superseded := x509pop.Superseded(records)
+	superseded := node.Superseded(records)
 	return slices.DeleteFunc(named, func(g *adminv1.Agent) bool { return g.Connected || !superseded[g.Id] })
 }
 

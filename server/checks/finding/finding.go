@@ -11,7 +11,7 @@ import (
 
 // Finding is one problem, with its remedy.
 type Finding struct {
-	Severity string      // checkup.Error, checkup.Warning or checkup.Notice
+	Severity string      // checks.Error, checks.Warning or checks.Notice
 	Subject  place.Place // the record, member or agent that has the problem
 	Problem  string      // what is wrong, and what follows from that
 	Remedy   string      // what to do

@@ -15,10 +15,9 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
@@ -157,7 +156,7 @@ func (v *survey) count(a *adminv1.ACMEAccount) {
 }
 
 // Examine reports accounts that give no certificates, and certificates that are not being renewed.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	all := s.cfg.Store.ACMEAccounts()
 	if len(all) == 0 {
 		return
@@ -166,7 +165,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	for a := range checks.Each(ctx, x, all, record) {
 		if err := s.cfg.Access.CheckACMEAccount(&a); err != nil {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.ACMEAccount(a.Name),
 				Problem:  "the account cannot get certificates: " + err.Error(),
 				Remedy:   "fix the cause, or move the clients to an account with a different ID",
@@ -180,7 +179,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		if len(late) == 0 {
 			continue
 		}
-		severity, ends := checkup.Warning, "expires"
+		severity, ends := checks.Warning, "expires"
 		if !v.now.Before(late[0].NotAfter) {
 			ends = "expired"
 		}
@@ -189,7 +188,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 			late[0].FirstName, ends, late[0].NotAfter.UTC().Format(time.RFC3339))
 		if len(v.silent) > 0 || !slices.ContainsFunc(late,
 			func(h usage.Holding) bool { return h.Fetched.After(v.since) }) {
-			severity = checkup.Notice
+			severity = checks.Notice
 			what += ". A member that does not answer, or has lost its list of certificates, may have renewed them"
 		}
 		x.Put(finding.Finding{

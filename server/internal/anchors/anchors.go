@@ -17,9 +17,9 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -120,16 +120,16 @@ func (s *Service) AcknowledgeLoss(ctx context.Context, req *adminv1.AcknowledgeL
 }
 
 // Examine reports the losses that members have recorded, and compares this member's files now.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	const todo = "keep a copy of the member's audit directory, and find out who had access to its disk. A log " +
 		"collector may have the lost records (docs/admin/audit.md#when-a-log-has-lost-records)"
 	own := place.Member(s.cfg.MemberID)
 	logs, err := s.cfg.State.AuditLogs()
 	if err != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  own,
-			Problem:  "cannot read the recorded heads (latest positions) of the audit logs: " + checkup.Reason(err),
+			Problem:  "cannot read the recorded heads (latest positions) of the audit logs: " + checks.Reason(err),
 			Remedy:   "check the member's disk",
 		})
 		return
@@ -137,7 +137,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	for _, l := range logs {
 		if l.Alarms() {
 			x.Put(finding.Finding{
-				Severity: checkup.Error,
+				Severity: checks.Error,
 				Subject:  place.Member(l.Member),
 				Problem:  l.DescribeLoss(),
 				Remedy:   todo + ". Then clear this alarm: `" + l.AcknowledgeCommand() + " --reason TEXT`",
@@ -153,14 +153,14 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 	if held, err := s.cfg.Files.Holds(ctx, last); err != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  own,
-			Problem:  "cannot check the member's audit log for lost records: " + checkup.Reason(err),
+			Problem:  "cannot check the member's audit log for lost records: " + checks.Reason(err),
 			Remedy:   "on that member, run: `countersign audit verify`",
 		})
 	} else if !held {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  own,
 			Problem: fmt.Sprintf("record %d is missing from the member's audit log, although the cluster knows that "+
 				"it was written. The log was truncated, replaced or restored from an earlier copy", last.Seq),

@@ -24,7 +24,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
@@ -110,7 +110,7 @@ func (w *world) export() *anchor.Set {
 // wantAlarms wants as many findings of check as faults of verify, at the member and on its folder.
 func (w *world) wantAlarms(when string, n int) {
 	w.t.Helper()
-	var x checkup.Report
+	var x checks.Report
 	if w.Examine(w.t.Context(), &x); len(x.Findings) != n {
 		w.t.Errorf("%s: want %d findings, got %v", when, n, x.Findings)
 	}

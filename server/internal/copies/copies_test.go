@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
@@ -114,7 +114,7 @@ func (w *world) want(want secretv1.CopyState) {
 
 func (w *world) wantFinding(text string) {
 	w.t.Helper()
-	var x checkup.Report
+	var x checks.Report
 	w.Examine(w.t.Context(), &x)
 	if (len(x.Findings) == 0) != (text == "") || !strings.Contains(fmt.Sprint(x.Findings), text) {
 		w.t.Errorf("findings = %v, want %q", x.Findings, text)
@@ -175,7 +175,7 @@ func TestTeamSeesItsSecretWithoutTheAgent(t *testing.T) {
 	const agent = "spiffe://example.org/countersign/agent/join/host"
 	all := []*memberv1.CopyReport{{Name: "shop/db", Holder: Holder("web", agent), Detail: agent + " lacks a field"}}
 	for ctx, want := range map[context.Context]bool{t.Context(): true, scope.With(t.Context(), scope.Set{}): false} {
-		var x checkup.Report
+		var x checks.Report
 		addFinding(ctx, &x, all)
 		if got := x.Findings[0].What; strings.Contains(got, agent) != want || !strings.Contains(got, "by web") {
 			t.Errorf("got %q, want the workload, and the agent: %t", got, want)

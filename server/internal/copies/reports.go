@@ -15,10 +15,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -121,7 +120,7 @@ func (s *Service) collect(ctx context.Context) map[string][]*memberv1.CopyReport
 }
 
 // Examine has one finding for each name with a report. Keys come first, because a long list of findings is cut.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	byName := s.collect(ctx)
 	names := slices.Sorted(maps.Keys(byName))
 	for _, keys := range []bool{true, false} {
@@ -133,7 +132,7 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	}
 }
 
-func addFinding(ctx context.Context, x *checkup.Report, all []*memberv1.CopyReport) {
+func addFinding(ctx context.Context, x *checks.Report, all []*memberv1.CopyReport) {
 	r := slices.MinFunc(all, func(a, b *memberv1.CopyReport) int {
 		return cmp.Or(cmp.Compare(a.Detail, b.Detail), cmp.Compare(a.Holder, b.Holder))
 	})
@@ -147,7 +146,7 @@ func addFinding(ctx context.Context, x *checkup.Report, all []*memberv1.CopyRepo
 	switch key, isKey := strings.CutPrefix(r.Name, secret.TransitPrefix); {
 	case isKey:
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  place.TransitKey(key),
 			Problem:  r.Detail + " (reported by " + holders + ")",
 			Remedy: "do not restart the API servers. Rewrite all Secrets " +
@@ -156,7 +155,7 @@ func addFinding(ctx context.Context, x *checkup.Report, all []*memberv1.CopyRepo
 		})
 	case r.Lost:
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Secret(r.Name),
 			Problem: "the members have lost a version of this secret, for example in a restore. A copy is still " +
 				"held by " + holders,
@@ -164,7 +163,7 @@ func addFinding(ctx context.Context, x *checkup.Report, all []*memberv1.CopyRepo
 		})
 	default:
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Secret(r.Name),
 			Problem:  "the last good value is still in use by " + holders + ": " + r.Detail,
 			Remedy:   "fix the cause, usually by putting a new version of the secret",

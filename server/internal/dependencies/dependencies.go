@@ -20,10 +20,10 @@ import (
 	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // maxDetail bounds an error's text, in bytes. It leaves room for the advice at the end.
@@ -71,7 +71,7 @@ func Of(ctx context.Context, member string, results []probe.Result) (l List) {
 
 // detailOf removes credentials, because an error may quote the answer of an outside service.
 func detailOf(err error) string {
-	text := strings.Join(strings.Fields(errtext.OnePrefix(checkup.Reason(err))), " ")
+	text := strings.Join(strings.Fields(errtext.OnePrefix(checks.Reason(err))), " ")
 	text = identity.Printable(redact.String(text))
 	if len(text) > maxDetail {
 		return strings.ToValidUTF8(text[:maxDetail], "") + "..."
@@ -107,12 +107,12 @@ func (l List) only(keep func(Row) bool) List {
 }
 
 // AddTo adds the findings that belong to the report's check.
-func (l List) AddTo(x *checkup.Report) {
+func (l List) AddTo(x *checks.Report) {
 	failing := l.only(func(d Row) bool { return d.State == probe.StateFailing && d.Check == x.Check })
 	var recent []List
 	for _, rows := range groupBy(failing, idOf) {
 		if slices.ContainsFunc(rows, Row.GetLasting) {
-			rows.addFailure(x, checkup.Warning)
+			rows.addFailure(x, checks.Warning)
 		} else {
 			recent = append(recent, rows)
 		}
@@ -121,14 +121,14 @@ func (l List) AddTo(x *checkup.Report) {
 		l.compareSigners(x)
 	}
 	for _, rows := range recent {
-		if len(x.Findings) < checkup.MaxFindings { // exceeding the limit is itself a warning
-			rows.addFailure(x, checkup.Notice)
+		if len(x.Findings) < checks.MaxFindings { // exceeding the limit is itself a warning
+			rows.addFailure(x, checks.Notice)
 		}
 	}
 }
 
 // addFailure reports the failing rows of one dependency.
-func (l List) addFailure(x *checkup.Report, severity string) {
+func (l List) addFailure(x *checks.Report, severity string) {
 	id, since := idOf(l[0]), l[0].FailingSince.AsTime()
 	for _, d := range l {
 		if at := d.FailingSince.AsTime(); at.Before(since) {
@@ -144,7 +144,7 @@ func (l List) addFailure(x *checkup.Report, severity string) {
 	if x.Check == differences {
 		what, w.todo = l.details(), alignUpstreams
 	}
-	if severity == checkup.Notice {
+	if severity == checks.Notice {
 		w.todo = fmt.Sprintf("check again. This becomes a warning once it has lasted %v", probe.Grace)
 	}
 	link := cause.OriginOf(CauseKey(id))
@@ -156,13 +156,13 @@ func (l List) addFailure(x *checkup.Report, severity string) {
 
 // compareSigners finds members that trust the same roots, but would have the next authority signed under different
 // ones. No member can tell that alone, because its files rightly differ from the active authority before a rotation.
-func (l List) compareSigners(x *checkup.Report) {
+func (l List) compareSigners(x *checks.Report) {
 	signers := l.only(func(d Row) bool {
 		return idOf(d).Kind == probe.Upstream && d.State == probe.StateOK && d.Detail != ""
 	})
 	if len(groupBy(signers, Row.GetDetail)) > 1 {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  signers.place(),
 			Problem: "the members' signing certificates in ca.upstream have different roots, so a change of leader " +
 				"could change the CA pin: " + signers.details(),

@@ -11,8 +11,8 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
-	"countersign.io/countersign/server/checkup"
 )
 
 func TestOneFindingForEachDependency(t *testing.T) {
@@ -38,7 +38,7 @@ func TestOneFindingForEachDependency(t *testing.T) {
 		}
 		got := ""
 		for _, check := range []string{"issuing", "rotation", "seal"} {
-			x := checkup.Report{Check: check}
+			x := checks.Report{Check: check}
 			all.AddTo(&x)
 			for _, f := range x.Findings {
 				got += fmt.Sprintln(f.Severity, f.Check, f.Where+":", f.What)
@@ -73,7 +73,7 @@ func TestLooseFileHidesNoOtherFailure(t *testing.T) {
 		for _, part := range remote.Parts() {
 			all = append(all, FromPart(part)...)
 		}
-		x := checkup.Report{Check: "issuing"}
+		x := checks.Report{Check: "issuing"}
 		all.AddTo(&x)
 		if got := x.Findings[0].Cause.Key; got != want {
 			t.Errorf("with %q on the second member, the cause is %q, want %q", second, got, want)
@@ -85,7 +85,7 @@ func TestLooseFileHidesNoOtherFailure(t *testing.T) {
 }
 
 func TestFailingKubeClusterMentionsVaultClients(t *testing.T) {
-	x := checkup.Report{Check: "kube-clusters"}
+	x := checks.Report{Check: "kube-clusters"}
 	Of(t.Context(), "m1", []probe.Result{{
 		ID: probe.ID{Kind: probe.KubeCluster, Name: "main"}, State: probe.StateFailing, Lasting: true,
 		Err: errors.New("connection refused"),

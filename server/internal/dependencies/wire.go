@@ -3,8 +3,8 @@ package dependencies
 import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
-	"countersign.io/countersign/server/checkup"
 )
 
 // ToWire returns the rows as the API lists them.
@@ -19,7 +19,7 @@ func (l List) ToWire() (rows []*adminv1.Dependency) {
 // reads the rows, and takes only the cause from the findings.
 func (l List) Parts() (parts []*memberv1.CheckFindings) {
 	for _, rows := range groupBy(l, func(d Row) [2]string { return [2]string{d.Check, d.effectOf} }) {
-		x := checkup.Report{Check: rows[0].Check}
+		x := checks.Report{Check: rows[0].Check}
 		rows.AddTo(&x)
 		part := &memberv1.CheckFindings{Check: x.Check, Findings: x.Findings, Dependencies: rows.ToWire()}
 		parts = append(parts, part)

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/view"
 )
 
@@ -96,7 +96,7 @@ func (p *plan) judgeDefiners(c view.Change) {
 		if err != nil { // a database that is down does not by itself stop a strict withdrawal
 			p.add(Warning{Kind: Caution, Name: warning.DatabaseDefiner, Inherited: true, Text: sentence(
 				"this change revokes logins in database %s, and any triggers or views that they created will fail. "+
-					"Looking for such objects did not succeed: %s", database, checkup.Reason(err))})
+					"Looking for such objects did not succeed: %s", database, checks.Reason(err))})
 		}
 		for _, l := range found {
 			if withdrawn[l.Id] {

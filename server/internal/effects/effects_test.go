@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
 )
@@ -422,10 +422,10 @@ func TestExamineFindsStoredRecords(t *testing.T) {
 	w := newWorld(t, store.Level, "entry good web k8s:ns:a", "entry db db k8s:ns:b", "rule good allow web db",
 		"secret shop/key", "policy shop/ web allow read")
 	examine := func() (out []string) {
-		for _, run := range []func(context.Context, *checkup.Report){
+		for _, run := range []func(context.Context, *checks.Report){
 			w.ExamineEntries, w.ExamineRules, w.ExaminePolicies,
 		} {
-			var x checkup.Report
+			var x checks.Report
 			if run(t.Context(), &x); x.Omitted > 0 {
 				t.Errorf("%d findings are omitted, which check reports as a warning", x.Omitted)
 			}
@@ -469,7 +469,7 @@ func TestOneEntryTooMany(t *testing.T) {
 		return strings.Contains(fmt.Sprint(reports[0].Texts()), "more than 64 identities")
 	}
 	found := func() bool {
-		var x checkup.Report
+		var x checks.Report
 		w.ExamineEntries(t.Context(), &x)
 		return len(x.Findings) > 0
 	}
@@ -497,7 +497,7 @@ func TestEntryThatLosesIsNamed(t *testing.T) {
 		return w
 	}
 	findings := func(w *world) (all []string) {
-		var x checkup.Report
+		var x checks.Report
 		w.ExamineEntries(t.Context(), &x)
 		for _, f := range x.Findings {
 			all = append(all, f.Where+": "+f.What)

@@ -7,25 +7,24 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
-// maxFindings is how many findings of each severity one check lists. Together they stay below checkup.MaxFindings,
+// maxFindings is how many findings of each severity one check lists. Together they stay below checks.MaxFindings,
 // beyond which notices would turn into a warning.
 const maxFindings = 7
 
 // findings turns the warnings about stored records into findings of countersign check.
 type findings struct {
 	*plan
-	report *checkup.Report
+	report *checks.Report
 	counts map[string]int            // by severity
 	issued map[identity.Pattern]bool // a cache of isIssued
 }
 
-func (p *Planner) newFindings(ctx context.Context, x *checkup.Report) *findings {
+func (p *Planner) newFindings(ctx context.Context, x *checks.Report) *findings {
 	f := &findings{p.newPlan(), x, map[string]int{}, map[identity.Pattern]bool{}}
 	f.scopes, _ = scope.From(ctx)
 	return f
@@ -36,10 +35,10 @@ func (f *findings) skips(record any) bool { return f.scopes != nil && !f.scopes.
 
 // flush reports the warnings of the record that was just examined. command shows that record.
 func (f *findings) flush(ctx context.Context, record any, todo, command string) {
-	severity := checkup.Notice
+	severity := checks.Notice
 	for _, w := range f.Warnings {
 		if w.Kind != Caution {
-			severity = checkup.Warning
+			severity = checks.Warning
 		}
 	}
 	if f.counts[severity]++; f.counts[severity] <= maxFindings {
@@ -57,7 +56,7 @@ func (f *findings) flush(ctx context.Context, record any, todo, command string) 
 }
 
 func (f *findings) summarize(ctx context.Context, plural string) {
-	for _, severity := range []string{checkup.Warning, checkup.Notice} {
+	for _, severity := range []string{checks.Warning, checks.Notice} {
 		if more := f.counts[severity] - maxFindings; more > 0 {
 			checks.ShowToScope(ctx, f.report, finding.Finding{
 				Severity: severity,
@@ -70,7 +69,7 @@ func (f *findings) summarize(ctx context.Context, plural string) {
 }
 
 // ExamineEntries reports the stored entries that cannot match, that give nothing, or that cross Kubernetes clusters.
-func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
+func (p *Planner) ExamineEntries(ctx context.Context, x *checks.Report) {
 	f := p.newFindings(ctx, x)
 	f.surplusNamed = map[string]bool{}
 	var crossing []*identity.Entry
@@ -97,7 +96,7 @@ func (p *Planner) ExamineEntries(ctx context.Context, x *checkup.Report) {
 }
 
 // ExamineRules reports the stored intentions that have no effect, that override others, or that allow an unissued ID.
-func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
+func (p *Planner) ExamineRules(ctx context.Context, x *checks.Report) {
 	f := p.newFindings(ctx, x)
 	for after, more := "", true; more && ctx.Err() == nil; more = after != "" {
 		page, next := p.cfg.State.Intentions(after, 1000)
@@ -122,7 +121,7 @@ func (p *Planner) ExamineRules(ctx context.Context, x *checkup.Report) {
 }
 
 // ExaminePolicies is ExamineRules for the stored secret policies.
-func (p *Planner) ExaminePolicies(ctx context.Context, x *checkup.Report) {
+func (p *Planner) ExaminePolicies(ctx context.Context, x *checks.Report) {
 	f := p.newFindings(ctx, x)
 	for _, policy := range p.cfg.State.SecretPolicies() {
 		if ctx.Err() != nil {

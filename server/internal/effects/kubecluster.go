@@ -10,10 +10,9 @@ import (
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 // This file judges a Kubernetes cluster beside the other records. Either record of a pair may be written last, so each
@@ -80,7 +79,7 @@ func (f *findings) reportCrossing(ctx context.Context, entries []*identity.Entry
 	}
 
 	checks.ShowToScope(ctx, f.report, finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.General("entries without k8s:cluster"),
 		Problem: fmt.Sprintf("pods in different Kubernetes clusters (%s) can get the same ID from %s: %s",
 			Some(f.kubeClusterNames()), prose.Count(len(entries), "entry", "entries"), strings.Join(listed, ", ")),

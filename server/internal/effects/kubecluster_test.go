@@ -8,8 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/store"
 )
 
@@ -40,12 +39,12 @@ func TestEntryCrossesClusters(t *testing.T) {
 // wantNotice requires that the check of entries gives one notice with the text, or nothing if the text is empty.
 func (w *world) wantNotice(ctx context.Context, text string) {
 	w.t.Helper()
-	var x checkup.Report
+	var x checks.Report
 	checks.ForScope(ctx, &x, w.ExamineEntries)
 	if text == "" && len(x.Findings) == 0 {
 		return
 	}
-	if text == "" || len(x.Findings) != 1 || x.Findings[0].Severity != checkup.Notice ||
+	if text == "" || len(x.Findings) != 1 || x.Findings[0].Severity != checks.Notice ||
 		!strings.HasSuffix(x.Findings[0].What, text) {
 		w.t.Errorf("findings = %v, want the notice %q", x.Findings, text)
 	}

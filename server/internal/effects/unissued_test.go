@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/store"
 )
 
@@ -42,7 +42,7 @@ func TestAllowsOfUnissuedIDs(t *testing.T) {
 				ctx = scope.With(ctx, scope.Set{{Name: "team", IDs: []identity.Pattern{c.scope}}})
 			}
 
-			var report checkup.Report
+			var report checks.Report
 			w.ExamineRules(ctx, &report)
 			w.ExaminePolicies(ctx, &report)
 			var got []string
@@ -55,7 +55,7 @@ func TestAllowsOfUnissuedIDs(t *testing.T) {
 			if c.want == "" && len(got) > 0 {
 				t.Errorf("findings = %q, want none", got)
 			}
-			if c.want != "" && (len(got) != 1 || !strings.HasPrefix(got[0], checkup.Notice) ||
+			if c.want != "" && (len(got) != 1 || !strings.HasPrefix(got[0], checks.Notice) ||
 				!strings.Contains(got[0], "allows "+home+c.want+", which no entry")) {
 				t.Errorf("findings = %q, want one notice about %s", got, c.want)
 			}

@@ -11,10 +11,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/dependencies"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
@@ -66,7 +65,7 @@ func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 		if !c.AtEveryMember {
 			continue
 		}
-		x := checkup.Report{Now: s.cfg.Now(), Check: c.Name}
+		x := checks.Report{Now: s.cfg.Now(), Check: c.Name}
 		c.Run(ctx, &x)
 		checks.DefaultSubjects(x.Findings)
 		err := stream.Send(&memberv1.CheckFindings{Check: c.Name, Findings: x.Findings, Omitted: uint32(x.Omitted)})
@@ -84,11 +83,11 @@ func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 
 // AddTo completes the report of one check. What several members have found is listed once. The limit on findings
 // holds for each member, so that one member's findings cannot hide another's.
-func (f Findings) AddTo(x *checkup.Report) {
+func (f Findings) AddTo(x *checks.Report) {
 	if x.Check == "members" {
 		f.addSilent(x)
 	}
-	probed := checkup.Report{Check: x.Check}
+	probed := checks.Report{Check: x.Check}
 	f.Dependencies.AddTo(&probed)
 	x.Findings, x.Omitted = append(x.Findings, probed.Findings...), x.Omitted+probed.Omitted
 	for _, member := range slices.Sorted(maps.Keys(f.byMember)) {
@@ -100,7 +99,7 @@ func (f Findings) AddTo(x *checkup.Report) {
 	}
 }
 
-func merge(x *checkup.Report, part *memberv1.CheckFindings) {
+func merge(x *checks.Report, part *memberv1.CheckFindings) {
 	x.Omitted = max(x.Omitted, int(part.Omitted))
 	for _, found := range part.Findings {
 		same := func(f *adminv1.Finding) bool {
@@ -113,7 +112,7 @@ func merge(x *checkup.Report, part *memberv1.CheckFindings) {
 }
 
 // addSilent names the members that are up and have sent no findings. The check itself names those that are down.
-func (f Findings) addSilent(x *checkup.Report) {
+func (f Findings) addSilent(x *checks.Report) {
 	const gap, todo = ", so its local problems may be missing from this report",
 		"on that member, run: `countersign check`"
 	for _, h := range x.Healths {
@@ -122,21 +121,21 @@ func (f Findings) addSilent(x *checkup.Report) {
 		case !silent, !h.Reachable:
 		case x.Infos[h.ID].Level < f.level:
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.Member(h.ID),
 				Problem:  "the member runs an older version" + gap,
 				Remedy:   todo,
 			})
 		case !h.Voter:
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.Member(h.ID),
 				Problem:  "the member is still joining and did not answer" + gap,
 				Remedy:   todo,
 			})
 		default:
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Member(h.ID),
 				Problem: "the member did not answer at " + h.Address + gap + ". The error was: " +
 					rpc.ShortText(status.Convert(err).Message()),

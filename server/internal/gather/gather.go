@@ -8,7 +8,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
@@ -22,7 +22,7 @@ type Config struct {
 	Cluster   peers.Asked
 	Workloads Workloads
 	// Checks returns the checks for another member. Those with AtEveryMember run in a context of rollcall.Alone.
-	Checks func() []checkup.Check
+	Checks func() []checks.Runnable
 	// Probes has the state of this member's outside dependencies.
 	Probes *probe.Monitor
 }

@@ -17,7 +17,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
@@ -46,18 +46,18 @@ func newCluster(t *testing.T) (answering []*Service) {
 	for i, m := range members[:3] {
 		g, port := grpc.NewServer(), bufconn.Listen(1<<16)
 		ports[m.ID] = port
-		examine := func(_ context.Context, x *checkup.Report) {
-			x.Add(checkup.Error, "member "+m.ID, "its backups fail", "")
-			x.Add(checkup.Error, "cluster", "all members know this", "")
+		examine := func(_ context.Context, x *checks.Report) {
+			x.Add(checks.Error, "member "+m.ID, "its backups fail", "")
+			x.Add(checks.Error, "cluster", "all members know this", "")
 		}
 		if m.ID != "old" {
 			s := New(Config{
 				Self:    peers.Self{MemberID: m.ID, Level: 6, Now: time.Now, Log: slog.New(slog.DiscardHandler)},
 				Cluster: cluster.View(), Workloads: running(7 * i), Probes: new(probe.Monitor),
-				Checks: func() []checkup.Check {
-					return []checkup.Check{
+				Checks: func() []checks.Runnable {
+					return []checks.Runnable{
 						{Name: "members", AtEveryMember: true, Run: examine},
-						{Name: "members", Run: func(context.Context, *checkup.Report) { t.Error("a local check ran") }},
+						{Name: "members", Run: func(context.Context, *checks.Report) { t.Error("a local check ran") }},
 					}
 				},
 			})
@@ -73,7 +73,7 @@ func newCluster(t *testing.T) (answering []*Service) {
 func TestEveryMemberFindsTheSame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, s := range newCluster(t) {
-			x := &checkup.Report{Check: "members", Infos: map[string]peers.MemberInfo{}}
+			x := &checks.Report{Check: "members", Infos: map[string]peers.MemberInfo{}}
 			for id, level := range map[string]uint32{"a": 6, "b": 6, "old": 5, "mute": 6} {
 				x.Infos[id] = peers.MemberInfo{Level: level}
 				x.Healths = append(x.Healths,
@@ -113,7 +113,7 @@ func TestSilentMemberHasItsError(t *testing.T) {
 		Probes: new(probe.Monitor),
 	})
 
-	x := &checkup.Report{Check: "members", Healths: []peers.MemberHealth{{MemberStatus: gone, Reachable: true}}}
+	x := &checks.Report{Check: "members", Healths: []peers.MemberHealth{{MemberStatus: gone, Reachable: true}}}
 	s.AskOthers(t.Context()).AddTo(x)
 	if len(x.Findings) != 1 || !strings.Contains(x.Findings[0].What, "lookup b.test: no such host") {
 		t.Errorf("found %v, want one finding with the error of the lookup", x.Findings)
@@ -123,7 +123,7 @@ func TestSilentMemberHasItsError(t *testing.T) {
 // Members of adjacent releases have different checks. Neither a missing nor an unknown one is a finding.
 func TestCheckOfAnotherReleaseAddsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		x := &checkup.Report{Check: "tasks"}
+		x := &checks.Report{Check: "tasks"}
 		newCluster(t)[0].AskOthers(t.Context()).AddTo(x)
 		if len(x.Findings) > 0 {
 			t.Errorf("found %v, want nothing from members that run only other checks", x.Findings)

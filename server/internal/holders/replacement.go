@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"countersign.io/countersign/api/x509pop"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
@@ -85,7 +84,7 @@ func (l *List) Reporting(r *Replacement, parties map[string]usage.Party, now tim
 		all = append(all, s)
 	}
 	agents := l.Agents()
-	superseded := x509pop.Superseded(agents)
+	superseded := node.Superseded(agents)
 	for _, a := range agents {
 		s := r.judgeParty(Holder{Kind: Agent, Name: a.ID}, parties[a.ID])
 		if s.Stranded && r.endedBefore(a.AttestedAt) { // it got the bundle then

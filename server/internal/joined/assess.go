@@ -16,10 +16,10 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh/meshoff"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 const (
@@ -117,7 +117,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 	switch {
 	case len(c.SealedToken) == 0:
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem:  "the members have no token for the cluster's API server, so its pods get no identities",
 			Remedy:   "run: `countersign kube join " + shellword.Quote(a.k.Name) + "`" + onlyRegister,
@@ -126,7 +126,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 		return
 	case !a.now.Before(c.ExpiresAt):
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem:  "the members' token for the cluster's API server expired at " + end + blind,
 			Remedy:   a.again + onlyRegister,
@@ -142,7 +142,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 	switch {
 	case errors.Is(err, errcode.ErrJoinLapsed):
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem:  "the cluster's API server rejects the members' token" + blind,
 			Remedy:   a.again + onlyRegister,
@@ -151,9 +151,9 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 		return
 	case err != nil:
 		a.add(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  a.subject(),
-			Problem:  "cannot check the cluster's CA pin and mesh: " + checkup.Reason(err),
+			Problem:  "cannot check the cluster's CA pin and mesh: " + checks.Reason(err),
 			Remedy:   "fix the cause. No action is needed if the cluster is switched off and comes back before " + end,
 			Cause:    cause.EffectOf(access),
 		})
@@ -164,7 +164,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 			link = cause.EffectOf(access)
 		}
 		a.add(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  a.subject(),
 			Problem: "the leader cannot renew the members' token for the cluster's API server. " +
 				"The token expires at " + end,
@@ -191,7 +191,7 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 	}
 	if !in.described {
 		a.add(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem: "the members cannot read the cluster's ConfigMap countersign-joined. It is missing, as after a " +
 				"join with 0.4.0, or they lack the permission to get it. They cannot check the cluster's CA pin or " +
@@ -216,7 +216,7 @@ func (a *assessment) judgeLife(wanted time.Duration) {
 	const skew = 5 * time.Minute // the expiry is by the API server's clock
 	if life := lifeOf(&a.k.Credential); life < wanted-skew {
 		a.add(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem: fmt.Sprintf("the API server shortened the lifetime of the members' token from %s to %s. "+
 				"After an outage longer than that, the cluster must be joined again", inWords(wanted), inWords(life)),
@@ -243,14 +243,14 @@ func (a *assessment) judgeMesh(ctx context.Context, api kube.Joined, in *install
 		return err
 	case !allowed:
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem:  "the members are not allowed to list the cluster's endpoints, so its mesh does not work",
 			Remedy:   a.again,
 		})
 	case in.webhook && !served && !need.idle:
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem:  "no pod serves the mesh webhook, so pods cannot be created in the mesh's namespaces",
 			Remedy: "the controller needs an agent and an entry with an admin role " +
@@ -266,7 +266,7 @@ func (a *assessment) judgeMeshLabels(ctx context.Context, api kube.Joined) error
 	_, err := api.Get(ctx, "/api/v1/namespaces?"+meshoff.Query, &labelled)
 	if what := meshoff.Describe(&labelled); what != "" {
 		a.add(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  a.subject(),
 			Problem:  what,
 			Remedy:   meshoff.Cure,
@@ -288,14 +288,14 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 	case agents.Partial && agents.Connected > 0: // another check reports the member
 	case agents.Partial:
 		a.add(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem:  "none of the cluster's agents is connected to the members that answered",
 			Remedy:   todo,
 		})
 	case agents.Connected > 0:
 		a.add(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem: fmt.Sprintf("an agent is connected on only %d of the cluster's %d nodes",
 				agents.Connected, need.nodes),
@@ -303,14 +303,14 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 		})
 	case agents.LastSeen.IsZero() && !in.described && a.usesSidecars(): // it may be installed without agents
 		a.add(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem:  "none of the cluster's agents has connected",
 			Remedy:   "no action is needed if the pods use sidecars. Otherwise, " + todo,
 		})
 	case agents.LastSeen.IsZero() && need.unplaced && a.usesSidecars():
 		a.add(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem:  "no agent is scheduled on any of the cluster's nodes, so its pods need sidecars",
 			Remedy: "no action is needed if that is intended, as on Fargate. Otherwise, check the chart values " +
@@ -318,28 +318,28 @@ func (a *assessment) judgeAgents(in *installation, need demand) {
 		})
 	case agents.LastSeen.IsZero():
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem:  "none of the cluster's agents has connected",
 			Remedy:   todo,
 		})
 	case need.idle:
 		a.block(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem:  "the cluster runs no pods, and has no node for an agent",
 			Remedy:   "no action is needed if the cluster is scaled to zero",
 		})
 	case a.now.Sub(agents.LastSeen) < reconnectTime:
 		a.block(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem:  "none of the cluster's agents is connected at the moment",
 			Remedy:   "if this continues, " + todo,
 		})
 	default:
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem: "none of the cluster's agents has been connected since at least " +
 				agents.LastSeen.UTC().Format(time.RFC3339),

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -81,7 +81,7 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 	api := kube.Joined{Cluster: k, Token: token}
 	if err := api.Reach(ctx); err != nil {
 		return fmt.Errorf("%w: member %s cannot reach the Kubernetes API server: %s. %s",
-			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err), addressHint(k.APIServer, err))
+			identity.ErrPrecondition, s.cfg.MemberID, checks.Reason(err), addressHint(k.APIServer, err))
 	}
 	if len(token) == 0 {
 		return nil
@@ -91,11 +91,11 @@ func (s *Service) Admit(ctx context.Context, k *identity.KubeCluster, account st
 		return fmt.Errorf("%w: member %s cannot use the service account token: %s. If the address belongs to another "+
 			"cluster or an authenticating proxy, set --api-server to the API server's own address. With Rancher, "+
 			"turn on JWT Authentication for the cluster",
-			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
+			identity.ErrPrecondition, s.cfg.MemberID, checks.Reason(err))
 	}
 	if c.JWKS, err = api.Keys(ctx); err != nil {
 		return fmt.Errorf("%w: member %s cannot fetch the keys that verify the cluster's service account tokens: %s",
-			identity.ErrPrecondition, s.cfg.MemberID, checkup.Reason(err))
+			identity.ErrPrecondition, s.cfg.MemberID, checks.Reason(err))
 	}
 	k.Credential = c
 	if other := s.cfg.SameKeys(k); other != "" {

@@ -8,8 +8,8 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/rootban"
@@ -115,14 +115,14 @@ func (a *assessment) reportPin(r roots, read pinReading) {
 	switch r.judge(read) {
 	case pinOld:
 		a.add(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  a.subject(),
 			Problem:  "the agents' CA pin is for an earlier root, and a CA pin survives only three root rotations",
 			Remedy:   cure(r.active),
 		})
 	case pinMayEnd:
 		a.add(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  a.subject(),
 			Problem: "the agents' CA pin is unknown, because the ConfigMap countersign-joined is missing or the " +
 				"members lack the permission to get it. The root has been rotated at least three times, and after a " +
@@ -131,7 +131,7 @@ func (a *assessment) reportPin(r roots, read pinReading) {
 		})
 	case pinEnding:
 		a.add(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  a.subject(),
 			Problem: "the agents' CA pin will stop working at the next root rotation, which does not wait for this " +
 				"cluster. After that, " + lockedOut,
@@ -139,7 +139,7 @@ func (a *assessment) reportPin(r roots, read pinReading) {
 		})
 	case pinLosesRoot:
 		a.add(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  a.subject(),
 			Problem: "the agents' CA pin will stop working when the prepared root is activated, which does not wait " +
 				"for this cluster. After that, " + lockedOut,
@@ -147,7 +147,7 @@ func (a *assessment) reportPin(r roots, read pinReading) {
 		})
 	case pinEnded:
 		a.block(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  a.subject(),
 			Problem:  "the agents' CA pin does not match the members' root, so " + lockedOut,
 			Remedy:   cure(r.active),

@@ -12,9 +12,9 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/store/pages"
 )
@@ -39,7 +39,7 @@ const (
 )
 
 // Examine reports the differences.
-func (c Checker) Examine(_ context.Context, x *checkup.Report) {
+func (c Checker) Examine(_ context.Context, x *checks.Report) {
 	if c.Settings.Cluster == "" {
 		return
 	}
@@ -60,7 +60,7 @@ func (c Checker) Examine(_ context.Context, x *checkup.Report) {
 
 // examineFields puts all differences into one warning. Its command replaces the whole registration, so with one command
 // for each difference, the second would undo the first.
-func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
+func (c Checker) examineFields(x *checks.Report, k *identity.KubeCluster) {
 	s, next, where := &c.Settings, *k, place.KubeCluster(k.Name)
 	var differences, effects []string
 	missing := without(s.AgentAccounts, k.AgentAccounts)
@@ -104,7 +104,7 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 	if len(differences) > 0 {
 		how, command := remedy(k, &next)
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  where,
 			Problem: "the cluster's registration differs from the members' settings, which apply only when the " +
 				"cluster is first registered. " + strings.Join(differences, ". "),
@@ -117,7 +117,7 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 		accounts := strings.Join(slices.Concat(s.AgentAccounts, used), ",")
 		how, command := c.setValue("members.agentAccounts", "{"+accounts+"}")
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: fmt.Sprintf("the registration allows agents that run as %s, but %s does not. Some agents still "+
 				"depend on that", quoted(used), accountsSetting),
@@ -131,7 +131,7 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 	if s.Forms && s.DefaultID == "" && !s.LikeSPIRE && k.DefaultID != identity.DefaultKubeID {
 		how, command := c.setValue("members.defaultID", cmp.Or(k.DefaultID, home.NoDefaultID))
 		x.Put(finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new installation "+
 				"would use %q", cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
@@ -142,11 +142,11 @@ func (c Checker) examineFields(x *checkup.Report, k *identity.KubeCluster) {
 }
 
 // reportRejectedID advises changing the setting, because no patch can give its value to the KubeCluster resource.
-func (c Checker) reportRejectedID(x *checkup.Report, k *identity.KubeCluster) {
+func (c Checker) reportRejectedID(x *checks.Report, k *identity.KubeCluster) {
 	current := cmp.Or(k.DefaultID, home.NoDefaultID)
 	how, command := c.setValue("members.defaultID", current)
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.KubeCluster(k.Name),
 		Problem: fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q. The KubeCluster resource that "+
 			"manages the registration does not accept that value", current, defaultIDSetting, c.Settings.DefaultID),
@@ -164,10 +164,10 @@ func namesCluster(id, name string) bool {
 
 // reportForeignID advises changing the setting. Members that were restored into a joined cluster may still have the
 // value of the lost one, whose IDs the intentions and secret policies still name.
-func (c Checker) reportForeignID(x *checkup.Report, k *identity.KubeCluster) {
+func (c Checker) reportForeignID(x *checks.Report, k *identity.KubeCluster) {
 	how, command := c.setValue("members.defaultID", k.DefaultID)
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.KubeCluster(k.Name),
 		Problem: fmt.Sprintf("the ID of pods without an entry is %q, but %s is %q, which may belong to another "+
 			"cluster", k.DefaultID, defaultIDSetting, c.Settings.DefaultID),

@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/rpc"
 )
@@ -148,7 +148,7 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 	} {
 		w := newWorld()
 		c.edit(w)
-		var x checkup.Report
+		var x checks.Report
 		Checker{w.chart, w}.Examine(t.Context(), &x)
 		got := ""
 		for _, f := range x.Findings {
@@ -164,7 +164,7 @@ func TestEachDifferenceHasItsCommand(t *testing.T) {
 func TestAdviceOnARenameExcludesARestore(t *testing.T) {
 	w := newWorld()
 	w.chart.Cluster = "west"
-	var x checkup.Report
+	var x checks.Report
 	Checker{w.chart, w}.Examine(t.Context(), &x)
 
 	const want = "keep the new name and follow docs/fix/lost-kubernetes-cluster.md"

@@ -7,11 +7,11 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/attestor/kubetwin"
+	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/home"
 )
 
@@ -33,11 +33,11 @@ func otherName(all []identity.KubeCluster, own *identity.KubeCluster) string {
 //
 // A restore into another cluster can look the same. The old name would then give that cluster's pods the IDs of the
 // lost one, so the advice names that exception first.
-func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
+func (c Checker) reportRename(x *checks.Report, old string, both bool) {
 	name := c.Settings.Cluster
 	effect := "Agents that use the new name are rejected"
 	how, command := c.setBack(old)
-	todo := "if the members were restored into another cluster, keep the new name and follow " + kubetwin.Guide +
+	todo := "if the members were restored into another cluster, keep the new name and follow " + kube.LostClusterGuide +
 		". Otherwise, to keep the running agents, " + how
 	if both { // Either may be the stale one, and keeping that could give the pods the IDs of a lost cluster.
 		effect = "Both names are registered, and a token that fits two registrations is rejected"
@@ -46,7 +46,7 @@ func (c Checker) reportRename(x *checkup.Report, old string, both bool) {
 		command = ""
 	}
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.KubeCluster(old),
 		Problem: fmt.Sprintf("the members' Kubernetes cluster is registered as %q, but %s is %q. %s",
 			old, clusterSetting, name, effect),

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 const (
@@ -34,7 +34,7 @@ func (s *Service) log(e epoch.Epoch) {
 }
 
 // Examine reports the recent losses. One that an operator has chosen, by a restore or a recovery, is only a notice.
-func (s *Service) Examine(x *checkup.Report) {
+func (s *Service) Examine(x *checks.Report) {
 	for _, e := range slices.Backward(s.cfg.State.History().Epochs) {
 		age := s.cfg.Now().Sub(e.Loss.At)
 		if e.Loss.Agent == "" || age >= showFor {
@@ -43,14 +43,14 @@ func (s *Service) Examine(x *checkup.Report) {
 		what := "the cluster was rolled back to an earlier state: " + describe(e)
 		if e.Cause.Discards() || age >= warnFor {
 			x.Put(finding.Finding{
-				Severity: checkup.Notice,
+				Severity: checks.Notice,
 				Subject:  place.Cluster(),
 				Problem:  what,
 				Remedy:   advice + ". This notice clears after a week",
 			})
 		} else {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Cluster(),
 				Problem:  what,
 				Remedy: advice + ". If nobody restored anything, ban that agent. This warning becomes a notice " +

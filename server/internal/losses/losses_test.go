@@ -10,7 +10,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
 )
@@ -31,7 +31,7 @@ func restarted(t *testing.T) (*servertest.Member, *Service, epoch.Position) {
 }
 
 func severities(s *Service) (all string) {
-	var x checkup.Report
+	var x checks.Report
 	s.Examine(&x)
 	for _, f := range x.Findings {
 		all += f.Severity

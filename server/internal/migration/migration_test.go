@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/internal/testing/spiretest"
 	"countersign.io/countersign/server/census"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
 	agentuse "countersign.io/countersign/server/usage"
@@ -151,7 +151,7 @@ func (w *world) prepare(kind identity.AuthorityKind) identity.Authority {
 }
 
 func (w *world) findings() (text string) {
-	var x checkup.Report
+	var x checks.Report
 	w.Examine(w.t.Context(), &x)
 	for _, f := range x.Findings {
 		text += f.Severity + ": " + f.What + "\n"

@@ -13,9 +13,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // GetMigration asks SPIRE from this member, so that the answer is current and needs no leader.
@@ -189,7 +189,7 @@ func (s *Service) taintNotes(m *identity.Migration) (notes []string) {
 }
 
 // Examine is the part of countersign check.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	m := s.cfg.Store.Migration()
 	if m == nil {
 		return
@@ -204,9 +204,9 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 		})
 	}
 	for _, note := range s.taintNotes(m) {
-		severity := checkup.Warning
+		severity := checks.Warning
 		if m.Active() { // its key can add a root, which the leader would follow
-			severity = checkup.Error
+			severity = checks.Error
 		}
 		add(severity, note, "shut SPIRE down, or finish the migration, as soon as you can")
 	}
@@ -216,16 +216,16 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	ctx, cancel := context.WithTimeout(ctx, s.examineTime)
 	defer cancel()
 	if _, err := s.checkLink(ctx, m); err != nil {
-		add(checkup.Warning, "cannot exchange keys with SPIRE, so calls will fail after SPIRE's next rotation: "+
+		add(checks.Warning, "cannot exchange keys with SPIRE, so calls will fail after SPIRE's next rotation: "+
 			reason(err),
 			"restore the connection to SPIRE. If SPIRE is permanently shut down, finish the migration with --force")
 		return
 	}
-	add(checkup.Notice, "a migration is under way, so workloads also trust SVIDs that SPIRE signs",
+	add(checks.Notice, "a migration is under way, so workloads also trust SVIDs that SPIRE signs",
 		"finish the migration once all nodes have moved")
 }
 
 // reason returns an error's text without the name of its kind.
 func reason(err error) string {
-	return strings.TrimPrefix(checkup.Reason(err), identity.ErrPrecondition.Error()+": ")
+	return strings.TrimPrefix(checks.Reason(err), identity.ErrPrecondition.Error()+": ")
 }

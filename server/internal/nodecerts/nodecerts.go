@@ -18,9 +18,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // Together, these stay well below the two seconds in which a member must send its findings to another.
@@ -52,7 +52,7 @@ type Checker struct {
 }
 
 // Examine adds a warning for each agent whose certificate needs attention, and counts those that it cannot judge.
-func (c *Checker) Examine(ctx context.Context, x *checkup.Report) {
+func (c *Checker) Examine(ctx context.Context, x *checks.Report) {
 	asking, cancel := context.WithTimeout(ctx, answerTime)
 	defer cancel()
 	answers := c.Ask(asking)
@@ -89,7 +89,7 @@ const (
 	noRestart    = ". The agent needs no restart"
 )
 
-func (c *Checker) judge(x *checkup.Report, a *identity.Agent, chain [][]byte) {
+func (c *Checker) judge(x *checks.Report, a *identity.Agent, chain [][]byte) {
 	valid, err := verify(chain, c.Roots, x.Now)
 	if err != nil {
 		warn(x, a, cannotAttest+"member "+c.MemberID+" would reject its certificate: "+harmless(err.Error()),
@@ -101,9 +101,9 @@ func (c *Checker) judge(x *checkup.Report, a *identity.Agent, chain [][]byte) {
 }
 
 // accept remembers a valid chain, and warns if it expires soon or would make the agent another machine.
-func (c *Checker) accept(x *checkup.Report, a *identity.Agent, valid validChain) {
+func (c *Checker) accept(x *checks.Report, a *identity.Agent, valid validChain) {
 	c.accepted[a.ID] = valid
-	if what, _ := checkup.Ending(valid.firstToExpire, x.Now); what != "" {
+	if what, _ := checks.Ending(valid.firstToExpire, x.Now); what != "" {
 		todo := "renew the machine's certificate" + noRestart
 		if valid.firstToExpire.IsCA {
 			todo = "renew that CA certificate. Put an intermediate into the agent's attest.x509pop.cert_file. Put a " +
@@ -120,12 +120,12 @@ func (c *Checker) accept(x *checkup.Report, a *identity.Agent, valid validChain)
 	}
 }
 
-func (c *Checker) noteUnexamined(x *checkup.Report, names []string, because, todo string) {
+func (c *Checker) noteUnexamined(x *checks.Report, names []string, because, todo string) {
 	if len(names) == 0 {
 		return
 	}
 	x.Put(finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.Member(c.MemberID),
 		Problem: fmt.Sprintf("cannot tell whether %s, such as %q, could attest again, because %s",
 			prose.Count(len(names), "agent", "agents"), names[0], because),
@@ -133,9 +133,9 @@ func (c *Checker) noteUnexamined(x *checkup.Report, names []string, because, tod
 	})
 }
 
-func warn(x *checkup.Report, a *identity.Agent, what, todo string) {
+func warn(x *checks.Report, a *identity.Agent, what, todo string) {
 	x.Put(finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Agent(a.ID),
 		Problem:  fmt.Sprintf("the agent %q %s", nameOf(a), what),
 		Remedy:   todo,

@@ -14,7 +14,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 const day = 24 * time.Hour
@@ -63,7 +63,7 @@ func newChecker(roots ...*x509.Certificate) *Checker {
 func wantFinding(ctx context.Context, t *testing.T, c *Checker, answer Answer, severity, words string) {
 	t.Helper()
 	c.Ask = func(context.Context) []Answer { return []Answer{answer} }
-	x := checkup.Report{Now: time.Now()}
+	x := checks.Report{Now: time.Now()}
 	c.Examine(ctx, &x)
 	if severity == "" && len(x.Findings) == 0 {
 		return
@@ -83,22 +83,22 @@ func TestCertificatesAreJudged(t *testing.T) {
 			severity, words string
 		}{
 			{showing(issue(t, "db-1", "ca", 200)), "", ""}, // the root was extended
-			{showing(issue(t, "db-1", "ca", 20)), checkup.Warning, `"CN=db-1" expires at`},
-			{showing(issue(t, "db-1", "ca", -1)), checkup.Warning, "is after"},
-			{showing(issue(t, "db-1", "ca", 400)), checkup.Warning, "is before"},
-			{showing(issue(t, "db-1", "old-ca", 200)), checkup.Warning, `"CN=old-ca" expires at`},
-			{showing(issue(t, "db-1", "new-ca", 200)), checkup.Warning, "unknown authority"},
-			{showing(issue(t, "db-2", "ca", 200)), checkup.Warning, `common name "db-2"`},
+			{showing(issue(t, "db-1", "ca", 20)), checks.Warning, `"CN=db-1" expires at`},
+			{showing(issue(t, "db-1", "ca", -1)), checks.Warning, "is after"},
+			{showing(issue(t, "db-1", "ca", 400)), checks.Warning, "is before"},
+			{showing(issue(t, "db-1", "old-ca", 200)), checks.Warning, `"CN=old-ca" expires at`},
+			{showing(issue(t, "db-1", "new-ca", 200)), checks.Warning, "unknown authority"},
+			{showing(issue(t, "db-2", "ca", 200)), checks.Warning, `common name "db-2"`},
 			{showing(below, issue(t, "sub-ca", "ca", 100)), "", ""},
-			{showing(below, issue(t, "sub-ca", "ca", 20)), checkup.Warning, `"CN=sub-ca" expires at`},
-			{showing(below), checkup.Warning, "unknown authority"},
-			{showing(), checkup.Warning, "0 certificates"},
-			{Answer{Certificate: &nodev1.NodeCertificate{Error: "run: `this`"}}, checkup.Warning, `run: "this"`},
-			{Answer{}, checkup.Notice, "ran out"},
+			{showing(below, issue(t, "sub-ca", "ca", 20)), checks.Warning, `"CN=sub-ca" expires at`},
+			{showing(below), checks.Warning, "unknown authority"},
+			{showing(), checks.Warning, "0 certificates"},
+			{Answer{Certificate: &nodev1.NodeCertificate{Error: "run: `this`"}}, checks.Warning, `run: "this"`},
+			{Answer{}, checks.Notice, "ran out"},
 		} {
 			wantFinding(t.Context(), t, c, row.answer, row.severity, row.words)
 		}
-		wantFinding(t.Context(), t, newChecker(), showing(below), checkup.Warning, "no x509pop roots")
+		wantFinding(t.Context(), t, newChecker(), showing(below), checks.Warning, "no x509pop roots")
 	})
 }
 
@@ -107,12 +107,12 @@ func TestVerifiedChainIsRememberedUntilItExpires(t *testing.T) {
 		c, answer := newChecker(issue(t, "ca", "ca", 300)), showing(issue(t, "db-1", "ca", 100))
 		noTime, cancel := context.WithCancel(t.Context())
 		cancel()
-		wantFinding(noTime, t, c, answer, checkup.Notice, "ran out")
+		wantFinding(noTime, t, c, answer, checks.Notice, "ran out")
 		wantFinding(t.Context(), t, c, answer, "", "")
 		wantFinding(noTime, t, c, answer, "", "")
 		time.Sleep(99 * day)
-		wantFinding(noTime, t, c, answer, checkup.Warning, "soon cannot attest")
+		wantFinding(noTime, t, c, answer, checks.Warning, "soon cannot attest")
 		time.Sleep(2 * day)
-		wantFinding(t.Context(), t, c, answer, checkup.Warning, "could not attest")
+		wantFinding(t.Context(), t, c, answer, checks.Warning, "could not attest")
 	})
 }

@@ -13,7 +13,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/write"
 )
 
@@ -124,7 +124,7 @@ func (s *Service) describe(p *identity.Provider) *adminv1.Provider {
 	out := toWire(p)
 	keys, fault := s.cfg.Verifier.ProviderStatus(p.Name)
 	if out.Keys = uint32(keys); fault != nil {
-		out.Problem = checkup.Reason(fault)
+		out.Problem = checks.Reason(fault)
 	}
 	return out
 }
@@ -230,6 +230,6 @@ func (s *Service) EntryWarnings(e *identity.Entry) (warnings []string) {
 }
 
 // Examine reports the private keys that were stored.
-func (s *Service) Examine(_ context.Context, x *checkup.Report) {
+func (s *Service) Examine(_ context.Context, x *checks.Report) {
 	s.examineExposed(x)
 }

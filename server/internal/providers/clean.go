@@ -9,9 +9,9 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/api/pubkeys"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/txn"
 )
@@ -63,10 +63,10 @@ func (c *Cleaner) Clean(ctx context.Context) error {
 }
 
 // examineExposed reports the private keys that were stored.
-func (s *Service) examineExposed(x *checkup.Report) {
+func (s *Service) examineExposed(x *checks.Report) {
 	report := func(where place.Place, readers, group string) {
 		x.Put(finding.Finding{
-			Severity: checkup.Error,
+			Severity: checks.Error,
 			Subject:  where,
 			Problem: "a private key was stored with the certificates or public keys, and must be replaced. " +
 				"The key is no longer served, but " + readers + " could read it, and exports, backups and data " +

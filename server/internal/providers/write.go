@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -93,7 +93,7 @@ func (s *Service) try(ctx context.Context, r *effects.Report, p *identity.Provid
 	if t.keys, err = s.cfg.Verifier.TryProvider(ctx, p); errors.Is(err, identity.ErrInvalid) {
 		return err
 	} else if err != nil {
-		t.problem = checkup.Reason(err)
+		t.problem = checks.Reason(err)
 		r.Warn(warning.Unreachable, "no token can be verified until the members reach the provider: %s", t.problem)
 	}
 	return nil

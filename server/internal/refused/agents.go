@@ -8,10 +8,10 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -48,7 +48,7 @@ func (t *Tracker) NoteDistrust(addr netip.Addr) {
 }
 
 // ExamineAgents reports the callers that keep failing to connect as agents, other than those that Examine reports.
-func (t *Tracker) ExamineAgents(ctx context.Context, x *checkup.Report) {
+func (t *Tracker) ExamineAgents(ctx context.Context, x *checks.Report) {
 	now := t.cfg.Uptime()
 	named, unverified := t.agents.current(now), t.machines.current(now)
 	if len(named)+len(unverified) == 0 {
@@ -76,7 +76,7 @@ func (t *Tracker) ExamineAgents(ctx context.Context, x *checkup.Report) {
 
 func rejectedAgent(r refusal) finding.Finding {
 	return finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.Agent(r.agent),
 		Problem: "the agent at " + r.addr.String() + " keeps trying to connect, but is rejected, so its workloads " +
 			"get no identities. The error is " + r.reason,
@@ -91,7 +91,7 @@ func unverifiedAgent(r refusal) finding.Finding {
 	where := place.General("address " + r.addr.String())
 	if r.detail == distrusts {
 		return finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  where,
 			Problem: "a caller at this address keeps trying to connect as an agent, but does not trust the member's " +
 				"certificate",
@@ -102,7 +102,7 @@ func unverifiedAgent(r refusal) finding.Finding {
 	}
 
 	return finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  where,
 		Problem: "a caller at this address keeps failing to connect as an agent, as an evicted or wiped machine " +
 			"does. The error is " + r.reason,

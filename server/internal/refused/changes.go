@@ -9,7 +9,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/mesh/egress"
+	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/worked"
@@ -219,7 +219,7 @@ func (f *Failing) changeOfCall(h *harm, e *evidence) change {
 	case intention.ReasonDenied:
 		deny, _ := f.cfg.State.Intention(h.rule)
 		return change{kind: denied, record: "intention " + h.rule, intention: deny, at: f.timeOfIntention(h.rule)}
-	case intention.ReasonNoRule, intention.ReasonNotHTTP, egress.ReasonNotListed:
+	case intention.ReasonNoRule, intention.ReasonNotHTTP, mesh.ReasonNotListed:
 		if h.precedent.Kind == worked.Pair {
 			return change{kind: otherPort}
 		}

@@ -9,17 +9,17 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
-// maxListed is how many callers of each kind a check names. Beyond checkup.MaxFindings, notices would cause a warning.
+// maxListed is how many callers of each kind a check names. Beyond checks.MaxFindings, notices would cause a warning.
 const maxListed = 7
 
 // Examine reports the callers that are still being refused. The text has no counts or times, so that the findings of
 // all members about one agent are equal, and are listed once.
-func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
+func (t *Tracker) Examine(_ context.Context, x *checks.Report) {
 	counts := map[string]int{}
 	add := func(severity string, s *series, what, todo string) {
 		counts[severity]++
@@ -41,7 +41,7 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 	}
 	for _, s := range t.current(t.expected) {
 		if s.renewal {
-			add(checkup.Warning, &s, "the agent keeps failing to renew its own SVID. When that SVID expires, the "+
+			add(checks.Warning, &s, "the agent keeps failing to renew its own SVID. When that SVID expires, the "+
 				"agent cannot get SVIDs for the workloads on its node", "fix the cause of the error")
 			continue
 		}
@@ -50,7 +50,7 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 			todo += ". If the check kube-settings has a warning too, follow that one. If you replace the cluster's " +
 				"registration yourself, repeat all its agent accounts, or running agents lose access"
 		}
-		add(checkup.Warning, &s, "the agent keeps failing node attestation although its credentials are valid, so "+
+		add(checks.Warning, &s, "the agent keeps failing node attestation although its credentials are valid, so "+
 			"it cannot get SVIDs for the workloads on its node",
 			todo)
 	}
@@ -61,7 +61,7 @@ func (t *Tracker) Examine(_ context.Context, x *checkup.Report) {
 			what = fmt.Sprintf("a pod on node %q keeps failing node attestation. Its token is valid, but its service "+
 				"account %q is not configured for agents", s.agent.KubeNode, s.agent.KubeAccount)
 		}
-		add(checkup.Notice, &s, what, "allow the caller only if you installed it as an agent, because an agent can "+
+		add(checks.Notice, &s, what, "allow the caller only if you installed it as an agent, because an agent can "+
 			"get the identities of its node's workloads. Otherwise, stop the caller")
 	}
 }

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/worked"
 )
 
@@ -54,7 +54,7 @@ func working(t *testing.T) *twoMembers {
 }
 
 func TestWhichFailingCallsAreWarnings(t *testing.T) {
-	const warning, notice = checkup.Warning, checkup.Notice
+	const warning, notice = checks.Warning, checks.Notice
 	expiring := func(w *twoMembers) {
 		w.putIntention("allow", func(r *identity.Intention) { r.ExpiresAt = w.now() })
 	}
@@ -158,12 +158,12 @@ func TestWarningEndsWithTheRepairOrASuccess(t *testing.T) {
 	w := working(t)
 	w.putIntention("allow", wrongPort)
 	w.keep(3*time.Minute, func() { w.b.report(unallowed) })
-	w.want(checkup.Warning, "all calls from "+webID+" to "+apiID+" on port 80 have failed for 3 minutes")
+	w.want(checks.Warning, "all calls from "+webID+" to "+apiID+" on port 80 have failed for 3 minutes")
 	w.putIntention("allow", nil)
 	w.want("")
 
 	w.keep(3*time.Minute, func() { w.a.report(programDown) })
-	w.want(checkup.Warning)
+	w.want(checks.Warning)
 	w.b.report(allowed)
 	w.want("")
 }
@@ -203,14 +203,14 @@ func TestAllowedCallOfADeadProgramIsNoSuccess(t *testing.T) {
 		t.Responses.Observe(0, false)
 		t.Responses.Observe(0, true)
 	}))
-	w.want(checkup.Warning)
+	w.want(checks.Warning)
 
 	w.a.report(request("/a", func(t *identity.Traffic) { t.Responses.Observe(0, false) }))
 	w.want("")
 }
 
 func TestRequestsThatAreOnlyWatchedAreSuccesses(t *testing.T) {
-	for count, severity := range map[uint64]string{1: checkup.Notice, 2: checkup.Warning} {
+	for count, severity := range map[uint64]string{1: checks.Notice, 2: checks.Warning} {
 		w := newTwoMembers(t)
 		w.a.report(request("/a", func(t *identity.Traffic) { t.Count = count }))
 		w.keep(failingTime, func() { w.a.report(programDown) })
@@ -230,7 +230,7 @@ func TestWhatNeverWorkedForAKnownCallerIsNoWarning(t *testing.T) {
 			w.a.report(func(t *identity.Traffic) { t.Parsed = true })
 			w.a.report(request("/orders", func(t *identity.Traffic) { t.Responses.Observe(0, false) }))
 			w.keep(5*time.Minute, func() { w.a.report(failure) })
-			w.want(checkup.Notice)
+			w.want(checks.Notice)
 		})
 	}
 }
@@ -242,7 +242,7 @@ func TestJobThatRunsRarelyIsReportedBetweenItsRuns(t *testing.T) {
 		m.report(programDown)
 		w.pass(5 * time.Minute)
 	}
-	w.want(checkup.Warning)
+	w.want(checks.Warning)
 	w.pass(5*time.Minute + time.Second)
 	w.want("")
 }
@@ -255,7 +255,7 @@ func TestSuccessIsRememberedAfterARestart(t *testing.T) {
 		m.start()
 	}
 	w.keep(failingTime, func() { w.a.report(unallowed) })
-	w.want(checkup.Warning, "intention allow was edited, and now")
+	w.want(checks.Warning, "intention allow was edited, and now")
 }
 
 func TestExpiryAndDeletionStayApartAfterARestart(t *testing.T) {
@@ -263,10 +263,10 @@ func TestExpiryAndDeletionStayApartAfterARestart(t *testing.T) {
 		isDeleted, isAudited, restartsAll bool
 		severity, words                   string
 	}{
-		"an expiry":                     {false, false, true, checkup.Warning, "intention allow probably expired"},
-		"an expiry that a member saw":   {false, false, false, checkup.Warning, "intention allow probably expired"},
-		"a deletion in an audit log":    {true, true, true, checkup.Notice, "allow was deleted 2 minutes ago"},
-		"a deletion without audit file": {true, false, false, checkup.Notice, "allow was deleted 2 minutes ago"},
+		"an expiry":                     {false, false, true, checks.Warning, "intention allow probably expired"},
+		"an expiry that a member saw":   {false, false, false, checks.Warning, "intention allow probably expired"},
+		"a deletion in an audit log":    {true, true, true, checks.Notice, "allow was deleted 2 minutes ago"},
+		"a deletion without audit file": {true, false, false, checks.Notice, "allow was deleted 2 minutes ago"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := working(t)
@@ -299,9 +299,9 @@ func TestEarlierVersionThatIsLostByItselfIsAWarning(t *testing.T) {
 		hasExpired      bool
 		severity, words string
 	}{
-		"pushed out": {secret.MaxVersions, false, checkup.Warning, "pushed out the oldest"},
-		"expired":    {2, true, checkup.Warning, "an earlier version of the secret expired"},
-		"destroyed":  {2, false, checkup.Notice, "was deleted"},
+		"pushed out": {secret.MaxVersions, false, checks.Warning, "pushed out the oldest"},
+		"expired":    {2, true, checks.Warning, "an earlier version of the secret expired"},
+		"destroyed":  {2, false, checks.Notice, "was deleted"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newTwoMembers(t)
@@ -347,14 +347,14 @@ func TestStrangersNeitherRaiseNorHideAWarning(t *testing.T) {
 		w.pass(time.Minute)
 	}
 	for _, f := range w.findings(t.Context()) {
-		if f.Severity != checkup.Notice {
+		if f.Severity != checks.Notice {
 			t.Errorf("strangers have caused %v, want only notices", f)
 		}
 	}
 
 	w.keep(failingTime, func() { w.b.report(programDown) })
 	flood()
-	if got := w.findings(t.Context()); got[0].Severity != checkup.Warning || !strings.Contains(got[0].What, webID) {
+	if got := w.findings(t.Context()); got[0].Severity != checks.Warning || !strings.Contains(got[0].What, webID) {
 		t.Errorf("the first finding is %v, want the warning about web", got[0])
 	}
 }
@@ -365,18 +365,18 @@ func TestWhichLostIdentitiesAreWarnings(t *testing.T) {
 		change          func(*twoMembers)
 		severity, words string
 	}{
-		"an edit": {func(w *twoMembers) { w.putEntry("web", otherUser) }, checkup.Warning, "entry web was edited"},
+		"an edit": {func(w *twoMembers) { w.putEntry("web", otherUser) }, checks.Warning, "entry web was edited"},
 		"a replacement": {
-			func(w *twoMembers) { w.deleteEntry("web"); w.putEntry("next", otherUser) }, checkup.Warning, "was edited",
+			func(w *twoMembers) { w.deleteEntry("web"); w.putEntry("next", otherUser) }, checks.Warning, "was edited",
 		},
 		"an expiry": {
 			func(w *twoMembers) {
 				w.putEntry("web", func(e *identity.Entry) { e.ExpiresAt = w.now() })
 				w.deleteEntry("web")
 			},
-			checkup.Warning, "entry web expired",
+			checks.Warning, "entry web expired",
 		},
-		"a deletion": {func(w *twoMembers) { w.deleteEntry("web") }, checkup.Notice, "entry web was deleted"},
+		"a deletion": {func(w *twoMembers) { w.deleteEntry("web") }, checks.Notice, "entry web was deleted"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newTwoMembers(t)
@@ -406,15 +406,15 @@ func TestWhichLostSecretsAreWarnings(t *testing.T) {
 		severity, words string
 	}{
 		"an edited policy": {
-			func(w *twoMembers) { w.policies[0].Can = []secret.Capability{secret.List} }, checkup.Warning, "was edited",
+			func(w *twoMembers) { w.policies[0].Can = []secret.Capability{secret.List} }, checks.Warning, "was edited",
 		},
 		"an expiry": {
 			func(w *twoMembers) { w.secrets["shop/key"].Versions[0].ExpiresAt = w.now() },
-			checkup.Warning, "newest version expired",
+			checks.Warning, "newest version expired",
 		},
-		"a deleted policy":   {func(w *twoMembers) { w.policies = nil }, checkup.Notice, "was deleted"},
-		"a deny":             {func(w *twoMembers) { w.policies[0].Deny = true }, checkup.Notice, "The deny is"},
-		"a destroyed secret": {func(w *twoMembers) { clear(w.secrets) }, checkup.Notice, "was deleted"},
+		"a deleted policy":   {func(w *twoMembers) { w.policies = nil }, checks.Notice, "was deleted"},
+		"a deny":             {func(w *twoMembers) { w.policies[0].Deny = true }, checks.Notice, "The deny is"},
+		"a destroyed secret": {func(w *twoMembers) { clear(w.secrets) }, checks.Notice, "was deleted"},
 	} {
 		for _, waits := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, ", waits: ", waits), func(t *testing.T) {

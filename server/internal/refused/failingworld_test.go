@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/peers"
 )
@@ -271,7 +271,7 @@ func (m *testMember) reads(id string) {
 }
 
 func (w *twoMembers) findings(ctx context.Context) []*adminv1.Finding {
-	x := &checkup.Report{}
+	x := &checks.Report{}
 	w.a.Examine(ctx, x)
 	if x.Omitted > 0 {
 		w.t.Errorf("%d findings were omitted, which would cause a warning", x.Omitted)

@@ -8,10 +8,9 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 // Labels finds the entries whose workloads would be refused, because no agent has the labels that they select. Writing
@@ -22,7 +21,7 @@ type Labels struct {
 }
 
 // Examine adds a notice for each of the first such entries, and one that counts the others.
-func (l Labels) Examine(ctx context.Context, x *checkup.Report) {
+func (l Labels) Examine(ctx context.Context, x *checks.Report) {
 	agents := sync.OnceValue(l.agentsByLabel)
 	var unmatched []*identity.Entry
 	for e := range l.Entries() {
@@ -82,7 +81,7 @@ func withoutAgent(e *identity.Entry) finding.Finding {
 	}
 
 	return finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.Entry(e.ID),
 		Problem:  "no workload gets " + e.SPIFFEID + " from this entry, because no agent has " + lacks,
 		Remedy: "no action is needed if the machine has yet to join. Otherwise, correct the entry's selector, or " +

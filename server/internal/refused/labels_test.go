@@ -10,7 +10,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 func labelsAmong(entries ...*identity.Entry) Labels {
@@ -44,7 +44,7 @@ func TestEntriesWithLabelsOfNoAgent(t *testing.T) {
 		}
 	}
 
-	x := checkup.Report{Now: time.Now()}
+	x := checks.Report{Now: time.Now()}
 	expired := &identity.Entry{Selectors: []identity.Selector{"agent:label:a:b"}, ExpiresAt: x.Now.Add(-time.Hour)}
 	labelsAmong(expired).Examine(t.Context(), &x)
 	if len(x.Findings) != 0 {
@@ -60,7 +60,7 @@ func TestManyEntriesWithoutAnAgent(t *testing.T) {
 		}
 	}
 	entries := []*identity.Entry{entry("shop", 0)}
-	for i := range 2 * checkup.MaxFindings {
+	for i := range 2 * checks.MaxFindings {
 		entries = append(entries, entry("bank", i))
 	}
 	examine := labelsAmong(entries...).Examine

@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -61,9 +61,9 @@ func (w *noticeWorld) note(code codes.Code, events ...audit.Event) {
 }
 
 // notices runs a check, and requires that it causes no warning and suggests nothing but to look.
-func notices(ctx context.Context, t *testing.T, examine func(context.Context, *checkup.Report)) []*adminv1.Finding {
+func notices(ctx context.Context, t *testing.T, examine func(context.Context, *checks.Report)) []*adminv1.Finding {
 	t.Helper()
-	var x checkup.Report
+	var x checks.Report
 	examine(ctx, &x)
 	if x.Omitted > 0 {
 		t.Errorf("%d findings were omitted, which causes a warning", x.Omitted)
@@ -72,7 +72,7 @@ func notices(ctx context.Context, t *testing.T, examine func(context.Context, *c
 	for _, f := range x.Findings {
 		text := f.Where + f.What + f.Todo
 		suggests := slices.ContainsFunc(prose.Split(f.What), func(p prose.Part) bool { return p.Command != "" })
-		if f.Severity != checkup.Notice || suggests || identity.Printable(text) != text {
+		if f.Severity != checks.Notice || suggests || identity.Printable(text) != text {
 			t.Errorf("got %v, want a printable notice whose problem suggests no command", f)
 		}
 		if strings.Contains(text+f.Command, "token create") {
@@ -82,7 +82,7 @@ func notices(ctx context.Context, t *testing.T, examine func(context.Context, *c
 	return x.Findings
 }
 
-func (w *noticeWorld) wantPlaces(when string, examine func(context.Context, *checkup.Report), want ...string) {
+func (w *noticeWorld) wantPlaces(when string, examine func(context.Context, *checks.Report), want ...string) {
 	w.t.Helper()
 	var got []string
 	for _, f := range notices(w.t.Context(), w.t, examine) {

@@ -10,7 +10,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 type world struct {
@@ -65,7 +65,7 @@ func (w *world) refuse(pause time.Duration, prove proof, all ...identity.Agent) 
 
 func (w *world) want(when, severities string) {
 	w.t.Helper()
-	var x checkup.Report
+	var x checks.Report
 	w.tracker.Examine(w.t.Context(), &x)
 	var got []string
 	for _, f := range x.Findings {

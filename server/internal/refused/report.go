@@ -16,15 +16,14 @@ import (
 	"countersign.io/countersign/mesh/reasontext"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/worked"
 )
 
-// With the findings that count the others, and that about gaps, these add up to checkup.MaxFindings.
+// With the findings that count the others, and that about gaps, these add up to checks.MaxFindings.
 const maxWarnings, maxNotices = 11, 6
 
 // reader words the findings for one admin.
@@ -36,12 +35,12 @@ type reader struct {
 
 // Examine reports the calls, identities and secrets that keep failing anywhere in the cluster. A scoped admin gets
 // those that it could also find in the audit log.
-func (f *Failing) Examine(ctx context.Context, x *checkup.Report) {
+func (f *Failing) Examine(ctx context.Context, x *checks.Report) {
 	r := reader{now: f.cfg.Now()}
 	r.scopes, r.limited = scope.From(ctx)
 
 	all, gaps := f.find(ctx)
-	counts, limits := map[string]int{}, map[string]int{checkup.Warning: maxWarnings, checkup.Notice: maxNotices}
+	counts, limits := map[string]int{}, map[string]int{checks.Warning: maxWarnings, checks.Notice: maxNotices}
 	for _, h := range all {
 		if !r.sees(h) {
 			continue
@@ -53,7 +52,7 @@ func (f *Failing) Examine(ctx context.Context, x *checkup.Report) {
 		}
 	}
 
-	for _, severity := range []string{checkup.Warning, checkup.Notice} {
+	for _, severity := range []string{checks.Warning, checks.Notice} {
 		if others := counts[severity] - limits[severity]; others > 0 {
 			checks.ShowToScope(ctx, x, finding.Finding{
 				Severity: severity,
@@ -68,7 +67,7 @@ func (f *Failing) Examine(ctx context.Context, x *checkup.Report) {
 	// A scoped admin must not learn from this notice that another team's workloads are failing.
 	if len(gaps) > 0 && (!r.limited || len(counts) > 0) {
 		checks.ShowToScope(ctx, x, finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem: "some workloads are failing, and it may not be known whether they worked before, because " +
 				strings.Join(gaps, ", and "),
@@ -114,9 +113,9 @@ func (r reader) describe(h *harm) finding.Finding {
 		w.problem += ". " + text
 	}
 
-	severity, condition := checkup.Notice, "if the calls should work, "
+	severity, condition := checks.Notice, "if the calls should work, "
 	if h.isWarning() {
-		severity, condition = checkup.Warning, ""
+		severity, condition = checks.Warning, ""
 	} else if h.change.kind.isDeliberate() {
 		condition = "if that was intended, no action is needed. Otherwise, "
 	}

@@ -13,11 +13,10 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 const (
@@ -29,7 +28,7 @@ const (
 
 // ExamineWorkloads reports the workloads that keep asking this member, and get no identity or no secret. A scoped admin
 // gets the refusals that it could also find in the audit log: those of its workloads, and those of its secrets.
-func (t *Tracker) ExamineWorkloads(ctx context.Context, x *checkup.Report) {
+func (t *Tracker) ExamineWorkloads(ctx context.Context, x *checks.Report) {
 	now := t.cfg.Uptime()
 	set, limited := scope.From(ctx)
 
@@ -71,7 +70,7 @@ func (t *Tracker) lacksSecret(r refusal, now time.Duration) bool {
 
 // list adds a notice for each of the first refusals, and one that counts the others. The sources take turns, so that a
 // single workload cannot hide all others. The caller must have applied the admin's scopes.
-func list(ctx context.Context, x *checkup.Report, all []refusal, limit int, one, many string,
+func list(ctx context.Context, x *checks.Report, all []refusal, limit int, one, many string,
 	describe func(refusal) finding.Finding) {
 	turn := map[topic]int{}
 	for i, r := range all {
@@ -87,10 +86,10 @@ func list(ctx context.Context, x *checkup.Report, all []refusal, limit int, one,
 	countOthers(ctx, x, len(all)-limit, one, many)
 }
 
-func countOthers(ctx context.Context, x *checkup.Report, others int, one, many string) {
+func countOthers(ctx context.Context, x *checks.Report, others int, one, many string) {
 	if others > 0 {
 		checks.ShowToScope(ctx, x, finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem:  prose.Count(others, one, many),
 			Remedy:   "fix the listed findings, then check again to see the others",
@@ -101,7 +100,7 @@ func countOthers(ctx context.Context, x *checkup.Report, others int, one, many s
 func withoutIdentity(r refusal, limited bool) finding.Finding {
 	if len(r.selectors) == 0 {
 		return finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.Agent(r.agent),
 			Problem: "a workload on this agent's node keeps asking for an identity, but its evidence is rejected. " +
 				"The error is " + r.reason,
@@ -118,7 +117,7 @@ func withoutIdentity(r refusal, limited bool) finding.Finding {
 		remedy = "if the workload should have an identity, create or correct its entry. Otherwise, no action is needed"
 	}
 	return finding.Finding{
-		Severity: checkup.Notice, Subject: where, Problem: problem, Remedy: remedy, Command: explainCommand(r, limited),
+		Severity: checks.Notice, Subject: where, Problem: problem, Remedy: remedy, Command: explainCommand(r, limited),
 		Cause: cause.EffectOf(r.causeKey()),
 	}
 }
@@ -209,7 +208,7 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 	}
 
 	return finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  where,
 		Problem:  "the workload asks for the secret " + quote(name) + ", but does not get it. The error is " + r.reason,
 		Remedy:   remedy + ". If the workload does not need the secret, no action is needed",
@@ -221,7 +220,7 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 func unverifiedWorkload(r refusal) finding.Finding {
 	if destination := r.source; isID(destination) {
 		return finding.Finding{
-			Severity: checkup.Notice,
+			Severity: checks.Notice,
 			Subject:  place.General("address " + r.addr.String()),
 			Problem: "a caller at this address keeps connecting to " + destination + ", whose proxy rejects it " +
 				"before it has proven a SPIFFE ID. The reason is " + r.reason,
@@ -232,7 +231,7 @@ func unverifiedWorkload(r refusal) finding.Finding {
 	}
 
 	return finding.Finding{
-		Severity: checkup.Notice,
+		Severity: checks.Notice,
 		Subject:  place.General("address " + r.addr.String()),
 		Problem: "a caller at this address keeps asking for an identity or a secret, but its credential is " +
 			"rejected. The error is " + r.reason,

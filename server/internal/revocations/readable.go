@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 )
 
 // If audit records are missing, they may have held any read that the policies allow. This file lists those secrets.
@@ -32,7 +32,7 @@ func (s *Service) readable(ctx context.Context, ids, known []string) (names, gap
 			continue
 		}
 		if err := s.addReadable(ctx, p.Prefix, granted, known, found); err != nil {
-			gaps = []string{"not all secrets that may have been read are listed: " + checkup.Reason(err)}
+			gaps = []string{"not all secrets that may have been read are listed: " + checks.Reason(err)}
 			break
 		}
 	}

@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 )
@@ -166,11 +166,11 @@ func marksTeam(s identity.Selector) bool {
 }
 
 // ExamineRoles reports the entries and role bindings that give no role, because their scope was deleted.
-func (s *Service) ExamineRoles(_ context.Context, x *checkup.Report) {
+func (s *Service) ExamineRoles(_ context.Context, x *checks.Report) {
 	report := func(name string, since uint64, where place.Place, command string) {
 		if found, _ := s.cfg.State.Scope(name); name != "" && !scope.Stands(found, since) {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  where,
 				Problem:  "this record grants no role, because its scope " + name + " was deleted",
 				Remedy: "delete the record, and create it again if the scope was recreated. To delete it, run: `" +

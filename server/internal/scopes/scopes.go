@@ -15,7 +15,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/internal/checks"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/store/stranded"

@@ -15,10 +15,9 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/manifest"
 	"countersign.io/countersign/store/stranded"
@@ -130,11 +129,11 @@ func granteeOf(record any) string {
 }
 
 // ExamineStranded reports the stranded records. A scoped admin gets those that concern its scopes.
-func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
+func (s *Service) ExamineStranded(ctx context.Context, x *checks.Report) {
 	notes, err := s.cfg.State.Stranded()
 	if err != nil {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Cluster(),
 			Problem:  "cannot list all orphaned records: " + err.Error(),
 			Remedy:   "see the member's log",
@@ -147,7 +146,7 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 	caller, limited := scope.From(ctx)
 	counts := map[string]int{}
 	for _, record := range in.records {
-		name, severity, why := scope.NameOf(record), checkup.Notice, ""
+		name, severity, why := scope.NameOf(record), checks.Notice, ""
 		note, noted := notes[name]
 		visible := !limited || caller.Lost(note)
 		if e, ok := record.(*identity.Entry); ok {
@@ -170,7 +169,7 @@ func (s *Service) ExamineStranded(ctx context.Context, x *checkup.Report) {
 			})
 		}
 	}
-	for _, severity := range []string{checkup.Warning, checkup.Notice} {
+	for _, severity := range []string{checks.Warning, checks.Notice} {
 		if more := counts[severity] - maxStrandedFindings; more > 0 {
 			checks.ShowToScope(ctx, x, finding.Finding{
 				Severity: severity,
@@ -191,11 +190,11 @@ func (in *inventory) judgeEntry(e *identity.Entry) (severity, why string) {
 	switch {
 	case len(teams) == 0, teams.Manages(e, in.defaults):
 	case teams.Holds(e):
-		return checkup.Notice, "the default ID of its pods is outside " + teams.String()
+		return checks.Notice, "the default ID of its pods is outside " + teams.String()
 	case teams.OwnerOfIDs(e) == nil:
 		if other := in.scopes.OwnerOfIDs(e); other != nil {
-			return checkup.Warning, fmt.Sprintf("it gives an ID of scope %s to workloads of %s", other.Name, teams)
+			return checks.Warning, fmt.Sprintf("it gives an ID of scope %s to workloads of %s", other.Name, teams)
 		}
 	}
-	return checkup.Notice, ""
+	return checks.Notice, ""
 }

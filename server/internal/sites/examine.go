@@ -9,9 +9,9 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // onlyStreams, in place of a log index, has a member name its open streams and ask no site.
@@ -69,7 +69,7 @@ func (s *Service) listStreams(send func(*memberv1.SiteAnswer) error) error {
 
 // Examine reports where revocations do not pass between this cluster and its upstream or its sites. Below level 6 none
 // do, and another check reports the level.
-func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
+func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 	if s.cfg.State.ClusterName() == 0 {
 		return
 	}
@@ -90,9 +90,9 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	// not of a member that is still joining.
 	voterIsSilent := s.includesVoter(silent)
 	if !listed(identity.SourceUpstream) && s.cfg.Connect != nil {
-		severity := checkup.Warning
+		severity := checks.Warning
 		if listed(reconnecting) || voterIsSilent {
-			severity = checkup.Notice
+			severity = checks.Notice
 		}
 		x.Put(finding.Finding{
 			Severity: severity,
@@ -113,9 +113,9 @@ func (s *Service) Examine(ctx context.Context, x *checkup.Report) {
 	for _, id := range sites {
 		if !listed(id) {
 			mayReconnect := listed(siteReconnecting+id) || listed(justStarted) || voterIsSilent
-			severity := checkup.Notice
+			severity := checks.Notice
 			if hasRevocations && !mayReconnect {
-				severity = checkup.Warning
+				severity = checks.Warning
 			}
 			x.Put(finding.Finding{
 				Severity: severity,

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/checkup"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 	"countersign.io/countersign/store"
@@ -187,7 +187,7 @@ func TestAnswerWithoutAQuestionEndsTheStream(t *testing.T) {
 func (c *cluster) finds(want, when string) {
 	c.t.Helper()
 	synctest.Wait()
-	x, got := &checkup.Report{Now: time.Now()}, ""
+	x, got := &checks.Report{Now: time.Now()}, ""
 	c.service.Examine(c.t.Context(), x)
 	for _, f := range x.Findings {
 		got += f.Severity
@@ -201,16 +201,16 @@ func TestCheckNamesWhoDoesNotFollow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		upstream, site, _, _ := nested(t, 5)
 		time.Sleep(reconnectTime)
-		upstream.finds(checkup.Notice, "above a site of level 5")
+		upstream.finds(checks.Notice, "above a site of level 5")
 		upstream.block(web)
-		upstream.finds(checkup.Warning, "with a revocation")
+		upstream.finds(checks.Warning, "with a revocation")
 		site.Must(site.SetLevel(t.Context(), store.Level))
 		upstream.finds("", "above a site that follows")
 		site.finds("", "at a site that follows")
 		upstream.service.Stop()
-		site.finds(checkup.Notice, "while the upstream restarts")
+		site.finds(checks.Notice, "while the upstream restarts")
 		time.Sleep(reconnectTime)
-		site.finds(checkup.Warning, "without the upstream")
+		site.finds(checks.Warning, "without the upstream")
 	})
 }
 
@@ -225,19 +225,19 @@ func TestCheckLetsASiteReconnect(t *testing.T) {
 			time.Sleep(length)
 		}
 		upstream.block(web)
-		upstream.finds(checkup.Notice, "after the member's start")
+		upstream.finds(checks.Notice, "after the member's start")
 		for range 2 {
 			followFor(reconnectTime)
-			upstream.finds(checkup.Notice, "while the site restarts")
+			upstream.finds(checks.Notice, "while the site restarts")
 			time.Sleep(reconnectTime)
-			upstream.finds(checkup.Warning, "when the site stays away")
+			upstream.finds(checks.Warning, "when the site stays away")
 		}
 		followFor(time.Second)
-		upstream.finds(checkup.Warning, "after a failed attempt")
+		upstream.finds(checks.Warning, "after a failed attempt")
 		upstream.service.cfg.Cluster = oneDown{}
-		upstream.finds(checkup.Warning, "while a new member is stuck in its join")
+		upstream.finds(checks.Warning, "while a new member is stuck in its join")
 		upstream.service.cfg.Cluster = oneDown{voter: true}
-		upstream.finds(checkup.Notice, "while another member restarts")
+		upstream.finds(checks.Notice, "while another member restarts")
 	})
 }
 

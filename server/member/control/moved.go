@@ -7,7 +7,7 @@ import (
 	"log/slog"
 	"sync"
 
-	"countersign.io/countersign/attestor/kubetwin"
+	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -17,7 +17,7 @@ const partNotMoved = "checking in which Kubernetes cluster the members run"
 
 // moveChecker is implemented by *kube.Verifier.
 type moveChecker interface {
-	// CheckNotMoved MUST wrap kubetwin.ErrMoved if, and only if, it has found a move.
+	// CheckNotMoved MUST wrap kube.ErrMoved if, and only if, it has found a move.
 	CheckNotMoved(ctx context.Context, cluster string) error
 	// ClustersChanged MUST close its channel only once CheckNotMoved sees the new registrations.
 	ClustersChanged() <-chan struct{}
@@ -57,7 +57,7 @@ func (c Config) runUnlessMoved(ctx context.Context, report func(string, error),
 		hasPassed := false
 		check.Every(ctx, task.OnWake, func(ctx context.Context) error {
 			err := c.Verifier.CheckNotMoved(ctx, c.Kubernetes.Cluster)
-			if errors.Is(err, kubetwin.ErrMoved) {
+			if errors.Is(err, kube.ErrMoved) {
 				stop(err)
 				return task.ErrFinished
 			}
@@ -79,7 +79,7 @@ func (c Config) runUnlessMoved(ctx context.Context, report func(string, error),
 		err = run(ctx)
 	case <-ctx.Done():
 	}
-	if cause := context.Cause(ctx); errors.Is(cause, kubetwin.ErrMoved) {
+	if cause := context.Cause(ctx); errors.Is(cause, kube.ErrMoved) {
 		return fmt.Errorf("%w. If the joined cluster is only a clone, change no setting: custom resources are applied "+
 			"again once this member has reached the clone's API server", cause)
 	}

@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"countersign.io/countersign/attestor/kubetwin"
+	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -50,7 +50,7 @@ func TestLogSaysWhyTheControllerWaits(t *testing.T) {
 	}{
 		"the first check fails": {down, down, `error="` + waits + "the API server is down"},
 		"a later check fails":   {nil, down, `error="the API server is down`},
-		"a clone is joined":     {nil, kubetwin.ErrMoved, "in a joined cluster. If the joined cluster is only a clone"},
+		"a clone is joined":     {nil, kube.ErrMoved, "in a joined cluster. If the joined cluster is only a clone"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var log strings.Builder
@@ -80,7 +80,7 @@ func TestLogSaysWhyTheControllerWaits(t *testing.T) {
 func TestControllerRunsOnlyInItsOwnCluster(t *testing.T) {
 	var (
 		down  = fmt.Errorf("%w: the API server is down", identity.ErrUnavailable)
-		moved = fmt.Errorf("%w: %w", identity.ErrUnavailable, kubetwin.ErrMoved)
+		moved = fmt.Errorf("%w: %w", identity.ErrUnavailable, kube.ErrMoved)
 	)
 	type step struct {
 		answer  error

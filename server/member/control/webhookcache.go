@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/inject"
-	"countersign.io/countersign/mesh/postquantum"
 )
 
 // clusterCache holds what the mesh's webhook needs to know beside a pod. It is a kube.Mirror and an inject.Cluster.
@@ -135,7 +134,7 @@ func (c *clusterCache) store(o metav1.Object, exists bool) {
 	switch o := o.(type) {
 	case *corev1.Namespace:
 		c.namespaces.set(o, annotations{
-			resources: o.Annotations[mesh.AnnotationResources], postQuantum: o.Annotations[postquantum.Annotation],
+			resources: o.Annotations[mesh.AnnotationResources], postQuantum: o.Annotations[mesh.PostQuantumAnnotation],
 		}, exists)
 	case *corev1.LimitRange:
 		c.ranges.set(o, slices.DeleteFunc(o.Spec.Limits, func(item corev1.LimitRangeItem) bool {

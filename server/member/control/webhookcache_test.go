@@ -13,11 +13,10 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/inject"
-	"countersign.io/countersign/mesh/postquantum"
 )
 
 func TestPostQuantumOfANamespace(t *testing.T) {
-	const off, on = postquantum.Variable + " value:false", postquantum.Variable + " value:true"
+	const off, on = mesh.PostQuantumVariable + " value:false", mesh.PostQuantumVariable + " value:true"
 	cache := newClusterCache()
 	for _, c := range []struct{ ofShop, podIn, ofPod, want string }{
 		{"false", "shop", "", off},
@@ -28,11 +27,11 @@ func TestPostQuantumOfANamespace(t *testing.T) {
 		{"", "shop", "", ""},
 	} {
 		cache.Put(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{
-			Name: "shop", Annotations: map[string]string{postquantum.Annotation: c.ofShop},
+			Name: "shop", Annotations: map[string]string{mesh.PostQuantumAnnotation: c.ofShop},
 		}})
 		annotation := ""
 		if c.ofPod != "" {
-			annotation = fmt.Sprintf("%q: %q", postquantum.Annotation, c.ofPod)
+			annotation = fmt.Sprintf("%q: %q", mesh.PostQuantumAnnotation, c.ofPod)
 		}
 		pod := `{"metadata": {"annotations": {` + annotation + `}}, "spec": {"containers": [{"name": "web"}]}}`
 		result, err := inject.Pod([]byte(pod), inject.Settings{Image: "agent:1", Cluster: cache, Namespace: c.podIn})
@@ -40,7 +39,7 @@ func TestPostQuantumOfANamespace(t *testing.T) {
 		if !strings.Contains(got, c.want) {
 			t.Errorf("%+v: got %s, want it to contain %q", c, got, c.want)
 		}
-		if c.want == "" && (err != nil || strings.Contains(got, postquantum.Variable)) {
+		if c.want == "" && (err != nil || strings.Contains(got, mesh.PostQuantumVariable)) {
 			t.Errorf("%+v: got %s, want a proxy without the variable", c, got)
 		}
 	}

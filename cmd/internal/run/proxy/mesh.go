@@ -27,7 +27,6 @@ import (
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/capture"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/probe"
 	"countersign.io/countersign/mesh/proxy"
 	"countersign.io/countersign/mesh/proxy/feed"
@@ -184,7 +183,7 @@ func (s *Service) runMesh(ctx, watching context.Context, g *errgroup.Group) {
 		return nil
 	})
 	g.Go(func() error {
-		p.directory.FollowNamespace(watching, p.namespace, func(mode egress.Mode) {
+		p.directory.FollowNamespace(watching, p.namespace, func(mode mesh.NamespaceMode) {
 			s.proxy.SetMode(mode)
 			p.network.setMode(watching, mode.Strict, s.log) // Nested containers would bypass a deny.
 			p.hasMode.Store(true)

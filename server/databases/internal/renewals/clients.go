@@ -11,10 +11,9 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 // An agent replaces a login that is not extended, but many Vault clients can only renew the one that they have. So
@@ -66,11 +65,11 @@ func isUrgent(l *secret.Lease, now time.Time) bool {
 }
 
 // ExamineStored reports the Vault clients whose stored leases are not extended. Every member would find the same.
-func (t *Tracker) ExamineStored(ctx context.Context, x *checkup.Report) {
+func (t *Tracker) ExamineStored(ctx context.Context, x *checks.Report) {
 	t.examineClients(ctx, x, t.stored())
 }
 
-func (t *Tracker) examineClients(ctx context.Context, x *checkup.Report, leases []*secret.Lease) {
+func (t *Tracker) examineClients(ctx context.Context, x *checks.Report, leases []*secret.Lease) {
 	slices.SortFunc(leases, func(a, b *secret.Lease) int {
 		return cmp.Or(a.ExpiresAt.Compare(b.ExpiresAt), cmp.Compare(a.ID, b.ID))
 	})
@@ -104,7 +103,7 @@ func Reason(l *secret.Lease) string {
 func describeRefusals(database string, leases []*secret.Lease, now time.Time) finding.Finding {
 	first := leases[0]
 	return finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Database(database),
 		Problem: fmt.Sprintf("%s out of date and cannot be extended. The login %s of %s expires in %s, and is not "+
 			"extended because %s",
@@ -120,7 +119,7 @@ func describeRefusals(database string, leases []*secret.Lease, now time.Time) fi
 func describeLosses(database string, leases []*secret.Lease, now time.Time) finding.Finding {
 	last := leases[len(leases)-1]
 	return finding.Finding{
-		Severity: checkup.Warning,
+		Severity: checks.Warning,
 		Subject:  place.Database(database),
 		Problem: fmt.Sprintf("%s. The login %s of %s has already expired, and was not extended because %s",
 			prose.Count(len(leases), "Vault client has lost its login", "Vault clients have lost their logins"),

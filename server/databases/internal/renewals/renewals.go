@@ -16,10 +16,9 @@ import (
 
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
-	"countersign.io/countersign/server/internal/checks"
 )
 
 const (
@@ -100,7 +99,7 @@ func (t *Tracker) Record(database string, held *secret.Lease, err error) {
 	if !ok {
 		f.first = now
 	}
-	f.last, f.expiresAt, f.reason = now, held.ExpiresAt, checkup.Reason(err)
+	f.last, f.expiresAt, f.reason = now, held.ExpiresAt, checks.Reason(err)
 	f.renewOnly = held.RenewOnly
 	t.failures[database][held.ID] = f
 }
@@ -236,14 +235,14 @@ func (t *Tracker) CountFailing() int {
 
 // Examine reports what only this member knows: failing requests, logins that were extended without a complete
 // comparison, and the Vault clients whose leases could not be written.
-func (t *Tracker) Examine(ctx context.Context, x *checkup.Report) {
+func (t *Tracker) Examine(ctx context.Context, x *checks.Report) {
 	t.examineFailures(ctx, x)
 	t.examineClients(ctx, x, t.unstoredLeases())
 }
 
 func subject(database string) any { return checks.Secret(secret.DatabasePrefix + database) }
 
-func (t *Tracker) examineFailures(ctx context.Context, x *checkup.Report) {
+func (t *Tracker) examineFailures(ctx context.Context, x *checks.Report) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := t.now()
@@ -252,7 +251,7 @@ func (t *Tracker) examineFailures(ctx context.Context, x *checkup.Report) {
 	for database := range checks.Each(ctx, x, slices.Sorted(maps.Keys(t.failures)), subject) {
 		if sum, failing := t.lasting(database, now); failing {
 			x.Put(finding.Finding{
-				Severity: checkup.Warning,
+				Severity: checks.Warning,
 				Subject:  place.Database(database),
 				Problem:  sum.describe(now),
 				Remedy: "fix the cause now, because a program loses the database when its login expires. " +
@@ -263,7 +262,7 @@ func (t *Tracker) examineFailures(ctx context.Context, x *checkup.Report) {
 	}
 	for database := range checks.Each(ctx, x, slices.Sorted(maps.Keys(t.uncompared)), subject) {
 		x.Put(finding.Finding{
-			Severity: checkup.Warning,
+			Severity: checks.Warning,
 			Subject:  place.Database(database),
 			Problem:  "a login was extended, although " + t.uncompared[database].reason,
 			Remedy: "fix the cause, so that changes to the group reach running programs. The next extension " +

@@ -10,7 +10,6 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/hostnames"
 )
 
@@ -77,7 +76,7 @@ func (c *Call) hasPassedSince() bool {
 
 // lackedAnnotation reports whether the last denial was only for want of an annotation.
 func (c *Call) lackedAnnotation() bool {
-	unlisted := c.StrictDenies || c.Reason == egress.ReasonNotListed || c.Reason == hostnames.ReasonOtherAddress
+	unlisted := c.StrictDenies || c.Reason == mesh.ReasonNotListed || c.Reason == hostnames.ReasonOtherAddress
 	return unlisted && c.Last.After(c.ruled)
 }
 

@@ -8,7 +8,6 @@ import (
 
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 )
 
 // This file words the doubts and the notes, and decides nothing.
@@ -103,6 +102,6 @@ func noteOfOtherAddresses(callers []string) string {
 }
 
 func noteOfEgressLabel(value string) string {
-	return "the label " + egress.Label + " has the value " + value + ", so strict mode restricts egress. Only the " +
+	return "the label " + mesh.EgressLabel + " has the value " + value + ", so strict mode restricts egress. Only the " +
 		"value permissive has an effect"
 }

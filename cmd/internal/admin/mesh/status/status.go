@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 )
 
 // Help explains the page.
@@ -240,7 +239,7 @@ func newNamespace(w *adminv1.MeshNamespace) *Namespace {
 		Cluster: w.Cluster, Name: w.Name, Mode: cmp.Or(w.Label, Off), first: map[string]bool{}, listed: w,
 		Egress: mesh.Permissive,
 	}
-	if label := w.GetEgress().GetLabel(); !egress.IsPermissive(label) {
+	if label := w.GetEgress().GetLabel(); !mesh.IsPermissiveEgress(label) {
 		if mesh.IsStrict(w.Label) {
 			n.Egress = Restricted
 		}

@@ -5,7 +5,6 @@ import (
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 )
 
 // This file gives the verdicts: one for each step, and the namespace's own for taking both at once.
@@ -45,7 +44,7 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 	n.Notes = append(n.Notes, x.jobNotes(n)...)
 	if strict {
 		if second.Verdict == Ready {
-			second.Command = labelsCommand(n.Name, egress.Label+"-")
+			second.Command = labelsCommand(n.Name, mesh.EgressLabel+"-")
 		}
 		return
 	}
@@ -56,7 +55,7 @@ func (x *index) judge(n *Namespace, in *Input, strays []string) {
 	first.Verdict = verdictOf(first.Obstacles, first.Doubts)
 	if first.Verdict == Ready {
 		first.Command = labelsCommand(n.Name,
-			mesh.Label+"="+mesh.Strict+" "+egress.Label+"="+mesh.Permissive+" --overwrite")
+			mesh.Label+"="+mesh.Strict+" "+mesh.EgressLabel+"="+mesh.Permissive+" --overwrite")
 	}
 
 	n.Doubts = slices.Concat(ofRecords, ofEgress, ofCallers)

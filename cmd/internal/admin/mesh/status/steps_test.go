@@ -11,7 +11,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 )
 
 // stepCase expects the verdicts of the first step, the second step and the namespace, and a text on the page.
@@ -180,11 +179,11 @@ func TestJobsThatShareAnID(t *testing.T) {
 			}, blocked, "pod template of shop/web"},
 			"a new member, after a denial": {func(w *world) {
 				w.shop.Label, w.shop.JobsSince = mesh.Strict, w.web.RolledOutAt
-				w.calledOut(time.Hour, c.peer, flow{Denied: true, Reason: egress.ReasonNotListed})
+				w.calledOut(time.Hour, c.peer, flow{Denied: true, Reason: mesh.ReasonNotListed})
 			}, "done done strict", "Jobs may be missing"},
 			"a denial that goes on": {func(w *world) {
 				w.shop.Label = mesh.Strict
-				w.calledOut(30*time.Minute, c.peer, flow{Denied: true, Reason: egress.ReasonNotListed})
+				w.calledOut(30*time.Minute, c.peer, flow{Denied: true, Reason: mesh.ReasonNotListed})
 			}, "done done strict", "another pod or Job"},
 		}
 		t.Run(name, func(t *testing.T) { checkSteps(t, start, cases) })

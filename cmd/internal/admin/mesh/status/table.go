@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/intention"
 )
 
@@ -263,8 +262,8 @@ func (p *page) verdict(n *Namespace) {
 
 	p.step(n, "Step 1, require mutual TLS", "strict mode", &n.Steps.MutualTLS)
 	p.step(n, "Step 2, restrict egress (optional)", "restricted egress", &n.Steps.Egress)
-	if n.Command != "" && !egress.IsPermissive(n.listed.GetEgress().GetLabel()) {
-		p.row(2, "To take both steps at once, which does not need the label "+egress.Label+":")
+	if n.Command != "" && !mesh.IsPermissiveEgress(n.listed.GetEgress().GetLabel()) {
+		p.row(2, "To take both steps at once, which does not need the label "+mesh.EgressLabel+":")
 		p.row(3, n.Command)
 	}
 }

@@ -24,7 +24,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/mesh/lookup"
@@ -48,7 +47,7 @@ type Client struct {
 	Outside      []mesh.Outside
 	OutsideHosts []mesh.OutsideHost
 
-	restricted atomic.Bool // see egress.Mode
+	restricted atomic.Bool // see mesh.NamespaceMode
 	cache      *lookup.Cache[*answer]
 	ranges     atomic.Pointer[ranges] // nil until the namespace's answer has come
 	beyond     *proxy.Destination     // of all addresses beyond the ranges
@@ -260,10 +259,10 @@ func (d *Client) KnowsExport(name string) bool { return d.cache.Answer(mesh.Key{
 //
 // It waits for the cache's notification and not in Get, because Get gives up while a join has lapsed. If this loop ever
 // ended early, the proxy would go on accepting plaintext after its namespace has become strict.
-func (d *Client) FollowNamespace(ctx context.Context, namespace string, setMode func(egress.Mode)) {
+func (d *Client) FollowNamespace(ctx context.Context, namespace string, setMode func(mesh.NamespaceMode)) {
 	key, changed := mesh.Key{Namespace: namespace}, retry.NewSignal()
 	defer d.cache.Watch(key, changed.Notify)()
-	var last *egress.Mode
+	var last *mesh.NamespaceMode
 	for {
 		if a := d.cache.Answer(key); a != nil {
 			ns := a.GetNamespace()
@@ -284,8 +283,8 @@ func (d *Client) FollowNamespace(ctx context.Context, namespace string, setMode 
 }
 
 // modeOf fails closed for whatever the answer lacks.
-func modeOf(ns *meshv1.Namespace) egress.Mode {
-	return egress.Mode{Strict: ns == nil || ns.GetStrict(), PermissiveEgress: ns.GetPermissiveEgress()}
+func modeOf(ns *meshv1.Namespace) mesh.NamespaceMode {
+	return mesh.NamespaceMode{Strict: ns == nil || ns.GetStrict(), PermissiveEgress: ns.GetPermissiveEgress()}
 }
 
 // JoinLapsed reports whether the members have lost their access to this joined Kubernetes cluster.

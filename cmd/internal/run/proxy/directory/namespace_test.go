@@ -15,7 +15,6 @@ import (
 	"countersign.io/countersign/api/errcode"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/mesh"
-	"countersign.io/countersign/mesh/egress"
 )
 
 // fakeAgent serves one stream of the directory, on which it sends whatever the test pushes.
@@ -49,7 +48,7 @@ func TestNamespaceIsFollowedAfterALapse(t *testing.T) {
 				d := New(func() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") })
 				agent := &fakeAgent{responses: make(chan *meshv1.ResolveResponse)}
 				var modes []bool
-				go d.FollowNamespace(t.Context(), "bakery", func(m egress.Mode) { modes = append(modes, m.Strict) })
+				go d.FollowNamespace(t.Context(), "bakery", func(m mesh.NamespaceMode) { modes = append(modes, m.Strict) })
 				go func() { _ = d.cache.Follow(t.Context(), agent) }()
 				synctest.Wait()
 				label := func(strict bool, ranges ...string) {
@@ -102,8 +101,8 @@ func TestEgressFollowsTheLabel(t *testing.T) {
 		d := New(func() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") })
 		d.OutsideHosts = []mesh.OutsideHost{{Name: "db.example.com", Port: 443}}
 		agent := &fakeAgent{responses: make(chan *meshv1.ResolveResponse)}
-		var mode egress.Mode
-		go d.FollowNamespace(t.Context(), "bakery", func(m egress.Mode) { mode = m })
+		var mode mesh.NamespaceMode
+		go d.FollowNamespace(t.Context(), "bakery", func(m mesh.NamespaceMode) { mode = m })
 		go d.cache.Follow(t.Context(), agent)
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()

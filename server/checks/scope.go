@@ -12,7 +12,6 @@ import (
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // A record decides which findings a scoped admin sees, and never the finding's text. A hidden finding is not added at
@@ -22,14 +21,14 @@ type visibleKey struct{}
 
 // ForScope runs a check for a scoped admin, and keeps only the findings that have passed About, Each or ShowToScope.
 // Nobody has compared any other finding with the caller's scopes, so it may be about another team.
-func ForScope(ctx context.Context, x *checkup.Report, run func(context.Context, *checkup.Report)) {
+func ForScope(ctx context.Context, x *Report, run func(context.Context, *Report)) {
 	visible := slices.Clone(x.Findings)
 	run(context.WithValue(ctx, visibleKey{}, &visible), x)
 	x.Findings = slices.DeleteFunc(x.Findings, func(f *adminv1.Finding) bool { return !slices.Contains(visible, f) })
 }
 
 // markVisible lets a scoped admin see the findings that add makes.
-func markVisible(ctx context.Context, x *checkup.Report, add func()) {
+func markVisible(ctx context.Context, x *Report, add func()) {
 	before := len(x.Findings)
 	add()
 	if visible, ok := ctx.Value(visibleKey{}).(*[]*adminv1.Finding); ok {
@@ -42,7 +41,7 @@ type Secret string
 
 // About calls add if the caller may see the record, and shows the caller the findings that add makes.
 // The record is a Secret, or a pointer to an entry, an intention, a secret policy or an ACME account.
-func About(ctx context.Context, x *checkup.Report, record any, add func()) {
+func About(ctx context.Context, x *Report, record any, add func()) {
 	if set, limited := scope.From(ctx); limited && !holds(set, record) {
 		return
 	}
@@ -50,7 +49,7 @@ func About(ctx context.Context, x *checkup.Report, record any, add func()) {
 }
 
 // Each is About for the body of a loop. recordOf returns the record of an item.
-func Each[T any](ctx context.Context, x *checkup.Report, items []T, recordOf func(T) any) iter.Seq[T] {
+func Each[T any](ctx context.Context, x *Report, items []T, recordOf func(T) any) iter.Seq[T] {
 	return func(yield func(T) bool) {
 		more := true
 		for i := 0; more && i < len(items); i++ {
@@ -91,6 +90,6 @@ func PlaceOf(record any) place.Place {
 
 // ShowToScope adds a finding that a scoped admin sees too. It is for a check that has applied the caller's scopes
 // itself, for example to count the findings that it does not list.
-func ShowToScope(ctx context.Context, x *checkup.Report, f finding.Finding) {
+func ShowToScope(ctx context.Context, x *Report, f finding.Finding) {
 	markVisible(ctx, x, func() { x.Put(f) })
 }

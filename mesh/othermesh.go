@@ -1,11 +1,12 @@
-// Package othermesh recognizes the sidecars of other service meshes. They redirect a pod's connections too, so they
+package mesh
+
+// This file recognizes the sidecars of other service meshes. They redirect a pod's connections too, so they
 // cannot share a pod with our proxy.
-package othermesh
 
 import "strings"
 
-// Of returns the mesh that injects a container or init container of this name, or "".
-func Of(container string) string {
+// OtherMeshOf returns the mesh that injects a container or init container of this name, or "".
+func OtherMeshOf(container string) string {
 	switch {
 	case container == "linkerd-proxy":
 		return "Linkerd"

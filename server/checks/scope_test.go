@@ -10,19 +10,18 @@ import (
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 func TestOtherTeamsDoNotUseUpTheLimit(t *testing.T) {
 	var names []string
-	for i := range 2 * checkup.MaxFindings {
+	for i := range 2 * MaxFindings {
 		names = append(names, fmt.Sprint("bank/", i))
 	}
 	own := []string{"shop/db", secret.DatabasePrefix + "orders", secret.TransitPrefix + "cards"}
 	ctx := scope.With(t.Context(), scope.Set{{Name: "shop", Secrets: own}})
-	var x checkup.Report
+	var x Report
 	for name := range Each(ctx, &x, append(names, own...), func(name string) any { return Secret(name) }) {
-		x.Put(finding.Finding{Severity: checkup.Warning, Subject: PlaceOf(Secret(name))})
+		x.Put(finding.Finding{Severity: Warning, Subject: PlaceOf(Secret(name))})
 	}
 	var got []string
 	for _, f := range x.Findings {
@@ -36,12 +35,12 @@ func TestOtherTeamsDoNotUseUpTheLimit(t *testing.T) {
 
 func TestHiddenFindingIsNotShownWhenTheReportIsFull(t *testing.T) {
 	ctx := scope.With(t.Context(), scope.Set{})
-	var x checkup.Report
-	ForScope(ctx, &x, func(ctx context.Context, x *checkup.Report) {
-		for range checkup.MaxFindings {
-			x.Put(finding.Finding{Severity: checkup.Warning, Subject: place.Secret("bank/db")})
+	var x Report
+	ForScope(ctx, &x, func(ctx context.Context, x *Report) {
+		for range MaxFindings {
+			x.Put(finding.Finding{Severity: Warning, Subject: place.Secret("bank/db")})
 		}
-		ShowToScope(ctx, x, finding.Finding{Severity: checkup.Warning, Subject: place.Cluster()})
+		ShowToScope(ctx, x, finding.Finding{Severity: Warning, Subject: place.Cluster()})
 	})
 	if len(x.Findings) != 0 {
 		t.Errorf("the team got %v, want no finding", x.Findings)

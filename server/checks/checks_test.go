@@ -8,13 +8,12 @@ import (
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 func TestWhoRunsWhichPart(t *testing.T) {
 	finds := func(where string) Func {
-		return func(ctx context.Context, x *checkup.Report) {
-			f := finding.Finding{Severity: checkup.Warning, Subject: place.Entry(where).Called(where)}
+		return func(ctx context.Context, x *Report) {
+			f := finding.Finding{Severity: Warning, Subject: place.Entry(where).Called(where)}
 			if where == "unjudged" {
 				x.Put(f)
 			} else {
@@ -26,13 +25,13 @@ func TestWhoRunsWhichPart(t *testing.T) {
 		New("a", OfCluster(finds("cluster")), OfMember(finds("member")), OfRecords(finds("record"))),
 		New("b", OfRecords(finds("unjudged"))),
 		New("c", OfMembersRecords(finds("both"))),
-		Adopt(checkup.Check{Name: "tasks", AtEveryMember: true, Run: finds("task")}),
+		Adopt(Runnable{Name: "tasks", AtEveryMember: true, Run: finds("task")}),
 	}
 	want := func(ctx context.Context, l List, want string) {
 		t.Helper()
 		var got []string
 		for _, c := range l.Runnable() {
-			var x checkup.Report
+			var x Report
 			c.Run(ctx, &x)
 			for _, f := range x.Findings {
 				got = append(got, f.Where)
@@ -53,13 +52,13 @@ func TestWhoRunsWhichPart(t *testing.T) {
 func TestTeamIsNotToldAnAgentsID(t *testing.T) {
 	const agent = "spiffe://example.org/countersign/agent/kube/main/node-1.example.org"
 	const text = "spiffe://example.org/agent/web needs " + agent + ". "
-	c := New("entries", OfRecords(func(ctx context.Context, x *checkup.Report) {
+	c := New("entries", OfRecords(func(ctx context.Context, x *Report) {
 		ShowToScope(ctx, x, finding.Finding{
-			Severity: checkup.Notice, Subject: place.Entry("e"), Problem: text, Remedy: text,
+			Severity: Notice, Subject: place.Entry("e"), Problem: text, Remedy: text,
 			Command: "countersign agent show " + agent,
 		})
 	}))
-	var admin, team checkup.Report
+	var admin, team Report
 	c.run(t.Context(), &admin)
 	c.run(scope.With(t.Context(), scope.Set{}), &team)
 	if f := admin.Findings[0]; f.What != text || f.Command == "" {

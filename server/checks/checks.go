@@ -1,6 +1,7 @@
-// Package checks declares the checks of countersign check. A check consists of parts, and a part can only be made by
-// stating what it examines. That decides which members run it, and who may see its findings.
 package checks
+
+// This file declares the checks of countersign check. A check consists of parts, and a part can only be made by
+// stating what it examines. That decides which members run it, and who may see its findings.
 
 import (
 	"context"
@@ -11,11 +12,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checkup"
 )
 
 // Func adds its findings to a report.
-type Func func(context.Context, *checkup.Report)
+type Func func(context.Context, *Report)
 
 // Part is a Func together with what it examines.
 type Part struct {
@@ -56,8 +56,8 @@ type Check struct {
 // New declares a check. Users pass the name to --ignore, so it must not change.
 func New(name string, parts ...Part) Check { return Check{name, parts} }
 
-// Adopt converts a check that the owner of a server has declared as a checkup.Check.
-func Adopt(c checkup.Check) Check {
+// Adopt converts a check that the owner of a server has declared as a checks.Runnable.
+func Adopt(c Runnable) Check {
 	if c.AtEveryMember {
 		return New(c.Name, OfMember(c.Run))
 	}
@@ -68,7 +68,7 @@ func (c Check) only(t target) []Part {
 	return slices.DeleteFunc(slices.Clone(c.parts), func(p Part) bool { return p.examines&t == 0 })
 }
 
-func (c Check) run(ctx context.Context, x *checkup.Report) {
+func (c Check) run(ctx context.Context, x *Report) {
 	if _, limited := scope.From(ctx); !limited {
 		for _, p := range c.parts {
 			p.run(ctx, x)
@@ -116,10 +116,10 @@ func (l List) DropNotices(names ...string) {
 			continue
 		}
 		for i, p := range c.parts {
-			c.parts[i].run = func(ctx context.Context, x *checkup.Report) {
+			c.parts[i].run = func(ctx context.Context, x *Report) {
 				p.run(ctx, x)
 				x.Findings = slices.DeleteFunc(x.Findings, func(f *adminv1.Finding) bool {
-					return f.Check == c.name && f.Severity == checkup.Notice
+					return f.Check == c.name && f.Severity == Notice
 				})
 			}
 		}
@@ -127,9 +127,9 @@ func (l List) DropNotices(names ...string) {
 }
 
 // Runnable converts the checks to the type that the services take.
-func (l List) Runnable() (all []checkup.Check) {
+func (l List) Runnable() (all []Runnable) {
 	for _, c := range l {
-		all = append(all, checkup.Check{Name: c.name, Run: c.run, AtEveryMember: len(c.only(member)) > 0})
+		all = append(all, Runnable{Name: c.name, Run: c.run, AtEveryMember: len(c.only(member)) > 0})
 	}
 	return all
 }

@@ -1,4 +1,4 @@
-package x509pop
+package node
 
 import "countersign.io/countersign/identity"
 

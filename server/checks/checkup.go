@@ -1,6 +1,6 @@
-// Package checkup collects what the services report to an operator: the findings of countersign check, and the effects
+// Package checks collects what the services report to an operator: the findings of countersign check, and the effects
 // of a previewed change.
-package checkup
+package checks
 
 import (
 	"context"
@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/server/peers"
 )
 
-// Check is one named part of an examination.
-type Check struct {
+// Runnable is one named part of an examination.
+type Runnable struct {
 	Name string
 	Run  func(context.Context, *Report)
 	// AtEveryMember is for a check that reads one member's memory or files. Whichever member is asked, all run it, and

@@ -1,4 +1,4 @@
-package x509pop
+package node
 
 import (
 	"maps"
