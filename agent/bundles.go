@@ -8,9 +8,9 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
@@ -68,7 +68,7 @@ func (a *Agent) replaceDistrusted(t *trust.Bundles, stretch int) {
 	if up, within := g.AnyDistrusted([]identity.X509SVID{
 		{Chain: o.Chain, Authority: o.Authority, NotBefore: o.TLS.Leaf.NotBefore, NotAfter: o.NotAfter},
 	}); up {
-		a.renewOwnBy(o, now.Add(pace.Spread(within*time.Duration(stretch))))
+		a.renewOwnBy(o, now.Add(batching.Spread(within*time.Duration(stretch))))
 	}
 }
 

@@ -9,10 +9,10 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/task"
@@ -285,7 +285,7 @@ func (a *Agent) reportLateRenewal(ctx context.Context) {
 // untilRenewal returns how long serve waits before it checks the connection again.
 func (a *Agent) untilRenewal() time.Duration {
 	if a.cfg.Pod != nil {
-		return podMove - pace.Spread(podMove/4)
+		return podMove - batching.Spread(podMove/4)
 	}
 	return min(clock.CheckEvery, a.own.Load().RenewAt.Sub(a.clock.Now()))
 }

@@ -9,11 +9,11 @@ import (
 	"sync"
 	"time"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/cache"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/errcode"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
@@ -35,18 +35,18 @@ type issueRequest struct {
 // queues holds the waiting requests of callers, or those of renewals. Pods and plain processes are apart, because a
 // pod's token may make a member wait for a slow API server.
 type queues struct {
-	pods, processes *pace.Queue[*issueRequest]
+	pods, processes *batching.Queue[*issueRequest]
 	slack           func() time.Duration // how much longer than usual a member may take for them
 }
 
 func newQueues(slack func() time.Duration) queues {
 	return queues{
-		pods:      pace.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers),
-		processes: pace.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers), slack: slack,
+		pods:      batching.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers),
+		processes: batching.NewQueue[*issueRequest](identity.MaxBatch, issueWorkers), slack: slack,
 	}
 }
 
-// expect is pace.Queue.Expect for requests of either kind.
+// expect is batching.Queue.Expect for requests of either kind.
 func (q queues) expect(n int) {
 	q.pods.Expect(n)
 	q.processes.Expect(n)

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/state"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/attestor/node"
 )
 
@@ -108,5 +108,5 @@ func (a *Agent) registerKeySoon(now time.Time) {
 	if o == nil || a.keyFile.PublicKey() == nil || a.keyFile.ID() == o.ID.String() {
 		return
 	}
-	a.renewOwnBy(o, now.Add(pace.Spread(min(keySoon, o.NotAfter.Sub(now)/10))))
+	a.renewOwnBy(o, now.Add(batching.Spread(min(keySoon, o.NotAfter.Sub(now)/10))))
 }

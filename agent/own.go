@@ -11,12 +11,12 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/link"
 	"countersign.io/countersign/agent/internal/state"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
@@ -103,12 +103,12 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 	// are tried one by one, so a dead host must not delay the others for long. gRPC's own limit is not used
 	// for that, because it would also count the time in which this process is behind.
 	defer time.AfterFunc(timeout, func() {
-		if pace.CatchUp(ctx); !connected.Load() {
+		if batching.CatchUp(ctx); !connected.Load() {
 			cancel()
 		}
 	}).Stop()
 	defer time.AfterFunc(min(timeout, 2*link.AttemptTimeout), func() {
-		if pace.CatchUp(ctx); !reached.Load() {
+		if batching.CatchUp(ctx); !reached.Load() {
 			cancel()
 		}
 	}).Stop()

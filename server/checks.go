@@ -6,7 +6,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/kubedrift"
 	"countersign.io/countersign/server/internal/refused"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 )
 
 // declaredChecks lists what countersign check runs, in order.
@@ -86,14 +86,14 @@ func (s *Server) checksForOtherMember() []checks.Runnable {
 // examineRenewals answers another member. The member that was asked reports its own failures with the databases, so
 // that a scoped admin sees them too.
 func (s *Server) examineRenewals(ctx context.Context, x *checks.Report) {
-	if rollcall.IsAlone(ctx) {
+	if skipmembers.IsAlone(ctx) {
 		s.databases.Renewals().Examine(ctx, x)
 	}
 }
 
 // rereadPins brings the other members' metrics up to date. The member that was asked has just read the pins.
 func (s *Server) rereadPins(ctx context.Context, _ *checks.Report) {
-	if rollcall.IsAlone(ctx) {
+	if skipmembers.IsAlone(ctx) {
 		s.joined.RereadPins()
 	}
 }

@@ -22,9 +22,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store"
@@ -451,7 +451,7 @@ func TestReport(t *testing.T) {
 			old = a.ID
 		}
 	}
-	for i := range census.PartyChunk + 1 {
+	for i := range presence.PartyChunk + 1 {
 		s, err := w.srv.push.OpenSession(rpc.Caller{},
 			fmt.Sprint("spiffe://example.org/countersign/agent/join/", i), "test")
 		if err != nil {
@@ -472,7 +472,7 @@ func TestReport(t *testing.T) {
 		for err == nil {
 			var m *memberv1.ReportResponse
 			if m, err = stream.Recv(); err == nil {
-				if (messages == 0) != (m.Self != nil) || len(m.Parties) > census.PartyChunk {
+				if (messages == 0) != (m.Self != nil) || len(m.Parties) > presence.PartyChunk {
 					t.Errorf("message %d: %v, %d parties", messages, m.Self, len(m.Parties))
 				}
 				messages++
@@ -482,7 +482,7 @@ func TestReport(t *testing.T) {
 		return n, messages, err
 	}
 	n, messages, err := ask(&memberv1.ReportRequest{Kind: "x509", Authority: old}, "member")
-	if n != census.PartyChunk+1 || messages != 2 {
+	if n != presence.PartyChunk+1 || messages != 2 {
 		t.Errorf("%d parties in %d messages: %v", n, messages, err)
 	}
 	for words, req := range map[string]*memberv1.ReportRequest{

@@ -23,40 +23,40 @@ import (
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/federations"
 	"countersign.io/countersign/server/insight"
-	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/intentions"
+	"countersign.io/countersign/server/internal/acmeaccounts"
 	"countersign.io/countersign/server/internal/anchors"
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/backupkeys"
 	"countersign.io/countersign/server/internal/copies"
+	"countersign.io/countersign/server/internal/dataloss"
+	"countersign.io/countersign/server/internal/downstreams"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/inuse"
 	"countersign.io/countersign/server/internal/joined"
-	"countersign.io/countersign/server/internal/losses"
+	"countersign.io/countersign/server/internal/login"
 	"countersign.io/countersign/server/internal/migration"
-	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/secretholders"
-	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
-	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/owncluster"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/transit"
 	"countersign.io/countersign/server/usage"
@@ -76,8 +76,8 @@ type Config struct {
 	Audit      Audit
 	Authority  Authorities
 	Sealing    membership.Sealing
-	Federation partners.Settings
-	Home       home.Settings
+	Federation federations.Settings
+	Home       owncluster.Settings
 	ACME       ACME
 
 	// NodeVerifiers turn on kinds of node attestation besides join tokens and Kubernetes tokens. They are optional.
@@ -97,7 +97,7 @@ type Config struct {
 }
 
 // ACME says how this member serves ACME accounts.
-type ACME = accounts.Settings
+type ACME = acmeaccounts.Settings
 
 // Authorities says how authorities are made and replaced. See authority.Config and authority.GatesConfig.
 type Authorities struct {
@@ -138,7 +138,7 @@ type Issuing struct {
 	X509TTL, JWTTTL    time.Duration  // the CA's default lifetimes; 0: the defaults of package identity
 	X509PopRoots       *x509.CertPool // see admission.Config
 	X509PopKubeCluster string
-	ForgetAgentsAfter  time.Duration // see census.Config
+	ForgetAgentsAfter  time.Duration // see presence.Config
 	MeshCluster        string        // see directory.Config
 	WIT                bool          // sign WIT-SVIDs
 	MaxSecretTTL       time.Duration // see secrets.Config
@@ -174,14 +174,14 @@ type Disk struct {
 // identity.ErrUnavailable when there is no leader.
 type State interface {
 	access.State
-	accounts.Store
+	acmeaccounts.Store
 	admission.State
 	anchors.State
 	apply.State
 	authority.GateState
 	authority.State
 	backupkeys.State
-	census.State
+	presence.State
 	clock.State
 	copies.State
 	secretholders.State
@@ -189,25 +189,25 @@ type State interface {
 	directory.State
 	effects.State
 	export.State
-	home.State
+	owncluster.State
 	insight.State
 	inuse.State
 	issuance.State
 	joined.State
-	losses.State
+	dataloss.State
 	membership.State
 	migration.Store
 	operator.State
 	operator.TokenStore
-	partners.State
-	people.Store
+	federations.State
+	login.Store
 	providers.Store
 	push.State
 	revocations.State
-	rules.State
+	intentions.State
 	scopes.State
 	secrets.State
-	sites.State
+	downstreams.State
 	transit.State
 	usage.State
 	write.State

@@ -16,7 +16,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/federations"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -478,7 +478,7 @@ func TestExaminePartners(t *testing.T) {
 		long := slices.ContainsFunc(w.srv.Degraded(), func(line string) bool {
 			return strings.Contains(line, "federation with other.org")
 		})
-		if long != (row.status.Failures >= partners.ToleratedFailures) {
+		if long != (row.status.Failures >= federations.ToleratedFailures) {
 			t.Errorf("%+v: degraded by it: %t", row.status, long)
 		}
 	}

@@ -31,7 +31,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/federations"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/servertest"
@@ -101,9 +101,9 @@ func newFederatedWorld(t *testing.T, edits ...func(*Config)) (*world, *fakeFeder
 	f := &fakeFederation{status: map[string]identity.FederationStatus{}}
 	w := newWorld(t, append([]func(*Config){func(c *Config) {
 		f.State = storeOf(c)
-		c.Federation = partners.Settings{
+		c.Federation = federations.Settings{
 			Refresher: f,
-			Endpoints: []partners.Endpoint{{Profile: identity.ProfileSPIFFE, URL: "https://ca.example.org/bundle"}},
+			Endpoints: []federations.Endpoint{{Profile: identity.ProfileSPIFFE, URL: "https://ca.example.org/bundle"}},
 			DialMember: func(context.Context, identity.Member) (*grpc.ClientConn, error) {
 				return nil, errors.New("nobody is there")
 			},
@@ -660,7 +660,7 @@ func TestFederationFromAnotherMember(t *testing.T) {
 	}
 	// A follower's status names a partner that fails again and again.
 	f.mu.Lock()
-	f.status["partner.org"] = identity.FederationStatus{Failures: partners.ToleratedFailures, LastError: "it is away"}
+	f.status["partner.org"] = identity.FederationStatus{Failures: federations.ToleratedFailures, LastError: "it is away"}
 	f.mu.Unlock()
 	st, err := follows.admin(t).Status(ctx, &adminv1.Empty{})
 	if err != nil || !strings.Contains(strings.Join(st.Degraded, "\n"), "countersign federation show partner.org") {

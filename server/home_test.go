@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/owncluster"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store"
 )
@@ -94,9 +94,9 @@ func pemData(b *identity.Bundle) (map[string]string, error) {
 }
 
 // at makes the world live in a kube cluster.
-func (f *fakeHome) at(edits ...func(*home.Settings)) func(*Config) {
+func (f *fakeHome) at(edits ...func(*owncluster.Settings)) func(*Config) {
 	return func(c *Config) {
-		c.Home = home.Settings{
+		c.Home = owncluster.Settings{
 			API: f, Cluster: "main", Kubeconfig: "in-cluster", AgentAccounts: []string{"ns/countersign-agent"},
 			Forms: true, Data: pemData,
 		}
@@ -178,7 +178,7 @@ func TestJoinByPod(t *testing.T) {
 func TestJoinByPodIsOff(t *testing.T) {
 	f := &fakeHome{}
 	for name, edit := range map[string]func(*Config){
-		"no kube cluster": func(*Config) {}, "no StatefulSet": f.at(func(h *home.Settings) { h.Forms = false }),
+		"no kube cluster": func(*Config) {}, "no StatefulSet": f.at(func(h *owncluster.Settings) { h.Forms = false }),
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, edit).start(t)
@@ -196,7 +196,7 @@ func TestJoinByPodIsOff(t *testing.T) {
 func TestClaim(t *testing.T) {
 	f := &fakeHome{down: fmt.Errorf("%w: the API server sleeps", identity.ErrUnavailable)}
 	var claimed atomic.Bool
-	w := newWorld(t, f.at(func(h *home.Settings) {
+	w := newWorld(t, f.at(func(h *owncluster.Settings) {
 		h.Unclaimed = func() bool { return !claimed.Load() }
 		h.Claim = func() error { claimed.Store(true); return nil }
 		h.Rival = func(err error) { t.Errorf("no rival, and yet: %v", err) }
@@ -244,7 +244,7 @@ func TestRival(t *testing.T) {
 			t.Run(fmt.Sprintf("%s, unclaimed %v", name, unclaimed), func(t *testing.T) {
 				f := &fakeHome{published: published}
 				rival := make(chan error, 100)
-				w := newWorld(t, f.at(func(h *home.Settings) {
+				w := newWorld(t, f.at(func(h *owncluster.Settings) {
 					h.Unclaimed = func() bool { return unclaimed }
 					h.Claim = func() error { return errors.New("it claimed") }
 					h.Rival = func(err error) { rival <- err }
@@ -299,7 +299,7 @@ func TestRegisterHome(t *testing.T) {
 
 // TestRegisterHomeAudience: the members' own registration has the audience that is configured.
 func TestRegisterHomeAudience(t *testing.T) {
-	w := newWorld(t, (&fakeHome{}).at(func(h *home.Settings) { h.Audience = "ids" })).start(t)
+	w := newWorld(t, (&fakeHome{}).at(func(h *owncluster.Settings) { h.Audience = "ids" })).start(t)
 	servertest.Eventually(t, "the kube cluster is registered", func() bool {
 		k, ok := w.state.KubeCluster("main")
 		return ok && k.Audience == "ids"
@@ -320,7 +320,7 @@ func TestHomeDefaultID(t *testing.T) {
 		"SPIRE, later":         {likeSPIRE: true, registered: true, want: "/old", trouble: "members.defaultID"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t, (&fakeHome{}).at(func(h *home.Settings) {
+			w := newWorld(t, (&fakeHome{}).at(func(h *owncluster.Settings) {
 				h.DefaultID, h.LikeSPIRE = c.setting, c.likeSPIRE
 			}))
 			old := identity.KubeCluster{

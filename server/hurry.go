@@ -6,7 +6,7 @@ import (
 
 	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -17,7 +17,7 @@ func withoutSilent(ctx context.Context, self string, cluster peers.Asked) contex
 	if !ok {
 		return ctx
 	}
-	ctx = rollcall.Begin(ctx, limit)
+	ctx = skipmembers.Begin(ctx, limit)
 	var dialing sync.WaitGroup
 	for _, m := range cluster.Members() {
 		if m.ID == self {

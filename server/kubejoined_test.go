@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/owncluster"
 	"countersign.io/countersign/server/servertest"
 )
 
@@ -66,7 +66,7 @@ current-context: x
 }
 
 // restoredWorld starts a member whose state has these clusters.
-func restoredWorld(t *testing.T, edit func(*home.Settings), clusters ...identity.KubeCluster) *world {
+func restoredWorld(t *testing.T, edit func(*owncluster.Settings), clusters ...identity.KubeCluster) *world {
 	w := newWorld(t, (&fakeHome{}).at(edit))
 	for _, k := range clusters {
 		_, err := w.state.PutKubeCluster(t.Context(), k, false)
@@ -79,7 +79,7 @@ func TestMembersAdoptTheJoinedClusterThatTheyRunIn(t *testing.T) {
 	keys := idptest.New(t).JWKS()
 	kubeconfig := westKubeconfig(t, keys)
 	const ownKeys = "https://kubernetes.default.svc/openid/v1/jwks"
-	w := restoredWorld(t, func(h *home.Settings) { h.Cluster, h.Kubeconfig = "west", kubeconfig }, joinedWest(keys),
+	w := restoredWorld(t, func(h *owncluster.Settings) { h.Cluster, h.Kubeconfig = "west", kubeconfig }, joinedWest(keys),
 		identity.KubeCluster{
 			Name: "main", Issuer: "https://west.test", Audience: "of-west", Kubeconfig: kubeconfig, JWKSURL: ownKeys,
 		})
@@ -126,7 +126,7 @@ func TestMembersLeaveAJoinAlone(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			kubeconfig := westKubeconfig(t, keys)
-			w := restoredWorld(t, func(h *home.Settings) {
+			w := restoredWorld(t, func(h *owncluster.Settings) {
 				h.Cluster, h.Kubeconfig, h.Forms = tc.setting, kubeconfig, tc.pods
 			}, joinedWest(tc.stored))
 
@@ -186,7 +186,7 @@ func TestRestoredMembersCopyNoSecretAsTheLostCluster(t *testing.T) {
 		Name: "main", Issuer: west.Issuer, Audience: west.Audience, Kubeconfig: kubeconfig, TokenReview: true,
 		JWKSURL: "https://kubernetes.default.svc/openid/v1/jwks", DefaultID: identity.DefaultKubeID,
 	}
-	w := restoredWorld(t, func(h *home.Settings) { h.Cluster, h.Kubeconfig = "main", kubeconfig }, west, lost)
+	w := restoredWorld(t, func(h *owncluster.Settings) { h.Cluster, h.Kubeconfig = "main", kubeconfig }, west, lost)
 	verifier, err := kube.New(kube.Config{
 		Log: slog.New(slog.DiscardHandler), Now: time.Now, HomeCluster: "main", HomeKubeconfig: kubeconfig,
 		HomePod: true,

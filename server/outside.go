@@ -3,7 +3,7 @@ package server
 import (
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/databases"
-	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/internal/acmeaccounts"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -14,7 +14,7 @@ func (s *Server) Secrets() *secrets.Service { return s.secrets }
 func (s *Server) Databases() *databases.Service { return s.databases }
 
 // ACME returns the service behind the ACME port.
-func (s *Server) ACME() *accounts.Service { return s.accounts }
+func (s *Server) ACME() *acmeaccounts.Service { return s.accounts }
 
 // Credentials returns the one check of credentials, for such a port.
 func (s *Server) Credentials() *authn.Checker { return s.access.Credentials() }

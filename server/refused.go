@@ -8,9 +8,9 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/intentions"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
 )
 
@@ -79,7 +79,7 @@ func (a trackedAudit) Record(ctx context.Context, events ...audit.Event) error {
 
 // readOwnLog takes turns with the other readers of this member's audit log.
 func (s *Server) readOwnLog(ctx context.Context, f audit.Filter, each func(*audit.Record)) (gaps []string) {
-	scan := rules.Scan{Filter: f, What: "earlier uses", Each: each}
+	scan := intentions.Scan{Filter: f, What: "earlier uses", Each: each}
 	for {
 		missing, more := s.rules.ScanLog(ctx, scan)
 		gaps = append(gaps, missing...)

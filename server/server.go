@@ -27,41 +27,41 @@ import (
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/federations"
 	"countersign.io/countersign/server/insight"
-	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/intentions"
+	"countersign.io/countersign/server/internal/acmeaccounts"
 	"countersign.io/countersign/server/internal/anchors"
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/brokers"
 	"countersign.io/countersign/server/internal/copies"
+	"countersign.io/countersign/server/internal/dataloss"
+	"countersign.io/countersign/server/internal/downstreams"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/inuse"
 	"countersign.io/countersign/server/internal/joined"
-	"countersign.io/countersign/server/internal/losses"
+	"countersign.io/countersign/server/internal/login"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/nodecerts"
-	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/secretholders"
-	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
-	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/owncluster"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/transit"
 	"countersign.io/countersign/server/usage"
@@ -75,20 +75,20 @@ type Server struct {
 	rpc        *rpc.Server
 	clock      *clock.Service
 	ledger     *usage.Ledger
-	partners   *partners.Service
+	partners   *federations.Service
 	providers  *providers.Service
 	scopes     *scopes.Service
-	people     *people.Service
+	people     *login.Service
 	issuance   *issuance.Service
 	brokers    *brokers.Service
-	accounts   *accounts.Service
+	accounts   *acmeaccounts.Service
 	admission  *admission.Service
 	push       *push.Service
 	directory  *directory.Service
 	operator   *operator.Service
 	planner    *effects.Planner
 	export     *export.Service
-	rules      *rules.Service
+	rules      *intentions.Service
 	secrets    *secrets.Service
 	copies     *copies.Service
 	holdings   *secretholders.Service
@@ -100,19 +100,19 @@ type Server struct {
 	nodeCerts  *nodecerts.Checker
 	transit    *transit.Service
 	databases  *databases.Service
-	home       *home.Service
+	home       *owncluster.Service
 	holders    *holders.List
 	joined     *joined.Service
 	manifests  *apply.Service
 	revoking   *revocations.Service
-	sites      *sites.Service
+	sites      *downstreams.Service
 	membership *membership.Service
-	census     *census.Service
+	census     *presence.Service
 	migration  *migration.Service
 	authority  *authority.Service
 	insight    *insight.Service
 	anchors    *anchors.Service
-	losses     *losses.Service
+	losses     *dataloss.Service
 
 	keeper   *keeper
 	health   *health.Server

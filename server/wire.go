@@ -25,34 +25,34 @@ import (
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/databases"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/export"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/federations"
 	"countersign.io/countersign/server/insight"
-	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/intentions"
+	"countersign.io/countersign/server/internal/acmeaccounts"
 	"countersign.io/countersign/server/internal/anchors"
 	"countersign.io/countersign/server/internal/apply"
 	"countersign.io/countersign/server/internal/brokers"
 	"countersign.io/countersign/server/internal/copies"
+	"countersign.io/countersign/server/internal/dataloss"
 	"countersign.io/countersign/server/internal/debugging"
+	"countersign.io/countersign/server/internal/downstreams"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/inuse"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/kubedrift"
+	"countersign.io/countersign/server/internal/login"
 	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/internal/losses"
 	"countersign.io/countersign/server/internal/migration"
 	"countersign.io/countersign/server/internal/nodecerts"
-	"countersign.io/countersign/server/internal/people"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/secretholders"
-	"countersign.io/countersign/server/internal/sites"
 	"countersign.io/countersign/server/internal/syncs"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/internal/write"
@@ -60,10 +60,10 @@ import (
 	"countersign.io/countersign/server/logging"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
-	"countersign.io/countersign/server/partners"
+	"countersign.io/countersign/server/owncluster"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/transit"
 	"countersign.io/countersign/server/usage"
@@ -113,7 +113,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.ledger = usage.NewLedger(demand(m, usage.Config{
 		State: c.State, Until: c.IssuedUntil, Keep: c.KeepIssued, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Now: c.Now,
 	}))
-	s.partners, err = partners.New(demand(m, partners.Config{
+	s.partners, err = federations.New(demand(m, federations.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
 		Federation: c.Federation, Writes: writes, Probes: c.Probes.Monitor,
 	}))
@@ -129,7 +129,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 			return s.push.FederatedFor(who, results)
 		},
 	}))
-	s.people = people.New(demand(m, people.Config{
+	s.people = login.New(demand(m, login.Config{
 		Self: c.Self, Store: c.State, Providers: c.State, Verifier: s.providers, Scopes: c.State,
 		Issue: s.issuance.IssuePerson, Admit: s.rpc.Admit, Writes: writes,
 		Revocations: c.State.Revocations,
@@ -137,7 +137,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.brokers = brokers.New(demand(m, brokers.Config{
 		RPC: s.rpc, Credentials: s.access.Credentials(), Authorities: c.State.Authorities, Now: c.Now,
 	}))
-	s.accounts = accounts.New(demand(m, accounts.Config{
+	s.accounts = acmeaccounts.New(demand(m, acmeaccounts.Config{
 		Self: c.Self, Settings: c.ACME, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: s.access,
 		Issuer: s.issuance, Ledger: s.ledger, Seal: c.Sealing.Seal, Open: c.Sealing.Open, Writes: writes,
 		Store: c.State,
@@ -154,7 +154,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Verifiers:   s.nodeVerifiers(), X509PopRoots: c.X509PopRoots, X509PopKubeCluster: c.X509PopKubeCluster,
 		ReadBarrier: cluster.ReadBarrier,
 	}))
-	s.losses = losses.New(demand(m, losses.Config{
+	s.losses = dataloss.New(demand(m, dataloss.Config{
 		State: c.State, ReadBarrier: cluster.ReadBarrier, Now: c.Now, Uptime: s.clock.Uptime, Log: c.Log,
 	}))
 	s.push = push.New(demand(m, push.Config{
@@ -211,13 +211,13 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Gather: s.gather, BackupKey: c.BackupKey,
 		Health: demand(m, operator.Health{
 			Ready: s.Ready, Degraded: s.Degraded, Checks: s.checks,
-			Census: func(ctx context.Context) census.Result {
+			Census: func(ctx context.Context) presence.Result {
 				return s.census.Take(withoutSilent(ctx, c.MemberID, cluster), identity.AuthorityX509, "")
 			},
 		}),
 	}))
 	logs := &logsearch.Logs{TrustDomain: c.TrustDomain, Now: c.Now, HasLogins: s.people.HasLogins}
-	s.rules = rules.New(demand(m, rules.Config{
+	s.rules = intentions.New(demand(m, intentions.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CurrentMember: admitted.CurrentMember,
 		Planner: s.planner, Writes: writes, Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
 		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents, Logs: logs,
@@ -265,7 +265,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.anchors = anchors.New(demand(m, anchors.Config{
 		Self: c.Self, State: c.State, Files: c.Audit, ReadBarrier: cluster.ReadBarrier,
 	}))
-	s.sites = sites.New(demand(m, sites.Config{
+	s.sites = downstreams.New(demand(m, downstreams.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Ready: s.Ready, Connect: c.Authority.ConnectUpstream,
 		AdminRoles: c.AdminRoles, Enforcers: s.rules.Enforcers, Record: s.rpc.Record,
 		Downstreams: s.holders.Downstreams,
@@ -275,7 +275,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		TimeOnRecord: s.clock.TimeOnRecord, Enforcers: s.rules.Enforcers,
 		Sites: s.sites.Enforcement, Holders: s.holders,
 	}))
-	s.home, err = home.New(demand(m, home.Config{
+	s.home, err = owncluster.New(demand(m, owncluster.Config{
 		Self: c.Self, State: c.State, RPC: s.rpc, Home: c.Home,
 		Operator: kubedrift.Guard{Operator: s.operator, State: c.State}, ReadBarrier: cluster.ReadBarrier,
 	}))
@@ -289,7 +289,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	if err != nil {
 		return err
 	}
-	s.census, err = census.New(demand(m, census.Config{
+	s.census, err = presence.New(demand(m, presence.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: admitted, Clock: s.clock,
 		Ledger: s.ledger, Push: s.push, Open: c.Authority.Open, ForgetAfter: c.ForgetAgentsAfter,
 		Downstreams:  func(id string) []usage.Party { return s.authority.Downstreams(id) },
@@ -358,7 +358,7 @@ func (s *Server) machineRoots() (roots *x509.CertPool) {
 type (
 	admissionCalls     = admission.Service
 	authorityCalls     = authority.Service
-	censusCalls        = census.Service
+	censusCalls        = presence.Service
 	clockCalls         = clock.Service
 	databaseCalls      = databases.Service
 	directoryCalls     = directory.Service
@@ -368,14 +368,14 @@ type (
 	witCalls           = issuance.WIT
 	membershipCalls    = membership.Service
 	operatorCalls      = operator.Service
-	partnerCalls       = partners.Service
+	partnerCalls       = federations.Service
 	pushCalls          = push.Service
-	ruleCalls          = rules.Service
+	ruleCalls          = intentions.Service
 	secretCalls        = secrets.Service
 	transitCalls       = transit.Service
 	membershipPreviews = membership.Previews
 	operatorPreviews   = operator.Previews
-	rulePreviews       = rules.Previews
+	rulePreviews       = intentions.Previews
 	secretPreviews     = secrets.Previews
 )
 

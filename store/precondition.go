@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -17,7 +17,7 @@ type conditionalData struct {
 	Type string          `json:"type"`
 	Data json.RawMessage `json:"data"`
 	// Strands is stored if the command succeeds. It needs level 6.
-	Strands []stranded.Note `json:"strands,omitempty"`
+	Strands []orphaned.Note `json:"strands,omitempty"`
 }
 
 // conditional wraps another command. It has no row in handlers, because it looks up that table itself.
@@ -26,7 +26,7 @@ const conditional = "conditional"
 // conditionsOf returns a command with the context's preconditions and notes, and without its data.
 func (w *Writer) conditionsOf(ctx context.Context, typ string) conditionalData {
 	d := conditionalData{If: txn.Required(ctx), Type: typ}
-	if notes := stranded.From(ctx); len(notes) > 0 && w.store.Level() >= level6 {
+	if notes := orphaned.From(ctx); len(notes) > 0 && w.store.Level() >= level6 {
 		d.Strands = notes
 	}
 	return d

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -80,7 +80,7 @@ func (l *randomLog) step() step {
 		d.If = []txn.Record{{Kind: txn.Entry, Key: e.ID, Revision: e.Revision + l.rnd.Uint64N(5)/4}}
 	}
 	if l.uses(level6) {
-		d.Strands = []stranded.Note{{Record: entryTable.strandedAs + e.ID, Scopes: []string{l.few("scope")}}}
+		d.Strands = []orphaned.Note{{Record: entryTable.strandedAs + e.ID, Scopes: []string{l.few("scope")}}}
 	}
 	return step{d, l.clock}
 }

@@ -7,23 +7,23 @@ import (
 
 	"go.etcd.io/bbolt"
 
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 )
 
 // strandedTable has at most one note for each record. A command brings them (conditionalData), and table.delete
 // removes each with its record.
-var strandedTable = table[stranded.Note]{
+var strandedTable = table[orphaned.Note]{
 	tableInfo: tableInfo{kind: kindStranded, bucket: "stranded", level: level6},
-	key:       func(r *stranded.Note) string { return r.Record },
+	key:       func(r *orphaned.Note) string { return r.Record },
 	sample:    `{"record":"intention r","scopes":["shop"],"revision":1}`,
-	revision:  func(r *stranded.Note) uint64 { return r.Revision },
+	revision:  func(r *orphaned.Note) uint64 { return r.Revision },
 }
 
 // Stranded returns the notes of the records that have left their scopes, by record. Some may fit one again.
-func (s *Store) Stranded() (map[string]stranded.Note, error) {
-	all := map[string]stranded.Note{}
+func (s *Store) Stranded() (map[string]orphaned.Note, error) {
+	all := map[string]orphaned.Note{}
 	err := s.db.View(func(tx *bbolt.Tx) error {
-		return strandedTable.each(state{tx}, func(r *stranded.Note) { all[r.Record] = *r })
+		return strandedTable.each(state{tx}, func(r *orphaned.Note) { all[r.Record] = *r })
 	})
 	if err != nil {
 		return nil, fmt.Errorf("reading the orphaned records: %w", err)
@@ -32,7 +32,7 @@ func (s *Store) Stranded() (map[string]stranded.Note, error) {
 }
 
 // noteStranded refuses nothing, because the command has written already. It skips a record that is gone.
-func (a *applier) noteStranded(notes []stranded.Note) error {
+func (a *applier) noteStranded(notes []orphaned.Note) error {
 	for _, n := range notes {
 		if !a.canStrand(n.Record) {
 			continue

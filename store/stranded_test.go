@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 )
 
 func TestStrandedNotes(t *testing.T) {
@@ -24,7 +24,7 @@ func TestStrandedNotes(t *testing.T) {
 		now, e := time.Now(), entryFor("a", "/a", "k8s:ns:shop")
 		e = must[identity.Entry](t)(w.CreateEntry(t.Context(), now, e))
 		e.Selectors = sel("k8s:ns:other")
-		noting := stranded.With(t.Context(), []stranded.Note{
+		noting := orphaned.With(t.Context(), []orphaned.Note{
 			{Record: "entry a", Scopes: []string{"shop"}}, {Record: "entry gone", Scopes: []string{"shop"}},
 		})
 

@@ -7,18 +7,18 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/presence"
 )
 
 // ACME hosts have no agent. Nothing tells which certificate one presents, and nothing brings its visitors a new root.
 
 // acmeUses waits for the ACME accounts that have valid certificates under an authority. A download of the next one does
 // not end the wait: a dry run discards it, and some servers load it hours later.
-func (s *Gates) acmeUses(ctx context.Context, g *gate, c census.Result, authority string, end time.Time) {
+func (s *Gates) acmeUses(ctx context.Context, g *gate, c presence.Result, authority string, end time.Time) {
 	if !g.at.Before(end) {
 		return
 	}

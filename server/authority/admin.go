@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -71,7 +71,7 @@ func deadlineOr(asked *durationpb.Duration, otherwise time.Duration) (time.Durat
 
 // Rotate begins a rotation, which the leader carries out (rotate.go).
 func (s *Service) Rotate(ctx context.Context, req *adminv1.RotateRequest) (*adminv1.Rotation, error) {
-	ctx = rollcall.Ensure(ctx)
+	ctx = skipmembers.Ensure(ctx)
 	kind, err := kindOf(req.Kind)
 	if err != nil {
 		return nil, err
@@ -264,7 +264,7 @@ func (s *Service) GetRotation(ctx context.Context, req *adminv1.RotationRequest)
 	if err != nil {
 		return nil, err
 	}
-	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
+	ctx = skipmembers.Begin(ctx, skipmembers.ConnectTime)
 	out := &adminv1.RotationList{}
 	if req.Kind != string(identity.AuthorityJWT) {
 		out.Held = s.heldRenewal(ctx)

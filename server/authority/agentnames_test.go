@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/presence"
 )
 
 // An agent chooses its own name, so a name that another agent or a member has must not stand for it.
@@ -16,7 +16,7 @@ func TestGateNamesAgentsUnlessTheyShareAName(t *testing.T) {
 		{ID: id + "1", Name: "db-1"}, {ID: id + "2", Name: "web"}, {ID: id + "3", Name: "web"},
 		{ID: id + "4", Name: "ca-1"}, {ID: id + "5", Name: "till", KubeNode: "node-7"},
 	}}
-	g.members(census.Result{Reports: []census.Report{{Member: "ca-1"}}}, func(census.Report) string { return "" })
+	g.members(presence.Result{Reports: []presence.Report{{Member: "ca-1"}}}, func(presence.Report) string { return "" })
 	for _, name := range []string{"ca-1", id + "1", id + "2", id + "4", id + "5"} {
 		g.wait(time.Time{}, name, "it is away")
 	}

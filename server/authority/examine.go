@@ -19,8 +19,8 @@ import (
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/internal/rollcall"
 	"countersign.io/countersign/server/internal/rootban"
+	"countersign.io/countersign/server/internal/skipmembers"
 )
 
 const (
@@ -303,7 +303,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 		return
 	}
 	// Only the leader knows that a rotation is stuck. The member that was asked finds everything else.
-	asked := !rollcall.IsAlone(ctx)
+	asked := !skipmembers.IsAlone(ctx)
 	if asked {
 		s.examineInstalledRoots(x)
 		s.examineTaintsAbove(x)

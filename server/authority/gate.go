@@ -14,10 +14,10 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/nodenames"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -144,9 +144,9 @@ func (g *gate) toWire() *adminv1.Gate {
 
 // bundleGate waits for the parties that lack the bundle with this sequence. For a disconnected agent, it is enough to
 // hold the root that a renewal keeps.
-func (s *Gates) bundleGate(c census.Result, sequence uint64, root holders.KeptRoot, now time.Time) gate {
+func (s *Gates) bundleGate(c presence.Result, sequence uint64, root holders.KeptRoot, now time.Time) gate {
 	g := gate{at: now}
-	g.members(c, func(r census.Report) string {
+	g.members(c, func(r presence.Report) string {
 		if r.Sequence < sequence {
 			return fmt.Sprintf("the member does not have the new bundle yet (has sequence %d, needs %d)",
 				r.Sequence, sequence)
@@ -273,7 +273,7 @@ func (g *gate) after(at, now time.Time, name, because string) {
 }
 
 // members adds every member to the gate. lacks returns why a member is not ready.
-func (g *gate) members(c census.Result, lacks func(census.Report) string) {
+func (g *gate) members(c presence.Result, lacks func(presence.Report) string) {
 	for id, err := range c.Failed {
 		g.memberNames = append(g.memberNames, id)
 		g.waitMember(id, "cannot get the member's status: %v", err)
@@ -291,7 +291,7 @@ func (g *gate) members(c census.Result, lacks func(census.Report) string) {
 
 // agentExpired reports whether all SVIDs of an agent must have expired: every member has been running for the longest
 // SVID lifetime, and none has seen the agent in that time.
-func (s *Gates) agentExpired(c census.Result, rec identity.Agent, p usage.Party, now time.Time) bool {
+func (s *Gates) agentExpired(c presence.Result, rec identity.Agent, p usage.Party, now time.Time) bool {
 	last := rec.AttestedAt
 	if p.Seen.After(last) {
 		last = p.Seen
@@ -332,7 +332,7 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 	// Only ACME certificates can last longer, and only members know of them.
 	lifetime := max(identity.MaxX509TTL, c.LongestACME)
 	last := signed.Add(lifetime)
-	g.members(c, func(r census.Report) string {
+	g.members(c, func(r presence.Report) string {
 		if r.Signs == a.ID {
 			return "the member still signs with the old authority"
 		}
@@ -402,7 +402,7 @@ func (s *Gates) settledUseGate(ctx context.Context, a *identity.Authority) gate 
 	return g
 }
 
-func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest time.Duration,
+func (s *Gates) agentUse(g *gate, c presence.Result, rec identity.Agent, longest time.Duration,
 	bound, end, now time.Time) {
 	p, known := c.Parties[rec.ID]
 	until := clock.Sooner(p.Until, end)
@@ -433,7 +433,7 @@ func (s *Gates) agentUse(g *gate, c census.Result, rec identity.Agent, longest t
 }
 
 // goneUses waits for evicted agents. Unlike a banned agent's SVIDs, theirs should work until they expire.
-func (s *Gates) goneUses(g *gate, c census.Result, bound, now time.Time) {
+func (s *Gates) goneUses(g *gate, c presence.Result, bound, now time.Time) {
 	for id, p := range c.Parties {
 		if _, ok := s.cfg.State.Agent(id); ok || now.Sub(p.Seen) > usage.GoneAfter {
 			continue

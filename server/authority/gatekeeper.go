@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -47,11 +47,11 @@ type Ledger interface {
 	LongestTTL(kind identity.AuthorityKind) time.Duration
 }
 
-// Census asks all members what their agents have and use. *census.Service implements it.
+// Census asks all members what their agents have and use. *presence.Service implements it.
 type Census interface {
 	CheckKeyOpens(a *identity.Authority) error
 	// Take must list every member that could not be asked in Failed.
-	Take(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
+	Take(ctx context.Context, kind identity.AuthorityKind, authority string) presence.Result
 }
 
 // Gates decides whether an authority may take its next step (gate.go). It cannot write the state.

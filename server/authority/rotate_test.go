@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
@@ -837,7 +837,7 @@ func TestExamineRotations(t *testing.T) {
 		!strings.Contains(got[0], "in phase activate for 120 minutes, and is waiting for m1") {
 		t.Errorf("an old one: %q", got)
 	}
-	ctx = rollcall.Alone(ctx) // another member was asked
+	ctx = skipmembers.Alone(ctx) // another member was asked
 	if got := stuck(identity.RotationActivate, 2*time.Hour); len(got) != 0 {
 		t.Errorf("an old one, for another member: %q, want nothing", got)
 	}

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/rpc"
 )
 
@@ -178,7 +178,7 @@ func (s *Service) PrepareAuthority(ctx context.Context,
 // ActivateAuthority lets a prepared authority sign, once everyone has it.
 func (s *Service) ActivateAuthority(ctx context.Context,
 	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
-	ctx = rollcall.Ensure(ctx)
+	ctx = skipmembers.Ensure(ctx)
 	a, err := s.manualTarget(ctx, req, identity.AuthorityPrepared)
 	if err != nil {
 		return nil, err
@@ -205,7 +205,7 @@ func (s *Service) ActivateAuthority(ctx context.Context,
 // then revokes it.
 func (s *Service) TaintAuthority(ctx context.Context,
 	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
-	ctx = rollcall.Ensure(ctx)
+	ctx = skipmembers.Ensure(ctx)
 	kind, err := kindOf(req.Kind)
 	if err != nil {
 		return nil, err
@@ -327,7 +327,7 @@ func (s *Service) reportLateTheft(ctx context.Context, req *adminv1.AuthorityReq
 // RevokeAuthority takes an authority out of the bundle, once nothing live is under it.
 func (s *Service) RevokeAuthority(ctx context.Context,
 	req *adminv1.AuthorityRequest) (*adminv1.AuthorityResponse, error) {
-	ctx = rollcall.Ensure(ctx)
+	ctx = skipmembers.Ensure(ctx)
 	states := []identity.AuthorityState{identity.AuthorityRetiring, identity.AuthorityTainted}
 	if req.Id != "" {
 		states = append(states, identity.AuthorityPrepared)

@@ -14,9 +14,9 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
@@ -31,7 +31,7 @@ type rotor struct {
 	clock  *clock.Service
 	ledger *usage.Ledger
 	push   *push.Service
-	census *census.Service
+	census *presence.Service
 	ahead  atomic.Int64 // see newWorld
 }
 
@@ -83,7 +83,7 @@ func (r *rotor) newClock() *clock.Service {
 // restartCensus gives cfg a census that has opened no key yet.
 func (r *rotor) restartCensus(cfg *Config) {
 	var err error
-	r.census, err = census.New(census.Config{
+	r.census, err = presence.New(presence.Config{
 		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), CA: cfg.CA, Clock: r.clock,
 		Ledger: r.ledger, Push: r.push,
 		Open: cfg.Keys.Open, Downstreams: func(id string) []usage.Party { return r.srv.Downstreams(id) },

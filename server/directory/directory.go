@@ -24,7 +24,7 @@ import (
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
@@ -295,7 +295,7 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 		views[name].examineGateway(x)
 	}
 	s.examineKernels(x, views)
-	if !rollcall.IsAlone(ctx) {
+	if !skipmembers.IsAlone(ctx) {
 		s.examineImports(ctx, x)
 	}
 	s.examineStrict(ctx, x, views)

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 )
 
 // examineStrict reports the running pods that strict mode does not protect, because they have no proxy. It also watches
@@ -26,7 +26,7 @@ func (s *Service) examineStrict(ctx context.Context, x *checks.Report, watched m
 		views[name] = l.view
 	}
 	var meshes []string
-	if !rollcall.IsAlone(ctx) {
+	if !skipmembers.IsAlone(ctx) {
 		meshes = s.cfg.JoinedMeshes()
 	}
 	var started []*view

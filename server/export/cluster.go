@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -49,7 +49,7 @@ func (s *Service) QueryCluster(req *adminv1.AuditQuery,
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	defer cancel(nil)
 	if !req.Follow {
-		ctx = rollcall.Ensure(ctx)
+		ctx = skipmembers.Ensure(ctx)
 	}
 	labels := s.labels(ctx)
 	m := newMerge(q.Tail, func(out *adminv1.ClusterRecords) error {

@@ -19,10 +19,10 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
@@ -42,13 +42,13 @@ type Config struct {
 	Cluster peers.Asked
 	Audit   Audit
 	Access  Access
-	// Census is census.Service.Take.
-	Census func(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
+	// Census is presence.Service.Take.
+	Census func(ctx context.Context, kind identity.AuthorityKind, authority string) presence.Result
 	// Inventories is directory.Service.Inventories.
 	Inventories func(context.Context) (all []*directory.Inventory, gaps []string)
 	Agents      Agents
 	Issuer      Issuer
-	// ACME is accounts.Service.Certificates.
+	// ACME is acmeaccounts.Service.Certificates.
 	ACME func(context.Context) (byID map[string][]usage.Holding, gaps []string)
 	// Logs gives the other names of people, and the gaps that removed members have left.
 	Logs *logsearch.Logs

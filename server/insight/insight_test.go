@@ -17,10 +17,10 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
@@ -35,7 +35,7 @@ type world struct {
 	m      *servertest.Member
 	log    *audit.Log
 	agents []identity.Agent
-	census census.Result
+	census presence.Result
 	stop   func()
 }
 
@@ -53,7 +53,7 @@ func newWorld(t *testing.T) *world {
 			*adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error) {
 			return &adminv1.CheckSecretAccessResponse{Allowed: true}, nil
 		},
-		Census: func(context.Context, identity.AuthorityKind, string) census.Result { return w.census },
+		Census: func(context.Context, identity.AuthorityKind, string) presence.Result { return w.census },
 		Inventories: func(context.Context) ([]*directory.Inventory, []string) {
 			return []*directory.Inventory{{Cluster: "main", Services: []string{"main/shop/web"}, Pods: []directory.Pod{
 				{Namespace: "shop", Name: "cart-7f", Account: "web", IDs: []string{td + "/ns/shop/sa/web"}},
@@ -283,7 +283,7 @@ func TestListEventsWithoutReads(t *testing.T) {
 func TestLaggingAgents(t *testing.T) {
 	w := newWorld(t)
 	w.agents = []identity.Agent{{ID: "away"}, {ID: "behind"}, {ID: "fine"}}
-	w.census = census.Result{Failed: map[string]error{"m2": identity.ErrUnavailable}, Parties: map[string]usage.Party{
+	w.census = presence.Result{Failed: map[string]error{"m2": identity.ErrUnavailable}, Parties: map[string]usage.Party{
 		"behind": {Connected: true}, "fine": {Connected: true, Sequence: w.m.State.Bundle().Sequence},
 	}}
 	r, err := w.ListLaggingAgents(t.Context(), &adminv1.ListLaggingAgentsRequest{Limit: 1})

@@ -13,15 +13,15 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/federations"
 	"countersign.io/countersign/server/member/internal/exports"
 	"countersign.io/countersign/server/member/internal/publish"
-	"countersign.io/countersign/server/partners"
 )
 
 type exportsFetcher = func(context.Context, identity.Federation, string, string) (*imports.Catalog, error)
 
 // federation gives the server access to the bundles and the exports of other trust domains.
-func (m *member) federation() (partners.Settings, exportsFetcher, error) {
+func (m *member) federation() (federations.Settings, exportsFetcher, error) {
 	c := m.c
 	clients := &certfile.Follower[*federation.Client]{
 		Load: input.Roots("federation.web_ca_file", c.Federation.WebCAFile),
@@ -32,7 +32,7 @@ func (m *member) federation() (partners.Settings, exportsFetcher, error) {
 		},
 	}
 	if _, err := clients.Get(); err != nil {
-		return partners.Settings{}, nil, err
+		return federations.Settings{}, nil, err
 	}
 	fetch := func(ctx context.Context, f identity.Federation) (*identity.Bundle, error) {
 		client, _ := clients.Get() // there is one already
@@ -49,7 +49,7 @@ func (m *member) federation() (partners.Settings, exportsFetcher, error) {
 		client, _ := clients.Get()
 		return exports.Fetch(ctx, client, own, f, cluster, have)
 	}
-	f := partners.Settings{
+	f := federations.Settings{
 		RefreshHint: c.Federation.RefreshHint, DialMember: m.dialForQuestion,
 		Refresher: federation.NewRefresher(federation.RefresherConfig{Fetch: fetch, Log: m.log}),
 	}
@@ -58,12 +58,12 @@ func (m *member) federation() (partners.Settings, exportsFetcher, error) {
 		if c.Public.TLS.CertFile != "" || c.Public.TLS.ACME != nil {
 			profile = identity.ProfileWeb
 		}
-		f.Endpoints = append(f.Endpoints, partners.Endpoint{
+		f.Endpoints = append(f.Endpoints, federations.Endpoint{
 			Profile: profile, URL: c.Public.URL + federation.EndpointPath,
 		})
 	}
 	if c.Public.SPIFFEListen != "" {
-		f.Endpoints = append(f.Endpoints, partners.Endpoint{
+		f.Endpoints = append(f.Endpoints, federations.Endpoint{
 			Profile: identity.ProfileSPIFFE, URL: c.Public.SPIFFEURL + federation.EndpointPath,
 		})
 	}

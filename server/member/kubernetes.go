@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/home"
 	"countersign.io/countersign/server/member/control"
+	"countersign.io/countersign/server/owncluster"
 )
 
 // newHome makes the client of the kube cluster that this member lives in; nil if none is configured.
@@ -35,12 +35,12 @@ func joinToken(c *config.Server) func() ([]byte, error) {
 }
 
 // homeConfig is what the server does for its kube cluster.
-func (m *member) homeConfig() home.Settings {
+func (m *member) homeConfig() owncluster.Settings {
 	if m.home == nil {
-		return home.Settings{}
+		return owncluster.Settings{}
 	}
 	k := m.c.Kubernetes
-	h := home.Settings{
+	h := owncluster.Settings{
 		API: m.home, Cluster: k.Cluster, Kubeconfig: k.Kubeconfig, Audience: k.Audience, AgentAccounts: k.AgentAccounts,
 		DefaultID: k.DefaultID, LikeSPIRE: k.SPIRE.Enabled, Forms: k.Forms(),
 		Troubles: m.controlFaults.List,

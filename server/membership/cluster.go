@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -33,7 +33,7 @@ const (
 func (s *Service) ClusterStatus(ctx context.Context, _ *adminv1.Empty) (*adminv1.ClusterStatusResponse, error) {
 	health := s.cfg.Cluster.Health
 	if limit, ok := callmeta.WaitLimit(ctx); ok && limit == 0 { // it only wants the level
-		ctx, health = rollcall.Alone(ctx), s.cfg.Cluster.View().Health
+		ctx, health = skipmembers.Alone(ctx), s.cfg.Cluster.View().Health
 	}
 	began := s.cfg.Clock.Uptime()
 	all, err := health(ctx)

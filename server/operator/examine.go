@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/server/checks/subject"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/nodenames"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -21,7 +21,7 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 	out := &adminv1.ExamineResponse{MemberId: s.cfg.MemberID, TrustDomain: s.cfg.TrustDomain.Name()}
 	asked := make(chan gather.Findings, 1) // at the same time as the health, so that a dead member is awaited once
 	go func(ctx context.Context) { asked <- s.cfg.Gather.AskOthers(ctx) }(ctx)
-	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
+	ctx = skipmembers.Begin(ctx, skipmembers.ConnectTime)
 	var input checks.Report
 	began := s.cfg.Clock.Uptime()
 	input.Healths, input.HealthErr = s.cfg.Cluster.Health(ctx)

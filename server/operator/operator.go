@@ -10,13 +10,13 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -50,10 +50,10 @@ type Cluster interface {
 
 // Health reports on the member as a whole, and on the agents of all members.
 type Health struct {
-	Ready    func() error                        // why the member does not issue
-	Degraded func() []string                     // what needs attention although it issues
-	Checks   func() []checks.Runnable            // what countersign check runs, in order
-	Census   func(context.Context) census.Result // who is connected to which member
+	Ready    func() error                          // why the member does not issue
+	Degraded func() []string                       // what needs attention although it issues
+	Checks   func() []checks.Runnable              // what countersign check runs, in order
+	Census   func(context.Context) presence.Result // who is connected to which member
 }
 
 // Clock tells the time and how far it can be trusted. *clock.Service implements it.
@@ -76,7 +76,7 @@ type Push interface {
 	ConnectedAgents() int
 }
 
-// Partners knows the federated trust domains. *partners.Service implements it.
+// Partners knows the federated trust domains. *federations.Service implements it.
 type Partners interface {
 	EntryWarnings(e *identity.Entry) []string
 	TroublesAtLeader(ctx context.Context) []string

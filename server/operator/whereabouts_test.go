@@ -9,22 +9,22 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/census"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/usage"
 )
 
 func TestWhereabouts(t *testing.T) {
 	s := newRotor(t).srv
 	there := usage.Party{ID: "there", Connected: true, Version: "v2", Workloads: 3, Revision: 7}
-	result := census.Result{
+	result := presence.Result{
 		Parties: map[string]usage.Party{"there": there, "gone": {ID: "gone"}},
-		Reports: []census.Report{
+		Reports: []presence.Report{
 			{Member: "m1", Parties: []usage.Party{{ID: "gone"}, {ID: "there"}}},
 			{Member: "m2", Parties: []usage.Party{there}},
 		},
 	}
 	asked := 0
-	s.cfg.Health.Census = func(context.Context) census.Result { asked++; return result }
+	s.cfg.Health.Census = func(context.Context) presence.Result { asked++; return result }
 	page := func(first, last bool, want ...string) {
 		t.Helper()
 		agents := []*adminv1.Agent{{Id: "there"}, {Id: "gone"}, {Id: "out", Banned: true}}
@@ -49,18 +49,18 @@ func TestWhereabouts(t *testing.T) {
 func TestDisconnectionIsDatedOnlyIfEveryMemberKnows(t *testing.T) {
 	r := newRotor(t)
 	for name, c := range map[string]struct {
-		census census.Result
+		census presence.Result
 		party  usage.Party
 		want   bool
 	}{
-		"seen leaving":         {census.Result{Oldest: r.Now.Add(-time.Hour)}, usage.Party{Seen: r.Now}, true},
-		"before a restart":     {census.Result{Oldest: r.Now.Add(time.Hour)}, usage.Party{Seen: r.Now}, false},
-		"with a silent member": {census.Result{Failed: map[string]error{"m3": nil}}, usage.Party{Seen: r.Now}, false},
+		"seen leaving":         {presence.Result{Oldest: r.Now.Add(-time.Hour)}, usage.Party{Seen: r.Now}, true},
+		"before a restart":     {presence.Result{Oldest: r.Now.Add(time.Hour)}, usage.Party{Seen: r.Now}, false},
+		"with a silent member": {presence.Result{Failed: map[string]error{"m3": nil}}, usage.Party{Seen: r.Now}, false},
 		"connected":            {party: usage.Party{Seen: r.Now, Connected: true}},
 		"never seen":           {},
 	} {
 		c.census.Parties = map[string]usage.Party{"a": c.party}
-		r.srv.cfg.Health.Census = func(context.Context) census.Result { return c.census }
+		r.srv.cfg.Health.Census = func(context.Context) presence.Result { return c.census }
 		agent := &adminv1.Agent{Id: "a"}
 		r.srv.askWhereabouts(t.Context()).describe(agent)
 		if (agent.DisconnectedAt != nil) != c.want {

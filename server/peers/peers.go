@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/loglevel"
 	"countersign.io/countersign/internal/telemetry/trace"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 )
 
 // Self is what every service knows about the member that it runs in.
@@ -122,12 +122,12 @@ func (v View) Members() []MemberStatus { return v.c.Members() }
 func (v View) Health(ctx context.Context) ([]MemberHealth, error) {
 	all, err := v.HealthUntil(ctx, func(got []MemberHealth) bool {
 		return !slices.ContainsFunc(got, func(h MemberHealth) bool {
-			return !h.Reachable && h.Problem == "" && rollcall.Check(ctx, h.ID) == nil
+			return !h.Reachable && h.Problem == "" && skipmembers.Check(ctx, h.ID) == nil
 		})
 	})
 	for _, h := range all {
 		if !h.Reachable {
-			rollcall.MarkAbsent(ctx, h.ID)
+			skipmembers.MarkAbsent(ctx, h.ID)
 		}
 	}
 	return all, err
@@ -152,14 +152,14 @@ func (v View) Dial(ctx context.Context, m identity.Member) (*grpc.ClientConn, er
 	if v.c.Dial == nil {
 		return nil, identity.ErrUnavailable
 	}
-	if err := rollcall.Check(ctx, m.ID); err != nil {
+	if err := skipmembers.Check(ctx, m.ID); err != nil {
 		return nil, err
 	}
 	conn, err := v.c.Dial(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	if err := rollcall.Await(ctx, m.ID, conn); err != nil {
+	if err := skipmembers.Await(ctx, m.ID, conn); err != nil {
 		conn.Close()
 		return nil, err
 	}

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 )
 
 // Asked are the members that a Question goes to. View implements it.
@@ -45,7 +45,7 @@ type Question[T any] struct {
 // answers are missing or incomplete, each with the reason.
 func (q Question[T]) AskAll(ctx context.Context, self Self, cluster Asked,
 	take func(member string, part *T)) (silent []string) {
-	ctx = rollcall.Ensure(ctx)
+	ctx = skipmembers.Ensure(ctx)
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	ask := func(id string, answer func(last *T, send func(*T) error) error) {
@@ -66,7 +66,7 @@ func (q Question[T]) AskAll(ctx context.Context, self Self, cluster Asked,
 			return
 		}
 		self.Log.Debug("a member did not answer a query", "member", id, "error", err)
-		rollcall.NoteCause(ctx, id, err)
+		skipmembers.NoteCause(ctx, id, err)
 		why := " (no answer)"
 		if status.Code(err) == codes.Unimplemented {
 			why = " (older version)"

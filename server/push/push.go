@@ -91,7 +91,7 @@ type Issuer interface {
 	Grantable(sel []identity.Selector, only []string) (entries []*identity.Entry, decided bool)
 }
 
-// Partners knows the federated trust domains. *partners.Service implements it.
+// Partners knows the federated trust domains. *federations.Service implements it.
 type Partners interface {
 	FederatedToWire(tds []string) (out []*workloadv1.Bundle, of []string)
 }

@@ -17,13 +17,13 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/intentions"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/rules"
 )
 
 // Config is what a Service needs.
@@ -47,8 +47,8 @@ type Config struct {
 	ProveHeld func(agentID string, p *nodev1.Proof) (id string, entryGone bool, err error)
 	// Ready must return an error while this member may not issue.
 	Ready func() error
-	// ScanLog is that of rules.Service.
-	ScanLog func(context.Context, rules.Scan) (gaps []string, more *memberv1.LogPosition)
+	// ScanLog is that of intentions.Service.
+	ScanLog func(context.Context, intentions.Scan) (gaps []string, more *memberv1.LogPosition)
 	// AddHolders is that of secretholders.Service. Only ListSecretUses needs it.
 	AddHolders func(ctx context.Context, name string, lostReads bool, to *adminv1.ListSecretUsesResponse) error
 	Reserved   Reserved

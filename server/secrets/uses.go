@@ -19,9 +19,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/intentions"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/rules"
 )
 
 const (
@@ -221,7 +221,7 @@ func (s *Service) sendReads(ctx context.Context, of *adminv1.ListSecretUsesReque
 		}
 		rereads = &readsPart{}
 	}
-	gaps, more := s.cfg.ScanLog(ctx, rules.Scan{
+	gaps, more := s.cfg.ScanLog(ctx, intentions.Scan{
 		Filter: audit.Filter{
 			Since: s.cfg.Now().Add(-of.Since.AsDuration()), Outcome: audit.OK, Subject: of.Name,
 			Actions: []audit.Action{audit.ReadSecret, audit.RereadSecret, audit.UseTransit},

@@ -13,9 +13,9 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/intentions"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rules"
 	"countersign.io/countersign/server/servertest/newest"
 )
 
@@ -32,7 +32,7 @@ func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
 		Self: m.Self, Cluster: m.Cluster.View(),
 		AddHolders: func(context.Context, string, bool, *adminv1.ListSecretUsesResponse) error { return nil },
 		Logs:       &logsearch.Logs{KnownGaps: func(time.Time) []string { return []string{"member m0: removed"} }},
-		ScanLog: func(_ context.Context, q rules.Scan) ([]string, *memberv1.LogPosition) { // one record a turn
+		ScanLog: func(_ context.Context, q intentions.Scan) ([]string, *memberv1.LogPosition) { // one record a turn
 			i := q.After.GetSequence()
 			if int(i) == len(log) {
 				return []string{"damaged"}, nil
@@ -92,7 +92,7 @@ func TestRereadsCountOnceAcrossMembers(t *testing.T) {
 	} {
 		s := New(Config{
 			Self: newest.Member(t).Self,
-			ScanLog: func(_ context.Context, q rules.Scan) ([]string, *memberv1.LogPosition) {
+			ScanLog: func(_ context.Context, q intentions.Scan) ([]string, *memberv1.LogPosition) {
 				for _, e := range log {
 					q.Each(&audit.Record{Event: e})
 				}

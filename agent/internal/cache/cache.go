@@ -15,8 +15,8 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/hostclock"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
@@ -41,7 +41,7 @@ type Cache struct {
 	byKey      map[string]*Workload
 	byHandle   map[uint64]*Workload
 	timers     timers
-	slots      pace.Diary
+	slots      batching.Diary
 	handles    uint64 // the last one given
 	epochs     uint64
 	streams    int
@@ -73,7 +73,7 @@ func New(cfg Config) *Cache {
 		deferred:    map[uint64]struct{}{},
 		tombstones:  map[string]uint64{},
 		unsavedKeys: map[string]struct{}{},
-		slots:       pace.Diary{Seats: identity.MaxBatch},
+		slots:       batching.Diary{Seats: identity.MaxBatch},
 		rearm:       retry.NewSignal(),
 		saveWake:    retry.NewSignal(),
 	}

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/agent/internal/fault"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/trace"
 )
@@ -118,7 +118,7 @@ func (c *Cache) FinishFlight(w *Workload, f *Flight, key string, res *Result, no
 		w.noteFingerprints(res)
 		w.selectors, w.update, w.late, w.edit = res.Selectors, nil, nil, nil
 		w.changedAt, w.minRevision, w.distrusted = time.Time{}, 0, false
-		earliest, within := pace.AroundHalfLife(now, w.expires())
+		earliest, within := batching.AroundHalfLife(now, w.expires())
 		if res.Kept == 0 || earliest.Add(within).Before(w.renewAt) {
 			w.renewAt = c.slots.Book(now, earliest, within)
 		}

@@ -9,8 +9,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 )
@@ -220,7 +220,7 @@ func (c *Cache) ReplaceDistrusted(t *trust.Bundles, now time.Time, stretch int) 
 	c.uses.ending = t.Ending
 	c.reportUses()
 	g := t.RecheckAt(now, c.cfg.Compromised)
-	diary := pace.Diary{Seats: identity.MaxBatch}
+	diary := batching.Diary{Seats: identity.MaxBatch}
 	for _, w := range c.byKey {
 		up, within := g.AnyDistrusted(w.svids)
 		if !up {

@@ -15,9 +15,9 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
@@ -109,12 +109,12 @@ func (l *Link) Connect(ctx context.Context, timeout, slack time.Duration) (best 
 		case <-beside.C:
 			next = !launched[len(launched)-1].Load() || time.Since(begun) >= BusyAfter+slack
 			if next && time.Since(begun) < timeout/2 { // the rest is for the next member in any case
-				next = !pace.Behind()
+				next = !batching.Behind()
 			}
 		case <-enough:
 			return second, nil
 		case <-again.C:
-			if !pace.Behind() { // otherwise the others may only seem pending, and retries would keep it so
+			if !batching.Behind() { // otherwise the others may only seem pending, and retries would keep it so
 				queue, failed = append(queue, failed...), nil
 			}
 		}

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"countersign.io/countersign/agent/pace"
+	"countersign.io/countersign/agent/batching"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/task/retry"
@@ -73,7 +73,7 @@ func (s *Session) search(ctx context.Context) {
 	for cutOff := false; !cutOff; cutOff = s.isCutOff(ctx) {
 		// This wait gets no slack: an overload is expected after a taint, which is when revocations matter most. A
 		// member that is too busy to hear the leader is not current, so no agent moves to it.
-		if !retry.Sleep(ctx, electionGrace+pace.Spread(min(l.longestStorm(), searchSpread))) {
+		if !retry.Sleep(ctx, electionGrace+batching.Spread(min(l.longestStorm(), searchSpread))) {
 			return
 		}
 	}

@@ -18,9 +18,9 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/hostclock"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/api/errcode"
 	nodev1 "countersign.io/countersign/api/node/v1"
@@ -129,7 +129,7 @@ func New(cfg Config) *Link {
 	}
 	l := &Link{
 		cfg: cfg, dialer: resolve.Dialer{Connect: tcp.DialContext}, instance: rand.Text(),
-		slot: time.Now().Add(-pace.Spread(time.Hour)), kubeRound: semaphore.NewWeighted(1),
+		slot: time.Now().Add(-batching.Spread(time.Hour)), kubeRound: semaphore.NewWeighted(1),
 	}
 	if cfg.Dial != nil { // it gets the addresses as they are, and resolves them itself
 		l.dialer.Lookup = func(_ context.Context, host string) ([]string, error) { return []string{host}, nil }

@@ -13,9 +13,9 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
+	"countersign.io/countersign/agent/batching"
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/agent/internal/trust"
-	"countersign.io/countersign/agent/pace"
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/capability"
 	nodev1 "countersign.io/countersign/api/node/v1"
@@ -197,7 +197,7 @@ func (s *Session) probe(ctx context.Context, slack time.Duration, hung context.C
 		pctx, cancel := context.WithTimeout(ctx, s.link.probeTimeout()+slack)
 		_, err := healthv1.NewHealthClient(s.Conn).Check(pctx, &healthv1.HealthCheckRequest{})
 		cancel()
-		if ctx.Err() == nil && status.Code(err) == codes.DeadlineExceeded && !pace.Behind() {
+		if ctx.Err() == nil && status.Code(err) == codes.DeadlineExceeded && !batching.Behind() {
 			hung(errHung)
 			return
 		}

@@ -7,14 +7,14 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 )
 
 // A record is stranded if it was a team's, and no team can manage it any more. It looks like one that an operator
-// without a scope has made, so the state keeps a stranded.Note of it. An entry that gives one
+// without a scope has made, so the state keeps a orphaned.Note of it. An entry that gives one
 // scope's IDs to another's workloads counts too, whatever its history.
 
-// NameOf names a record in a stranded.Note and in findings. It is empty for a kind that cannot be stranded.
+// NameOf names a record in a orphaned.Note and in findings. It is empty for a kind that cannot be stranded.
 func NameOf(record any) string {
 	switch r := record.(type) {
 	case *identity.Entry:
@@ -57,7 +57,7 @@ func (set Set) Holding(record any) (names []string) {
 
 // Lost reports whether the note's record has left one of the scopes, and not an earlier one of its name. Another may
 // have got it since.
-func (set Set) Lost(n stranded.Note) bool {
+func (set Set) Lost(n orphaned.Note) bool {
 	return slices.ContainsFunc(set, func(s *identity.Scope) bool {
 		return slices.Contains(n.Scopes, s.Name) && Stands(s, n.Revision)
 	})
@@ -78,7 +78,7 @@ func isReserved(e *identity.Entry) bool { return e.Powerful() || len(e.JWTClaims
 // MayWithdraw reports whether a scope's operators may make a change that CheckChange refuses: the deletion of an entry
 // for their IDs, or the deletion or narrowing of a stranded one for their workloads. next is nil for a deletion, and
 // note is that of old, if it has one. The caller must make sure that the change adds no access.
-func MayWithdraw(s *identity.Scope, all Set, old, next *identity.Entry, note stranded.Note, d Defaults) bool {
+func MayWithdraw(s *identity.Scope, all Set, old, next *identity.Entry, note orphaned.Note, d Defaults) bool {
 	own := Set{s}
 	ownIDs := own.OwnerOfIDs(old) != nil
 	if next == nil && ownIDs {

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 )
 
 func TestWhatATeamMayWithdraw(t *testing.T) {
@@ -44,7 +44,7 @@ func TestWhatATeamMayWithdraw(t *testing.T) {
 			lost: true, want: true,
 		},
 	} {
-		var note stranded.Note
+		var note orphaned.Note
 		if c.lost {
 			note.Scopes = []string{"shop"}
 		}
@@ -54,7 +54,7 @@ func TestWhatATeamMayWithdraw(t *testing.T) {
 	}
 
 	outside := Defaults{domain, []identity.KubeCluster{{Name: "main", DefaultID: "/pods"}}}
-	if !MayWithdraw(shop, Set{shop}, within, entry(own+" k8s:sa:a", "/ns/shop/a"), stranded.Note{}, outside) {
+	if !MayWithdraw(shop, Set{shop}, within, entry(own+" k8s:sa:a", "/ns/shop/a"), orphaned.Note{}, outside) {
 		t.Error("narrowing its entry for pods with a foreign default ID: got a denial, want it allowed")
 	}
 }
@@ -87,7 +87,7 @@ func TestOrphanedEntryMayOnlyBeNarrowed(t *testing.T) {
 		"an admin role":         {func(e *identity.Entry) { e.AdminRole = identity.AdminReader }, false},
 	} {
 		old, next := entry(process, "/old", usual), entry(process, "/old", usual, c.edit)
-		got := MayWithdraw(shop, Set{shop}, old, next, stranded.Note{Scopes: []string{"shop"}}, Defaults{})
+		got := MayWithdraw(shop, Set{shop}, old, next, orphaned.Note{Scopes: []string{"shop"}}, Defaults{})
 		if got != c.want {
 			t.Errorf("giving the entry %s: got allowed = %t, want %t", name, got, c.want)
 		}
@@ -97,7 +97,7 @@ func TestOrphanedEntryMayOnlyBeNarrowed(t *testing.T) {
 func TestScopeWithoutSelectorsHasNoWorkloads(t *testing.T) {
 	shop := team("shop")
 	shop.Selectors = nil
-	orphan, note := entry("k8s:ns:pay", "/old"), stranded.Note{Scopes: []string{"pay"}}
+	orphan, note := entry("k8s:ns:pay", "/old"), orphaned.Note{Scopes: []string{"pay"}}
 	if MayWithdraw(shop, Set{shop}, orphan, nil, note, Defaults{}) {
 		t.Error("the team may delete another team's orphaned entry, want a denial")
 	}

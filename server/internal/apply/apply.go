@@ -23,15 +23,15 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/federations"
+	"countersign.io/countersign/server/internal/acmeaccounts"
 	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/people"
+	"countersign.io/countersign/server/internal/login"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/manifest"
 	"countersign.io/countersign/server/operator"
-	"countersign.io/countersign/server/partners"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -54,21 +54,21 @@ type Config struct {
 	Planner     *effects.Planner
 	Access      *access.Service
 	Operator    *operator.Service
-	Partners    *partners.Service
+	Partners    *federations.Service
 	Providers   *providers.Service
 	Scopes      *scopes.Service
-	People      *people.Service
-	Accounts    *accounts.Service
+	People      *login.Service
+	Accounts    *acmeaccounts.Service
 	Writes      *write.Path
 }
 
 // State is the replicated state; package store documents the methods. Writes must honour package txn.
 type State interface {
 	access.State
-	accounts.Store
+	acmeaccounts.Store
 	operator.State
-	partners.State
-	people.Store
+	federations.State
+	login.Store
 	providers.Store
 	scopes.State
 	write.State

@@ -2,11 +2,11 @@ package apply
 
 import (
 	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/federations"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/providers"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/operator"
-	"countersign.io/countersign/server/partners"
 )
 
 // future holds services that judge by the state after the transaction. A record must be valid beside the others that
@@ -15,7 +15,7 @@ type future struct {
 	view      *view.View
 	access    *access.Service
 	operator  operator.Planned
-	partners  partners.Planned
+	partners  federations.Planned
 	providers *providers.Service
 	planner   *effects.Planner
 }

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/internal/accounts"
+	"countersign.io/countersign/server/internal/acmeaccounts"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
 )
@@ -20,7 +20,7 @@ import (
 // kinds has a row for each of manifest.Kinds.
 func kinds() []anyKind {
 	return []anyKind{
-		kubeClusters(), identityProviders(), teamScopes(), roleBindings(), federations(),
+		kubeClusters(), identityProviders(), teamScopes(), roleBindings(), federationRecords(),
 		entries(), acmeAccounts(), intentions(), secretPolicies(),
 	}
 }
@@ -69,7 +69,7 @@ func acmeAccounts() *kind[identity.ACMEAccount] {
 		redact: func(a *identity.ACMEAccount) { a.SealedKey, a.Clients = nil, nil },
 		writes: func(x *run) *write.Kind[identity.ACMEAccount] { return x.cfg.Accounts.Kind(x.state, x.future.access) },
 		normalize: func(x *run, a *identity.ACMEAccount) (*identity.ACMEAccount, error) {
-			return accounts.Parse(x.cfg.TrustDomain, accounts.Request(a))
+			return acmeaccounts.Parse(x.cfg.TrustDomain, acmeaccounts.Request(a))
 		},
 		key: func(a *identity.ACMEAccount) string { return a.Name },
 		inherit: func(_ *run, p *pairing[identity.ACMEAccount]) { // a guard goes by who got the key

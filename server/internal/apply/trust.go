@@ -152,7 +152,7 @@ func roleBindings() *kind[identity.RoleBinding] {
 
 // The bundle in a file only starts a federation. The partner then replaces its keys, and an old file must not bring
 // back one that was revoked.
-func federations() *kind[identity.Federation] {
+func federationRecords() *kind[identity.Federation] {
 	return &kind[identity.Federation]{
 		list:   func(st State) []*identity.Federation { return pointers(st.Federations()) },
 		writes: func(x *run) *write.Kind[identity.Federation] { return x.future.partners.Federations() },

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -97,7 +97,7 @@ func (p *Planner) Commit(ctx context.Context, v *view.View, report *Report, writ
 	if strict {
 		ctx = txn.Require(ctx, slices.Concat(txn.Required(ctx), report.Basis))
 	}
-	err := write(stranded.With(ctx, report.Stranded))
+	err := write(orphaned.With(ctx, report.Stranded))
 	if tried && errors.Is(err, txn.ErrTried) {
 		report.InUse = p.InUse(ctx, v)
 	}

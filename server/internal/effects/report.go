@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -61,7 +61,7 @@ type Report struct {
 	// Basis lists the records on which the absence of a warning rests. A strict change requires them unchanged.
 	Basis []txn.Record
 	// Stranded is stored with the change, so that check goes on reporting these records.
-	Stranded []stranded.Note
+	Stranded []orphaned.Note
 	// InUse is set only in a preview: see Planner.InUse.
 	InUse *adminv1.InUse
 }

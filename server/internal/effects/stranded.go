@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/view"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 )
 
 // teams has the scopes before and after a view's changes, which may change a scope together with its records.
@@ -35,7 +35,7 @@ func (p *plan) judgeStranding(c view.Change) {
 	if len(had) == 0 || t.after.For(next).Manages(next, t.defaultsAfter) {
 		return
 	}
-	p.Stranded = append(p.Stranded, stranded.Note{Record: scope.NameOf(next), Scopes: had})
+	p.Stranded = append(p.Stranded, orphaned.Note{Record: scope.NameOf(next), Scopes: had})
 	if t.before.For(old).Manages(old, t.defaultsBefore) { // otherwise a default ID has stranded it earlier
 		p.WarnStranded([]string{Describe(next)})
 	}

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/dependencies"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -36,7 +36,7 @@ func (s *Service) AskOthers(ctx context.Context) Findings {
 	if _, limited := scope.From(ctx); limited {
 		return Findings{Dependencies: <-own}
 	}
-	ctx, cancel := peers.WithinDeadline(rollcall.Ensure(ctx), askTime)
+	ctx, cancel := peers.WithinDeadline(skipmembers.Ensure(ctx), askTime)
 	defer cancel()
 	type part = memberv1.CheckFindings
 	out := Findings{byMember: map[string][]*part{}, silent: map[string]error{}, level: s.cfg.Level}
@@ -45,7 +45,7 @@ func (s *Service) AskOthers(ctx context.Context) Findings {
 		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
 			return memberv1.NewGatherClient(c).OwnFindings(ctx, &memberv1.OwnFindingsRequest{})
 		},
-		Failed: func(member string) { out.silent[member] = rollcall.Cause(ctx, member) },
+		Failed: func(member string) { out.silent[member] = skipmembers.Cause(ctx, member) },
 	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, p *part) {
 		if len(p.Dependencies) == 0 {
 			out.byMember[member] = append(out.byMember[member], p)
@@ -59,7 +59,7 @@ func (s *Service) AskOthers(ctx context.Context) Findings {
 // OwnFindings answers another member's AskOthers.
 func (s *Service) OwnFindings(_ *memberv1.OwnFindingsRequest,
 	stream grpc.ServerStreamingServer[memberv1.CheckFindings]) error {
-	ctx := rollcall.Alone(stream.Context())
+	ctx := skipmembers.Alone(stream.Context())
 	own := s.renewDependencies(ctx)
 	for _, c := range s.cfg.Checks() {
 		if !c.AtEveryMember {

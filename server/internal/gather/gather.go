@@ -21,7 +21,7 @@ type Config struct {
 	peers.Self
 	Cluster   peers.Asked
 	Workloads Workloads
-	// Checks returns the checks for another member. Those with AtEveryMember run in a context of rollcall.Alone.
+	// Checks returns the checks for another member. Those with AtEveryMember run in a context of skipmembers.Alone.
 	Checks func() []checks.Runnable
 	// Probes has the state of this member's outside dependencies.
 	Probes *probe.Monitor

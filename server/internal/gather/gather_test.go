@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
 )
@@ -149,8 +149,8 @@ func TestDeadMemberIsAwaitedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, began := newCluster(t)[0], time.Now()
 		s.AskOthers(t.Context())
-		ctx := rollcall.Begin(t.Context(), rollcall.ConnectTime)
-		rollcall.MarkAbsent(ctx, "mute")
+		ctx := skipmembers.Begin(t.Context(), skipmembers.ConnectTime)
+		skipmembers.MarkAbsent(ctx, "mute")
 		c := s.Count(ctx, Query{Entry: "e"})
 		if took := time.Since(began); took != 2*time.Second || !slices.Contains(c.Silent, "mute (no answer)") {
 			t.Errorf("two questions took %v and named %q, want 2s and mute", took, c.Silent)
@@ -161,7 +161,7 @@ func TestDeadMemberIsAwaitedOnce(t *testing.T) {
 func TestCallLearnsWhoIsDead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, began := newCluster(t)[0], time.Now()
-		ctx := rollcall.Begin(t.Context(), time.Second)
+		ctx := skipmembers.Begin(t.Context(), time.Second)
 		for range 3 {
 			c, want := s.Count(ctx, Query{Entry: "e"}), []string{"mute (no answer)", "old (older version)"}
 			if c.Holders != 7 || !slices.Equal(c.Silent, want) {

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/peers"
@@ -90,7 +90,7 @@ func (s *Service) Assess(ctx context.Context, v *view.View) *adminv1.InUse {
 		return nil
 	}
 
-	ctx = rollcall.Ensure(ctx) // so that both questions together wait only once for a member that is down
+	ctx = skipmembers.Ensure(ctx) // so that both questions together wait only once for a member that is down
 	scopes, _ := scope.From(ctx)
 	present, future := view.New(v.Before), withoutProviderUpdates(v)
 	a := &assessment{

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/owncluster"
 	"countersign.io/countersign/store/pages"
 )
 
@@ -27,7 +27,7 @@ type State interface {
 
 // Checker compares one member's settings with the state.
 type Checker struct {
-	Settings home.Settings
+	Settings owncluster.Settings
 	State    State
 }
 
@@ -82,14 +82,14 @@ func (c Checker) examineFields(x *checks.Report, k *identity.KubeCluster) {
 			k.Audience, audienceSetting, s.Audience))
 		effects = append(effects, "After the update, replace the pods that still get tokens for the old audience")
 	}
-	// Package home applies the value "none" by itself, unless the registration is managed.
-	if s.DefaultID == home.NoDefaultID && k.DefaultID != "" && k.ManagedBy != "" {
+	// Package owncluster applies the value "none" by itself, unless the registration is managed.
+	if s.DefaultID == owncluster.NoDefaultID && k.DefaultID != "" && k.ManagedBy != "" {
 		next.DefaultID = ""
 		differences = append(differences, fmt.Sprintf("The ID of pods without an entry is %q, but %s is %q",
 			k.DefaultID, defaultIDSetting, s.DefaultID))
 		effects = append(effects, "Running pods without an entry lose their SPIFFE IDs, so first create their entries")
 	}
-	idDiffers := s.DefaultID != "" && s.DefaultID != home.NoDefaultID && s.DefaultID != k.DefaultID
+	idDiffers := s.DefaultID != "" && s.DefaultID != owncluster.NoDefaultID && s.DefaultID != k.DefaultID
 	if idDiffers && strings.HasPrefix(k.ManagedBy, resourceOwner) && !resourceAccepts(s.DefaultID) {
 		c.reportRejectedID(x, k)
 	} else if idDiffers && namesCluster(k.DefaultID, k.Name) && !namesCluster(s.DefaultID, k.Name) {
@@ -97,7 +97,7 @@ func (c Checker) examineFields(x *checks.Report, k *identity.KubeCluster) {
 	} else if idDiffers {
 		next.DefaultID = s.DefaultID
 		differences = append(differences, fmt.Sprintf("The ID of pods without an entry is %q, but %s is %q",
-			cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, s.DefaultID))
+			cmp.Or(k.DefaultID, owncluster.NoDefaultID), defaultIDSetting, s.DefaultID))
 		effects = append(effects, "The update changes the SPIFFE IDs of running pods, so first make their peers "+
 			"accept the new IDs. Do not update if the value is left over from another cluster")
 	}
@@ -129,12 +129,12 @@ func (c Checker) examineFields(x *checks.Report, k *identity.KubeCluster) {
 	}
 	// An empty value is no decision, so it does not justify the advice to change the pods' identities.
 	if s.Forms && s.DefaultID == "" && !s.LikeSPIRE && k.DefaultID != identity.DefaultKubeID {
-		how, command := c.setValue("members.defaultID", cmp.Or(k.DefaultID, home.NoDefaultID))
+		how, command := c.setValue("members.defaultID", cmp.Or(k.DefaultID, owncluster.NoDefaultID))
 		x.Put(finding.Finding{
 			Severity: checks.Notice,
 			Subject:  where,
 			Problem: fmt.Sprintf("the ID of pods without an entry is %q, but %s is empty, so a new installation "+
-				"would use %q", cmp.Or(k.DefaultID, home.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
+				"would use %q", cmp.Or(k.DefaultID, owncluster.NoDefaultID), defaultIDSetting, identity.DefaultKubeID),
 			Remedy:  "to keep the pods' IDs, set the value to the current ID" + how,
 			Command: command,
 		})
@@ -143,7 +143,7 @@ func (c Checker) examineFields(x *checks.Report, k *identity.KubeCluster) {
 
 // reportRejectedID advises changing the setting, because no patch can give its value to the KubeCluster resource.
 func (c Checker) reportRejectedID(x *checks.Report, k *identity.KubeCluster) {
-	current := cmp.Or(k.DefaultID, home.NoDefaultID)
+	current := cmp.Or(k.DefaultID, owncluster.NoDefaultID)
 	how, command := c.setValue("members.defaultID", current)
 	x.Put(finding.Finding{
 		Severity: checks.Warning,

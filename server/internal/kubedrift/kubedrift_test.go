@@ -9,23 +9,23 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/owncluster"
 	"countersign.io/countersign/server/rpc"
 )
 
 type world struct {
-	chart      home.Settings
+	chart      owncluster.Settings
 	registered identity.KubeCluster
 	others     []identity.KubeCluster
 }
 
-type homeAPI struct{ home.API }
+type homeAPI struct{ owncluster.API }
 
 func (homeAPI) ConfigMapName() string { return "ca/countersign-bundle" }
 
 func newWorld() *world {
 	return &world{
-		home.Settings{
+		owncluster.Settings{
 			Cluster: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
 			DefaultID: "/{k8s:sa}", Forms: true, API: homeAPI{},
 		},

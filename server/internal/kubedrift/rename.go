@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/home"
+	"countersign.io/countersign/server/owncluster"
 )
 
 // otherName returns the name of another registration for the same API server and the same tokens, or "". If own has no
@@ -69,11 +69,11 @@ func (c Checker) setBack(old string) (how, command string) {
 // would fit both registrations, so all pods and agents would be rejected at once. With another audience, any pod
 // could choose between the IDs of both names, one of which may be that of a lost cluster.
 type Guard struct {
-	Operator home.Operator
+	Operator owncluster.Operator
 	State    State
 }
 
-// AddKubeCluster implements home.Operator.
+// AddKubeCluster implements owncluster.Operator.
 func (g Guard) AddKubeCluster(ctx context.Context, req *adminv1.KubeCluster) (*adminv1.KubeCluster, error) {
 	own := api.KubeClusterFromWire(req)
 	own.Audience = ""

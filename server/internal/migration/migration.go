@@ -23,8 +23,8 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/presence"
 	agentuse "countersign.io/countersign/server/usage"
 )
 
@@ -51,7 +51,7 @@ type Config struct {
 	// Agents returns this cluster's agents that are on record and not banned.
 	Agents func() []identity.Agent
 	// Census asks all members about their connected agents, and about what they signed under an authority.
-	Census func(ctx context.Context, kind identity.AuthorityKind, authority string) census.Result
+	Census func(ctx context.Context, kind identity.AuthorityKind, authority string) presence.Result
 	// ACME returns the accounts whose clients hold valid certificates under an authority, and the members that did not
 	// answer, or have started since the census.
 	ACME func(ctx context.Context, authority string, census time.Time) ([]agentuse.AccountUse, []string)

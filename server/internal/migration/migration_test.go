@@ -20,8 +20,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/internal/testing/spiretest"
-	"countersign.io/countersign/server/census"
 	"countersign.io/countersign/server/checks"
+	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
 	agentuse "countersign.io/countersign/server/usage"
@@ -35,7 +35,7 @@ type world struct {
 	spire  *spiretest.Server
 	agents []identity.Agent
 	// what the members answer about the X.509 authorities
-	answers  census.Result
+	answers  presence.Result
 	accounts []agentuse.AccountUse
 	silent   []string
 }
@@ -52,7 +52,7 @@ func (w *world) newLeader() {
 		Self: w.Self, Store: w.State, CA: w.CA, Record: w.RPC.Record,
 		KnownTime: func(context.Context) (time.Time, error) { return w.Now, nil },
 		Agents:    func() []identity.Agent { return w.agents },
-		Census:    func(context.Context, identity.AuthorityKind, string) census.Result { return w.answers },
+		Census:    func(context.Context, identity.AuthorityKind, string) presence.Result { return w.answers },
 		ACME: func(context.Context, string, time.Time) ([]agentuse.AccountUse, []string) {
 			return w.accounts, w.silent
 		},
@@ -571,8 +571,8 @@ func TestAbortWaitsForOtherClients(t *testing.T) {
 		want string
 		set  func()
 	}{
-		{until, func() { w.answers.Reports = []census.Report{{}, {Until: later}} }},
-		{until, func() { w.answers.Reports = []census.Report{{Since: later.Add(-identity.MaxX509TTL)}} }},
+		{until, func() { w.answers.Reports = []presence.Report{{}, {Until: later}} }},
+		{until, func() { w.answers.Reports = []presence.Report{{Since: later.Add(-identity.MaxX509TTL)}} }},
 		{"account shop", func() { w.accounts = []agentuse.AccountUse{{Account: "shop"}} }},
 		{"member m2", func() { w.answers.Failed = map[string]error{"m2": identity.ErrUnavailable} }},
 		{"member m3", func() { w.silent = []string{"m3"} }},
@@ -580,10 +580,10 @@ func TestAbortWaitsForOtherClients(t *testing.T) {
 		c.set()
 		wantError(t, abort(), identity.ErrPrecondition, c.want)
 		w.trusts(w.spire.Active())
-		w.answers, w.accounts, w.silent = census.Result{}, nil, nil
+		w.answers, w.accounts, w.silent = presence.Result{}, nil, nil
 	}
 	// Neither an expired SVID counts, nor the one that an agent got just before its eviction.
-	w.answers.Reports = []census.Report{{Until: w.Now.Add(-time.Second)}, {Until: w.Now.Add(agentuse.AnswerTime)}}
+	w.answers.Reports = []presence.Report{{Until: w.Now.Add(-time.Second)}, {Until: w.Now.Add(agentuse.AnswerTime)}}
 	w.State.Must(abort())
 	w.trusts()
 }

@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/intention"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/internal/worked"
 )
 
@@ -36,7 +36,7 @@ func (h *harm) isWarning() bool { return h.hasWorked() && !h.change.kind.isDelib
 
 // find returns what is failing in the whole cluster, the warnings first, and says what may be missing.
 func (f *Failing) find(ctx context.Context) (all []*harm, gaps []string) {
-	ctx = rollcall.Ensure(ctx)
+	ctx = skipmembers.Ensure(ctx)
 	e := f.gather(ctx)
 	for _, r := range e.runs {
 		if h := f.judge(r, e); h != nil {

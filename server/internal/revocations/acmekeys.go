@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 )
 
 // Several ACME clients renew with the key that they have, and renewal information makes them renew at once after a
@@ -78,7 +78,7 @@ func (s *Service) keysCoveredBy(ctx context.Context, id string, thefts []*revoca
 	q.Who = acmeAccount
 
 	// A client that hangs up must not leave an empty result behind.
-	keys, ctx := map[string]bool{}, rollcall.Ensure(context.WithoutCancel(ctx))
+	keys, ctx := map[string]bool{}, skipmembers.Ensure(context.WithoutCancel(ctx))
 	s.cfg.Logs.Search(ctx, func(e *audit.Record) {
 		c, _ := certificateOf(e)
 		covers := func(r *revocation.Record) bool {

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/txn"
@@ -32,7 +32,7 @@ const maxBlock = 30 * 24 * time.Hour
 // CreateRevocation revokes SVIDs. It waits for a silent member before it writes only if that may change the outcome.
 func (s *Service) CreateRevocation(ctx context.Context,
 	req *adminv1.CreateRevocationRequest) (*adminv1.Revocation, error) {
-	ctx = rollcall.Begin(ctx, rollcall.SecondTime) // every search is tried briefly first
+	ctx = skipmembers.Begin(ctx, skipmembers.SecondTime) // every search is tried briefly first
 	next, err := s.parse(ctx, req)
 	var gaps []string
 	if err == nil && req.Serial != "" {
@@ -176,7 +176,7 @@ func (s *Service) hasOtherIssuers() bool {
 // stays unknown, it returns the gaps of the search.
 func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bool) (gaps []string, _ error) {
 	// A silent member is awaited only if no other has issued the certificate, and the revocation depends on that.
-	attempts := []context.Context{rollcall.Alone(ctx), rollcall.Begin(ctx, rollcall.BriefTime)}
+	attempts := []context.Context{skipmembers.Alone(ctx), skipmembers.Begin(ctx, skipmembers.BriefTime)}
 	if !force || effects.JudgedAsAWhole(ctx) {
 		attempts = append(attempts, ctx)
 	}

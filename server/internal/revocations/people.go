@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -97,7 +97,7 @@ func (s *Service) findPeople(ctx context.Context, r *revocation.Record, search *
 	for ; ; search.depth++ {
 		switch search.depth {
 		case promptLogs:
-			people, search.gaps = s.cfg.Logs.People(rollcall.Begin(ctx, rollcall.BriefTime))
+			people, search.gaps = s.cfg.Logs.People(skipmembers.Begin(ctx, skipmembers.BriefTime))
 		case allLogs:
 			people, search.gaps = s.cfg.Logs.People(ctx)
 			return people

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
@@ -40,9 +40,9 @@ type Config struct {
 	Logs   *logsearch.Logs
 	// TimeOnRecord is that of clock.Service. By a clock that is behind, a revocation would be over when it is made.
 	TimeOnRecord func(context.Context) time.Time
-	// Enforcers is that of rules.Service.
+	// Enforcers is that of intentions.Service.
 	Enforcers func(ctx context.Context, revision uint64) usage.Enforcers
-	// Sites is sites.Service.Enforcement.
+	// Sites is downstreams.Service.Enforcement.
 	Sites   func(ctx context.Context, index uint64) map[string]*downstreamv1.Enforcement
 	Holders *holders.List
 }
@@ -136,7 +136,7 @@ func listed(ctx context.Context, r *revocation.Record) bool {
 // DeleteRevocation lets the covered SVIDs count again, and ends a block.
 func (s *Service) DeleteRevocation(ctx context.Context,
 	req *adminv1.RevocationRequest) (*adminv1.DeleteRevocationResponse, error) {
-	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
+	ctx = skipmembers.Begin(ctx, skipmembers.ConnectTime)
 	old, err := s.find(ctx, req.Name, false)
 	if err != nil {
 		return nil, err
@@ -166,7 +166,7 @@ func (s *Service) DeleteRevocation(ctx context.Context,
 
 // GetRevocation returns a revocation with its report.
 func (s *Service) GetRevocation(ctx context.Context, req *adminv1.RevocationRequest) (*adminv1.Revocation, error) {
-	ctx = rollcall.Begin(ctx, rollcall.ConnectTime)
+	ctx = skipmembers.Begin(ctx, skipmembers.ConnectTime)
 	r, err := s.find(ctx, req.Name, true)
 	if err != nil {
 		return nil, err

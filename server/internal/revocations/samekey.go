@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/rollcall"
+	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/txn"
@@ -174,7 +174,7 @@ func (s *Service) revokeSiblings(ctx context.Context, r *revocation.Record) (war
 	defer cancel()
 
 	var failure error
-	for _, asking := range []context.Context{rollcall.Begin(ctx, rollcall.BriefTime), ctx} {
+	for _, asking := range []context.Context{skipmembers.Begin(ctx, skipmembers.BriefTime), ctx} {
 		h := s.history(asking, r)
 		found, gaps := s.siblings(asking, r, h)
 		failure = s.revokeEach(ctx, r, found)

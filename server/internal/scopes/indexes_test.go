@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/storetest"
 	"countersign.io/countersign/store/storetest/randomrecords"
-	"countersign.io/countersign/store/stranded"
 )
 
 // scanStranded is inventory.strand without an index.
@@ -30,7 +30,7 @@ func scanStranded(in *inventory, all scope.Set, old, next *identity.Scope) (r ef
 		switch {
 		case !was.Holds(record), is.Manages(record, in.defaults):
 		case !others.Manages(record, in.defaults):
-			r.Stranded = append(r.Stranded, stranded.Note{Record: scope.NameOf(record), Scopes: []string{old.Name}})
+			r.Stranded = append(r.Stranded, orphaned.Note{Record: scope.NameOf(record), Scopes: []string{old.Name}})
 			if managed {
 				lost = append(lost, effects.Describe(record))
 			}

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 )
 
 // A page of scopes is full at either limit.
@@ -37,7 +37,7 @@ type Config struct {
 type State interface {
 	Reader
 	writer
-	Stranded() (map[string]stranded.Note, error)
+	Stranded() (map[string]orphaned.Note, error)
 	Entry(id string) (*identity.Entry, bool)
 	Intention(id string) (*identity.Intention, bool)
 }

@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/manifest"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 )
 
 // This file reports stranded records, which package scope defines.
@@ -107,7 +107,7 @@ func (in *inventory) strand(r *effects.Report, old, next *identity.Scope) {
 		name := scope.NameOf(record)
 		size += noteBytes + len(name) + len(old.Name)
 		if size <= maxStrandedBytes {
-			r.Stranded = append(r.Stranded, stranded.Note{Record: name, Scopes: []string{old.Name}})
+			r.Stranded = append(r.Stranded, orphaned.Note{Record: name, Scopes: []string{old.Name}})
 		}
 	}
 	r.WarnStranded(lost)

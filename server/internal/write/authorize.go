@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -122,7 +122,7 @@ func (p *Path) Visible(ctx context.Context) func(record any) bool {
 		return nil
 	}
 	all := sync.OnceValue(func() scope.Set { return scope.SetOf(p.state.Scopes()) })
-	notes := sync.OnceValue(func() map[string]stranded.Note {
+	notes := sync.OnceValue(func() map[string]orphaned.Note {
 		notes, _ := p.state.Stranded() // without them the team sees less, and check reports the error
 		return notes
 	})

@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -58,7 +58,7 @@ func (b *Batch) Add(ctx context.Context, t *txn.Txn, c *Change, strict, offline 
 	if strict {
 		conditions = append(conditions, c.Report.Basis...)
 	}
-	ctx = stranded.With(ctx, c.Report.Stranded)
+	ctx = orphaned.With(ctx, c.Report.Stranded)
 	steps := len(t.Steps)
 	err = write(txn.Require(txn.With(ctx, t), conditions))
 	for _, r := range restsOn {

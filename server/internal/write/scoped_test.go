@@ -22,8 +22,8 @@ import (
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/storetest"
-	"countersign.io/countersign/store/stranded"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -64,8 +64,8 @@ func (w *teams) Scopes() []identity.Scope             { return []identity.Scope{
 func (w *teams) KubeClusters() []identity.KubeCluster { return w.clusters }
 func (w *teams) Revocations() *revocation.Set         { return w.revocations }
 
-func (w *teams) Stranded() (map[string]stranded.Note, error) {
-	return map[string]stranded.Note{"entry e": {Scopes: w.lostBy}}, w.notesErr
+func (w *teams) Stranded() (map[string]orphaned.Note, error) {
+	return map[string]orphaned.Note{"entry e": {Scopes: w.lostBy}}, w.notesErr
 }
 
 func (w *teams) RoleFor(string, any) (identity.AdminRole, string) { return "", "" }

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/view"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/store/stranded"
+	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -98,7 +98,7 @@ type Config struct {
 type State interface {
 	view.State
 	Revocations() *revocation.Set
-	Stranded() (map[string]stranded.Note, error)
+	Stranded() (map[string]orphaned.Note, error)
 	transactions
 }
 

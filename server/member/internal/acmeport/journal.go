@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 )
 
-// JournalFile is the path of a member's accounts.Journal.
+// JournalFile is the path of a member's acmeaccounts.Journal.
 type JournalFile string
 
 // maxJournal exceeds the longest journal before its compaction.
