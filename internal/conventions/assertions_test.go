@@ -20,8 +20,7 @@ var assertedInterfaces = map[string][]string{
 
 // enforces reports whether a package is part of the member, the agent's APIs or the proxy.
 func enforces(pkg string) bool {
-	return slices.ContainsFunc([]string{"server/", "member/", "server/authn/", "workloadapi/", "proxy/"},
-		func(dir string) bool { return strings.HasPrefix(pkg+"/", dir) })
+	return within(pkg, "server server/member server/authn workloadapi mesh/proxy")
 }
 
 // interfaceNames returns the module's interfaces, as package.Name.

@@ -46,7 +46,7 @@ func numberedLevels(f *ast.File) (found []ast.Node) {
 // So are the integration tests, which state the levels of earlier releases.
 func TestHouseLevelsAreInTheTable(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || under(s.pkg, "store/featurelevel", "store", "integration") {
+		if s.test || within(s.pkg, "store/featurelevel store integration") {
 			continue
 		}
 		for _, n := range numberedLevels(s.file) {

@@ -8,21 +8,20 @@ import (
 	"testing"
 )
 
-// within reports whether a package lies under one of the directories in a list, which spaces separate. A leading "="
-// leaves out a directory's subdirectories.
+// within reports whether a package lies under one of the directories in a list, which spaces separate. A directory does
+// not include the parts below it, which have rules of their own. A leading "=" leaves out all subdirectories.
 func within(pkg, list string) bool {
-	names := strings.Fields(list)
-	return under(pkg, names...) || slices.Contains(names, "="+pkg)
+	return slices.ContainsFunc(strings.Fields(list), func(name string) bool {
+		inOwnPart := len(areaOf(pkg)) > len(name)
+		return name == "="+pkg || (under(pkg, name) && !inOwnPart)
+	})
 }
 
-func isOurs(pkg string) bool {
-	_, listed := directories[areaOf(pkg)]
-	return listed
-}
+func isOurs(pkg string) bool { return areaOf(pkg) != "" }
 
 func isTestCode(pkg string) bool {
 	namedSo := isOurs(pkg) && strings.Contains(pkg+"/", "test/") && !strings.HasSuffix(pkg, "attest")
-	return namedSo || within(pkg, "integration internal/testing server/backup/bucket/standin")
+	return namedSo || under(pkg, "integration", "internal/testing", "server/backup/bucket/standin")
 }
 
 // anyOf forbids every import of the packages in a list.

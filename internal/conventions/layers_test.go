@@ -16,24 +16,40 @@ type rule struct {
 
 var rules = []rule{
 	{
+		name:    "directories are ordered",
+		reason:  "a feature can then be read in its own directory, with only those below it",
+		forbids: func(from, to string) bool { return isOurs(to) && depthOf(to) < depthOf(from) },
+		planted: []string{"secrets/secretcopy mesh", "api/errcode attestor", "identity/epoch internal/durable"},
+	},
+	{
+		name:   "plumbing knows no feature",
+		reason: "code that knows a feature belongs in that feature's directory",
+		forbids: func(from, to string) bool { // package identity has the kinds of errors
+			return under(from, "internal") && isOurs(to) && !under(to, "internal") && to != "identity"
+		},
+		planted: []string{"internal/parse/input identity/revocation", "internal/keys/vault api"},
+	},
+	{
 		name:    "imports go down",
 		reason:  "a layer can then be understood and tested without those above it",
 		forbids: func(from, to string) bool { return layerOf(to) > layerOf(from) },
 		planted: []string{
-			"internal/parse/input api", "internal/telemetry/metrics secret", "internal/authn store",
-			"server/issuance member", "member cmd/internal/cli",
+			"internal/parse/input api", "internal/telemetry/metrics secrets/secret", "server/authn store",
+			"server/issuance server/member", "server/member cmd/internal/cli", "mesh/inject mesh/proxy",
 		},
 	},
 	{
 		name:   "services do not import each other",
 		reason: "a service that could reach into another one would bypass its authorization and its audit records",
 		forbids: func(from, to string) bool {
-			embedsProxy := within(from, "sdk workloadapi/envoy") && within(to, "proxy")
-			hooksServer := from == "internal/simulated" && within(to, "server")
+			embedsProxy := within(from, "sdk workloadapi/envoy") && within(to, "mesh/proxy")
+			hooksServer := from == "server/member/simulated" && within(to, "server")
 			bothServices := layerOf(from) == services && layerOf(to) == services
 			return bothServices && areaOf(from) != areaOf(to) && !embedsProxy && !hooksServer
 		},
-		planted: []string{"server/operator store", "vaultapi server/secrets", "console server", "workloadapi agent"},
+		planted: []string{
+			"server/operator store", "server/vaultapi server/secrets", "cmd/console server", "workloadapi agent",
+		},
 	},
 	{
 		name:    "the groups of server are ordered",
@@ -49,45 +65,50 @@ var rules = []rule{
 		reason:  "what decides, signs, stores or encrypts must not depend on how a request arrived",
 		forbids: leavesCore,
 		planted: []string{
-			"identity internal/text/prose", "raft identity", "raft secret", "store api", "ca attestor",
-			"intention internal/network/resolve", "internal/keys/vault federation",
+			"identity internal/text/prose", "raft identity", "raft secrets/secret", "store api", "ca attestor",
+			"mesh/intention internal/network/resolve", "mesh/intention mesh", "internal/keys/vault ca/federation",
 		},
 	},
 	{
 		name:   "keys stay with their owners",
 		reason: "few packages can then sign, decrypt or log in to a database, and the store sees only ciphertext",
 		forbids: onlyFor(map[string]string{
-			"seal":                                  "backup member",
-			"ca":                                    "server member",
-			"ca/kmskey ca/upstream":                 "member",
-			"internal/keys/hsm internal/keys/vault": "seal ca/kmskey ca/upstream member",
-			"internal/keys/tpm":                     "member cmd/internal/node cmd/internal/run/agent",
+			"store/seal":                            "server/backup server/member",
+			"ca":                                    "server server/member",
+			"ca/kmskey ca/upstream":                 "server/member",
+			"internal/keys/hsm internal/keys/vault": "store/seal ca/kmskey ca/upstream server/member",
+			"attestor/tpm":                          "server/member =cmd/internal/node cmd/internal/run/agent",
 
-			"internal/secrets/dblogin": "server member internal/simulated =cmd/internal/admin",
-			"secret": "server store member vaultapi workloadapi/secrets cmd " +
-				"internal/authn internal/checks internal/manifest internal/secrets",
+			"secrets/dblogin": "server server/member server/member/simulated =cmd/internal/admin",
+			"secrets/secret secrets/transit": "server server/member server/vaultapi server/authn server/manifest " +
+				"store secrets workloadapi/secrets cmd " + checkParts,
 		}),
 		planted: []string{
-			"store seal", "server/secrets seal", "controller ca", "server/authority ca/kmskey", "ca internal/keys/hsm",
-			"attestor internal/keys/tpm", "vaultapi internal/secrets/dblogin", "audit secret",
+			"store store/seal", "server/secrets store/seal", "controller ca", "ca/federation ca",
+			"server/authority ca/kmskey", "ca internal/keys/hsm", "attestor attestor/tpm",
+			"server/vaultapi secrets/dblogin", "audit secrets/secret",
 		},
 	},
 	{
 		name:   "a member's state is reached through its API",
 		reason: "any other way to read or change the state would be neither authorized nor recorded",
 		forbids: onlyFor(map[string]string{
-			"store":               "member",
-			"server":              "member =internal/simulated",
-			"=internal/simulated": "member",
-			"raft":                "store member =cmd/internal/admin", // some commands work on a stopped member's files
-			"backup":              "member =cmd/internal/admin",
-			"audit":               "server member internal/text/auditwords =cmd/internal/admin",
-			"member": "=cmd/internal/admin cmd/internal/run/dev cmd/internal/run/controller " +
-				"=cmd/internal/admin/setup", // init wraps the backup key under the seal key
+			"store":                   "server/member",
+			"server":                  "server/member server/member/simulated",
+			"server/internal":         "server",
+			"server/member/simulated": "server/member",
+			"audit":                   "server server/member cmd/internal/auditwords =cmd/internal/admin",
+
+			// Some commands work on a stopped member's files, and init wraps the backup key under the seal key.
+			"raft":          "store server/member =cmd/internal/admin",
+			"server/backup": "server/member =cmd/internal/admin",
+			"server/member": "=cmd/internal/admin =cmd/internal/admin/setup cmd/internal/run/dev " +
+				"cmd/internal/run/controller",
 		}),
 		planted: []string{
-			"cmd/internal/admin store", "cmd/internal/run/kms server/transit", "cmd/internal/cli internal/simulated",
-			"server/operator raft", "console backup", "controller audit", "cmd/internal/admin/client member",
+			"cmd/internal/admin store", "cmd/internal/run/kms server/transit", "server/member server/internal/write",
+			"cmd/internal/cli server/member/simulated", "server/operator raft", "cmd/console server/backup",
+			"controller audit", "cmd/internal/admin/client server/member",
 		},
 	},
 	{
@@ -95,10 +116,10 @@ var rules = []rule{
 		reason:  "other code takes plain values, and builds without Kubernetes' client libraries",
 		inTests: true,
 		forbids: onlyFor(map[string]string{
-			"config":     "cmd member integration internal/checks internal/importer",
-			"controller": "member cmd/internal/run/controller",
+			"config":     "cmd server/member integration config/importer " + checkParts,
+			"controller": "server/member cmd/internal/run/controller",
 
-			"github.com/spf13/cobra github.com/spf13/pflag": "=cmd/internal/admin cmd/internal/node " +
+			"github.com/spf13/cobra github.com/spf13/pflag": "=cmd/internal/admin =cmd/internal/node " +
 				"cmd/internal/cli cmd/internal/clitest",
 		}),
 		planted: []string{
@@ -110,13 +131,13 @@ var rules = []rule{
 		reason:  "net/http/pprof answers anybody on the default mux, so use internal/telemetry/diagnostics",
 		inTests: true,
 		forbids: anyOf("net/http/pprof"),
-		planted: []string{"member net/http/pprof"},
+		planted: []string{"server/member net/http/pprof"},
 	},
 	{
 		name:     "the agent links nothing of a member",
 		reason:   "it runs on every node, and cannot do or keep in memory what it does not link",
 		linkedBy: []string{"cmd/countersign-agent"},
-		forbids:  anyOf(ofMembers),
+		forbids:  func(_, to string) bool { return isOfMembers(to) },
 		planted:  []string{"agent/internal/link attestor/kube", "internal/task ca", "cmd/internal/cli raft/disk"},
 	},
 	{
@@ -129,39 +150,48 @@ var rules = []rule{
 	{
 		name:     "the SDK and the proxy link only the data plane",
 		reason:   "they become part of other people's programs, and read untrusted traffic",
-		linkedBy: []string{"sdk", "proxy"},
-		forbids:  anyOf(ofMembers + " agent workloadapi attestor config secret mesh/capture mesh/inject"),
-		planted:  []string{"proxy/feed attestor", "api federation"},
+		linkedBy: []string{"sdk", "mesh/proxy"},
+		forbids: func(_, to string) bool {
+			return isOfMembers(to) ||
+				under(to, "agent", "workloadapi", "attestor", "config", "secrets", "mesh/capture", "mesh/inject")
+		},
+		planted: []string{"mesh/proxy/feed attestor", "api ca/federation"},
 	},
 	{
 		name:     "programs link no test code",
 		reason:   "fakes skip the checks that they stand in for",
 		linkedBy: []string{"cmd/countersign", "cmd/countersign-agent"},
 		forbids:  func(_, to string) bool { return isTestCode(to) },
-		planted:  []string{"member internal/testing/simnet", "cmd/internal/node integration", "store store/storetest"},
+		planted: []string{
+			"server/member internal/testing/simnet", "cmd/internal/node integration", "store store/storetest",
+		},
 	},
 }
 
-const ofMembers = "member server store raft ca seal audit backup federation controller console vaultapi deploy " +
-	"attestor/kube internal/keys/vault internal/keys/hsm internal/secrets/dblogin internal/checks/kubesettings"
+// isOfMembers reports whether only a member or an admin needs a package.
+func isOfMembers(pkg string) bool {
+	return under(pkg, "server", "store", "raft", "ca", "audit", "controller", "cmd/console", "deploy", "attestor/kube",
+		"internal/keys/vault", "internal/keys/hsm", "secrets/dblogin")
+}
 
-const core = "identity intention secret =ca seal audit backup store raft internal/secrets/dblogin " +
-	"internal/keys internal/state internal/authn/origin =internal/revocation"
+const core = "identity mesh/intention secrets/secret secrets/transit secrets/dblogin raft internal/keys attestor/tpm " +
+	"=ca ca/kmskey ca/nameconstraint store store/seal store/seal/lostkey audit audit/anchor server/backup " +
+	identityParts + " " + storeHelpers
 
 func leavesCore(from, to string) bool {
-	if !within(from, core) || !isOurs(to) || areaOf(from) == areaOf(to) {
+	if !within(from, core) || !isOurs(to) {
 		return false
 	}
-	basic := layerOf(to) == foundation && !within(to, "internal/network")
+	plain := layerOf(to) == foundation && under(to, "internal") && !within(to, "internal/network")
 	switch {
 	case from == "identity":
 		return true
 	case within(from, "raft"): // its commands are opaque
-		return !basic || to == "identity"
-	case from == "internal/keys/tpm": // it is a kind of node attestation
-		return !basic && !within(to, "api attestor")
+		return !plain && !within(to, "raft")
+	case from == "attestor/tpm": // it is a kind of node attestation
+		return !plain && !within(to, "=identity =api api/node =attestor attestor/node internal/keys")
 	}
-	return !basic && !within(to, core)
+	return !plain && !within(to, core)
 }
 
 // The groups of the packages under server/, from the bottom.
@@ -177,14 +207,16 @@ const (
 func serverGroup(pkg string) int {
 	name := strings.TrimPrefix(strings.TrimPrefix(pkg, "server/"), "internal/")
 	switch {
-	case within(name, "rpc mtls peers rollcall crosscert"):
+	case strings.Contains(name, "/internal/"): // a service's own package
+		return serverServices
+	case within(name, "rpc mtls peers skipmembers crosscert"):
 		return serverCalls
-	case within(name, "access clock usage holders copies worked refused checkup checks logsearch nodenames nodecerts"),
+	case within(name, "access clock usage holders copies worked refused checks logsearch nodenames nodecerts"),
 		within(name, "dependencies distinct rootban entrydigest defaultid"):
 		return serverSupport
-	case within(name, "view effects write gather census losses joined"):
+	case within(name, "view effects write gather presence dataloss joined"):
 		return serverChanges
-	case within(name, "secrets databases transit accounts apply insight inuse kubedrift"):
+	case within(name, "secrets databases transit acmeaccounts apply insight inuse kubedrift"):
 		return serverCompound
 	case name == "server":
 		return serverWiring

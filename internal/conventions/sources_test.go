@@ -121,4 +121,4 @@ func under(pkg string, folders ...string) bool {
 	return slices.ContainsFunc(folders, func(folder string) bool { return strings.HasPrefix(pkg+"/", folder+"/") })
 }
 
-func inServer(pkg string) bool { return strings.HasPrefix(pkg+"/", "server/") }
+func inServer(pkg string) bool { return areaOf(pkg) == "server" }

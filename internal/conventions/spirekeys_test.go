@@ -12,7 +12,8 @@ import (
 var seeSPIREKeys = []string{
 	"identity/migration.go", "store/bundle.go", "store/migration.go", "api/convert.go",
 	"api/distrust/distrust.go", "server/federations/admin.go",
-	"server/member/listen.go", "server/member/federation.go", "server/member/acme.go", "server/member/control/control.go",
+	"server/member/listen.go", "server/member/federation.go", "server/member/acme.go",
+	"server/member/control/control.go",
 	"agent/internal/trust/bundles.go", "agent/internal/state/formats.go",
 	"cmd/internal/admin/bundle.go", "cmd/internal/admin/mint.go",
 }

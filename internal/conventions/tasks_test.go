@@ -14,7 +14,7 @@ import (
 // runsOnMembers reports whether a member may run the package's tasks. Elsewhere, ReportedBy describes a note at /ready.
 func runsOnMembers(pkg string) bool {
 	area, _, _ := strings.Cut(pkg, "/")
-	ofNodes := []string{"agent", "cmd", "mesh", "proxy", "sdk", "workloadapi"}
+	ofNodes := []string{"agent", "cmd", "mesh", "sdk", "workloadapi"}
 	return pkg == "mesh/webhook" || (pkg != "internal/task" && !slices.Contains(ofNodes, area))
 }
 
