@@ -5,7 +5,7 @@ package mesh
 // EgressLabel is the label of a namespace. It has an effect only in strict mode.
 const EgressLabel = "countersign.io/egress"
 
-// IsPermissiveEgress reports whether this value of Label lifts the restriction. A mistyped value fails closed.
+// IsPermissiveEgress reports whether this value of the label lifts the restriction. A mistyped value fails closed.
 func IsPermissiveEgress(label string) bool { return label == Permissive }
 
 // NamespaceMode is what a namespace's labels mean for its proxies.

@@ -27,5 +27,6 @@ func KeyExchanges(value string) ([]tls.CurveID, error) {
 	case "false":
 		return []tls.CurveID{tls.X25519, tls.CurveP256, tls.CurveP384, tls.CurveP521}, nil
 	}
-	return nil, fmt.Errorf("the environment variable %s is %.40q, but must be \"true\" or \"false\"", PostQuantumVariable, value)
+	return nil, fmt.Errorf("the environment variable %s is %.40q, but must be \"true\" or \"false\"",
+		PostQuantumVariable, value)
 }

@@ -660,7 +660,9 @@ func TestFederationFromAnotherMember(t *testing.T) {
 	}
 	// A follower's status names a partner that fails again and again.
 	f.mu.Lock()
-	f.status["partner.org"] = identity.FederationStatus{Failures: federations.ToleratedFailures, LastError: "it is away"}
+	f.status["partner.org"] = identity.FederationStatus{
+		Failures: federations.ToleratedFailures, LastError: "it is away",
+	}
 	f.mu.Unlock()
 	st, err := follows.admin(t).Status(ctx, &adminv1.Empty{})
 	if err != nil || !strings.Contains(strings.Join(st.Degraded, "\n"), "countersign federation show partner.org") {

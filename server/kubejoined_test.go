@@ -79,7 +79,8 @@ func TestMembersAdoptTheJoinedClusterThatTheyRunIn(t *testing.T) {
 	keys := idptest.New(t).JWKS()
 	kubeconfig := westKubeconfig(t, keys)
 	const ownKeys = "https://kubernetes.default.svc/openid/v1/jwks"
-	w := restoredWorld(t, func(h *owncluster.Settings) { h.Cluster, h.Kubeconfig = "west", kubeconfig }, joinedWest(keys),
+	w := restoredWorld(t, func(h *owncluster.Settings) { h.Cluster, h.Kubeconfig = "west", kubeconfig },
+		joinedWest(keys),
 		identity.KubeCluster{
 			Name: "main", Issuer: "https://west.test", Audience: "of-west", Kubeconfig: kubeconfig, JWKSURL: ownKeys,
 		})

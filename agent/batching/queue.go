@@ -1,5 +1,5 @@
-// Package batching groups an agent's requests. A member spends several times as much on a request that comes alone as on
-// one in a batch.
+// Package batching groups an agent's requests. A member spends several times as much on a request that comes alone as
+// on one in a batch.
 package batching
 
 import (

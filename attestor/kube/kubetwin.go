@@ -25,8 +25,8 @@ type TwinError struct {
 	Survivor string
 }
 
-// TwinError must stay short, because members cut the problems that they report to each other at 256 bytes. Its advice is
-// conditional, because a hostile cluster can cause this fault by publishing another cluster's keys.
+// TwinError must stay short, because members cut the problems that they report to each other at 256 bytes. Its advice
+// is conditional, because a hostile cluster can cause this fault by publishing another cluster's keys.
 func (e *TwinError) Error() string {
 	fault := fmt.Sprintf("Kubernetes cluster %q has the same signing key. ", e.Other)
 	if e.Survivor == "" {

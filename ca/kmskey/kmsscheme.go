@@ -1,7 +1,7 @@
 package kmskey
 
-// This file lists the URI schemes of an authority's external key. Package kmskey opens such a key, which
-// "config check" must not do.
+// This file lists the URI schemes of an authority's external key.
+// "config check" reads only the scheme, because it must not open the key.
 
 import (
 	"fmt"
@@ -23,5 +23,6 @@ func SchemeOf(uri string) (string, error) {
 	case SchemePKCS11, SchemeAWS, SchemeGoogle, SchemeAzure:
 		return scheme, nil
 	}
-	return "", fmt.Errorf("unknown key URI scheme %q. Use %s, %s, %s or %s", scheme, SchemePKCS11, SchemeAWS, SchemeGoogle, SchemeAzure)
+	return "", fmt.Errorf("unknown key URI scheme %q. Use %s, %s, %s or %s",
+		scheme, SchemePKCS11, SchemeAWS, SchemeGoogle, SchemeAzure)
 }

@@ -55,7 +55,8 @@ func (in *injection) readAnnotations() *mesh.Pod {
 	return settings
 }
 
-// postQuantum returns the pod's mesh.PostQuantumAnnotation, or else that of its namespace. It is empty if neither has one.
+// postQuantum returns the pod's mesh.PostQuantumAnnotation, or else that of its namespace. It is empty if neither has
+// one.
 func (in *injection) postQuantum(s Settings, ns *Namespace) string {
 	value := in.Metadata.Annotations[mesh.PostQuantumAnnotation]
 	if value != "" {

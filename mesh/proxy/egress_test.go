@@ -82,7 +82,9 @@ func TestWhichCallsKeepTheirAddress(t *testing.T) {
 }
 
 func TestServerNamesAreLearned(t *testing.T) {
-	for name, mode := range map[string]mesh.NamespaceMode{"permissive mode": {}, "permissive egress": permissiveEgress} {
+	for name, mode := range map[string]mesh.NamespaceMode{
+		"permissive mode": {}, "permissive egress": permissiveEgress,
+	} {
 		t.Run(name, func(t *testing.T) {
 			w := newHostWorld(t, "", Limits{DialTimeout: time.Hour}) // A wait for the name would never end.
 			w.SetMode(mode)

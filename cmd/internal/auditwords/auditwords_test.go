@@ -97,8 +97,7 @@ func rowsOf(service protoreflect.ServiceDescriptor) (rows []rpc.Row) {
 func TestEveryActionIsKnown(t *testing.T) {
 	known := newCatalogue()
 	named, n := regexp.MustCompile(`\bAction(?: +=|:) +"([a-z_.0-9]+)"`), 0
-	for _, pattern := range []string{"audit/*", "member/*", "member/*/*", "member/*/*/*", "server/*", "server/*/*",
-		"server/*/*/*"} {
+	for _, pattern := range []string{"audit/*", "server/*", "server/*/*", "server/*/*/*", "server/*/*/*/*"} {
 		files, _ := filepath.Glob("../../../" + pattern + ".go")
 		for _, file := range files {
 			raw, err := os.ReadFile(file)

@@ -1,7 +1,7 @@
-// Package acmeaccounts is the cluster's side of ACME. This file gives the port (server/member/internal/acmeport) the accounts and
-// the issuing path, clients.go changes their clients, revoke.go revokes for them, admin.go serves the admin calls,
-// members.go reaches the other members, and holdings.go tells which certificates are in use. It knows nothing of the
-// protocol.
+// Package acmeaccounts is the cluster's side of ACME. This file gives the port (server/member/internal/acmeport) the
+// accounts and the issuing path, clients.go changes their clients, revoke.go revokes for them, admin.go serves the
+// admin calls, members.go reaches the other members, and holdings.go tells which certificates are in use. It knows
+// nothing of the protocol.
 package acmeaccounts
 
 import (

@@ -1,6 +1,6 @@
-// Package downstreams passes revocations from a cluster to its downstream clusters, the sites. serve.go is the upstream's
-// end, follow.go the site's, and report.go asks the sites who enforces a revocation. Only those counts travel upwards,
-// so a site has no say in what the upstream refuses.
+// Package downstreams passes revocations from a cluster to its downstream clusters, the sites. serve.go is the
+// upstream's end, follow.go the site's, and report.go asks the sites who enforces a revocation. Only those counts
+// travel upwards, so a site has no say in what the upstream refuses.
 package downstreams
 
 import (

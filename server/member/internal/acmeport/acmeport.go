@@ -50,7 +50,8 @@ type Config struct {
 	Log      *slog.Logger
 }
 
-// Accounts are the replicated accounts. Package server/internal/acmeaccounts documents this and the next two interfaces.
+// Accounts are the replicated accounts. Package server/internal/acmeaccounts documents this and the next two
+// interfaces.
 type Accounts interface {
 	AccountOf(ctx context.Context, name, client string) (*identity.ACMEAccount, error)
 	KeyOwner(thumbprint string) (*identity.ACMEAccount, *identity.ACMEClient)

@@ -102,6 +102,7 @@ func noteOfOtherAddresses(callers []string) string {
 }
 
 func noteOfEgressLabel(value string) string {
-	return "the label " + mesh.EgressLabel + " has the value " + value + ", so strict mode restricts egress. Only the " +
+	return "the label " + mesh.EgressLabel + " has the value " + value +
+		", so strict mode restricts egress. Only the " +
 		"value permissive has an effect"
 }

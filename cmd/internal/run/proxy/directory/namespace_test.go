@@ -48,7 +48,9 @@ func TestNamespaceIsFollowedAfterALapse(t *testing.T) {
 				d := New(func() spiffeid.TrustDomain { return spiffeid.RequireTrustDomainFromString("example.org") })
 				agent := &fakeAgent{responses: make(chan *meshv1.ResolveResponse)}
 				var modes []bool
-				go d.FollowNamespace(t.Context(), "bakery", func(m mesh.NamespaceMode) { modes = append(modes, m.Strict) })
+				go d.FollowNamespace(t.Context(), "bakery", func(m mesh.NamespaceMode) {
+					modes = append(modes, m.Strict)
+				})
 				go func() { _ = d.cache.Follow(t.Context(), agent) }()
 				synctest.Wait()
 				label := func(strict bool, ranges ...string) {
