@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"syscall"
 	"time"
@@ -36,8 +37,9 @@ const TapMAC = "52:54:00:00:00:02"
 
 // Machine is a virtual machine with a disk of its own.
 type Machine struct {
-	conf Config
-	qemu *exec.Cmd // nil while the power is off
+	conf  Config
+	qemu  *exec.Cmd     // nil while the power is off
+	ended chan struct{} // closed when qemu has ended
 }
 
 // Start creates a machine, and waits until it has booted. The machine ends with CutPower, or with this process.
@@ -79,10 +81,20 @@ func (m *Machine) PowerOn(ctx context.Context) error {
 	}
 	qemu.Stderr = os.Stderr
 	qemu.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := qemu.Start(); err != nil {
+
+	// The kernel sends that signal when the thread that started QEMU ends, and code that enters a namespace ends its
+	// thread. So QEMU gets a thread of its own.
+	started, ended := make(chan error), make(chan struct{})
+	go func() {
+		runtime.LockOSThread()
+		defer close(ended)
+		started <- qemu.Start()
+		_ = qemu.Wait() // it is always killed
+	}()
+	if err := <-started; err != nil {
 		return fmt.Errorf("starting the virtual machine: %w", err)
 	}
-	m.qemu = qemu
+	m.qemu, m.ended = qemu, ended
 	return m.awaitBoot(ctx, "")
 }
 
@@ -92,7 +104,7 @@ func (m *Machine) CutPower() {
 		return
 	}
 	_ = m.qemu.Process.Kill() // it may have ended already
-	_ = m.qemu.Wait()
+	<-m.ended
 	m.qemu = nil
 }
 
