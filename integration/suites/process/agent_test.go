@@ -141,11 +141,11 @@ func TestAgentListIsTheClusters(t *testing.T) {
 	holder := w.ConnectedTo()
 	id := strings.TrimSpace(w.MustAdmin("agent", "list", "-o", "name"))
 	_, short, _ := strings.Cut(id, "/countersign/agent/")
-	says := func(m *cluster.Member, want string) {
+	says := func(m *cluster.Member, listed, shown string) {
 		t.Helper()
-		for _, args := range [][]string{{"list"}, {"show", short}} {
-			w.Eventually(fmt.Sprintf("agent %v on %s says %s", args, m.Name, want), func() error {
-				out, err := m.Admin(w.Ctx, harness.Bin, slices.Concat([]string{"agent", "-o", "wide"}, args)...)
+		for line, want := range map[string]string{"agent list -o wide": listed, "agent show " + short: shown} {
+			w.Eventually(fmt.Sprintf("%s on %s says %s", line, m.Name, want), func() error {
+				out, err := m.Admin(w.Ctx, harness.Bin, strings.Fields(line)...)
 				if err == nil && !regexp.MustCompile(want).MatchString(out) {
 					err = errors.New(out)
 				}
@@ -154,15 +154,15 @@ func TestAgentListIsTheClusters(t *testing.T) {
 		}
 	}
 	for _, m := range w.Members {
-		says(m, ` connected +\d+ +\d+ +`+holder.Name)
+		says(m, ` connected +\d+ +\d+ +`+holder.Name, `State: +connected\nMembers: +`+holder.Name)
 	}
 	if _, err := holder.Admin(w.Ctx, harness.Bin, "agent", "evict", id[:len(id)-1]); err == nil {
 		t.Error("a beginning evicts an agent")
 	}
 	a.Stop()
-	says(w.Members[0], " away since ")
+	says(w.Members[0], " away since ", `(?s)State: +away\n.*Disconnected: `)
 	w.Members[2].Kill()
-	says(w.Members[0], " unknown ")
+	says(w.Members[0], " unknown ", `State: +unknown\n`)
 }
 
 func TestBanNamesAnUnreachableMember(t *testing.T) {
