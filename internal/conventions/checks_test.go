@@ -8,10 +8,14 @@ import (
 	"testing"
 )
 
+func usesChecks(s source) bool {
+	return s.pkg == "server/checks" || slices.Contains(imports(s), "server/checks")
+}
+
 // The type checks.Runnable lets its author forget AtEveryMember, which would hide the other members' findings.
 func TestHouseChecksStateWhatTheyExamine(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || !slices.Contains(imports(s), "server/checks") {
+		if s.test || !usesChecks(s) {
 			continue
 		}
 		if all, stated := len(fieldValues(s.file, "Run")), len(fieldValues(s.file, "AtEveryMember")); all != stated {
@@ -24,7 +28,7 @@ func TestHouseChecksStateWhatTheyExamine(t *testing.T) {
 // The released methods Report.Add and Report.Command build a finding in steps, and leave it without a subject.
 func TestHouseFindingsAreBuiltWhole(t *testing.T) {
 	for _, s := range sources(t) {
-		if s.test || !slices.Contains(imports(s), "server/checks") {
+		if s.test || !usesChecks(s) {
 			continue
 		}
 		ast.Inspect(s.file, func(n ast.Node) bool {
