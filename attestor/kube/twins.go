@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 )
 
-// This file deals with two registrations that lead to one cluster. Package kube says how that comes about.
+// This file deals with two registrations that lead to one cluster. twinerror.go says how that comes about.
 
 // move is the state of members whose settings say that they run in a joined cluster, while the registration of their
 // former cluster still has their kubeconfig.
@@ -153,7 +153,7 @@ func (v *Verifier) ruleOutClones(ctx context.Context, c *cluster, t *token) {
 
 // CheckNotMoved checks that what the members find with a cluster's kubeconfig, such as a request for a certificate or a
 // secret, belongs to the cluster of that name. After a restore into a joined cluster, it does not. Verify makes the
-// same check for tokens. The error wraps identity.ErrUnavailable, and also kube.ErrMoved if the check found a move.
+// same check for tokens. The error wraps identity.ErrUnavailable, and also ErrMoved if the check found a move.
 func (v *Verifier) CheckNotMoved(ctx context.Context, name string) error {
 	all := v.clusters.Load().all
 	i := slices.IndexFunc(all, func(c *cluster) bool { return c.Name == name })
@@ -216,7 +216,7 @@ func (c *cluster) membersToken() *token {
 	return client.ownJWT()
 }
 
-// findTwin returns a fault that wraps a *kube.TwinError if c seems to be registered under another name too. rejects
+// findTwin returns a fault that wraps a *TwinError if c seems to be registered under another name too. rejects
 // says that c accepts no token for that reason.
 func (v *Verifier) findTwin(set *clusterSet, c *cluster) (rejects bool, fault error) {
 	for _, other := range set.all {

@@ -56,7 +56,7 @@ type Check struct {
 // New declares a check. Users pass the name to --ignore, so it must not change.
 func New(name string, parts ...Part) Check { return Check{name, parts} }
 
-// Adopt converts a check that the owner of a server has declared as a checks.Runnable.
+// Adopt converts a check that the owner of a server has declared as a Runnable.
 func Adopt(c Runnable) Check {
 	if c.AtEveryMember {
 		return New(c.Name, OfMember(c.Run))
