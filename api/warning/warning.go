@@ -116,13 +116,12 @@ func Names() []Name {
 		BlockedID, Misspelled, OwnRoleLost, RoleRaised, KubernetesKey, DatabaseDefiner, VaultLoginsExpire,
 		DefaultIdentity, DefaultIDLost, IDChanged, SelectorsWidened, EveryProcess, AnyCluster, HoldersUnmatched,
 		GivesAuthority, ChosenNames, LastSecurityEntry, ReservedID, NeverMatches, MatchesNobody, BadPlaceholder,
-		TooManyIdentities, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides, DeniesEverybody,
-		DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, ForeignID, BanSpreads, BanLifted,
-		CannotRejoin, RevocationLifted,
-		APIServerAudience,
+		TooManyIdentities, LifetimeShortened, AllowWidened, DenyLifted, AllowOverridden, PartlyDenied, DenyOverrides,
+		DeniesEverybody, DeniesNothing, DeniesAllPorts, LiteralMatch, GuardAdded, GuardRemoved, ForeignID, BanSpreads,
+		BanLifted, CannotRejoin, RevocationLifted, APIServerAudience,
 		Unreachable, SameIssuer, KeysDropped, AnyTenant, LoginSettings, CredentialsEnd, NameInUse, LooseEntries,
 		NoLogin, NamesRefused, NamesACMEPort, ScopeOverlaps, ScopeNoWorkloads, ScopeAllWorkloads, ScopeDefaults,
 		ScopeRolesEnd, ScopeStrands, MassDelete, NothingToDelete, ControllerRecords, BundleKept, PruneCrossesScopes,
-		NotTried, NestedSecret, LifetimeShortened,
+		NotTried, NestedSecret,
 	}
 }
