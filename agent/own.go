@@ -103,12 +103,14 @@ func (a *Agent) attestAt(ctx context.Context, addr string, c Credential, key tru
 	// are tried one by one, so a dead host must not delay the others for long. gRPC's own limit is not used
 	// for that, because it would also count the time in which this process is behind.
 	defer time.AfterFunc(timeout, func() {
-		if batching.CatchUp(ctx); !connected.Load() {
+		batching.CatchUp(ctx)
+		if !connected.Load() {
 			cancel()
 		}
 	}).Stop()
 	defer time.AfterFunc(min(timeout, 2*link.AttemptTimeout), func() {
-		if batching.CatchUp(ctx); !reached.Load() {
+		batching.CatchUp(ctx)
+		if !reached.Load() {
 			cancel()
 		}
 	}).Stop()

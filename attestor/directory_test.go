@@ -31,7 +31,7 @@ func TestNamesFromADirectory(t *testing.T) {
 		t.Helper()
 		w, err := a.Attest(t.Context(), p)
 		if err != nil {
-			t.Fatalf("%s: %v", what, err)
+			t.Fatalf("%s: Attest = %v, want no error", what, err)
 		}
 		got := slices.DeleteFunc(w.Evidence.Selectors, func(s identity.Selector) bool {
 			return s.Name() != "unix:user" && s.Name() != "unix:group"

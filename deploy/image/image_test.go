@@ -264,7 +264,7 @@ func TestArchivesLoadAsDockerImages(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := validate.Image(loaded); err != nil {
-			t.Errorf("%s: %v", product, err)
+			t.Errorf("validating the image %s: %v", product, err)
 		}
 	}
 }

@@ -15,7 +15,8 @@ func TestOwnBundleTooLargeForPartners(t *testing.T) {
 	for i := range identity.MaxFederatedJWT + 1 {
 		b.JWT[fmt.Sprint(i)] = nil
 		var x checks.Report
-		if examineOwnBundle(&x, b); (len(x.Findings) == 1) != (i == identity.MaxFederatedJWT) {
+		examineOwnBundle(&x, b)
+		if (len(x.Findings) == 1) != (i == identity.MaxFederatedJWT) {
 			t.Errorf("with %d keys: %v", len(b.JWT), x.Findings)
 		}
 	}

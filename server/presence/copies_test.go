@@ -34,7 +34,7 @@ func TestClonesCountSeparately(t *testing.T) {
 		}
 		census.combine()
 		if p := census.Parties["a"]; p.Sequence != c.sequence || p.SVIDs != c.svids {
-			t.Errorf("%s: %+v", name, p)
+			t.Errorf("%s: party = %+v, want sequence %v and %v SVIDs", name, p, c.sequence, c.svids)
 		}
 		var x checks.Report
 		examineCopies(&x, Result{}, census) // seen only once

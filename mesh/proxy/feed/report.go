@@ -82,7 +82,8 @@ func (r *Reporter) Run(ctx context.Context) {
 		case <-ctx.Done():
 		}
 	}
-	if r.takeBatch(); r.sequence == 0 {
+	r.takeBatch()
+	if r.sequence == 0 {
 		return
 	}
 	r.newReport().Last = true

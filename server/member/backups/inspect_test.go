@@ -45,8 +45,9 @@ func TestMayReplace(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if err := CheckReplace(t.Context(), folder(""), path, backup.Header{}); (c.says == "") != (err == nil) ||
-			err != nil && (!strings.Contains(err.Error(), c.says) || !errors.Is(err, identity.ErrPrecondition)) {
+		err := CheckReplace(t.Context(), folder(""), path, backup.Header{})
+		refusedAsWanted := errors.Is(err, identity.ErrPrecondition) && strings.Contains(err.Error(), c.says)
+		if (c.says == "") != (err == nil) || (err != nil && !refusedAsWanted) {
 			t.Errorf("%s: %v, want %q", name, err, c.says)
 		}
 		if err := CheckReplace(t.Context(), folder(""), path, backup.Header{Confirmed: true}); err != nil {

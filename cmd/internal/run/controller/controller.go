@@ -143,7 +143,8 @@ func checkRegistered(ctx context.Context, c adminv1.AdminClient, name string,
 			return fmt.Errorf("listing the Kubernetes clusters: %w", api.FromStatus(err))
 		}
 		for _, k := range res.KubeClusters {
-			if names = append(names, k.Name); k.Name == name {
+			names = append(names, k.Name)
+			if k.Name == name {
 				if err := check(ctx, *withReportedIssuer(api.KubeClusterFromWire(k), res.Statuses)); err != nil {
 					return fmt.Errorf("--cluster %s: %w", name, err)
 				}
