@@ -178,7 +178,7 @@ func (c *conn) destinationFailed(to destination, err error) {
 // explainEnd logs why reading from the destination has ended. In TLS 1.3 a client finishes its handshake before the
 // server looks at it, so a refusal shows only here.
 func (c *conn) explainEnd(to destination, heard bool, err error) {
-	if err == nil || err == io.EOF || errors.Is(err, net.ErrClosed) {
+	if err == nil || errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
 		return
 	}
 	explain := fmt.Sprintf("See the log of the destination's proxy, or run: `countersign intention explain --from %s "+

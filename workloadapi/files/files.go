@@ -79,9 +79,8 @@ func publish(root *os.Root, files []File) error {
 	if err := updateInPlace(root, before, files); err != nil {
 		return err
 	}
-	at := before
 	if !isCurrent(root, before, files) {
-		at = generation + rand.Text()[:12]
+		at := generation + rand.Text()[:12]
 		if err = writeGeneration(root, at, before, files); err == nil {
 			err = relink(root, DataLink, at)
 		}

@@ -120,7 +120,7 @@ func TestLinksThatRootFollows(t *testing.T) {
 			if made, _ := os.ReadDir(dir + "/b/c"); (len(made) > 0) != (c.want == nil) {
 				t.Errorf("%s, %s: the target has %v", c.what, name, made)
 			}
-			if err := removeFrom(web, "key"); errors.Is(err, ErrLink) != (c.want == ErrLink) {
+			if err := removeFrom(web, "key"); errors.Is(err, ErrLink) != errors.Is(c.want, ErrLink) {
 				t.Errorf("%s, %s: removing: %v", c.what, name, err)
 			}
 		}

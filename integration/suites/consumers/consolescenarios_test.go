@@ -131,9 +131,9 @@ func TestConsoleWithASecretThatLastsAWeek(t *testing.T) {
 	})
 	w.putReadableSecret("shop/key", w.IDOf("web"), "--ttl", "168h")
 
-	goToDay := func(day time.Duration) func() string {
+	goToDay := func(day int) func() string {
 		return func() string {
-			harness.WriteFile(t, clock, []byte((day * 24 * time.Hour).String()))
+			harness.WriteFile(t, clock, []byte((time.Duration(day) * 24 * time.Hour).String()))
 			return ""
 		}
 	}
