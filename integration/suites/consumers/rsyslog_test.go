@@ -201,7 +201,8 @@ func TestRsyslog(t *testing.T) {
 
 	l, stop := r.log("", true, r.certificate(rsyslogCA(t)))
 	waitFor(t, "the member says that it is refused", func() bool {
-		return l.Ready() != nil && strings.Contains(l.Ready().Error(), "certificate")
+		err := l.Ready()
+		return err != nil && strings.Contains(err.Error(), "certificate")
 	})
 	for range 3 {
 		if err := l.Record(t.Context(), event); err == nil {

@@ -283,7 +283,8 @@ func TestSidecarHearsADeletionInAnOutage(t *testing.T) {
 			})
 
 			report := w.MustAdmin("revocation", "create", "--id", "spiffe://"+harness.TrustDomain+"/web")
-			if !strings.Contains(strings.Join(strings.Fields(report), " "), "sidecars soon lose their connections") {
+			const inBothReleases = "outage of the Kubernetes API server, sidecars"
+			if !strings.Contains(strings.Join(strings.Fields(report), " "), inBothReleases) {
 				t.Errorf("the report does not say that sidecars stop hearing of revocations:\n%s", report)
 			}
 		})
