@@ -58,7 +58,9 @@ keep_reading() {
 
 # named lists the files that agent.yaml names, those that the agent keeps beside its key, and their folders.
 named() {
-  paths agent.yaml | while read -r path; do printf '%s\n' "$path" "$path.lock" "$path.compromised" "$path.address" "${path%/*}"; done
+  paths agent.yaml | while read -r path; do
+    printf '%s\n' "$path" "$path.lock" "$path.compromised" "$path.address" "$path.private" "${path%/*}"
+  done
 }
 # agent_files lists those that the member's user owns, and that no unit takes care of.
 agent_files() {
