@@ -60,7 +60,7 @@ installed, the command never falls back to "countersign dev", so it fails while 
 			a.target.MemberFile = cmp.Or(file, config.DefaultServerFile)
 
 			r := &check.Report{Examined: []string{}, Findings: []check.Finding{}}
-			r.ExamineMachine(cmd.Context(), file != "")
+			r.ExamineMachine(cmd.Context(), file != "", a.target.ExpectsMember())
 			var asked error
 			// An agent's machine has the package's server.yaml too, but that names no member whose files matter.
 			if !r.ExaminedMachine || file != "" || a.target.ExpectsMember() {

@@ -29,24 +29,28 @@ const (
 // repeats what the agent's health endpoint and systemd say, and connects to sockets that every workload may use.
 //
 // With asNotices, the findings do not change the verdict. A member's hourly check must not fail because of a workload
-// that shares its machine.
-func (r *Report) ExamineMachine(ctx context.Context, asNotices bool) {
+// that shares its machine. withCluster says that the caller examines a cluster too.
+func (r *Report) ExamineMachine(ctx context.Context, asNotices, withCluster bool) {
 	if !setup.AgentConfigured(setup.AgentFile) {
 		return
 	}
-	m := machine{report: r, asNotices: asNotices, file: setup.AgentFile, endpoint: os.Getenv(endpointVariable)}
+	m := machine{
+		report: r, asNotices: asNotices, withCluster: withCluster,
+		file: setup.AgentFile, endpoint: os.Getenv(endpointVariable),
+	}
 	m.units, m.unitsErr = service.States(ctx, agentUnit, "countersign-proxy@*", "countersign-files@*")
 	m.examine(ctx)
 }
 
 // machine is one examination of a machine with an agent.
 type machine struct {
-	report    *Report
-	asNotices bool
-	file      string // the agent's configuration
-	endpoint  string // the value of endpointVariable
-	units     []service.State
-	unitsErr  error // why systemd did not list the units
+	report      *Report
+	asNotices   bool
+	withCluster bool
+	file        string // the agent's configuration
+	endpoint    string // the value of endpointVariable
+	units       []service.State
+	unitsErr    error // why systemd did not list the units
 }
 
 func (m *machine) add(severity, check, where, what, todo string) {
@@ -125,6 +129,10 @@ func (m *machine) examineWithoutSettings(err error) {
 	severity, unexamined := Warning, "the agent and its sockets were"
 	if hasService {
 		severity, unexamined = Notice, "the agent's sockets were"
+	}
+	// An admin who is not root checks a cluster from such a machine, and has still had an answer about that cluster.
+	if m.withCluster {
+		severity = Notice
 	}
 	m.add(severity, "machine-agent", m.file, "your user may not read this file, so "+unexamined+" not examined",
 		"run this command with sudo")

@@ -219,6 +219,11 @@ func TestMachineSaysWhatItCouldNotExamine(t *testing.T) {
 	m.expect("warning machine-agent: the agent and its sockets were not examined")
 
 	m = newTestMachine(t)
+	m.withCluster = true
+	m.examineWithoutSettings(fs.ErrPermission)
+	m.expect("notice machine-agent: the agent and its sockets were not examined")
+
+	m = newTestMachine(t)
 	m.enable(agentUnit, "active", "success", "not ready: banned")
 	m.examineWithoutSettings(fs.ErrPermission)
 	m.expect("error machine-agent: banned", "notice machine-agent: the agent's sockets were not examined")
