@@ -93,8 +93,9 @@ func TestAgentIsStartingWhileItCannotIdentifyAProgram(t *testing.T) {
 		err      error
 		starting bool
 	}{
-		"no member answers":  {err: identity.ErrUnavailable, starting: true},
-		"the answer is slow": {delay: 3 * startingTime, err: identity.ErrDenied, starting: true},
+		"no member answers": {err: identity.ErrUnavailable, starting: true},
+		// The answer must not arrive at the same instant as the timer fires, because either could come first.
+		"the answer is slow": {delay: 3*startingTime + startingTime/2, err: identity.ErrDenied, starting: true},
 		"a member denies it": {err: identity.ErrDenied},
 	} {
 		synctest.Test(t, func(t *testing.T) {
