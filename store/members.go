@@ -48,7 +48,7 @@ func (w *Writer) RemoveMember(ctx context.Context, id string, now time.Time) err
 	return w.do(ctx, removeMember, now, keyData{id})
 }
 
-// AdmitMember registers a newly admitted member with its lasting key, replacing any member of that name, whose audit
+// AdmitMember registers a newly admitted member with its persistent key, replacing any member of that name, whose audit
 // log then ends at now.
 func (w *Writer) AdmitMember(ctx context.Context, m identity.Member, now time.Time) error {
 	if err := w.checkMember(&m); err != nil {

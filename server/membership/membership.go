@@ -99,7 +99,7 @@ type Ledger interface {
 	MarkUnknown(now time.Time) error
 }
 
-// Home is the members' own kube cluster. *owncluster.Service implements it.
+// Home is the members' own Kubernetes cluster. *owncluster.Service implements it.
 type Home interface {
 	Forms() bool
 	// VerifyPod must accept only the token of the existing member pod with that name.

@@ -1,5 +1,5 @@
-// Package owncluster looks after the kube cluster that the members run in. The leader registers it and publishes the
-// bundle there, and members verify the tokens of pods that ask to join.
+// Package owncluster looks after the Kubernetes cluster that the members run in. The leader registers it and publishes
+// the bundle there, and members verify the tokens of pods that ask to join.
 package owncluster
 
 import (

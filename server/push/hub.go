@@ -58,7 +58,7 @@ type hub struct {
 	endedReports   map[string]endedReports
 	sweepReportsAt int
 
-	sidecars map[string]int // how many sessions are of pods without an agent, by kube cluster
+	sidecars map[string]int // how many sessions are of pods without an agent, by Kubernetes cluster
 	line     line
 	tainted  []string // every tainted X.509 authority that followTaints has seen
 	flood    flood
