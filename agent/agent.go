@@ -75,6 +75,10 @@ type Config struct {
 	// reads the pod's service account token, and is called for each connection. It requires TrustDomain and excludes
 	// StateDir.
 	Pod func() ([]byte, error)
+	// Instance tells a sidecar from others with the same identity, and must stay the same when it restarts.
+	Instance string
+	// OutlivesWorkload says that Run's context ends only after the workload has exited, as under "exec --direct".
+	OutlivesWorkload bool
 	// Pin is sha256:HEX of the root's SubjectPublicKeyInfo. Pin and Bundle verify a member at first contact.
 	Pin    string
 	Bundle *identity.Bundle
@@ -149,6 +153,8 @@ type Agent struct {
 
 	nodeFaults      atomic.Pointer[[]string]           // see ReportNodeFaults
 	heldSecrets     atomic.Pointer[nodev1.HeldSecrets] // see ReportHeldSecrets
+	hasHeldSecrets  atomic.Bool                        // some report has listed one
+	leaving         atomic.Bool                        // see reportWorkloadExit
 	reportChanged   retry.Signal                       // something that an Ack reports for the check has changed
 	missingHeaderAt atomic.Pointer[time.Time]          // see ReportMissingHeader; nil: never
 
@@ -252,8 +258,9 @@ func (a *Agent) wire() {
 	toMembers := link.Config{
 		Servers: cfg.Servers, Version: cfg.Version, KubeNode: cfg.KubeNode, Log: a.log, Tracer: cfg.Tracer,
 		Dial: cfg.Dial, Anchors: a.sessionAnchors, Own: a.own.Load, UntilFirstLoss: a.cache.UntilFirstLoss,
-		Compromised: &a.compromised, Hostname: cfg.Hostname, RevocationDigests: a.relay.RevocationDigests,
-		DescribeHistory: a.describeHistory, KernelLacks: cfg.KernelLacks, Clock: &a.clock,
+		Compromised: &a.compromised, Hostname: cfg.Hostname, Instance: cfg.Instance,
+		RevocationDigests: a.relay.RevocationDigests,
+		DescribeHistory:   a.describeHistory, KernelLacks: cfg.KernelLacks, Clock: &a.clock,
 		HasCertificate: a.certificateProver() != nil,
 	}
 	if cfg.Pod != nil {
@@ -341,9 +348,13 @@ func (a *Agent) Run(ctx context.Context) error {
 		defer unlink()
 		<-ctx.Done()
 		a.relay.Stop() // it hands its last counts to the member
+		a.reportWorkloadExit(linked)
 		return nil
 	})
-	g.Go(func() error { return a.runLink(linked) })
+	g.Go(func() error {
+		defer unlink()
+		return a.runLink(linked)
+	})
 	g.Go(func() error { return a.cache.Run(ctx, a.renewals.expect, a.renew) })
 	g.Go(func() error { return a.runClock(ctx) })
 	g.Go(func() error { return a.runIssuer(ctx, a.callers) })

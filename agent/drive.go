@@ -48,7 +48,7 @@ func (a *Agent) runLink(ctx context.Context) error {
 			up := time.Now()
 			var addr string
 			addr, err = a.serve(ctx, s)
-			if ctx.Err() != nil {
+			if ctx.Err() != nil || a.leaving.Load() {
 				return nil
 			}
 			if dismissed = a.cfg.Pod != nil && errors.Is(err, identity.ErrDenied); dismissed {

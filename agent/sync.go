@@ -133,6 +133,11 @@ func (a *Agent) send(s *syncStream) error {
 		case <-a.reportChanged:
 			s.repeatAck()
 		}
+		if a.leaving.Load() {
+			s.sendLastReport()
+			return nil
+		}
+
 		for {
 			w := a.cache.TakeWatch(watchChunk)
 			if w == nil {

@@ -224,6 +224,9 @@ func (s *Server) watchReady(ctx context.Context) error {
 			s.secrets.EndAll(err, false)
 		}
 		s.directory.SetReady(err == nil)
+		if err == nil {
+			s.firstReady.CompareAndSwap(nil, new(s.cfg.Now()))
+		}
 		was = err
 		select {
 		case <-ctx.Done():

@@ -92,6 +92,7 @@ type Server struct {
 	secrets    *secrets.Service
 	copies     *copies.Service
 	holdings   *secretholders.Service
+	firstReady atomic.Pointer[time.Time] // see watchReady
 	gather     *gather.Service
 	inUse      *inuse.Service
 	refused    *refused.Tracker

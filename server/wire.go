@@ -225,7 +225,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	s.copies = copies.New(demand(m, copies.Config{Self: c.Self, State: c.State, Cluster: cluster}))
 	s.holdings = secretholders.New(demand(m, secretholders.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Reports: s.push.HeldSecrets,
-		CurrentMember: admitted.CurrentMember,
+		CurrentMember: admitted.CurrentMember, FirstReady: s.firstReady.Load,
 	}))
 	s.secrets = secrets.New(demand(m, secrets.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: admitted,

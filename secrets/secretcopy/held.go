@@ -1,5 +1,10 @@
 package secretcopy
 
+import "time"
+
+// ReconnectTime is how long an agent or a sidecar may need to report to a member that has become available.
+const ReconnectTime = 30 * time.Second
+
 // These limits apply to an agent's report of the versions that its workloads hold.
 const (
 	// MaxHeldBytes bounds the sum of HeldBytes. It keeps a report below gRPC's limit of 4 MiB, and holds about 16,000

@@ -1,6 +1,7 @@
 package push
 
 import (
+	"cmp"
 	"maps"
 	"time"
 
@@ -13,17 +14,11 @@ import (
 // Each agent reports which versions of secrets its workloads hold. The member keeps the last report after the stream
 // has ended, because the workloads outlive their agent and keep what they have. None of this is written anywhere.
 
-const (
-	// maxPodHeldBytes bounds the report of a pod without an agent, of which a member serves many more.
-	maxPodHeldBytes = 64 << 10
-	// podReportTime is how long the report of such a pod outlasts its stream. That is enough to find another member.
-	// A pod that has not come back by then was most likely deleted, and its programs with it.
-	podReportTime = time.Minute
-)
+// maxPodHeldBytes bounds the report of a sidecar, of which a member serves many more than agents.
+const maxPodHeldBytes = 64 << 10
 
-// endedReports is what an agent reported on its past streams.
+// endedReports is what an agent or a sidecar reported on its past streams.
 type endedReports struct {
-	isPod bool
 	// A report of an agent that had just started does not replace the one before it, because it may lack programs.
 	settled, starting endedReport
 }
@@ -59,42 +54,64 @@ func (h *hub) setHeldSecrets(s *Session, report *nodev1.HeldSecrets) {
 	s.heldSecrets = kept
 }
 
+func (r *endedReports) add(last endedReport) {
+	if last.secrets.Starting {
+		r.starting = last
+	} else {
+		*r = endedReports{settled: last}
+	}
+}
+
+func (r *endedReports) appendTo(all []*memberv1.AgentHoldings, reporter string) []*memberv1.AgentHoldings {
+	for _, x := range []endedReport{r.settled, r.starting} {
+		if x.secrets != nil {
+			ended := api.TimeToWire(x.at)
+			all = append(all, &memberv1.AgentHoldings{Agent: reporter, Secrets: x.secrets, EndedAt: ended})
+		}
+	}
+	return all
+}
+
 // rememberHeldSecrets keeps the report of a session that ends. It needs h.mu.
 func (h *hub) rememberHeldSecrets(s *Session) {
 	if s.heldSecrets == nil {
 		return
 	}
-
-	r, last := h.endedReports[s.agentID], endedReport{s.heldSecrets, h.now()}
-	if s.heldSecrets.Starting {
-		r.starting = last
-	} else {
-		r = endedReports{settled: last}
+	last := endedReport{s.heldSecrets, h.now()}
+	if s.proven != nil {
+		h.rememberSidecar(s, last)
+		return
 	}
-	r.isPod = s.proven != nil
-	h.endedReports[s.agentID] = r
 
+	r := h.endedReports[s.agentID]
+	r.add(last)
+	h.endedReports[s.agentID] = r
 	if len(h.endedReports) > h.sweepReportsAt {
 		h.sweepReports()
 	}
 }
 
-// sweepReports forgets the reports of agents that are no longer on record, and of pods that are gone. It needs h.mu.
+// sweepReports forgets the reports of agents that are no longer on record. It needs h.mu.
 func (h *hub) sweepReports() {
-	since := h.now().Add(-podReportTime)
-	maps.DeleteFunc(h.endedReports, func(id string, r endedReports) bool {
-		if r.isPod {
-			return r.settled.at.Before(since) && r.starting.at.Before(since)
-		}
-		return !h.hasAgent(id)
-	})
+	maps.DeleteFunc(h.endedReports, func(id string, _ endedReports) bool { return !h.hasAgent(id) })
 	h.sweepReportsAt = 2*len(h.endedReports) + 1000
 }
 
-// HeldSecrets returns what each open stream has reported about a secret, and what the agents had reported when their
-// last streams ended.
-func (s *Service) HeldSecrets(name string) []*memberv1.AgentHoldings {
-	all := s.hub.reports()
+// HeldSecrets returns what each open stream has reported about a secret, and what the agents and sidecars had reported
+// when their last streams ended. It leaves out the sidecars that disconnected before since. For lack of room, it may
+// also lack those that disconnected up to forgottenUntil.
+func (s *Service) HeldSecrets(name string, since time.Time) (all []*memberv1.AgentHoldings, forgottenUntil time.Time) {
+	h := s.hub
+	h.mu.Lock()
+	h.sweepReports()
+	all = h.openReports()
+	for id, r := range h.endedReports {
+		all = r.appendTo(all, id)
+	}
+	all = h.appendSidecarReports(all, since)
+	forgottenUntil = h.sidecarReports.forgottenUntil
+	h.mu.Unlock()
+
 	for _, r := range all {
 		whole := r.Secrets
 		r.Secrets = &nodev1.HeldSecrets{Starting: whole.Starting, Truncated: whole.Truncated}
@@ -104,33 +121,26 @@ func (s *Service) HeldSecrets(name string) []*memberv1.AgentHoldings {
 			}
 		}
 	}
-	return all
+	return all, forgottenUntil
 }
 
 // SecretsHeldNow returns what the connected agents report that their workloads hold. The caller must not modify it.
 func (s *Service) SecretsHeldNow() (held []*nodev1.HeldSecret) {
-	for _, r := range s.hub.reports() {
-		if r.EndedAt == nil {
-			held = append(held, r.Secrets.Held...)
-		}
+	s.hub.mu.Lock()
+	open := s.hub.openReports()
+	s.hub.mu.Unlock()
+
+	for _, r := range open {
+		held = append(held, r.Secrets.Held...)
 	}
 	return held
 }
 
-func (h *hub) reports() (all []*memberv1.AgentHoldings) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.sweepReports()
+// openReports needs h.mu.
+func (h *hub) openReports() (all []*memberv1.AgentHoldings) {
 	for s := range h.sessions {
 		if s.heldSecrets != nil {
-			all = append(all, &memberv1.AgentHoldings{Agent: s.agentID, Secrets: s.heldSecrets})
-		}
-	}
-	for id, r := range h.endedReports {
-		for _, x := range []endedReport{r.settled, r.starting} {
-			if x.secrets != nil {
-				all = append(all, &memberv1.AgentHoldings{Agent: id, Secrets: x.secrets, EndedAt: api.TimeToWire(x.at)})
-			}
+			all = append(all, &memberv1.AgentHoldings{Agent: cmp.Or(s.sidecarName, s.agentID), Secrets: s.heldSecrets})
 		}
 	}
 	return all

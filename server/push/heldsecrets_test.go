@@ -9,7 +9,6 @@ import (
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secretcopy"
 )
 
@@ -21,7 +20,8 @@ func (p *peer) hold(report *nodev1.HeldSecrets) {
 func (r *rig) wantHeld(when string, want ...string) {
 	r.t.Helper()
 	var got []string
-	for _, x := range r.HeldSecrets("key") {
+	reports, _ := r.HeldSecrets("key", time.Time{})
+	for _, x := range reports {
 		text := "open"
 		if x.EndedAt != nil {
 			text = "ended"
@@ -66,21 +66,6 @@ func TestHeldSecretsOutlastTheStream(t *testing.T) {
 	})
 }
 
-func TestHeldSecretsOfAPodEndSoon(t *testing.T) {
-	withRig(t, func(_ *testing.T, r *rig) {
-		s := newSession("pod", "test")
-		s.proven = []identity.Selector{"k8s:cluster:main"}
-		_, err := r.addSession(s)
-		r.member.State.Must(err)
-		r.setHeldSecrets(s, &nodev1.HeldSecrets{Held: []*nodev1.HeldSecret{{Name: "key", VersionId: "one"}}})
-		r.RemoveSession(s)
-		r.wantHeld("while the pod looks for another member", "ended one")
-
-		time.Sleep(podReportTime + time.Second)
-		r.wantHeld("once the pod is taken for deleted")
-	})
-}
-
 func TestHeldSecretsAreBounded(t *testing.T) {
 	withRig(t, func(t *testing.T, r *rig) {
 		report := &nodev1.HeldSecrets{}
@@ -89,7 +74,8 @@ func TestHeldSecretsAreBounded(t *testing.T) {
 			report.Held = append(report.Held, &nodev1.HeldSecret{Name: "key", SpiffeId: huge})
 		}
 		r.connect(r.member.Node("n1").ID).hold(report)
-		if got := r.HeldSecrets("key")[0].Secrets; !got.Truncated || len(got.Held) != 2 {
+		reports, _ := r.HeldSecrets("key", time.Time{})
+		if got := reports[0].Secrets; !got.Truncated || len(got.Held) != 2 {
 			t.Errorf("the member keeps %d items, truncated: %t, want 2 and true", len(got.Held), got.Truncated)
 		}
 	})

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
+	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
@@ -31,6 +32,8 @@ type hub struct {
 	entry func(id string) (*identity.Entry, bool)
 	// hasAgent reports whether an agent is on record.
 	hasAgent func(id string) bool
+	// presence is that of Pods.
+	presence func(cluster, podUID string) kube.Presence
 	// generations holds what kubeClusters returned last, and is guarded by mu.
 	kubeClusters func() []identity.KubeCluster
 	generations  map[string]uint64
@@ -57,6 +60,7 @@ type hub struct {
 	// see heldsecrets.go
 	endedReports   map[string]endedReports
 	sweepReportsAt int
+	sidecarReports sidecarReports
 
 	sidecars map[string]int // how many sessions are of pods without an agent, by Kubernetes cluster
 	line     line
@@ -127,6 +131,7 @@ func newHub(matching func([]identity.Selector) ([]*identity.Entry, bool), now fu
 		holders: map[string]watchSet{}, expiries: map[string]*expiry{},
 		federating: map[string]map[*Session]struct{}{}, seen: map[string]departure{},
 		displaced: map[string][]displaced{}, sidecars: map[string]int{}, endedReports: map[string]endedReports{},
+		sidecarReports: sidecarReports{byName: map[string]*pastSidecar{}},
 	}
 }
 

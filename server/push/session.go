@@ -36,10 +36,11 @@ type Session struct {
 	caller           rpc.Caller // zero for a pod
 	provider         string     // the identity provider of its token; empty for an agent or a pod
 	// proven holds the pod's selectors on a Follow stream; nil on an agent's stream.
-	proven  []identity.Selector
-	watches map[uint64]*watch // guarded by hub.mu
-	weight  int               // of watches; guarded by hub.mu
-	holding int               // how many of watches have an identity; guarded by hub.mu
+	proven      []identity.Selector
+	sidecarName string            // on a Follow stream: see sidecarName
+	watches     map[uint64]*watch // guarded by hub.mu
+	weight      int               // of watches; guarded by hub.mu
+	holding     int               // how many of watches have an identity; guarded by hub.mu
 	// heldSecrets is the last report, or nil. It is guarded by hub.mu, and replaced but never modified.
 	heldSecrets *nodev1.HeldSecrets
 	place       place

@@ -50,8 +50,9 @@ type Config struct {
 	// ScanLog is that of intentions.Service.
 	ScanLog func(context.Context, intentions.Scan) (gaps []string, more *memberv1.LogPosition)
 	// AddHolders is that of secretholders.Service. Only ListSecretUses needs it.
-	AddHolders func(ctx context.Context, name string, lostReads bool, to *adminv1.ListSecretUsesResponse) error
-	Reserved   Reserved
+	AddHolders func(ctx context.Context, name string, since time.Time, lostReads bool,
+		to *adminv1.ListSecretUsesResponse) error
+	Reserved Reserved
 	// MaxTTL is the longest lifetime of a new version. If it is zero, a version need not expire.
 	MaxTTL time.Duration
 }

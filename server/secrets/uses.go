@@ -146,8 +146,9 @@ func (s *Service) ListSecretUses(ctx context.Context,
 		}
 	}
 
-	lost := s.cfg.Logs.Missing(s.cfg.Now().Add(-req.Since.AsDuration()))
-	if err := s.cfg.AddHolders(ctx, req.Name, len(lost) > 0, resp); err != nil {
+	since := s.cfg.Now().Add(-req.Since.AsDuration())
+	lost := s.cfg.Logs.Missing(since)
+	if err := s.cfg.AddHolders(ctx, req.Name, since, len(lost) > 0, resp); err != nil {
 		return nil, err
 	}
 	return resp, nil

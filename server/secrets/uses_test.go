@@ -30,8 +30,10 @@ func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
 	}
 	s := New(Config{
 		Self: m.Self, Cluster: m.Cluster.View(),
-		AddHolders: func(context.Context, string, bool, *adminv1.ListSecretUsesResponse) error { return nil },
-		Logs:       &logsearch.Logs{KnownGaps: func(time.Time) []string { return []string{"member m0: removed"} }},
+		AddHolders: func(context.Context, string, time.Time, bool, *adminv1.ListSecretUsesResponse) error {
+			return nil
+		},
+		Logs: &logsearch.Logs{KnownGaps: func(time.Time) []string { return []string{"member m0: removed"} }},
 		ScanLog: func(_ context.Context, q intentions.Scan) ([]string, *memberv1.LogPosition) { // one record a turn
 			i := q.After.GetSequence()
 			if int(i) == len(log) {

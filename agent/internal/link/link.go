@@ -6,6 +6,7 @@
 package link
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -63,6 +64,7 @@ type Config struct {
 	Servers           []string // the configured members, host:port
 	Version, KubeNode string   // sent to members, informational
 	Hostname          string   // likewise
+	Instance          string   // see nodev1.Hello; empty: a random one
 	KernelLacks       uint32   // likewise
 	HasCertificate    bool     // likewise
 	Log               *slog.Logger
@@ -128,7 +130,7 @@ func New(cfg Config) *Link {
 		KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interval: 2 * time.Second, Count: 3},
 	}
 	l := &Link{
-		cfg: cfg, dialer: resolve.Dialer{Connect: tcp.DialContext}, instance: rand.Text(),
+		cfg: cfg, dialer: resolve.Dialer{Connect: tcp.DialContext}, instance: cmp.Or(cfg.Instance, rand.Text()),
 		slot: time.Now().Add(-batching.Spread(time.Hour)), kubeRound: semaphore.NewWeighted(1),
 	}
 	if cfg.Dial != nil { // it gets the addresses as they are, and resolves them itself

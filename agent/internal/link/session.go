@@ -57,7 +57,7 @@ type Session struct {
 func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 	l := s.link
 	hello := capability.OfAgent(&nodev1.Hello{
-		Version: l.cfg.Version, KubeNode: l.cfg.KubeNode, Hostname: l.cfg.Hostname,
+		Version: l.cfg.Version, KubeNode: l.cfg.KubeNode, Hostname: l.cfg.Hostname, Instance: l.instance,
 	})
 	hello.Revision, hello.BundleSequence = l.known()
 	if l.cfg.RevocationDigests != nil {
@@ -71,7 +71,7 @@ func (s *Session) hello(ctx context.Context) (*nodev1.SyncResponse, error) {
 		}
 		hello.Token, open = token, nodev1.NewNodeClient(s.Conn).Follow
 	} else {
-		hello.CompromisedKeys, hello.Instance = l.cfg.Compromised.Hashes(), l.instance
+		hello.CompromisedKeys = l.cfg.Compromised.Hashes()
 		hello.KernelLacks, hello.HasCertificate = l.cfg.KernelLacks, new(l.cfg.HasCertificate)
 		if l.cfg.DescribeHistory != nil {
 			l.cfg.DescribeHistory(hello)

@@ -148,6 +148,7 @@ func (x *SeenReadsResponse) GetReports() []string {
 type ListAgentHoldingsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Since         *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=since,proto3" json:"since,omitempty"` // a sidecar that disconnected before this time is left out
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -189,10 +190,18 @@ func (x *ListAgentHoldingsRequest) GetName() string {
 	return ""
 }
 
+func (x *ListAgentHoldingsRequest) GetSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
 type ListAgentHoldingsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Also of agents that do not hold the secret, because their reports supersede what other members remember.
 	Reports       []*AgentHoldings `protobuf:"bytes,1,rep,name=reports,proto3" json:"reports,omitempty"`
+	Silent        []string         `protobuf:"bytes,2,rep,name=silent,proto3" json:"silent,omitempty"` // why this member may lack reports, in sentences
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -234,7 +243,14 @@ func (x *ListAgentHoldingsResponse) GetReports() []*AgentHoldings {
 	return nil
 }
 
-// AgentHoldings is the last report on one stream of an agent, or of a pod without one.
+func (x *ListAgentHoldingsResponse) GetSilent() []string {
+	if x != nil {
+		return x.Silent
+	}
+	return nil
+}
+
+// AgentHoldings is the last report on one stream of an agent or a sidecar.
 type AgentHoldings struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Agent         string                 `protobuf:"bytes,1,opt,name=agent,proto3" json:"agent,omitempty"`
@@ -411,11 +427,13 @@ const file_api_member_v1_secret_proto_rawDesc = "" +
 	"\x04uses\x18\x01 \x03(\v2\x1f.countersign.admin.v1.SecretUseR\x04uses\x12\x12\n" +
 	"\x04gaps\x18\x02 \x03(\tR\x04gaps\x126\n" +
 	"\x04more\x18\x03 \x01(\v2\".countersign.member.v1.LogPositionR\x04more\x12\x18\n" +
-	"\areports\x18\x04 \x03(\tR\areports\".\n" +
+	"\areports\x18\x04 \x03(\tR\areports\"`\n" +
 	"\x18ListAgentHoldingsRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"[\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
+	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"s\n" +
 	"\x19ListAgentHoldingsResponse\x12>\n" +
-	"\areports\x18\x01 \x03(\v2$.countersign.member.v1.AgentHoldingsR\areports\"\x98\x01\n" +
+	"\areports\x18\x01 \x03(\v2$.countersign.member.v1.AgentHoldingsR\areports\x12\x16\n" +
+	"\x06silent\x18\x02 \x03(\tR\x06silent\"\x98\x01\n" +
 	"\rAgentHoldings\x12\x14\n" +
 	"\x05agent\x18\x01 \x01(\tR\x05agent\x12:\n" +
 	"\asecrets\x18\x02 \x01(\v2 .countersign.node.v1.HeldSecretsR\asecrets\x125\n" +
@@ -458,28 +476,29 @@ var file_api_member_v1_secret_proto_goTypes = []any{
 	(*v1.ListSecretUsesRequest)(nil),  // 7: countersign.admin.v1.ListSecretUsesRequest
 	(*LogPosition)(nil),               // 8: countersign.member.v1.LogPosition
 	(*v1.SecretUse)(nil),              // 9: countersign.admin.v1.SecretUse
-	(*v11.HeldSecrets)(nil),           // 10: countersign.node.v1.HeldSecrets
-	(*timestamppb.Timestamp)(nil),     // 11: google.protobuf.Timestamp
+	(*timestamppb.Timestamp)(nil),     // 10: google.protobuf.Timestamp
+	(*v11.HeldSecrets)(nil),           // 11: countersign.node.v1.HeldSecrets
 }
 var file_api_member_v1_secret_proto_depIdxs = []int32{
 	7,  // 0: countersign.member.v1.SeenReadsRequest.of:type_name -> countersign.admin.v1.ListSecretUsesRequest
 	8,  // 1: countersign.member.v1.SeenReadsRequest.after:type_name -> countersign.member.v1.LogPosition
 	9,  // 2: countersign.member.v1.SeenReadsResponse.uses:type_name -> countersign.admin.v1.SecretUse
 	8,  // 3: countersign.member.v1.SeenReadsResponse.more:type_name -> countersign.member.v1.LogPosition
-	4,  // 4: countersign.member.v1.ListAgentHoldingsResponse.reports:type_name -> countersign.member.v1.AgentHoldings
-	10, // 5: countersign.member.v1.AgentHoldings.secrets:type_name -> countersign.node.v1.HeldSecrets
-	11, // 6: countersign.member.v1.AgentHoldings.ended_at:type_name -> google.protobuf.Timestamp
-	0,  // 7: countersign.member.v1.SecretReads.SeenReads:input_type -> countersign.member.v1.SeenReadsRequest
-	2,  // 8: countersign.member.v1.SecretHolders.ListAgentHoldings:input_type -> countersign.member.v1.ListAgentHoldingsRequest
-	5,  // 9: countersign.member.v1.Copies.ListCopyReports:input_type -> countersign.member.v1.ListCopyReportsRequest
-	1,  // 10: countersign.member.v1.SecretReads.SeenReads:output_type -> countersign.member.v1.SeenReadsResponse
-	3,  // 11: countersign.member.v1.SecretHolders.ListAgentHoldings:output_type -> countersign.member.v1.ListAgentHoldingsResponse
-	6,  // 12: countersign.member.v1.Copies.ListCopyReports:output_type -> countersign.member.v1.CopyReport
-	10, // [10:13] is the sub-list for method output_type
-	7,  // [7:10] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	10, // 4: countersign.member.v1.ListAgentHoldingsRequest.since:type_name -> google.protobuf.Timestamp
+	4,  // 5: countersign.member.v1.ListAgentHoldingsResponse.reports:type_name -> countersign.member.v1.AgentHoldings
+	11, // 6: countersign.member.v1.AgentHoldings.secrets:type_name -> countersign.node.v1.HeldSecrets
+	10, // 7: countersign.member.v1.AgentHoldings.ended_at:type_name -> google.protobuf.Timestamp
+	0,  // 8: countersign.member.v1.SecretReads.SeenReads:input_type -> countersign.member.v1.SeenReadsRequest
+	2,  // 9: countersign.member.v1.SecretHolders.ListAgentHoldings:input_type -> countersign.member.v1.ListAgentHoldingsRequest
+	5,  // 10: countersign.member.v1.Copies.ListCopyReports:input_type -> countersign.member.v1.ListCopyReportsRequest
+	1,  // 11: countersign.member.v1.SecretReads.SeenReads:output_type -> countersign.member.v1.SeenReadsResponse
+	3,  // 12: countersign.member.v1.SecretHolders.ListAgentHoldings:output_type -> countersign.member.v1.ListAgentHoldingsResponse
+	6,  // 13: countersign.member.v1.Copies.ListCopyReports:output_type -> countersign.member.v1.CopyReport
+	11, // [11:14] is the sub-list for method output_type
+	8,  // [8:11] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_secret_proto_init() }

@@ -590,7 +590,8 @@ type Hello struct {
 	// Of Sync: the keys that the agent refuses, as in Bundle. A restored cluster that trusts one warns its operator.
 	CompromisedKeys [][]byte `protobuf:"bytes,6,rep,name=compromised_keys,json=compromisedKeys,proto3" json:"compromised_keys,omitempty"`
 	Hostname        string   `protobuf:"bytes,7,opt,name=hostname,proto3" json:"hostname,omitempty"` // informational
-	// Random for each run of the agent. It tells machines apart that were cloned with one key.
+	// Random for each run of the agent. It tells machines apart that were cloned with one key. A sidecar's stays the same
+	// across its restarts and tokens, and tells it from other sidecars with the same identity.
 	Instance string `protobuf:"bytes,8,opt,name=instance,proto3" json:"instance,omitempty"`
 	// A member rejects an agent that lacks takes_revocations, reads_stamps or takes_current: see package capability.
 	TakesRevocations  bool     `protobuf:"varint,9,opt,name=takes_revocations,json=takesRevocations,proto3" json:"takes_revocations,omitempty"`

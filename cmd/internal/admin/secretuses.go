@@ -30,7 +30,7 @@ report, however long ago they read the secret. A holder's state is one of these:
 
   current  It has the newest version.
   old      It has another version, for example in its environment.
-  silent   Its agent has stopped reporting. The row shows the last report.
+  silent   Its agent or sidecar has stopped reporting. The row shows the last report.
   unknown  It has read the secret within --since, but nothing reports what it has now, as with a Vault client.
 
 The second table adds up the reads in the audit logs of all members. If a part of the logs cannot be read, the command
@@ -38,7 +38,7 @@ says so on standard error. The reads include those that an agent served from its
 minutes.
 
 With --wait, the exit code is 0 once no known holder has an old version. It is 1 if the time runs out first, which also
-happens while a member or the agent of a known holder is silent. The command does not wait for unknown readers.`,
+happens while a member or a known holder is silent. The command does not wait for unknown readers.`,
 		Example: "  countersign secret uses shop/db-password --since 24h\n" +
 			"  countersign secret uses shop/db-password --wait 10m",
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -60,7 +60,8 @@ happens while a member or the agent of a known holder is silent. The command doe
 			return a.printUses(cmd, res)
 		},
 	})
-	cmd.Flags().DurationVar(&since, "since", 7*24*time.Hour, "how far back to look for reads")
+	cmd.Flags().DurationVar(&since, "since", 7*24*time.Hour,
+		"how far back to look for reads and for disconnected sidecars")
 	cmd.Flags().DurationVar(&wait, "wait", 0,
 		"how long to wait until no known holder has an old version, such as 10m; 0: check once")
 	return cmd
@@ -84,8 +85,11 @@ func (a *admin) awaitNewestVersion(cmd *cobra.Command, full *adminv1.ListSecretU
 	}
 
 	var last *adminv1.ListSecretUsesResponse
-	quick := &adminv1.ListSecretUsesRequest{Name: full.Name, Since: full.Since, OnlyReported: true}
+	quick := &adminv1.ListSecretUsesRequest{Name: full.Name, OnlyReported: true}
+	// The period keeps its start. Otherwise a long wait would pass as soon as a silent holder dropped out of it.
+	start := time.Now().Add(-full.Since.AsDuration())
 	ask := func(req *adminv1.ListSecretUsesRequest) error {
+		req.Since = durationpb.New(time.Since(start))
 		res, err := a.askUses(cmd, req)
 		if err != nil {
 			return err

@@ -5,6 +5,7 @@ package secrets
 import (
 	"bufio"
 	"fmt"
+	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -14,7 +15,7 @@ import (
 )
 
 // startHolder runs a program under exec until the returned function is called.
-func startHolder(b *harness.Broker, flags string) (stop func()) {
+func startHolder(b *harness.Broker, flags string) (stop func(), _ *os.Process) {
 	b.T.Helper()
 	cmd := b.Command(b.Members[0], "exec countersign-agent exec "+flags+" -- sh -c 'echo started; read line'")
 	in, _ := cmd.StdinPipe()
@@ -30,7 +31,7 @@ func startHolder(b *harness.Broker, flags string) (stop func()) {
 	if _, err := bufio.NewReader(out).ReadString('\n'); err != nil {
 		b.T.Fatal(err)
 	}
-	return stop
+	return stop, cmd.Process
 }
 
 // wantHolders waits until every member lists these holders of shop/key. No read is recent enough to count.
@@ -84,7 +85,7 @@ func TestRotationWaitsForHolders(t *testing.T) {
 	}
 	b.Allow("shop/", "read")
 	b.Put("shop/key")
-	stopStale := startHolder(b, "--secret shop/key=KEY")
+	stopStale, _ := startHolder(b, "--secret shop/key=KEY")
 	startHolder(b, "--secret-file shop/key=KEY")
 	wantHolders(b, "current 1 environment", "current 1 file")
 
@@ -124,4 +125,49 @@ func TestRotationWaitsForHolders(t *testing.T) {
 
 	b.Members[2].Stop()
 	waitFails(b, "member "+b.Members[2].Name)
+}
+
+// TestRotationWaitsForJobs rotates a key that programs without an agent have in their environment.
+func TestRotationWaitsForJobs(t *testing.T) {
+	t.Parallel()
+	b := harness.NewBroker(t, harness.Bin, 1, "")
+	token, err := b.Iss.Pod("shop", "web", "node-9")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var bundle struct {
+		Pin string `json:"ca_pin"`
+	}
+	harness.ParseJSON(t, b.MustAdmin("bundle", "show", "-o", "json"), &bundle)
+	flags := fmt.Sprintf("--direct --server %s --ca-pin %s --token-path %s --secret shop/key=KEY",
+		b.Members[0].Address, bundle.Pin, token)
+	b.Allow("shop/", "read")
+	b.Put("shop/key")
+
+	finish, _ := startHolder(b, flags)
+	wantHolders(b, "current 1 environment")
+	b.Put("shop/key")
+	waitFails(b, "an old version")
+	finish()
+	b.Sh("countersign secret uses shop/key --wait 0")
+
+	// The end of another job with the same token says nothing about the one that was killed.
+	_, killed := startHolder(b, flags)
+	wantHolders(b, "current 2 environment")
+	b.Put("shop/key")
+	finish, _ = startHolder(b, flags)
+	wantHolders(b, "old 2 environment", "current 3 environment")
+	if err := killed.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	finish()
+	waitFails(b, `sidecar pod:\S+/shop/\S+ has disconnected`)
+
+	// Once the sidecar is older than the period, only a wait that has begun before then still counts it.
+	_, err = b.ShAt(b.Members[0], "countersign secret uses shop/key --since 25s --wait 35s")
+	if err == nil || !strings.Contains(err.Error(), "Stopped waiting after") {
+		t.Fatalf("a wait that is longer than its period: %v, want it to run out", err)
+	}
+	waitFails(b, "has disconnected")
+	b.Sh("countersign secret uses shop/key --since 25s --wait 0")
 }

@@ -68,6 +68,7 @@ type agentView struct {
 	open, remembered holdings
 	complete         bool      // an open stream lists everything
 	knownUntil       time.Time // when the last stream ended that listed everything
+	leftAt           time.Time // when the last stream ended
 	whyIncomplete    string
 }
 
@@ -140,8 +141,17 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 		}
 	}
 
-	if missing || (len(v.open) > 0 && !v.complete) {
+	if !missing && (len(v.open) == 0 || v.complete) {
+		return
+	}
+	switch {
+	case isAgent:
 		j.silent = append(j.silent, "agent "+via+" has served this secret, and "+v.whyIncomplete)
+	case slices.ContainsFunc(reports, isOpen):
+		j.silent = append(j.silent, "sidecar "+via+" has served this secret, and "+v.whyIncomplete)
+	default:
+		j.silent = append(j.silent, "sidecar "+via+" has disconnected, and its program may still have this secret. "+
+			"If the program has ended, "+shorterPeriod(j.now.Sub(v.leftAt)))
 	}
 }
 
@@ -169,6 +179,9 @@ func (j *judge) view(reports []*memberv1.AgentHoldings) agentView {
 			continue
 		}
 		ended := r.EndedAt.AsTime()
+		if ended.After(v.leftAt) {
+			v.leftAt = ended
+		}
 		superseded := v.complete || ended.Before(v.knownUntil)
 		if !superseded || (v.complete && j.now.Sub(ended) < handOverTime) {
 			j.join(v.remembered, r)

@@ -6,15 +6,18 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
 )
@@ -34,7 +37,9 @@ type Config struct {
 	State   State
 	Cluster Cluster
 	// Reports is push.Service.HeldSecrets.
-	Reports func(name string) []*memberv1.AgentHoldings
+	Reports func(name string, since time.Time) (_ []*memberv1.AgentHoldings, forgottenUntil time.Time)
+	// FirstReady returns when this member first became ready. It is nil before that.
+	FirstReady func() *time.Time
 	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
 	CurrentMember func(context.Context, rpc.Caller) (string, error)
 }
@@ -56,15 +61,16 @@ type Cluster interface {
 // Service serves the members' SecretHolders API.
 type Service struct {
 	memberv1.UnsafeSecretHoldersServer
-	cfg Config
+	cfg     Config
+	started time.Time
 }
 
 // New starts nothing.
-func New(cfg Config) *Service { return &Service{cfg: cfg} }
+func New(cfg Config) *Service { return &Service{cfg: cfg, started: cfg.Now()} }
 
-// AddHolders completes an answer about a secret, in which the reads are already listed. lostReads says that no member
-// has the audit records of a part of their period.
-func (s *Service) AddHolders(ctx context.Context, name string, lostReads bool,
+// AddHolders completes an answer about a secret, in which the reads since a time are already listed. lostReads says
+// that no member has the audit records of a part of that period.
+func (s *Service) AddHolders(ctx context.Context, name string, since time.Time, lostReads bool,
 	resp *adminv1.ListSecretUsesResponse) error {
 	if secret.Reserved(name) { // logins have no versions, and transit keys never leave the members
 		return nil
@@ -80,10 +86,8 @@ func (s *Service) AddHolders(ctx context.Context, name string, lostReads bool,
 		return err
 	}
 
-	reports, silent := s.collect(ctx, name)
-	for _, member := range silent {
-		resp.Silent = append(resp.Silent, "member "+member+": the holders that its agents report are missing")
-	}
+	reports, silent := s.collect(ctx, &memberv1.ListAgentHoldingsRequest{Name: name, Since: api.TimeToWire(since)})
+	resp.Silent = append(resp.Silent, silent...)
 	j := judge{state: s.cfg.State, name: name, secret: found, now: s.cfg.Now(), lostReads: lostReads}
 	j.answer(reports, resp)
 	return nil
@@ -95,24 +99,29 @@ func (s *Service) isCurrent(ctx context.Context) bool {
 	return s.cfg.Cluster.ReadBarrier(ctx) == nil
 }
 
-// collect returns the reports of all members, by agent.
+// collect returns the reports of all members, by agent, and sentences about those that may be missing.
 func (s *Service) collect(ctx context.Context,
-	name string) (reports map[string][]*memberv1.AgentHoldings, silent []string) {
+	req *memberv1.ListAgentHoldingsRequest) (reports map[string][]*memberv1.AgentHoldings, silent []string) {
 	ctx, cancel := peers.WithinDeadline(ctx, askTime)
 	defer cancel()
 
 	reports = map[string][]*memberv1.AgentHoldings{}
-	silent = peers.Question[part]{
-		Own: func(_ *part, send func(*part) error) error { return s.sendReports(name, send) },
+	unanswered := peers.Question[part]{
+		Own: func(_ *part, send func(*part) error) error { return s.sendReports(req, send) },
 		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
-			req := &memberv1.ListAgentHoldingsRequest{Name: name}
 			return memberv1.NewSecretHoldersClient(c).ListAgentHoldings(ctx, req)
 		},
 	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, p *part) {
+		silent = append(silent, p.Silent...)
 		for _, r := range p.Reports {
 			reports[r.Agent] = append(reports[r.Agent], r)
 		}
 	})
+
+	slices.Sort(silent)
+	for _, member := range unanswered {
+		silent = append(silent, "member "+member+": the holders that its agents report are missing")
+	}
 	return reports, silent
 }
 
@@ -126,12 +135,24 @@ func (s *Service) ListAgentHoldings(req *memberv1.ListAgentHoldingsRequest,
 	if err := secret.CheckName(req.Name); err != nil {
 		return err
 	}
-	return s.sendReports(req.Name, stream.Send)
+	return s.sendReports(req, stream.Send)
 }
 
-func (s *Service) sendReports(name string, send func(*part) error) error {
+func (s *Service) sendReports(req *memberv1.ListAgentHoldingsRequest, send func(*part) error) error {
+	since := api.TimeFromWire(req.Since)
+	reports, forgottenUntil := s.cfg.Reports(req.Name, since)
+
 	out, size := &part{}, 0
-	for _, r := range s.cfg.Reports(name) {
+	if s.awaitsHolders(req.Name) {
+		out.Silent = append(out.Silent, "member "+s.cfg.MemberID+" has just started, so some agents and sidecars may "+
+			"not have reconnected yet")
+	}
+	if forgottenUntil.After(since) {
+		out.Silent = append(out.Silent, "member "+s.cfg.MemberID+" has no room for the reports of all sidecars that "+
+			"have disconnected. If their programs have ended, "+shorterPeriod(s.cfg.Now().Sub(forgottenUntil)))
+	}
+
+	for _, r := range reports {
 		out.Reports = append(out.Reports, r)
 		size += proto.Size(r)
 		if size < partBytes {
@@ -143,4 +164,24 @@ func (s *Service) sendReports(name string, send func(*part) error) error {
 		out, size = &part{}, 0
 	}
 	return send(out)
+}
+
+// awaitsHolders reports whether this member may have forgotten holders by its restart that have yet to come back.
+func (s *Service) awaitsHolders(name string) bool {
+	ready := s.cfg.FirstReady()
+	if ready != nil && s.cfg.Now().Sub(*ready) > secretcopy.ReconnectTime {
+		return false
+	}
+
+	found, err := s.cfg.State.Secret(name)
+	if err != nil { // the member that was asked reports that, and has the newest state
+		return false
+	}
+	isNew := func(v secret.Version) bool { return v.Number == 1 && v.CreatedAt.After(s.started) }
+	return !slices.ContainsFunc(found.Versions, isNew)
+}
+
+// shorterPeriod says how to leave out the sidecars that have been absent for so long.
+func shorterPeriod(absent time.Duration) string {
+	return "give --since " + max(absent.Truncate(time.Second), time.Second).String()
 }

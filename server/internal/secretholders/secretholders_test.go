@@ -32,21 +32,25 @@ type world struct {
 	noLeader error
 	reports  []*memberv1.AgentHoldings
 
-	lostReads bool
+	lostReads      bool
+	firstReady     *time.Time
+	forgottenUntil time.Time
+	versions       []secret.Version
 }
 
 func newWorld(reports ...*memberv1.AgentHoldings) *world {
 	return &world{
 		agents:  map[string]*identity.Agent{"a": {ID: "a"}, "banned": {ID: "banned", Banned: true}},
-		reports: reports,
+		reports: reports, firstReady: new(now.Add(-time.Hour)),
+		versions: []secret.Version{{Number: 2, ID: "two"}, {Number: 3, ID: "three"}},
 	}
 }
 
-func (*world) Secret(name string) (*secret.Secret, error) {
+func (w *world) Secret(name string) (*secret.Secret, error) {
 	if name != "key" {
 		return nil, identity.ErrNotFound
 	}
-	return &secret.Secret{Versions: []secret.Version{{Number: 2, ID: "two"}, {Number: 3, ID: "three"}}}, nil
+	return &secret.Secret{Versions: w.versions}, nil
 }
 
 func (*world) DecideSecret(ids []string, _ string, _ secret.Capability) secret.Decision {
@@ -66,10 +70,11 @@ func (w *world) ask(t *testing.T, name string, reads ...*adminv1.SecretUse) *adm
 	t.Helper()
 	s := New(Config{
 		Self:  peers.Self{MemberID: "m1", Now: func() time.Time { return now }, Log: slog.New(slog.DiscardHandler)},
-		State: w, Cluster: w, Reports: func(string) []*memberv1.AgentHoldings { return w.reports },
+		State: w, Cluster: w, FirstReady: func() *time.Time { return w.firstReady },
+		Reports: func(string, time.Time) ([]*memberv1.AgentHoldings, time.Time) { return w.reports, w.forgottenUntil },
 	})
 	resp := &adminv1.ListSecretUsesResponse{Uses: reads}
-	if err := s.AddHolders(t.Context(), name, w.lostReads, resp); err != nil {
+	if err := s.AddHolders(t.Context(), name, now.Add(-24*time.Hour), w.lostReads, resp); err != nil {
 		t.Fatal(err)
 	}
 	return resp
@@ -91,6 +96,11 @@ func ended(ago time.Duration, held ...*nodev1.HeldSecret) *memberv1.AgentHolding
 
 func starting(r *memberv1.AgentHoldings) *memberv1.AgentHoldings {
 	r.Secrets.Starting = true
+	return r
+}
+
+func ofSidecar(r *memberv1.AgentHoldings) *memberv1.AgentHoldings {
+	r.Agent = "provider:ci/runner/1"
 	return r
 }
 
@@ -160,6 +170,12 @@ func TestHolders(t *testing.T) {
 			reports: reports{ended(time.Hour, old), starting(ended(time.Minute))}, want: "web silent 2 x1",
 			silent: "not connected",
 		},
+		"a disconnected sidecar": {
+			reports: reports{ofSidecar(ended(time.Hour, old))}, want: "web silent 2 x1", silent: "give --since 1h0m0s",
+		},
+		"a job that has ended at another member": {
+			reports: reports{ofSidecar(ended(time.Hour, old)), ofSidecar(ended(time.Minute))},
+		},
 		"a report that was cut": {reports: reports{truncated}, want: "web current 3 x1", silent: "more secrets"},
 		"a banned agent":        {reports: reports{ofBanned}, read: read("web", "banned", 0), want: "web unknown 0 x0"},
 	} {
@@ -197,6 +213,28 @@ func TestAnswerSaysWhatItLacks(t *testing.T) {
 	}
 	if resp := w.ask(t, "key"); !slices.Equal(resp.Silent, want) || !resp.UnheardAgents {
 		t.Errorf("got %v, want unheard agents and %q", resp, want)
+	}
+}
+
+func TestMemberSaysWhatItMayHaveForgotten(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(*world)
+		silent string
+	}{
+		"it is not ready yet": {func(w *world) { w.firstReady = nil }, "has just started"},
+		"it has just started": {func(w *world) { w.firstReady = &now }, "has just started"},
+		"the secret is newer than its start": {func(w *world) {
+			w.firstReady, w.versions = &now, []secret.Version{{Number: 1, CreatedAt: now.Add(time.Second)}}
+		}, ""},
+		"it lacked room in the period": {func(w *world) { w.forgottenUntil = now.Add(-time.Hour) }, "no room"},
+		"it lacked room before that":   {func(w *world) { w.forgottenUntil = now.Add(-48 * time.Hour) }, ""},
+	} {
+		w := newWorld(open())
+		c.change(w)
+		silent := strings.Join(w.ask(t, "key").Silent, "; ")
+		if (silent == "") != (c.silent == "") || !strings.Contains(silent, c.silent) {
+			t.Errorf("%s: silent = %q, want %q", name, silent, c.silent)
+		}
 	}
 }
 

@@ -18,6 +18,7 @@ func StartSidecar(ctx context.Context, c Sidecar) (endpoint string, stop func(),
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	ready, ended := make(chan struct{}), make(chan struct{})
 	c.Socket, c.NoHealth, c.Ready = filepath.Join(dir, "agent.sock"), true, func() { close(ready) }
+	c.isEmbedded = true
 	var runErr error
 	go func() {
 		defer close(ended)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"os"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"golang.org/x/sync/errgroup"
@@ -42,6 +43,8 @@ type Sidecar struct {
 	NoHealth         bool                   // do not listen on Health
 	Token            func() ([]byte, error) // nil, or replaces TokenPath
 	Settings         diagnostics.Settings   // nil: countersign-agent debug cannot reach it
+
+	isEmbedded bool // see StartSidecar
 }
 
 // RunSidecar serves the Workload API inside one pod until ctx ends. Every process that can reach the socket gets the
@@ -117,7 +120,12 @@ func RunSidecar(ctx context.Context, c Sidecar) error {
 func (c *Sidecar) agentConfig() (agent.Config, error) {
 	conf := agent.Config{
 		Servers: c.Servers, Pin: c.CAPin, KeyType: agent.KeyType(c.KeyType), Version: c.Version, Log: c.Log,
+		OutlivesWorkload: c.isEmbedded,
 	}
+	// The programs that outlive a sidecar connect to the next one on the same socket. Only that one can speak for them.
+	conf.Hostname, _ = os.Hostname() // it is informational
+	conf.Instance = conf.Hostname + ":" + c.Socket
+
 	var err error
 	if conf.TrustDomain, err = spiffeid.TrustDomainFromString(c.TrustDomain); err != nil {
 		return conf, fmt.Errorf("%w: --trust-domain: %v", identity.ErrInvalid, err)
