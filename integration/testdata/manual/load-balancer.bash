@@ -16,7 +16,7 @@ done
 soon 'countersign cluster status | grep -E "Member failures tolerated: +1"'
 
 on ca
-one 'mkdir -p /etc/haproxy'
+one 'mkdir -p /etc/haproxy && rm -f /etc/haproxy/haproxy.cfg' # the host may have HAProxy's package
 @file /etc/haproxy/haproxy.cfg
 start "$HAPROXY -db -f /etc/haproxy/haproxy.cfg"
 soon ': </dev/tcp/127.0.0.1/8443'
