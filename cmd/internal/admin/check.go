@@ -59,11 +59,18 @@ installed, the command never falls back to "countersign dev", so it fails while 
 			}
 			a.target.MemberFile = cmp.Or(file, config.DefaultServerFile)
 
+			mode := check.MachineOnly
+			if file != "" {
+				mode = check.ClusterOnly
+			} else if a.target.ExpectsMember() {
+				mode = check.MachineAndCluster
+			}
+
 			r := &check.Report{Examined: []string{}, Findings: []check.Finding{}}
-			r.ExamineMachine(cmd.Context(), file != "", a.target.ExpectsMember())
+			r.ExamineMachine(cmd.Context(), mode)
 			var asked error
 			// An agent's machine has the package's server.yaml too, but that names no member whose files matter.
-			if !r.ExaminedMachine || file != "" || a.target.ExpectsMember() {
+			if !r.ExaminedMachine || mode != check.MachineOnly {
 				if err := r.ExamineLocal(file, len(a.target.Remote()) > 0); err != nil {
 					return err
 				}

@@ -25,6 +25,19 @@ const (
 
 var rank = map[string]int{Error: 0, Warning: 1, Notice: 2}
 
+// Mode says what the caller wants a verdict on. It decides how much the findings about an agent's machine count.
+type Mode int
+
+const (
+	// MachineOnly is for a caller who has no member or login configured, and so expects no cluster.
+	MachineOnly Mode = iota
+	// MachineAndCluster is for a caller who examines a cluster too.
+	MachineAndCluster
+	// ClusterOnly is for a caller who names a member's configuration. The findings about the machine are then notices,
+	// because a member's hourly check must not fail for a workload that shares its machine.
+	ClusterOnly
+)
+
 // Report is what check prints.
 type Report struct {
 	TrustDomain string    `json:"trust_domain,omitempty"`

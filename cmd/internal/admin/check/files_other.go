@@ -19,4 +19,4 @@ func (r *Report) ExamineLocal(file string, _ bool) error {
 }
 
 // ExamineMachine has nothing to examine on a system where no agent runs.
-func (r *Report) ExamineMachine(context.Context, bool, bool) {}
+func (r *Report) ExamineMachine(context.Context, Mode) {}

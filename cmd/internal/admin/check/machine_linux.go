@@ -27,34 +27,27 @@ const (
 
 // ExamineMachine examines the caller's machine if an agent is set up on it. It needs no privileges, because it only
 // repeats what the agent's health endpoint and systemd say, and connects to sockets that every workload may use.
-//
-// With asNotices, the findings do not change the verdict. A member's hourly check must not fail because of a workload
-// that shares its machine. withCluster says that the caller examines a cluster too.
-func (r *Report) ExamineMachine(ctx context.Context, asNotices, withCluster bool) {
+func (r *Report) ExamineMachine(ctx context.Context, mode Mode) {
 	if !setup.AgentConfigured(setup.AgentFile) {
 		return
 	}
-	m := machine{
-		report: r, asNotices: asNotices, withCluster: withCluster,
-		file: setup.AgentFile, endpoint: os.Getenv(endpointVariable),
-	}
+	m := machine{report: r, mode: mode, file: setup.AgentFile, endpoint: os.Getenv(endpointVariable)}
 	m.units, m.unitsErr = service.States(ctx, agentUnit, "countersign-proxy@*", "countersign-files@*")
 	m.examine(ctx)
 }
 
 // machine is one examination of a machine with an agent.
 type machine struct {
-	report      *Report
-	asNotices   bool
-	withCluster bool
-	file        string // the agent's configuration
-	endpoint    string // the value of endpointVariable
-	units       []service.State
-	unitsErr    error // why systemd did not list the units
+	report   *Report
+	mode     Mode
+	file     string // the agent's configuration
+	endpoint string // the value of endpointVariable
+	units    []service.State
+	unitsErr error // why systemd did not list the units
 }
 
 func (m *machine) add(severity, check, where, what, todo string) {
-	if m.asNotices {
+	if m.mode == ClusterOnly {
 		severity = Notice
 	}
 	m.report.Add(severity, check, where, what, todo)
@@ -131,7 +124,7 @@ func (m *machine) examineWithoutSettings(err error) {
 		severity, unexamined = Notice, "the agent's sockets were"
 	}
 	// An admin who is not root checks a cluster from such a machine, and has still had an answer about that cluster.
-	if m.withCluster {
+	if m.mode == MachineAndCluster {
 		severity = Notice
 	}
 	m.add(severity, "machine-agent", m.file, "your user may not read this file, so "+unexamined+" not examined",

@@ -219,7 +219,7 @@ func TestMachineSaysWhatItCouldNotExamine(t *testing.T) {
 	m.expect("warning machine-agent: the agent and its sockets were not examined")
 
 	m = newTestMachine(t)
-	m.withCluster = true
+	m.mode = MachineAndCluster
 	m.examineWithoutSettings(fs.ErrPermission)
 	m.expect("notice machine-agent: the agent and its sockets were not examined")
 
@@ -231,7 +231,7 @@ func TestMachineSaysWhatItCouldNotExamine(t *testing.T) {
 
 func TestMachineFindingsAsNotices(t *testing.T) {
 	m := newTestMachine(t)
-	m.asNotices = true
+	m.mode = ClusterOnly
 	m.agentSays(errors.New("banned"))
 	m.examine(t.Context())
 
