@@ -113,21 +113,40 @@ func execute(root *cobra.Command, args []string, stdout io.Writer, stderr *error
 }
 
 // printError keeps an error from driving the terminal or reordering a line. It may quote an argument, a file or a peer.
+//
+// It finds the faults and their kind in the text, because that is all that a member sends of them. Line breaks in that
+// text are not trusted, so api.ErrorFromWire has already joined it into one line.
 func printError(w io.Writer, root *cobra.Command, args []string, err error) {
 	text := redact.String(err.Error())
-	for _, arg := range args { // an error may have several lines, but an argument must not add one
-		if lines := strings.Split(arg, "\n"); len(lines) > 1 && strings.HasPrefix(arg, "-") {
-			arg = arg[strings.Index(lines[0], "=")+1:]
+	text = flattenArguments(text, args)
+	text = errtext.SplitFaults(text)
+	text = strings.ReplaceAll(text, "\t", " ") // Printable would show a tab as "?"
+
+	var lines []string
+	for line := range strings.SplitSeq(text, "\n") {
+		line = identity.Printable(errtext.OnePrefix(line))
+		lines = append(lines, prose.Lines(line)...)
+	}
+	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
+}
+
+// flattenArguments keeps an argument from adding a line to an error that repeats it. Errors of the operating system and
+// of libraries repeat their input without quotes, so we can only search their text for it.
+func flattenArguments(text string, args []string) string {
+	for _, arg := range args {
+		firstLine, _, hasBreak := strings.Cut(arg, "\n")
+		if !hasBreak {
+			continue
 		}
-		if strings.Contains(arg, "\n") && strings.TrimSpace(arg) != "" {
+
+		if strings.HasPrefix(arg, "-") { // an error repeats only the value of --flag=value
+			arg = arg[strings.Index(firstLine, "=")+1:]
+		}
+		if strings.TrimSpace(arg) != "" { // a blank argument would match the error's own line breaks
 			text = strings.ReplaceAll(text, arg, identity.Printable(arg))
 		}
 	}
-	lines := strings.Split(strings.ReplaceAll(errtext.SplitFaults(text), "\t", " "), "\n")
-	for i, line := range lines {
-		lines[i] = strings.Join(prose.Lines(identity.Printable(errtext.OnePrefix(line))), "\n")
-	}
-	fmt.Fprintf(w, "%s: %s\n", root.Name(), strings.Join(lines, "\n"))
+	return text
 }
 
 func usage(c *cobra.Command, err error) error {
