@@ -53,7 +53,7 @@ func printKey[Req any](a *admin, cmd *cobra.Command, req Req, table func(*adminv
 	})
 }
 
-func keyTable(keys ...*adminv1.TransitKey) cli.Table {
+func keyTable(keys []*adminv1.TransitKey) cli.Table {
 	t := cli.Table{Header: []string{"NAME", "TYPE", "VERSION", "MIN-VERSION", "ROTATED"}}
 	for _, k := range keys {
 		if k.Damage != "" {
@@ -107,7 +107,7 @@ func (a *admin) keyList() *cobra.Command {
 					}
 					all.Keys, req.PageToken = append(all.Keys, res.Keys...), res.NextPageToken
 					if req.PageToken == "" {
-						return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return keyTable(all.Keys...) })
+						return a.out.Print(cmd.OutOrStdout(), all, func() cli.Table { return keyTable(all.Keys) })
 					}
 				}
 			})
@@ -133,8 +133,8 @@ func describeKey(k *adminv1.TransitKey) cli.Table {
 	return t
 }
 
-func rotatedKeyTable(k *adminv1.TransitKey) cli.Table {
-	t := keyTable(k)
+func describeRotatedKey(k *adminv1.TransitKey) cli.Table {
+	t := describeKey(k)
 	t.Rows = append(t.Rows, rewriteRows(k)...)
 	return t
 }
@@ -189,7 +189,7 @@ is rejected unless that version is below the minimum.`,
 		Example: "  countersign transit rotate cards",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return printKey(a, cmd, &adminv1.TransitKeyRequest{Name: args[0], KubernetesRewritten: rewritten},
-				rotatedKeyTable, adminv1.TransitClient.RotateTransitKey)
+				describeRotatedKey, adminv1.TransitClient.RotateTransitKey)
 		},
 	}), behaviour{dryRun: memberTries, done: "Rotated transit key NAME"})
 	rewrittenFlag(cmd, &rewritten)
