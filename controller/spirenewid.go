@@ -2,10 +2,13 @@ package controller
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"slices"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/config/importer/spire"
 	"countersign.io/countersign/identity"
 )
@@ -32,7 +35,7 @@ func (r *spireResources) holdNewIDs(ctx context.Context, owners []string, want [
 	held = map[string]error{}
 	for _, owner := range owners {
 		d, exists := declared[owner]
-		have, wanted := r.entries.of(owner), byOwner[owner]
+		have, wanted := slices.DeleteFunc(slices.Clone(r.entries.of(owner)), isPlaceholder), byOwner[owner]
 		if len(wanted) == 0 {
 			delete(r.allowedIDs, owner)
 			if exists && len(have) > 0 && !slices.ContainsFunc(have, isLive) {
@@ -56,9 +59,62 @@ func (r *spireResources) holdNewIDs(ctx context.Context, owners []string, want [
 			if err := r.withdraw(ctx, have, entriesToWire(wanted)); err != nil {
 				return nil, err
 			}
+			if err := r.coverLaterPods(ctx, owner, wanted); err != nil {
+				return nil, err
+			}
 		}
 	}
 	return held, nil
+}
+
+// placeholderHint marks a withdrawn entry for a pod that never had the old ID. Unlike a tombstone, it is not compared
+// with the new ID, and is deleted with its pod.
+const placeholderHint = "refused"
+
+func isPlaceholder(e *identity.Entry) bool { return !isLive(e) && e.Hint == placeholderHint }
+
+// coverLaterPods gives a placeholder to each pod that a refused owner selects, but has no entry for. The tombstone of a
+// single pod does not match the pod that replaces it, which would get the default ID and so escape the deny.
+func (r *spireResources) coverLaterPods(ctx context.Context, owner string, wanted []*identity.Entry) error {
+	have := r.entries.of(owner)
+	i := slices.IndexFunc(have, func(e *identity.Entry) bool {
+		return !isLive(e) && !isPlaceholder(e) && isForOnePod(podSelectors(e))
+	})
+	if i < 0 {
+		return nil
+	}
+
+	uncovered := map[string]*identity.Entry{} // by selectors
+	for _, e := range wanted {
+		uncovered[fmt.Sprint(e.Selectors)] = e
+	}
+	var obsolete []string
+	for _, e := range have {
+		selectors := fmt.Sprint(podSelectors(e))
+		if isPlaceholder(e) && uncovered[selectors] == nil {
+			obsolete = append(obsolete, e.ID)
+		}
+		delete(uncovered, selectors)
+	}
+
+	// A placeholder gives no ID, so a pod that loses its default ID to it escapes no deny.
+	ctx = accepting(ctx, []string{string(warning.DefaultIDLost)})
+	var errs []error
+	for _, e := range uncovered {
+		selectors := identity.SortSelectors(append(slices.Clone(e.Selectors), identity.Withdrawn))
+		errs = append(errs, r.create(ctx, &adminv1.Entry{
+			SpiffeId: have[i].SPIFFEID, Selectors: selectorTexts(selectors), Hint: placeholderHint, ManagedBy: owner,
+		}))
+	}
+	for _, id := range obsolete {
+		errs = append(errs, r.remove(ctx, id))
+	}
+
+	// Any other failure must not hold up the namespace's other resources. A refused owner is tried again anyway.
+	if err := errors.Join(errs...); errors.Is(err, identity.ErrUnavailable) {
+		return err
+	}
+	return nil
 }
 
 // tryNewIDs returns the members' refusal if one of the stored entries has successors, and none of them is allowed.

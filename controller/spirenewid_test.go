@@ -90,10 +90,18 @@ func TestRefusedTemplateOutlastsItsPods(t *testing.T) {
 	w.delete(spirePod("shop", "db-1", "", nil))
 	w.has(tombstone)
 	w.create(spirePod("shop", "db-2", "db", map[string]string{"app": "db"}))
-	w.has(tombstone)
+	w.has(tombstone, "/db k8s:ns:shop k8s:pod-uid:db-2"+withdrawn) // which keeps the default ID from that pod
+
+	// The entries of later pods do not pile up, and a pod that would get nothing from the resource has none.
+	w.delete(spirePod("shop", "db-2", "", nil))
+	w.create(spirePod("shop", "db-3", "db", map[string]string{"app": "db"}))
+	w.create(spirePod("shop", "unlabelled", "db", nil))
+	w.restart()
+	w.settle()
+	w.has(tombstone, "/db k8s:ns:shop k8s:pod-uid:db-3"+withdrawn)
 
 	w.member.sideEffect = nil
-	w.has("/db/v2 k8s:ns:shop k8s:pod-uid:db-2")
+	w.has("/db/v2 k8s:ns:shop k8s:pod-uid:db-3")
 }
 
 // A template that reads a label asks for the ID to follow that label.
