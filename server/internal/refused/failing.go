@@ -2,7 +2,6 @@ package refused
 
 import (
 	"context"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -177,7 +176,7 @@ func (f *Failing) NoteTraffic(t *identity.Traffic) {
 
 func (f *Failing) add(r *run) {
 	table := &f.others
-	if slices.ContainsFunc(f.precedents(r), func(u worked.Use) bool { _, ok := f.cfg.Worked.Last(u); return ok }) {
+	if _, hasWorked := f.ownPrecedent(r); hasWorked {
 		table = &f.known
 	}
 

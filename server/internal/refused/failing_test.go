@@ -189,6 +189,37 @@ func TestRolloutsDoNotAddUp(t *testing.T) {
 	}
 }
 
+// Six replicas are replaced in turn. Each new proxy takes calls before its program has started, and each old one is
+// still called after it has stopped, so some calls fail all the time. The others are reported a minute late.
+func TestRolloutWithOverlappingReplicasIsNoWarning(t *testing.T) {
+	w := working(t)
+	w.putEntry("web", nil)
+	w.b.asks("1", "k8s:pod-uid:old")
+
+	failures := []func(*identity.Traffic){programDown, callerSees(apiID, identity.FailedUnreachable)}
+	fail := func() {
+		for _, failure := range failures {
+			w.a.report(failure)
+		}
+	}
+	members := []*testMember{w.a, w.b}
+	for replica := range 6 {
+		w.a.asks("1", identity.Selector(fmt.Sprint("k8s:pod-uid:", replica)))
+		for range 3 {
+			w.keep(55*time.Second, func() {
+				fail()
+				w.want("")
+			})
+			members[replica%2].report(func(t *identity.Traffic) { allowed(t); t.Last = t.Last.Add(-58 * time.Second) })
+		}
+	}
+
+	// The last old replica is gone, and the new ones have never started.
+	failures = failures[:1]
+	w.keep(failingTime, fail)
+	w.want(checks.Warning, "does not answer")
+}
+
 func TestAllowedCallOfADeadProgramIsNoSuccess(t *testing.T) {
 	w := working(t)
 	began := w.now()
@@ -391,6 +422,46 @@ func TestWhichLostIdentitiesAreWarnings(t *testing.T) {
 
 			w.putEntry("web", nil)
 			w.want("")
+		})
+	}
+}
+
+func TestProgramThatAnUpgradeHasMoved(t *testing.T) {
+	const old, moved = "unix:path:/opt/web-1.2/bin/web1.2", "unix:path:/opt/web-1.3/bin/web1.3"
+	for name, c := range map[string]struct {
+		uid       string
+		path      identity.Selector
+		meanwhile func(*twoMembers)
+		severity  string
+	}{
+		"the next version": {uid: "1", path: moved, severity: checks.Warning},
+		"another program":  {uid: "1", path: "unix:path:/opt/web-1.2/bin/curl"},
+		"another user":     {uid: "2", path: moved},
+		"a copy beside the running program": {
+			uid: "1", path: moved, meanwhile: func(w *twoMembers) { w.b.asks("1", old) },
+		},
+		"the old version, after a rollout has deleted its entry": {
+			uid: "1", path: old, severity: checks.Notice,
+			meanwhile: func(w *twoMembers) {
+				w.putEntry("next", func(e *identity.Entry) { e.Selectors = []identity.Selector{moved, "unix:uid:1"} })
+				w.b.asks("1", moved)
+				w.pass(time.Hour)
+				w.deleteEntry("web")
+			},
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newTwoMembers(t)
+			w.putEntry("web", func(e *identity.Entry) { e.Selectors = []identity.Selector{old, "unix:uid:1"} })
+			w.b.asks("1", old)
+			w.keep(0, func() { w.a.asks(c.uid, c.path) })
+			w.pass(time.Second)
+			if c.meanwhile != nil {
+				c.meanwhile(w)
+			}
+
+			w.keep(failingTime, func() { w.a.asks(c.uid, c.path) })
+			w.want(c.severity, "which had the SPIFFE ID "+webID, string(c.path))
 		})
 	}
 }

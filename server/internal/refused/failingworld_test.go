@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/test/bufconn"
 
+	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
@@ -238,18 +239,18 @@ func (m *testMember) report(edit func(*identity.Traffic)) {
 	m.record(codes.OK, audit.ConnectEvent(t))
 }
 
-// asks is a request of the process with this uid for an SVID.
-func (m *testMember) asks(uid string) {
-	selector := identity.Selector("unix:uid:" + uid)
-	e := audit.Event{Action: audit.IssueX509, Outcome: audit.OK, Workload: []string{string(selector)}}
+// asks is a request for an SVID by the process with this uid and these other selectors.
+func (m *testMember) asks(uid string, others ...identity.Selector) {
+	selectors := identity.SortSelectors(append(others, identity.Selector("unix:uid:"+uid)))
+	e := audit.Event{Action: audit.IssueX509, Outcome: audit.OK, Workload: api.SelectorsToWire(selectors)}
 	for _, entry := range m.world.entries {
-		if !entry.Expired(m.world.now()) && entry.Selectors[0] == selector {
+		if !entry.Expired(m.world.now()) && identity.Subset(entry.Selectors, selectors) {
 			e.Subjects, e.Entry, e.EntryRevision = []string{entry.SPIFFEID}, entry.ID, entry.Revision
 			m.record(codes.OK, e)
 			return
 		}
 	}
-	e.Outcome, e.Reason = audit.Refused, noEntry(selector).Reason
+	e.Outcome, e.Reason = audit.Refused, noEntry(selectors...).Reason
 	m.record(codes.PermissionDenied, e)
 }
 
