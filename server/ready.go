@@ -110,6 +110,16 @@ func (s *Server) readyAfterStart() error {
 	return s.Ready()
 }
 
+// hasStarted reports whether endStart has released the waiting streams.
+func (s *Server) hasStarted() bool {
+	select {
+	case <-s.started:
+		return true
+	default:
+		return false
+	}
+}
+
 // endStart releases the waiting streams once this member is ready, or after startHold.
 func endStart(ctx context.Context, ready func() error, started chan<- struct{}) {
 	defer close(started)
@@ -211,13 +221,16 @@ func (s *Server) watchReady(ctx context.Context) error {
 	var since time.Time // of not being ready
 	log, began := readyLog{log: s.cfg.Log}, time.Now()
 	for {
+		// A refusal from the start must end no stream. If this goroutine were delayed, it would end those that the
+		// member has admitted since it became ready.
+		hadStarted := s.hasStarted()
 		s.refreshHealth()
 		err := s.Ready()
 		log.note(err, time.Since(began))
 		if was == nil {
 			since = time.Now()
 		}
-		if err != nil { // every time, because streams may have opened since the last check
+		if err != nil && hadStarted { // every time, because streams may have opened since the last check
 			if agentsMustMove(err, time.Since(since)) {
 				s.push.EndAll(err, false)
 			}
