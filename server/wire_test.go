@@ -61,10 +61,15 @@ func TestWiredSealedBefore(t *testing.T) {
 		state.watchedState, c.State = c.State.(watchedState), state
 	})
 	w.start(t)
-	servertest.Eventually(t, "the first data key is on record", func() bool { return len(w.state.SealTerms()) == 1 })
+	servertest.Eventually(t, "the first data key is active", func() bool { // a rotation is refused until then
+		terms := w.state.SealTerms()
+		return len(terms) == 1 && terms[0].State == identity.SealActive
+	})
 	w.pass(6 * 24 * time.Hour) // past half of the authority's life
 	servertest.Eventually(t, "storing the renewed authority fails", state.refused.Load)
-	w.state.Must(servertest.ErrOf(w.admin(t).RotateSeal(servertest.Context(t), &adminv1.Empty{})))
+	rotation, err := w.admin(t).RotateSeal(servertest.Context(t), &adminv1.Empty{})
+	w.state.Must(err)
+	w.state.Must(servertest.ErrOf(rotation.Recv())) // a stream reports its refusal only here
 	servertest.Eventually(t, "the leader makes another under the new data key", func() bool {
 		u.Poke() // news from the upstream ends the leader's backoff
 		return state.passed.Load()
