@@ -81,11 +81,10 @@ func (f *Failing) ownSuccesses(ctx context.Context, uses []*memberv1.Use) *answe
 	return part
 }
 
-// ownPrecedent returns a success that this member knows of a run's use. Such runs are the last to be left out, so a
-// success at another path does not count: one workload could make any number of copies of its program.
+// ownPrecedent returns a success that this member knows of a run's use.
 func (f *Failing) ownPrecedent(r *run) (worked.Success, bool) {
 	for _, u := range f.precedents(r) {
-		if s, ok := f.cfg.Worked.Last(u); ok && u.Kind != worked.Program {
+		if s, ok := f.cfg.Worked.Last(u); ok {
 			return s, true
 		}
 	}

@@ -2,6 +2,7 @@ package refused
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -176,7 +177,7 @@ func (f *Failing) NoteTraffic(t *identity.Traffic) {
 
 func (f *Failing) add(r *run) {
 	table := &f.others
-	if _, hasWorked := f.ownPrecedent(r); hasWorked {
+	if slices.ContainsFunc(f.precedents(r), func(u worked.Use) bool { _, ok := f.cfg.Worked.Last(u); return ok }) {
 		table = &f.known
 	}
 

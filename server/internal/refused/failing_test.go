@@ -426,46 +426,6 @@ func TestWhichLostIdentitiesAreWarnings(t *testing.T) {
 	}
 }
 
-func TestProgramThatAnUpgradeHasMoved(t *testing.T) {
-	const old, moved = "unix:path:/opt/web-1.2/bin/web1.2", "unix:path:/opt/web-1.3/bin/web1.3"
-	for name, c := range map[string]struct {
-		uid       string
-		path      identity.Selector
-		meanwhile func(*twoMembers)
-		severity  string
-	}{
-		"the next version": {uid: "1", path: moved, severity: checks.Warning},
-		"another program":  {uid: "1", path: "unix:path:/opt/web-1.2/bin/curl"},
-		"another user":     {uid: "2", path: moved},
-		"a copy beside the running program": {
-			uid: "1", path: moved, meanwhile: func(w *twoMembers) { w.b.asks("1", old) },
-		},
-		"the old version, after a rollout has deleted its entry": {
-			uid: "1", path: old, severity: checks.Notice,
-			meanwhile: func(w *twoMembers) {
-				w.putEntry("next", func(e *identity.Entry) { e.Selectors = []identity.Selector{moved, "unix:uid:1"} })
-				w.b.asks("1", moved)
-				w.pass(time.Hour)
-				w.deleteEntry("web")
-			},
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			w := newTwoMembers(t)
-			w.putEntry("web", func(e *identity.Entry) { e.Selectors = []identity.Selector{old, "unix:uid:1"} })
-			w.b.asks("1", old)
-			w.keep(0, func() { w.a.asks(c.uid, c.path) })
-			w.pass(time.Second)
-			if c.meanwhile != nil {
-				c.meanwhile(w)
-			}
-
-			w.keep(failingTime, func() { w.a.asks(c.uid, c.path) })
-			w.want(c.severity, "which had the SPIFFE ID "+webID, string(c.path))
-		})
-	}
-}
-
 func (w *twoMembers) allowSecret() {
 	w.policies = []secret.Policy{{Prefix: "shop/", ID: webID, Can: []secret.Capability{secret.Read}}}
 	w.secrets["shop/key"] = &secret.Secret{Versions: []secret.Version{{Number: 1}}}

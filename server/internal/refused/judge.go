@@ -88,9 +88,7 @@ func (f *Failing) judge(r *run, e *evidence) *harm {
 
 		// A caller that goes on calling one port has never had to get through to another.
 		triesOtherPort := r.use.Kind == worked.Port && u.Kind == worked.Pair && at.After(r.times[0])
-		// A program that goes on getting SVIDs at another path has not moved.
-		isOtherCopy := u.Kind == worked.Program && at.After(r.times[0])
-		if at.IsZero() || triesOtherPort || isOtherCopy {
+		if at.IsZero() || triesOtherPort {
 			continue
 		}
 		if workedAt.IsZero() || (r.use.Kind == worked.Secret && at.After(workedAt)) {
@@ -129,9 +127,6 @@ func (f *Failing) precedents(r *run) (all []worked.Use) {
 	u := r.use
 	switch u.Kind {
 	case worked.Identity:
-		if program, ok := u.Program(); ok && r.cause == causeNoEntry {
-			return []worked.Use{u, program}
-		}
 		return []worked.Use{u}
 	case worked.Secret:
 		ids := strings.Fields(u.By)

@@ -2,7 +2,6 @@ package worked
 
 import (
 	"cmp"
-	"path"
 	"strings"
 	"time"
 
@@ -20,7 +19,6 @@ const (
 	Port       Kind = "port"       // any call of By to a port of Of
 	Pair       Kind = "pair"       // any call of By to Of
 	Identity   Kind = "identity"   // the workload By gets an SVID by the audit action in Detail; Of is its agent
-	Program    Kind = "program"    // the same for every version of a program: see Use.Program
 	Secret     Kind = "secret"     // the SPIFFE ID By reads the secret Of
 	// Deletion is no use, but explains the end of one: an admin has deleted the entry or intention with the ID Of.
 	Deletion Kind = "deletion"
@@ -36,9 +34,6 @@ type Use struct {
 	Detail string
 }
 
-// selectorSeparator joins the selectors in the By of an Identity.
-const selectorSeparator = ", "
-
 // size estimates the bytes of a use's row.
 func (u Use) size() int {
 	const fixed = 320
@@ -47,21 +42,6 @@ func (u Use) size() int {
 
 // Pair returns the use that stands for all calls between the same two ends.
 func (u Use) Pair() Use { return Use{Kind: Pair, By: u.By, Of: u.Of} }
-
-// Program returns the use that stands for an Identity wherever its program is installed. An upgrade often changes the
-// directory, or the version at the end of the file's name. The rest of the name must stay, because another program of
-// the same user may never have been allowed. Program returns false if the workload has no path.
-func (u Use) Program() (Use, bool) {
-	selectors, hasPath := strings.Split(u.By, selectorSeparator), false
-	for i, s := range selectors {
-		if file, ok := strings.CutPrefix(s, "unix:path:"); ok {
-			selectors[i], hasPath = strings.TrimRight(path.Base(file), "0123456789.-_"), true
-		}
-	}
-
-	u.Kind, u.By = Program, strings.Join(selectors, selectorSeparator)
-	return u, hasPath
-}
 
 // CallOf returns the Connection or the Request that a flow counts. It returns false if an end is unknown, or is only
 // an address, which the next caller may have too.
@@ -100,7 +80,7 @@ func IdentityOf(e *audit.Event) (Use, bool) {
 		}
 	}
 
-	u := Use{Kind: Identity, By: strings.Join(lasting, selectorSeparator), Detail: string(e.Action)}
+	u := Use{Kind: Identity, By: strings.Join(lasting, ", "), Detail: string(e.Action)}
 	if e.Who.Kind == "agent" && !isPod {
 		u.Of = e.Who.ID
 	}
@@ -136,11 +116,7 @@ func (m *Memory) Note(e *audit.Event) {
 	case audit.IssueX509, audit.IssueJWT, audit.IssueWIT:
 		if u, ok := IdentityOf(e); ok && len(e.Subjects) > 0 {
 			s := Success{Allowed: at, ID: e.Subjects[0], Grant: e.Entry, GrantRevision: e.EntryRevision}
-			source := cmp.Or(e.Who.ID, s.ID)
-			m.add(u, s, source)
-			if program, ok := u.Program(); ok {
-				m.add(program, s, source)
-			}
+			m.add(u, s, cmp.Or(e.Who.ID, s.ID))
 		}
 	case audit.ReadSecret, audit.RereadSecret:
 		m.noteSecret(e, at)
