@@ -162,6 +162,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Ready: s.readyAfterStart, Pods: c.Pods,
 		Steady: s.clock.Steady, Audit: s.rpc, AgentChanged: func() { s.insight.AgentChanged() },
 		CheckProvided: s.providers.CheckWorkload,
+		WorkloadOf:    issuance.WorkloadOf,
 		CallFailed:    s.failing.NoteTraffic,
 		AgentHello:    s.losses.Hear, InQuorum: s.hearsLeader,
 	}))

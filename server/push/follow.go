@@ -87,7 +87,7 @@ func (s *Service) Follow(stream grpc.BidiStreamingServer[nodev1.SyncRequest, nod
 	}
 	rpc.About(ctx, sess.agentID)
 	sess.proven = identity.WithoutFacts(sel)
-	sess.sidecarName = sidecarName(sess, hello)
+	sess.sidecarName = sidecarName(sess, s.cfg.WorkloadOf(sel), hello)
 	sess.greet(hello)
 	if sess, err = s.hub.addSession(sess); err != nil {
 		return err

@@ -48,6 +48,8 @@ type Config struct {
 	// CheckProvided must refuse the selectors of an identity provider's workload that is no longer served, with
 	// identity.ErrDenied. It must not block.
 	CheckProvided func([]identity.Selector) error
+	// WorkloadOf must return the selectors that identify a pod or a job, and none that changes with its token.
+	WorkloadOf func([]identity.Selector) []string
 }
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.

@@ -18,6 +18,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
@@ -47,7 +48,7 @@ func withRig(t *testing.T, test func(*testing.T, *rig)) {
 		r := &rig{State: m.State, t: t, member: m, revision: 10}
 		r.Service = New(Config{
 			Self: m.Self, State: r, Issuer: storeIssuer{state: m.State}, Partners: r, Audit: m.RPC, Steady: time.Now,
-			AgentChanged: func() {}, Pods: &r.pods,
+			AgentChanged: func() {}, Pods: &r.pods, WorkloadOf: issuance.WorkloadOf,
 		})
 		test(t, r)
 	})

@@ -43,10 +43,11 @@ type pastSidecar struct {
 	heldBytes       int
 }
 
-// sidecarName names a sidecar for people. It stays the same when the token changes, and the hash keeps a workload with
-// other selectors from replacing this one's report.
-func sidecarName(s *Session, hello *nodev1.Hello) string {
-	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q", identity.SortSelectors(slices.Clone(s.proven)), hello.Instance))
+// sidecarName names a sidecar for people. The hash keeps another workload from replacing this one's report. It covers
+// only the selectors that identify a workload and its run, because other claims may differ in each token, as Azure's
+// uti does.
+func sidecarName(s *Session, workload []string, hello *nodev1.Hello) string {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%q %q", slices.Sorted(slices.Values(workload)), hello.Instance))
 	if s.provider != "" {
 		return fmt.Sprintf("provider:%s/%s/%x", s.provider, identity.AgentName(hello.Hostname), sum[:8])
 	}

@@ -13,7 +13,7 @@ import (
 
 var (
 	ofAPod = []identity.Selector{"k8s:cluster:main", "k8s:ns:shop", "k8s:pod-name:web", "k8s:pod-uid:1"}
-	ofAJob = []identity.Selector{"oidc:provider:ci", "oidc:claim:repository:shop"}
+	ofAJob = []identity.Selector{"idp:name:ci", "idp:claim:sub:shop", "idp:claim:uti:first"}
 )
 
 func holding(versionID string) *nodev1.HeldSecrets {
@@ -24,7 +24,7 @@ func holding(versionID string) *nodev1.HeldSecrets {
 func (r *rig) leave(proven []identity.Selector, instance string, report *nodev1.HeldSecrets) {
 	s := newSession(time.Now().String(), "test")
 	s.proven = proven
-	s.sidecarName = sidecarName(s, &nodev1.Hello{Instance: instance})
+	s.sidecarName = sidecarName(s, r.cfg.WorkloadOf(proven), &nodev1.Hello{Instance: instance})
 	_, err := r.addSession(s)
 	r.member.State.Must(err)
 	r.setHeldSecrets(s, report)
@@ -55,11 +55,12 @@ func TestOnlyTheSameSidecarReplacesAReport(t *testing.T) {
 		r.wantHeld("after a start that failed", "ended one")
 
 		r.leave(ofAJob, "b", &nodev1.HeldSecrets{})
-		r.leave([]identity.Selector{"oidc:provider:ci", "oidc:claim:repository:other"}, "a", &nodev1.HeldSecrets{})
+		r.leave([]identity.Selector{"idp:name:ci", "idp:claim:sub:other"}, "a", &nodev1.HeldSecrets{})
 		r.wantHeld("after the end of other jobs", "ended", "ended", "ended one")
 
 		time.Sleep(time.Second)
-		r.leave(ofAJob, "a", &nodev1.HeldSecrets{})
+		laterToken := []identity.Selector{"idp:claim:sub:shop", "idp:claim:uti:second", "idp:name:ci"}
+		r.leave(laterToken, "a", &nodev1.HeldSecrets{})
 		r.wantHeld("after the job's end", "ended", "ended", "ended")
 	})
 }
