@@ -161,13 +161,13 @@ func TestRotationWaitsForJobs(t *testing.T) {
 		t.Fatal(err)
 	}
 	finish()
-	waitFails(b, `sidecar pod:\S+/shop/\S+ has disconnected`)
+	waitFails(b, `sidecar pod:\S+/shop/\S+ has been disconnected`)
 
 	// Once the sidecar is older than the period, only a wait that has begun before then still counts it.
 	_, err = b.ShAt(b.Members[0], "countersign secret uses shop/key --since 25s --wait 35s")
 	if err == nil || !strings.Contains(err.Error(), "Stopped waiting after") {
 		t.Fatalf("a wait that is longer than its period: %v, want it to run out", err)
 	}
-	waitFails(b, "has disconnected")
+	waitFails(b, "has been disconnected")
 	b.Sh("countersign secret uses shop/key --since 25s --wait 0")
 }

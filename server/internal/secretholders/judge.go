@@ -53,6 +53,8 @@ type judge struct {
 
 	holders []*adminv1.SecretHolder
 	silent  []string
+	// sidecarLeftAt is the latest disconnection of a silent sidecar. It is zero if there is none.
+	sidecarLeftAt time.Time
 }
 
 type holdingKey struct {
@@ -150,8 +152,11 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 	case slices.ContainsFunc(reports, isOpen):
 		j.silent = append(j.silent, "sidecar "+via+" has served this secret, and "+v.whyIncomplete)
 	default:
-		j.silent = append(j.silent, "sidecar "+via+" has disconnected, and its program may still have this secret. "+
-			"If the program has ended, "+shorterPeriod(j.now.Sub(v.leftAt)))
+		j.silent = append(j.silent, "sidecar "+via+" has been disconnected since "+
+			v.leftAt.UTC().Format(time.RFC3339)+", and its program may still have this secret")
+		if v.leftAt.After(j.sidecarLeftAt) {
+			j.sidecarLeftAt = v.leftAt
+		}
 	}
 }
 
@@ -258,5 +263,8 @@ func (j *judge) fill(resp *adminv1.ListSecretUsesResponse) {
 	if more := len(j.silent) - maxSilent; more > 0 {
 		resp.Silent = append(resp.Silent,
 			prose.Count(more, "more agent or program does", "more agents or programs do")+" not report")
+	}
+	if !j.sidecarLeftAt.IsZero() {
+		resp.Silent = append(resp.Silent, shorterPeriod(j.name, j.now.Sub(j.sidecarLeftAt)))
 	}
 }

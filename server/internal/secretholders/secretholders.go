@@ -5,6 +5,7 @@ package secretholders
 import (
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"slices"
 	"time"
@@ -16,6 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/peers"
@@ -149,7 +151,7 @@ func (s *Service) sendReports(req *memberv1.ListAgentHoldingsRequest, send func(
 	}
 	if forgottenUntil.After(since) {
 		out.Silent = append(out.Silent, "member "+s.cfg.MemberID+" has no room for the reports of all sidecars that "+
-			"have disconnected. If their programs have ended, "+shorterPeriod(s.cfg.Now().Sub(forgottenUntil)))
+			"have disconnected", shorterPeriod(req.Name, s.cfg.Now().Sub(forgottenUntil)))
 	}
 
 	for _, r := range reports {
@@ -181,7 +183,11 @@ func (s *Service) awaitsHolders(name string) bool {
 	return !slices.ContainsFunc(found.Versions, isNew)
 }
 
-// shorterPeriod says how to leave out the sidecars that have been absent for so long.
-func shorterPeriod(absent time.Duration) string {
-	return "give --since " + max(absent.Truncate(time.Second), time.Second).String()
+// shorterPeriod says how to leave out the sidecars that have been absent for so long. Such a period also hides all
+// that happened earlier, so the advice must not be given for one sidecar. It sends the admin to the full answer first,
+// because the answers during a wait lack the reads, which may be the only trace of an agent.
+func shorterPeriod(name string, absent time.Duration) string {
+	return fmt.Sprintf("--since %v leaves out the disconnected sidecars, but also all earlier reads. Give it only if "+
+		"no silent or unknown holder still uses an old version. To list them all, run: `countersign secret uses %s`",
+		max(absent.Truncate(time.Second), time.Second), shellword.Quote(name))
 }

@@ -171,7 +171,7 @@ func TestHolders(t *testing.T) {
 			silent: "not connected",
 		},
 		"a disconnected sidecar": {
-			reports: reports{ofSidecar(ended(time.Hour, old))}, want: "web silent 2 x1", silent: "give --since 1h0m0s",
+			reports: reports{ofSidecar(ended(time.Hour, old))}, want: "web silent 2 x1", silent: "disconnected since",
 		},
 		"a job that has ended at another member": {
 			reports: reports{ofSidecar(ended(time.Hour, old)), ofSidecar(ended(time.Minute))},
@@ -196,6 +196,21 @@ func TestHolders(t *testing.T) {
 		if (silent == "") != (c.silent == "") || !strings.Contains(silent, c.silent) {
 			t.Errorf("%s: silent = %q, want %q", name, silent, c.silent)
 		}
+	}
+}
+
+func TestShorterPeriodIsOfferedOnceForAllSidecars(t *testing.T) {
+	earlier, later := ofSidecar(ended(time.Hour, has("web", "two"))), ended(time.Minute, has("web", "two"))
+	later.Agent = "provider:ci/runner/2"
+	silent := newWorld(earlier, later).ask(t, "key").Silent
+	offers := strings.Count(strings.Join(silent, "; "), "--since")
+	if len(silent) != 3 || offers != 1 || !strings.HasPrefix(silent[2], "--since 1m0s") {
+		t.Errorf("silent = %q, want both sidecars, and then one period that leaves out both", silent)
+	}
+
+	silent = newWorld(ended(time.Hour, has("web", "two"))).ask(t, "key").Silent
+	if len(silent) != 1 {
+		t.Errorf("silent = %q, want no period for an agent", silent)
 	}
 }
 
