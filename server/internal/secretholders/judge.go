@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -137,7 +138,7 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 	// The members forget the reports when they restart. The audit log then still shows where the secret went.
 	for _, u := range reads {
 		missing = missing || (isAgent && !v.complete && u.Last.AsTime().After(v.knownUntil))
-		if !listed[u.Reader] {
+		if !listed[u.Reader] && !j.isComparison(u) {
 			j.holders = append(j.holders, &adminv1.SecretHolder{Id: u.Reader, Via: via, State: secretcopy.Unknown})
 			listed[u.Reader] = true
 		}
@@ -158,6 +159,19 @@ func (j *judge) addVia(via string, reports []*memberv1.AgentHoldings, reads []*a
 			j.sidecarLeftAt = v.leftAt
 		}
 	}
+}
+
+// isComparison reports whether a use is only the read with which "secret put" compares the version that it replaces.
+// A second read of that version may be a script's that runs as the same admin, so it makes the admin a holder.
+func (j *judge) isComparison(u *adminv1.SecretUse) bool {
+	isAdmin := u.Via == "operator" || u.Via == "admin"
+	if !isAdmin || u.Count != 1 || j.secret == nil {
+		return false
+	}
+	return slices.ContainsFunc(j.secret.Versions, func(v secret.Version) bool {
+		writer, _, _ := strings.Cut(v.By, " (") // a read does not name the login user: see rpc.Caller.Name
+		return v.Number == u.Version+1 && writer == u.Reader
+	})
 }
 
 func (j *judge) view(reports []*memberv1.AgentHoldings) agentView {

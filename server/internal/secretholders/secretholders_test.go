@@ -214,6 +214,26 @@ func TestShorterPeriodIsOfferedOnceForAllSidecars(t *testing.T) {
 	}
 }
 
+func TestAdminWhoOnlyReplacedAVersionIsNoHolder(t *testing.T) {
+	for name, c := range map[string]struct {
+		read    *adminv1.SecretUse
+		holders int
+	}{
+		"the read of a put":     {&adminv1.SecretUse{Reader: "uid 0", Via: "operator", Version: 2, Count: 1}, 0},
+		"one more read":         {&adminv1.SecretUse{Reader: "uid 0", Via: "operator", Version: 2, Count: 2}, 1},
+		"a read after the put":  {&adminv1.SecretUse{Reader: "uid 0", Via: "operator", Version: 3, Count: 1}, 1},
+		"another admin":         {&adminv1.SecretUse{Reader: "uid 1", Via: "operator", Version: 2, Count: 1}, 1},
+		"a remote admin's put":  {&adminv1.SecretUse{Reader: "ci", Via: "admin", Version: 1, Count: 1}, 0},
+		"a writer without role": {&adminv1.SecretUse{Reader: "ci", Via: "guest", Version: 1, Count: 1}, 1},
+	} {
+		w := newWorld()
+		w.versions[0].By, w.versions[1].By = "ci", "uid 0 (logged in as uid 1000)"
+		if resp := w.ask(t, "key", c.read); len(resp.Holders) != c.holders || len(resp.Uses) != 1 {
+			t.Errorf("%s: got %v, want %d holders and the read", name, resp, c.holders)
+		}
+	}
+}
+
 func TestAnswerSaysWhatItLacks(t *testing.T) {
 	w := newWorld(open())
 	if resp := w.ask(t, "key"); len(resp.Silent) > 0 || resp.UnheardAgents {
