@@ -67,7 +67,11 @@ type Request struct {
 func (s *Store) Watch(ctx context.Context, attest attestor.Func, identities Identities, req Request,
 	send func(changed []State) error) error {
 	began := time.Now()
-	c, err := s.identifyHolder(ctx, attest)
+	identify := s.identifyHolder
+	if req.CallsHold { // it has nothing before it calls Hold, so a program that cannot start holds up no report
+		identify = s.identify
+	}
+	c, err := identify(ctx, attest)
 	if err != nil {
 		return err
 	}

@@ -89,14 +89,16 @@ func TestFollowersAreReported(t *testing.T) {
 
 func TestAgentIsStartingWhileItCannotIdentifyAProgram(t *testing.T) {
 	for name, c := range map[string]struct {
-		delay    time.Duration
-		err      error
-		starting bool
+		delay     time.Duration
+		err       error
+		callsHold bool
+		starting  bool
 	}{
 		"no member answers": {err: identity.ErrUnavailable, starting: true},
 		// The answer must not arrive at the same instant as the timer fires, because either could come first.
 		"the answer is slow": {delay: 3*startingTime + startingTime/2, err: identity.ErrDenied, starting: true},
 		"a member denies it": {err: identity.ErrDenied},
+		"it has not started": {err: identity.ErrUnavailable, callsHold: true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			store := New(unidentified{delay: c.delay, err: c.err}, slog.New(slog.DiscardHandler))
@@ -104,7 +106,7 @@ func TestAgentIsStartingWhileItCannotIdentifyAProgram(t *testing.T) {
 			go store.ReportHeld(t.Context(), last.Store)
 
 			for began := time.Now(); time.Since(began) < 3*startingTime; time.Sleep(time.Second) {
-				_ = store.Follow(t.Context(), nil, nil, []string{"a"}, nil)
+				_ = store.Watch(t.Context(), nil, nil, Request{Names: []string{"a"}, CallsHold: c.callsHold}, nil)
 			}
 			if got := last.Load().Starting; got != c.starting {
 				t.Errorf("%s: starting = %v, want %v", name, got, c.starting)
