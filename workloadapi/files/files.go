@@ -141,7 +141,10 @@ func writeGeneration(root *os.Root, name, before string, files []File) error {
 			return err
 		}
 	}
-	return errors.Join(d.Chmod(0o755), d.Sync()) // each file has its own mode
+	if err := errors.Join(d.Chmod(0o755), d.Sync()); err != nil { // each file has its own mode
+		return fmt.Errorf("completing the directory for the files: %w", withoutPath(err))
+	}
+	return nil
 }
 
 // create writes a new file. It fails if the name exists, even as a link.
@@ -183,6 +186,9 @@ func create(root *os.Root, name string, f File) error {
 // seem to fail in a new way, and would be logged again.
 func withoutPath(err error) error {
 	if failure, ok := errors.AsType[*fs.PathError](err); ok {
+		return failure.Err
+	}
+	if failure, ok := errors.AsType[*os.LinkError](err); ok {
 		return failure.Err
 	}
 	return err
@@ -244,7 +250,7 @@ func relink(root *os.Root, name, target string) error {
 		return fmt.Errorf("linking %s: %w", name, err)
 	}
 	if err := root.Symlink(target, next); err != nil {
-		return fmt.Errorf("linking %s: %w", name, err)
+		return fmt.Errorf("linking %s: %w", name, withoutPath(err))
 	}
 	if err := root.Rename(next, name); err != nil {
 		return fmt.Errorf("linking %s: %w", name, err)

@@ -221,6 +221,31 @@ func TestWithdrawUnlinksAllBeforeItOverwrites(t *testing.T) {
 	}
 }
 
+// The disk runs out at each step in turn: the directory, the files and the link.
+func TestErrorWithoutInodesStaysTheSame(t *testing.T) {
+	for name, put := range layouts {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			runtime.LockOSThread() // never unlocked, so the thread and its mounts end with the test
+			if err := unix.Unshare(unix.CLONE_NEWNS); err != nil {
+				t.Skipf("needs to mount: %v", err)
+			}
+			must(t, unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""))
+			for _, inodes := range []string{"1", "2", "3", "4"} {
+				must(t, unix.Mount("tmpfs", dir, "tmpfs", 0, "nr_inodes="+inodes))
+				first, again := put(dir, pair("c", "k")), put(dir, pair("d", "l"))
+				must(t, unix.Unmount(dir, unix.MNT_DETACH))
+				if first == nil && inodes != "1" { // regular files need fewer
+					continue
+				}
+				if !errors.Is(first, unix.ENOSPC) || again == nil || first.Error() != again.Error() {
+					t.Errorf("with %s inodes the errors are %v and %v, want the same ENOSPC", inodes, first, again)
+				}
+			}
+		})
+	}
+}
+
 func TestFullOrReadOnlyDisk(t *testing.T) {
 	for name, put := range layouts {
 		t.Run(name, func(t *testing.T) {
