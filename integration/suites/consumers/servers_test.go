@@ -33,9 +33,10 @@ type serverRecipe struct {
 	bySPIFFEID bool
 	slow       bool // its reload may outlast any fixed wait in a rotation; it must run alone
 	// ping gets any answer over TLS, where there is no speak.
-	ping      func(address string, conf *tls.Config) error
-	resumes   bool // it resumes sessions, but verifies the client's certificate again
-	onlyTLS13 bool // in TLS 1.2 it would resume by session ID, which Go's client never tries
+	ping       func(address string, conf *tls.Config) error
+	readsTwice bool // a renewal between its reads of the certificate and the key fails that handshake, as the page says
+	resumes    bool // it resumes sessions, but verifies the client's certificate again
+	onlyTLS13  bool // in TLS 1.2 it would resume by session ID, which Go's client never tries
 }
 
 // recipeServer is a recipe that runs.
@@ -77,7 +78,7 @@ var serverRecipes = []serverRecipe{
 		heading: "RabbitMQ", program: "rabbitmq-server",
 		files: []string{"rabbitmq.conf", "advanced.config", "enabled_plugins", "definitions.json"},
 		ports: []string{"5671"}, steps: []string{"server"}, prepare: prepareRabbit,
-		speak: speakAMQP, wrong: []string{"ACCESS_REFUSED"}, bySPIFFEID: true,
+		speak: speakAMQP, wrong: []string{"ACCESS_REFUSED"}, bySPIFFEID: true, readsTwice: true,
 	},
 	{
 		heading: "etcd", program: "etcd", ports: []string{"2379", "2380"}, steps: []string{"server", "after", "client"},
@@ -103,6 +104,17 @@ func TestConsumerKafka(t *testing.T) {
 		slow: true, speak: speakKafka, wrong: []string{"error code 29"}, // TOPIC_AUTHORIZATION_FAILED
 		onlyTLS13: true,
 	})
+}
+
+// retryMismatchedKey repeats a login once if the server's key was not that of its certificate.
+func retryMismatchedKey(login func() error) func() error {
+	return func() error {
+		err := login()
+		if err != nil && strings.Contains(err.Error(), "invalid signature by the server certificate") {
+			return login()
+		}
+		return err
+	}
 }
 
 // serverClient is one identity, in files for the page's clients and in memory for the test's.
@@ -154,6 +166,9 @@ func testServerRecipes(t *testing.T, ttl string, recipes ...serverRecipe) {
 	for _, s := range servers {
 		s.setUp()
 		loads[s.heading] = s.login(web)
+		if s.readsTwice {
+			loads[s.heading] = retryMismatchedKey(s.login(web))
+		}
 	}
 	if s := servers[0]; s.slow {
 		w.underLoad(loads, func() error { return s.rotateInSteps(web) })
