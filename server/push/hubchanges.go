@@ -50,6 +50,7 @@ func (h *hub) Apply(changes []identity.Change) {
 			}
 			if c.NewEntry != nil {
 				h.collectWatches(identity.WithoutFacts(c.NewEntry.Selectors), concerned)
+				h.collectWithheld(c.NewEntry, concerned)
 			}
 		}
 	}
@@ -84,7 +85,7 @@ func (h *hub) collectProvisional(e *identity.Entry, into map[*watch]struct{}) {
 	}
 }
 
-// collectWithheld adds the pods from which a withdrawn entry may have kept the default ID. They do not hold that entry.
+// collectWithheld adds the pods from which a withdrawn entry may keep the default ID. They do not hold that entry.
 func (h *hub) collectWithheld(e *identity.Entry, into map[*watch]struct{}) {
 	if i := slices.Index(e.Selectors, identity.Withdrawn); i >= 0 {
 		h.collectWatches(identity.WithoutFacts(slices.Concat(e.Selectors[:i], e.Selectors[i+1:])), into)
