@@ -337,6 +337,16 @@ func (r *spireResources) sync(ctx context.Context, owners []string, want []*iden
 	if err != nil {
 		return nil, err
 	}
+	for owner, refusal := range refused {
+		if refusal == nil {
+			continue
+		}
+		err := r.coverLaterPods(ctx, owner, want)
+		if errors.Is(err, identity.ErrUnavailable) {
+			return refused, err
+		}
+		failure = cmp.Or(failure, err) // it must not hold up the other owners
+	}
 	isHeld := func(owner string) bool { _, held := refused[owner]; return held }
 	owners = slices.DeleteFunc(slices.Clone(owners), isHeld)
 	want = slices.DeleteFunc(slices.Clone(want), func(e *identity.Entry) bool { return isHeld(e.ManagedBy) })

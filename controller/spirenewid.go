@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -59,9 +60,6 @@ func (r *spireResources) holdNewIDs(ctx context.Context, owners []string, want [
 			if err := r.withdraw(ctx, have, entriesToWire(wanted)); err != nil {
 				return nil, err
 			}
-			if err := r.coverLaterPods(ctx, owner, wanted); err != nil {
-				return nil, err
-			}
 		}
 	}
 	return held, nil
@@ -75,7 +73,7 @@ func isPlaceholder(e *identity.Entry) bool { return !isLive(e) && e.Hint == plac
 
 // coverLaterPods gives a placeholder to each pod that a refused owner selects, but has no entry for. The tombstone of a
 // single pod does not match the pod that replaces it, which would get the default ID and so escape the deny.
-func (r *spireResources) coverLaterPods(ctx context.Context, owner string, wanted []*identity.Entry) error {
+func (r *spireResources) coverLaterPods(ctx context.Context, owner string, want []*identity.Entry) (failure error) {
 	have := r.entries.of(owner)
 	i := slices.IndexFunc(have, func(e *identity.Entry) bool {
 		return !isLive(e) && !isPlaceholder(e) && isForOnePod(podSelectors(e))
@@ -85,8 +83,10 @@ func (r *spireResources) coverLaterPods(ctx context.Context, owner string, wante
 	}
 
 	uncovered := map[string]*identity.Entry{} // by selectors
-	for _, e := range wanted {
-		uncovered[fmt.Sprint(e.Selectors)] = e
+	for _, e := range want {
+		if e.ManagedBy == owner {
+			uncovered[fmt.Sprint(e.Selectors)] = e
+		}
 	}
 	var obsolete []string
 	for _, e := range have {
@@ -99,22 +99,23 @@ func (r *spireResources) coverLaterPods(ctx context.Context, owner string, wante
 
 	// A placeholder gives no ID, so a pod that loses its default ID to it escapes no deny.
 	ctx = accepting(ctx, []string{string(warning.DefaultIDLost)})
-	var errs []error
 	for _, e := range uncovered {
 		selectors := identity.SortSelectors(append(slices.Clone(e.Selectors), identity.Withdrawn))
-		errs = append(errs, r.create(ctx, &adminv1.Entry{
+		err := r.create(ctx, &adminv1.Entry{
 			SpiffeId: have[i].SPIFFEID, Selectors: selectorTexts(selectors), Hint: placeholderHint, ManagedBy: owner,
-		}))
+		})
+		if errors.Is(err, identity.ErrUnavailable) {
+			return err
+		} else if !errors.Is(err, identity.ErrExists) { // another owner's equal entry covers the pod too
+			failure = cmp.Or(failure, err)
+		}
 	}
 	for _, id := range obsolete {
-		errs = append(errs, r.remove(ctx, id))
+		if err := r.remove(ctx, id); err != nil {
+			return cmp.Or(failure, err)
+		}
 	}
-
-	// Any other failure must not hold up the namespace's other resources. A refused owner is tried again anyway.
-	if err := errors.Join(errs...); errors.Is(err, identity.ErrUnavailable) {
-		return err
-	}
-	return nil
+	return failure
 }
 
 // tryNewIDs returns the members' refusal if one of the stored entries has successors, and none of them is allowed.

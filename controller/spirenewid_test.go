@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
@@ -102,6 +103,60 @@ func TestRefusedTemplateOutlastsItsPods(t *testing.T) {
 
 	w.member.sideEffect = nil
 	w.has("/db/v2 k8s:ns:shop k8s:pod-uid:db-3")
+}
+
+// refuseTemplate has the members refuse a new ID for the pod db-1, which has an entry of its own.
+func (w *spireWorld) refuseTemplate(moreSpec string) (_ *unstructured.Unstructured, tombstone string) {
+	w.denyDB()
+	w.delete(spirePod("shop", "web-1", "", nil))
+	o := w.add(kindSPIFFEID, "apps", "spiffeIDTemplate: '"+byLabel+"'"+inRedTeam+moreSpec)
+	w.settle()
+	w.setSpec(o, "spiffeIDTemplate", byLabel+"/v2")
+	w.settle()
+	return o, "/db k8s:ns:shop k8s:pod-uid:db-1" + withdrawn
+}
+
+func TestPlaceholdersEndWithTheRefusal(t *testing.T) {
+	const pod = " k8s:ns:shop k8s:pod-uid:db-2"
+	for name, c := range map[string]struct {
+		end  func(*spireWorld, *unstructured.Unstructured)
+		want []string
+	}{
+		"accepted": {
+			func(w *spireWorld, o *unstructured.Unstructured) { accept(o, "id-changed"); w.update(o) },
+			[]string{"/db/v2" + pod},
+		},
+		"edited back": {
+			func(w *spireWorld, o *unstructured.Unstructured) { w.setSpec(o, "spiffeIDTemplate", byLabel) },
+			[]string{"/db" + pod},
+		},
+		"resource deleted": {func(w *spireWorld, o *unstructured.Unstructured) { w.delete(o) }, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newSPIREWorld(t)
+			o, tombstone := w.refuseTemplate(", hint: " + placeholderHint) // which makes no tombstone a placeholder
+			w.delete(spirePod("shop", "db-1", "", nil))
+			w.create(spirePod("shop", "db-2", "db", map[string]string{"app": "db"}))
+			w.has(tombstone, "/db"+pod+withdrawn)
+
+			c.end(w, o)
+			w.restart()
+			w.has(c.want...)
+		})
+	}
+}
+
+func TestFailedPlaceholderIsReported(t *testing.T) {
+	w := newSPIREWorld(t)
+	_, tombstone := w.refuseTemplate("")
+	w.create(spirePod("shop", "db-2", "db", map[string]string{"app": "db"}))
+
+	w.member.denied = identity.ErrDenied
+	if _, err := w.r.Reconcile(t.Context(), requestFor("shop")); !errors.Is(err, identity.ErrDenied) {
+		t.Errorf("err = %v, want the failure, because the pod still has its default ID", err)
+	}
+	w.member.denied = nil
+	w.has(tombstone, "/db k8s:ns:shop k8s:pod-uid:db-2"+withdrawn)
 }
 
 // A template that reads a label asks for the ID to follow that label.
