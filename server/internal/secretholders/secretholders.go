@@ -151,7 +151,7 @@ func (s *Service) sendReports(req *memberv1.ListAgentHoldingsRequest, send func(
 	}
 	if forgottenUntil.After(since) {
 		out.Silent = append(out.Silent, "member "+s.cfg.MemberID+" has no room for the reports of all sidecars that "+
-			"have disconnected", shorterPeriod(req.Name, s.cfg.Now().Sub(forgottenUntil)))
+			"have disconnected. "+shorterPeriod(req.Name, s.cfg.Now().Sub(forgottenUntil)))
 	}
 
 	for _, r := range reports {

@@ -214,6 +214,16 @@ func TestShorterPeriodIsOfferedOnceForAllSidecars(t *testing.T) {
 	}
 }
 
+// A wait that fails quotes only the first sentence.
+func TestLackOfRoomComesBeforeItsAdvice(t *testing.T) {
+	w := newWorld(open())
+	w.forgottenUntil = now.Add(-time.Hour)
+	first := w.ask(t, "key").Silent[0]
+	if !strings.HasPrefix(first, "member m1 has no room") || !strings.Contains(first, "--since 1h0m0s") {
+		t.Errorf("the first sentence is %q, want the cause and then the period", first)
+	}
+}
+
 func TestAdminWhoOnlyReplacedAVersionIsNoHolder(t *testing.T) {
 	for name, c := range map[string]struct {
 		read    *adminv1.SecretUse
