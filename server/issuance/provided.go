@@ -46,9 +46,11 @@ func (s *Service) checkProvided(sel []identity.Selector) error {
 	return s.cfg.Providers.CheckWorkload(sel)
 }
 
-// auditedClaims identify a workload and its run in an audit record.
+// auditedClaims identify a workload and its run, in an audit record and in the name of its sidecar. Each must be the
+// same in all tokens of one job or machine.
 var auditedClaims = []string{
-	"sub", "run_id", "job_id", "nomad_allocation_id", "google.compute_engine.instance_id",
+	"sub", "run_id", "check_run_id", "job_id", "nomad_allocation_id", "google.compute_engine.instance_id",
+	"https%3A//sts%2Eamazonaws%2Ecom/.ec2_source_instance_arn", "xms_az_rid",
 }
 
 func audited(x identity.Selector) bool {
