@@ -7,7 +7,6 @@ import (
 	"time"
 
 	nodev1 "countersign.io/countersign/api/node/v1"
-	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
@@ -32,8 +31,8 @@ type hub struct {
 	entry func(id string) (*identity.Entry, bool)
 	// hasAgent reports whether an agent is on record.
 	hasAgent func(id string) bool
-	// presence is that of Pods.
-	presence func(cluster, podUID string) kube.Presence
+	// podWatch tells which pods have ended.
+	podWatch Pods
 	// generations holds what kubeClusters returned last, and is guarded by mu.
 	kubeClusters func() []identity.KubeCluster
 	generations  map[string]uint64

@@ -127,7 +127,7 @@ func New(cfg Config) *Service {
 		_, ok := cfg.State.Agent(id)
 		return ok
 	}
-	s.hub.presence = cfg.Pods.Presence
+	s.hub.podWatch = cfg.Pods
 	s.hub.outdatePods()
 	s.revocations.state, s.revocations.ids = s.cfg.State, s.cfg.Issuer
 	s.revocations.seen = s.revocations.current()

@@ -109,7 +109,7 @@ func (h *hub) forgetEndedPods() {
 		if past.podUID == "" {
 			continue
 		}
-		presence := h.presence(past.cluster, past.podUID)
+		presence := h.podWatch.Presence(past.cluster, past.podUID)
 		endedUnseen := presence == kube.Missing && now.Sub(past.leftAt) > podWatchLag
 		if presence == kube.Gone || endedUnseen {
 			h.sidecarReports.remove(name)
