@@ -12,7 +12,7 @@ import (
 // An allowance is a failure of which the manual tells its reader beforehand. It counts only while the manual under test
 // has the quotation. Lists are separated by spaces.
 type allowance struct {
-	during  string // procedures
+	during  string // procedures; for a warning, also parties that were away
 	part    string // that the installation must have, if any
 	calls   string // flows whose calls may fail until the round ends
 	atMost  int    // how many of each; 0 for any number
@@ -71,6 +71,9 @@ var allowances = []allowance{
 
 	{during: "recover " + goingBack, calls: "migration pg_dump vault", except: "from the database",
 		because: "databases/database-logins: need a leader"},
+	// The drill's Vault tokens last a minute, so its client survives only 20 seconds without the database.
+	{during: "database", warning: `Vault clients? (has|have) lost .* last renewal failed`,
+		because: "reference/database-logins: or because its renewals failed, the warning stays for another 24 hours"},
 	{during: "snapshot", warning: earlierState,
 		because: "operate/restore: a warning for the first hour"},
 	{during: "leave-and-join", calls: "secretsync",
@@ -125,5 +128,6 @@ func (d *drill) allowedFinding(f finding) bool {
 	fits := func(a allowance) bool {
 		return a.warning != "" && f.Severity == "warning" && says(a.warning)
 	}
-	return slices.ContainsFunc(d.played, func(procedure string) bool { return d.allowed(procedure, fits) != "" })
+	causes := slices.Concat(d.played, d.wereAway)
+	return slices.ContainsFunc(causes, func(cause string) bool { return d.allowed(cause, fits) != "" })
 }

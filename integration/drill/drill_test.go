@@ -53,6 +53,7 @@ type drill struct {
 	afterReturn []func()   // steps that the procedure has left until everybody is back
 	advice      []advice   // printed in this round
 	played      []string   // the procedures so far, with this round's
+	wereAway    []string   // the parties that were away in those rounds
 
 	began      time.Time
 	transcript []string
@@ -108,7 +109,7 @@ func parties() []party {
 
 func (d *drill) play(r round) {
 	d.round, d.wereAbsent, d.afterReturn, d.advice = r, nil, nil, nil
-	d.played = append(d.played, r.procedure.name)
+	d.played, d.wereAway = append(d.played, r.procedure.name), append(d.wereAway, r.away.name)
 	d.note("== round %d: %s", len(d.played), r)
 	faults, ended := d.faults, false
 	defer func() { d.record(d.faults == faults && ended) }()
