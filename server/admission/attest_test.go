@@ -194,6 +194,13 @@ func TestJoiningRecordsTheKey(t *testing.T) {
 		}
 		a.wantAttest(identity.ErrPrecondition)
 	})
+	withApplicant(t, "without a key", func(t *testing.T, a *applicant) {
+		a.begin.LastingKey = nil
+		a.wantAttest(nil)
+		if a.svid.KeyOnRecord {
+			t.Error("the agent is told that its key is on record, but it has sent none")
+		}
+	})
 }
 
 func TestWhoMayReturnWithAPersistentKey(t *testing.T) {

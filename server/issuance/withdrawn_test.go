@@ -74,3 +74,23 @@ func TestWithdrawnEntryStillTakesTheDefaultID(t *testing.T) {
 		})
 	}
 }
+
+func TestWithdrawnEntryTakesNoOtherEntry(t *testing.T) {
+	m := newest.Member(t).WithAuthorities()
+	for id, selectors := range map[string][]identity.Selector{
+		"former": {"k8s:ns:shop", identity.Withdrawn}, "other": {"k8s:ns:shop"},
+	} {
+		e := identity.Entry{ID: id, SPIFFEID: idPrefix + id, Selectors: selectors}
+		_, err := m.State.CreateEntry(t.Context(), m.Now, e)
+		m.State.Must(err)
+	}
+	s := New(Config{
+		Self: m.Self, State: stateWithDefault{State: m.State}, CA: m.CA, Access: allowAll{m.State},
+		Pods: labelledPods{},
+	})
+
+	pod, _ := s.KnownFacts([]identity.Selector{"k8s:cluster:main", "k8s:ns:shop", "k8s:pod-uid:1"})
+	if _, _, err := s.Entitled(pod, m.Now); err != nil {
+		t.Errorf("a pod with another entry gets the error %v, want that entry's ID", err)
+	}
+}
