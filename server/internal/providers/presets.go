@@ -38,9 +38,9 @@ var presets = map[string]preset{
 		shared: []string{"token.actions.githubusercontent.com"},
 		tenant: []string{"repository_owner_id", "repository_id", "enterprise_id"},
 		claims: []string{
-			"enterprise_id", "environment", "event_name", "job_workflow_ref", "ref", "ref_protected", "ref_type",
-			"repository", "repository_id", "repository_owner", "repository_owner_id", "run_id", "runner_environment",
-			"workflow_ref",
+			"check_run_id", "enterprise_id", "environment", "event_name", "job_workflow_ref", "ref", "ref_protected",
+			"ref_type", "repository", "repository_id", "repository_owner", "repository_owner_id", "run_id",
+			"runner_environment", "workflow_ref",
 		},
 	},
 	"gitlab": {
