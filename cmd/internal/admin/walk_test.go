@@ -159,7 +159,8 @@ func runAlone(t *testing.T, args []string) (code int, out, errOut string) {
 // runWithInput is runAlone with the given standard input.
 func runWithInput(t *testing.T, args []string, input string) (code int, out, errOut string) {
 	var o, e strings.Builder
-	root := newRoot()
+	root, free := clidoc.Temporary(newRoot)
+	defer free()
 	for _, group := range slices.Clone(root.Commands()) {
 		if group.Name() != args[0] {
 			root.RemoveCommand(group)

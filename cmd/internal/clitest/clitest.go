@@ -40,6 +40,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"countersign.io/countersign/cmd/internal/cli"
+	"countersign.io/countersign/cmd/internal/clitest/clidoc"
 	"countersign.io/countersign/config"
 )
 
@@ -54,7 +55,8 @@ type Command func(t *testing.T, ts *testscript.TestScript, args []string)
 // InProcess returns a Program that runs a command tree in the test's process, which is much faster than a new process.
 func InProcess(newRoot func() *cobra.Command) Program {
 	return func(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
-		root := newRoot()
+		root, free := clidoc.Temporary(newRoot)
+		defer free()
 		root.SetContext(ctx)
 		root.SetIn(stdin)
 		return cli.Execute(root, args, stdout, stderr)

@@ -24,9 +24,11 @@ func CheckManual(t *testing.T, newRoot func() *cobra.Command) {
 	for _, l := range lines {
 		for _, args := range l.Calls(name) {
 			calls++
-			if err := parses(newRoot(), args); err != nil {
+			root, free := Temporary(newRoot)
+			if err := parses(root, args); err != nil {
 				t.Errorf("%s: %s: %v", l.Where(), l.Text, err)
 			}
+			free()
 		}
 	}
 	mentions, err := manual.Mentions(os.DirFS("../../.."))
@@ -36,9 +38,11 @@ func CheckManual(t *testing.T, newRoot func() *cobra.Command) {
 	for _, l := range mentions {
 		for _, args := range l.Calls(name) {
 			args = slices.DeleteFunc(args, func(arg string) bool { return arg == "FLAGS" })
-			if err := names(newRoot(), args); err != nil {
+			root, free := Temporary(newRoot)
+			if err := names(root, args); err != nil {
 				t.Errorf("%s: %s: %v", l.Where(), l.Text, err)
 			}
+			free()
 		}
 	}
 	if calls < 20 {

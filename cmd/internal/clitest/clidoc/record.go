@@ -143,7 +143,8 @@ func recordArguments(newRoot func() *cobra.Command, path []string, c *cobra.Comm
 
 // parseOnly returns the error message for a command line, without running the command.
 func parseOnly(newRoot func() *cobra.Command, path []string, args ...string) string {
-	root := newRoot()
+	root, free := Temporary(newRoot)
+	defer free()
 	for _, group := range slices.Clone(root.Commands()) { // their preparation would take most of the time
 		if !slices.Contains(path, group.Name()) {
 			root.RemoveCommand(group)
