@@ -151,6 +151,11 @@ func (r *acmeRig) balanceRequests() {
 	front := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		mu.Lock()
 		defer mu.Unlock()
+		// Otherwise the server closes the request's body when the answer begins. If the proxy has not seen the end of
+		// that body yet, it takes that for an error, and cuts the answer short.
+		if err := http.NewResponseController(w).EnableFullDuplex(); err != nil {
+			r.T.Error(err)
+		}
 		if strings.HasSuffix(req.URL.Path, "/finalize") && r.kill.Swap(false) {
 			r.Members[owner].Kill()
 			r.lost <- r.Members[owner]
