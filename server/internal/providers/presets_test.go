@@ -30,7 +30,7 @@ func TestPresetsTellHoldersOfOneSubjectApart(t *testing.T) {
 		workload := func(holder string) []string {
 			selectors, _, err := s.Prove(t.Context(), []byte(issuer.Token(claimsOf(holder))))
 			if err != nil {
-				t.Fatalf("%s: %v", preset, err)
+				t.Fatalf("%s: the token is refused, want selectors: %v", preset, err)
 			}
 			return issuance.WorkloadOf(selectors)
 		}
