@@ -69,7 +69,7 @@ func examineUnsavedAuthorities(x *checks.Report, all []identity.Authority) {
 		if saved == 0 || a.State != identity.AuthorityActive || a.Revision <= saved {
 			continue
 		}
-		x.Put(finding.Finding{
+		x.PutNeedingBackup(finding.Finding{
 			Severity: checks.Notice,
 			Subject:  place.Authority(a.Kind, a.ID),
 			Problem: "this active authority has changed since the newest backup. After a restore, its SVIDs may no " +

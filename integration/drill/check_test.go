@@ -139,6 +139,8 @@ func (d *drill) allMembers() []*machine {
 // condition, since no other cluster uses its database.
 var endUnknownLogins = regexp.MustCompile(`countersign database resume \S+ --end-unknown`)
 
+const setBackupKey = "countersign backup key set"
+
 // cure runs the commands that check prints, as they are and where they are printed. It reports whether there were any.
 // It skips the findings in tried, because a cure must work the first time, and adds the others.
 func (d *drill) cure(tried map[string]bool) (ran bool) {
@@ -154,6 +156,10 @@ func (d *drill) cure(tried map[string]bool) (ran bool) {
 				continue
 			}
 			ran, tried[key] = true, true
+			if strings.Contains(f.Todo, setBackupKey+" FILE") { // the other clusters are set up without one
+				m.writePrivate("/tmp/backup.key", d.safe["/etc/countersign/backup.key"], "root")
+				m.runCure(setBackupKey + " /tmp/backup.key")
+			}
 			m.runCure(command)
 		}
 	}

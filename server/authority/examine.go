@@ -388,7 +388,7 @@ func (s *Service) ExamineRevocations(_ context.Context, x *checks.Report) {
 				info.BackupRevision == 0 && info.BackupAt.After(a.RevokedAt) // an older version reports only the time
 		}
 		if !saved {
-			x.Put(finding.Finding{
+			x.PutNeedingBackup(finding.Finding{
 				Severity: severity,
 				Subject:  place.Authority(a.Kind, a.ID),
 				Problem:  what,

@@ -47,6 +47,20 @@ func (x *Report) Put(f finding.Finding) {
 	x.Findings = append(x.Findings, f.ToWire(x.Check))
 }
 
+// PutNeedingBackup adds a finding whose remedy is a backup. If every member would refuse to save one, because the
+// cluster has no backup key, the remedy begins with that key.
+func (x *Report) PutNeedingBackup(f finding.Finding) {
+	lacksKey := len(x.Infos) > 0
+	for _, info := range x.Infos {
+		lacksKey = lacksKey && info.BackupsUseSealFile
+	}
+	if lacksKey {
+		f.Remedy = "give the cluster a backup key with \"countersign backup key set FILE\" " +
+			"(docs/operate/backup.md#the-backup-key), and then " + f.Remedy
+	}
+	x.Put(f)
+}
+
 // Add adds a finding whose subject is the whole installation. It is for the checks of other programs.
 func (x *Report) Add(severity, where, what, todo string) {
 	x.Put(finding.Finding{Severity: severity, Subject: place.General(where), Problem: what, Remedy: todo})

@@ -2,6 +2,7 @@ package checks
 
 import (
 	"strconv"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -11,6 +12,7 @@ import (
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/checks/subject"
+	"countersign.io/countersign/server/peers"
 )
 
 func TestFindingHasOnePrefix(t *testing.T) {
@@ -55,6 +57,28 @@ func TestSubjectDoesNotDependOnTheText(t *testing.T) {
 	for i, want := range []string{"kube_cluster/west", "cluster/"} {
 		if f := x.Findings[i]; f.Subject.Kind+"/"+f.Subject.Key != want || f.Where != "member a" || f.Cause != nil {
 			t.Errorf("got %v, want the subject %s, an unchanged text and no cause", f, want)
+		}
+	}
+}
+
+func TestRemedyBeginsWithABackupKeyIfNoMemberCanSave(t *testing.T) {
+	type infos = map[string]peers.MemberInfo
+	keyless := peers.MemberInfo{BackupsUseSealFile: true}
+	for name, c := range map[string]struct {
+		members infos
+		wantKey bool
+	}{
+		"no member has a key":  {infos{"m1": keyless, "m2": keyless}, true},
+		"one member has a key": {infos{"m1": keyless, "m2": {}}, false},
+		"no member answers":    {nil, false},
+	} {
+		x := Report{Infos: c.members}
+		x.PutNeedingBackup(finding.Finding{Severity: Warning, Subject: place.Cluster(), Remedy: "save a backup"})
+
+		remedy := x.Findings[0].Todo
+		if strings.Contains(remedy, "backup key set") != c.wantKey || !strings.HasSuffix(remedy, "save a backup") {
+			t.Errorf("%s: the remedy is %q. Want it to end with the backup, and to name a key: %v",
+				name, remedy, c.wantKey)
 		}
 	}
 }

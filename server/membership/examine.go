@@ -347,7 +347,7 @@ func (s *Service) ExamineBackups(_ context.Context, x *checks.Report) {
 		}
 	}
 	if !some && len(x.Infos) > 0 {
-		x.Put(finding.Finding{
+		x.PutNeedingBackup(finding.Finding{
 			Severity: checks.Notice,
 			Subject:  place.Cluster(),
 			Problem:  "no member has scheduled backups",

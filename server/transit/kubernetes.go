@@ -216,7 +216,7 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checks.Report) {
 		after = next
 	}
 	if saved > 0 && len(others) > 0 {
-		x.Put(finding.Finding{
+		x.PutNeedingBackup(finding.Finding{
 			Severity: checks.Notice,
 			Subject:  place.General("transit keys"),
 			Problem: fmt.Sprintf("%s changed since the newest backup, such as %s. After a restore, data encrypted "+
@@ -228,7 +228,7 @@ func (s *Service) ExamineBackups(ctx context.Context, x *checks.Report) {
 }
 
 func reportUnsaved(x *checks.Report, name string, version uint32, revision uint64) {
-	x.Put(finding.Finding{
+	x.PutNeedingBackup(finding.Finding{
 		Severity: checks.Warning,
 		Subject:  place.TransitKey(name),
 		Problem: fmt.Sprintf("version %d of this key encrypts the Secrets of a Kubernetes cluster, but no member "+
