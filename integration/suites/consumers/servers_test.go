@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -33,10 +34,9 @@ type serverRecipe struct {
 	bySPIFFEID bool
 	slow       bool // its reload may outlast any fixed wait in a rotation; it must run alone
 	// ping gets any answer over TLS, where there is no speak.
-	ping       func(address string, conf *tls.Config) error
-	readsTwice bool // a renewal between its reads of the certificate and the key fails that handshake, as the page says
-	resumes    bool // it resumes sessions, but verifies the client's certificate again
-	onlyTLS13  bool // in TLS 1.2 it would resume by session ID, which Go's client never tries
+	ping      func(address string, conf *tls.Config) error
+	resumes   bool // it resumes sessions, but verifies the client's certificate again
+	onlyTLS13 bool // in TLS 1.2 it would resume by session ID, which Go's client never tries
 }
 
 // recipeServer is a recipe that runs.
@@ -78,7 +78,7 @@ var serverRecipes = []serverRecipe{
 		heading: "RabbitMQ", program: "rabbitmq-server",
 		files: []string{"rabbitmq.conf", "advanced.config", "enabled_plugins", "definitions.json"},
 		ports: []string{"5671"}, steps: []string{"server"}, prepare: prepareRabbit,
-		speak: speakAMQP, wrong: []string{"ACCESS_REFUSED"}, bySPIFFEID: true, readsTwice: true,
+		speak: speakAMQP, wrong: []string{"ACCESS_REFUSED"}, bySPIFFEID: true,
 	},
 	{
 		heading: "etcd", program: "etcd", ports: []string{"2379", "2380"}, steps: []string{"server", "after", "client"},
@@ -106,11 +106,17 @@ func TestConsumerKafka(t *testing.T) {
 	})
 }
 
-// retryMismatchedKey repeats a login once if the server's key was not that of its certificate.
+// mismatchedKey matches the errors for a key that is not that of its certificate, if the server has read the two, or a
+// client with OpenSSL, or one in Go.
+var mismatchedKey = regexp.MustCompile(`invalid signature by the server certificate|key values mismatch|` +
+	`private key does not match public key`)
+
+// retryMismatchedKey repeats a login once if a renewal fell between the reads of a certificate and its key, as the page
+// tells clients to.
 func retryMismatchedKey(login func() error) func() error {
 	return func() error {
 		err := login()
-		if err != nil && strings.Contains(err.Error(), "invalid signature by the server certificate") {
+		if err != nil && mismatchedKey.MatchString(err.Error()) {
 			return login()
 		}
 		return err
@@ -165,10 +171,7 @@ func testServerRecipes(t *testing.T, ttl string, recipes ...serverRecipe) {
 	loads := consumerLoads{}
 	for _, s := range servers {
 		s.setUp()
-		loads[s.heading] = s.login(web)
-		if s.readsTwice {
-			loads[s.heading] = retryMismatchedKey(s.login(web))
-		}
+		loads[s.heading] = retryMismatchedKey(s.login(web))
 	}
 	if s := servers[0]; s.slow {
 		w.underLoad(loads, func() error { return s.rotateInSteps(web) })
