@@ -47,16 +47,15 @@ func (x *Report) Put(f finding.Finding) {
 	x.Findings = append(x.Findings, f.ToWire(x.Check))
 }
 
-// PutNeedingBackup adds a finding whose remedy is a backup. If every member would refuse to save one, because the
-// cluster has no backup key, the remedy begins with that key.
+// PutNeedingBackup adds a finding whose remedy is a backup. If a member would refuse to save one, because the cluster
+// has no backup key, the remedy begins with that key.
 func (x *Report) PutNeedingBackup(f finding.Finding) {
-	lacksKey := len(x.Infos) > 0
 	for _, info := range x.Infos {
-		lacksKey = lacksKey && info.BackupsUseSealFile
-	}
-	if lacksKey {
-		f.Remedy = "give the cluster a backup key with \"countersign backup key set FILE\" " +
-			"(docs/operate/backup.md#the-backup-key), and then " + f.Remedy
+		if info.BackupsUseSealFile {
+			f.Remedy = "give the cluster a backup key with \"countersign backup key set FILE\", or set backup.key " +
+				"or the chart value backup.keySecret (docs/operate/backup.md#the-backup-key). Then " + f.Remedy
+			break
+		}
 	}
 	x.Put(f)
 }

@@ -61,22 +61,23 @@ func TestSubjectDoesNotDependOnTheText(t *testing.T) {
 	}
 }
 
-func TestRemedyBeginsWithABackupKeyIfNoMemberCanSave(t *testing.T) {
+func TestRemedyBeginsWithABackupKeyIfAMemberLacksOne(t *testing.T) {
 	type infos = map[string]peers.MemberInfo
 	keyless := peers.MemberInfo{BackupsUseSealFile: true}
 	for name, c := range map[string]struct {
 		members infos
 		wantKey bool
 	}{
-		"no member has a key":  {infos{"m1": keyless, "m2": keyless}, true},
-		"one member has a key": {infos{"m1": keyless, "m2": {}}, false},
-		"no member answers":    {nil, false},
+		"no member has a key":    {infos{"m1": keyless, "m2": keyless}, true},
+		"one member has a key":   {infos{"m1": keyless, "m2": {}}, true},
+		"all members have a key": {infos{"m1": {}, "m2": {}}, false},
 	} {
 		x := Report{Infos: c.members}
 		x.PutNeedingBackup(finding.Finding{Severity: Warning, Subject: place.Cluster(), Remedy: "save a backup"})
 
 		remedy := x.Findings[0].Todo
-		if strings.Contains(remedy, "backup key set") != c.wantKey || !strings.HasSuffix(remedy, "save a backup") {
+		namesKey := strings.Count(remedy, "backup key set") == 1
+		if namesKey != c.wantKey || !strings.HasSuffix(remedy, "save a backup") {
 			t.Errorf("%s: the remedy is %q. Want it to end with the backup, and to name a key: %v",
 				name, remedy, c.wantKey)
 		}
