@@ -118,7 +118,7 @@ image: ## Container images for amd64 and arm64 with their bills of materials, in
 	cd deploy/image && $(GO) run . -root ../.. -out $(abspath $(IMAGEDIR)) -arch $(subst $() ,$(COMMA),$(strip $(ARCHS))) -version $(VERSION) $(PGOFLAG) $(if $(PUSH),-push $(PUSH))
 
 .PHONY: docs
-docs: ## The manual as a site with a search, into bin/site/ (needs Python 3.11 or later with pip, and npm)
+docs: ## The manual as a site with a search, into bin/site/ (needs Python 3.15 with pip, and Node.js 26)
 	@integration/tools/install mkdocs
 	SOURCE_DATE_EPOCH=$(SOURCE_DATE_EPOCH) deploy/site/build bin/site
 	@echo "Open bin/site/index.html in a browser."

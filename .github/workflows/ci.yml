@@ -23,9 +23,15 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: 1.26.x
+          go-version: 1.27.x
           check-latest: true
           cache: false # root has its own build cache
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
@@ -44,7 +50,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: 1.26.x
+          go-version: 1.27.x
           check-latest: true
       - run: make admin
       - uses: actions/upload-artifact@v6
@@ -87,7 +93,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
-          go-version: 1.26.x
+          go-version: 1.27.x
           check-latest: true
       - run: go install golang.org/x/vuln/cmd/govulncheck@v1.10.0
       # GO-2026-5298 names no fixed version, although go-attestation v0.6.4 has the fix in parseEfiSignatureList.

@@ -1,6 +1,6 @@
 module countersign.io/countersign/deploy/packages
 
-go 1.26.4
+go 1.27.0
 
 require github.com/goreleaser/nfpm/v2 v2.47.0
 

@@ -1,7 +1,7 @@
 // gVisor, whose sandbox hides a pod's processes. A module of its own: nothing of it reaches the product.
 module countersign.io/countersign/integration/gvisor
 
-go 1.26.0
+go 1.27.0
 
 tool gvisor.dev/gvisor/runsc
 

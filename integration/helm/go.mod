@@ -1,7 +1,7 @@
 // Helm itself, to compare what it renders with what countersign install kube does. A module of its own: nothing of it reaches the product.
 module countersign.io/countersign/integration/helm
 
-go 1.26.0
+go 1.27.0
 
 tool helm.sh/helm/v3/cmd/helm
 

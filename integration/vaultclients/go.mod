@@ -1,7 +1,7 @@
 // The Go clients of Vault and OpenBao. A module of its own: nothing of it reaches the product.
 module countersign.io/countersign/integration/vaultclients
 
-go 1.26
+go 1.27.0
 
 require (
 	github.com/hashicorp/vault/api v1.23.0

@@ -17,9 +17,9 @@ func TestREADMENamesTheVersions(t *testing.T) {
 		}
 		return strings.TrimSpace(string(text))
 	}
-	goVersion := regexp.MustCompile(`(?m)^go (\S+)$`).FindStringSubmatch(read("deploy/packages/go.mod"))
+	goVersion := regexp.MustCompile(`(?m)^go (\S+)$`).FindStringSubmatch(read("go.mod"))
 	if goVersion == nil {
-		t.Fatal("deploy/packages/go.mod names no version of Go")
+		t.Fatal("go.mod names no version of Go")
 	}
 
 	readme, version := read("README.md"), read("internal/version/VERSION")

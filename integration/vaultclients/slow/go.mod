@@ -1,7 +1,7 @@
 // The clients of Vault that take minutes to build. A module of its own: nothing of it reaches the product.
 module countersign.io/countersign/integration/vaultclients/slow
 
-go 1.26.0
+go 1.27.0
 
 tool github.com/hashicorp/consul-template
 
