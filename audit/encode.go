@@ -8,9 +8,10 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 	"unicode/utf16"
 	"unicode/utf8"
+
+	"countersign.io/countersign/identity"
 )
 
 // Version of the line format: see docs/reference/audit-log.md.
@@ -232,7 +233,7 @@ func appendRune(b []byte, r rune) []byte {
 	switch {
 	case r == '"' || r == '\\':
 		return append(b, '\\', byte(r))
-	case unicode.IsPrint(r):
+	case identity.IsPrintable(r):
 		return utf8.AppendRune(b, r)
 	case r > 0xffff:
 		hi, lo := utf16.EncodeRune(r)

@@ -55,6 +55,18 @@ func TestRecordsAreReadAsWritten(t *testing.T) {
 	}
 }
 
+// Release 0.10.0 escapes the characters that came after Unicode 15, and Parse accepts only one encoding.
+func TestNewerCharactersStayEscaped(t *testing.T) {
+	const reason, want = "\U0001f600 \U0001fae9 \u20c1", "\U0001f600" + ` \ud83e\udee9 \u20c1`
+	line := encode(Event{Action: "a", Outcome: Refused, Reason: reason}, nil)
+	if !bytes.Contains(line, []byte(want)) {
+		t.Errorf("got the line %s, want one with %s", line, want)
+	}
+	if r, err := Parse(line); err != nil || r.Reason != reason {
+		t.Errorf("got the record %+v and the error %v, want the reason %q", r, err, reason)
+	}
+}
+
 // TestHostileTexts: whatever a text holds, the record is one line of printable UTF-8 below MaxLine, and reads as it is
 // written.
 func TestHostileTexts(t *testing.T) {
