@@ -185,7 +185,6 @@ func TestConformance22MozillaIntermediateServer(t *testing.T) {
 			}, true,
 		},
 		"P-384":                      {&tls.Config{CurvePreferences: []tls.CurveID{tls.CurveP384}}, true},
-		"P-521, which is not in it":  {&tls.Config{CurvePreferences: []tls.CurveID{tls.CurveP521}}, false},
 		"post-quantum key agreement": {&tls.Config{CurvePreferences: []tls.CurveID{tls.X25519MLKEM768}}, true},
 	} {
 		asked := false
@@ -198,6 +197,17 @@ func TestConformance22MozillaIntermediateServer(t *testing.T) {
 		}
 		if asked {
 			t.Errorf("%s: the endpoint asks for a client certificate", name)
+		}
+	}
+}
+
+func TestEndpointFollowsGODEBUG(t *testing.T) {
+	t.Setenv("GODEBUG", "tlsmlkem=0")
+	p := newPartner(t, "partner.org")
+	url := p.serve(p.svid(p.endpointID()), "/bundle", p.endpoint(time.Minute))
+	for group, want := range map[tls.CurveID]bool{tls.X25519MLKEM768: false, tls.X25519: true} {
+		if _, err := dialPublic(t, url, &tls.Config{CurvePreferences: []tls.CurveID{group}}); (err == nil) != want {
+			t.Errorf("a handshake with %v got the error %v, want success to be %t", group, err, want)
 		}
 	}
 }

@@ -3,7 +3,8 @@ package federation
 import "crypto/tls"
 
 // Intermediate is a TLS configuration as Mozilla's "intermediate" one: TLS 1.2 with forward secrecy and authenticated
-// encryption, and 1.3 (SPIFFE Federation, section 5). Of its suites, those with DHE are missing: Go has none.
+// encryption, and 1.3 (SPIFFE Federation, section 5). Of its suites, those with DHE are missing: Go has none. The key
+// exchanges are Go's defaults, because an explicit list would override GODEBUG=tlsmlkem=0.
 func Intermediate() *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS12,
@@ -12,6 +13,5 @@ func Intermediate() *tls.Config {
 			tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
 			tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 		},
-		CurvePreferences: []tls.CurveID{tls.X25519MLKEM768, tls.X25519, tls.CurveP256, tls.CurveP384},
 	}
 }
