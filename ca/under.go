@@ -370,9 +370,8 @@ func checkStrength(c *x509.Certificate, what string) error {
 			"with a salt length that differs from the hash length. Have the certificate signed again (OpenSSL: "+
 			"-sigopt rsa_pss_saltlen:digest)", identity.ErrInvalid, what, c.Subject)
 	default:
-		return fmt.Errorf(
-			"%w: %s is signed with %v, which is no longer secure. Configure the upstream CA to sign with SHA-256 or "+
-				"stronger",
+		return fmt.Errorf("%w: %s is signed with %v, which is insecure or not supported. Configure the upstream CA to "+
+			"sign with Ed25519, or with RSA or ECDSA and SHA-256 or stronger",
 			identity.ErrInvalid, what, c.SignatureAlgorithm)
 	}
 	if k, ok := c.PublicKey.(*rsa.PublicKey); ok && k.N.BitLen() < minRSABits {

@@ -2,6 +2,7 @@ package upstream
 
 import (
 	"bytes"
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
@@ -31,6 +32,29 @@ func TestDiskInEveryForm(t *testing.T) {
 		if _, err := newAuthority(disk(t, cfg)); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("%v: want %s", err, says)
 		}
+	}
+}
+
+func TestDiskRefusesRootsWithMLDSA(t *testing.T) {
+	key, err := mldsa.GenerateKey(mldsa.MLDSA65())
+	if err != nil {
+		t.Fatal(err)
+	}
+	root, mid := newCA(t, "root", -1, nil), newCA(t, "mid", 3, nil)
+	root.cert.PublicKey, mid.cert.AuthorityKeyId = key.Public(), root.cert.SubjectKeyId
+	var chain []byte
+	for _, c := range []*x509.Certificate{mid.cert, root.cert} {
+		c.SignatureAlgorithm = x509.MLDSA65
+		der, err := x509.CreateCertificate(rand.Reader, c, root.cert, c.PublicKey, key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		chain = append(chain, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
+	}
+	const want = "mldsa.PublicKey is not supported"
+	_, err = newAuthority(disk(t, folder(t, chain, mid.keyPEM(t), nil)))
+	if err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got the error %v, want one with %q", err, want)
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/elliptic"
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/x509"
@@ -133,7 +134,9 @@ func TestPrivateKeyNamesTheCause(t *testing.T) {
 	traditional := string(pem.EncodeToMemory(&pem.Block{Type: "EC PRIVATE KEY", Headers: headers, Bytes: der}))
 	pss := pkix.AlgorithmIdentifier{Algorithm: asn1.ObjectIdentifier{1, 2, 840, 113549, 1, 1, 10}}
 	x25519 := must(x509.MarshalPKCS8PrivateKey(must(ecdh.X25519().GenerateKey(rand.Reader))))
+	postQuantum := must(x509.MarshalPKCS8PrivateKey(must(mldsa.GenerateKey(mldsa.MLDSA65()))))
 	for name, row := range map[string]struct{ text, says string }{
+		"ML-DSA":                 {block("PRIVATE KEY", postQuantum), "ML-DSA, which is not supported"},
 		"encrypted PKCS#8":       {block("ENCRYPTED PRIVATE KEY", encrypted), "is encrypted"},
 		"encrypted, traditional": {traditional, "is encrypted"},
 		"OpenSSH":                {block("OPENSSH PRIVATE KEY", der), "OpenSSH"},

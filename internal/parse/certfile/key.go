@@ -3,6 +3,7 @@ package certfile
 import (
 	"bytes"
 	"crypto"
+	"crypto/mldsa"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -50,7 +51,10 @@ func PrivateKey(raw []byte) (crypto.Signer, error) {
 // parseKey tries every encoding, because tools and people put the wrong label on a key.
 func parseKey(der []byte) (crypto.Signer, error) {
 	if key, err := x509.ParsePKCS8PrivateKey(der); err == nil {
-		if signer, ok := key.(crypto.Signer); ok {
+		switch signer := key.(type) {
+		case *mldsa.PrivateKey: // most peers cannot verify its signatures
+			return nil, errors.New("the key's type is ML-DSA, which is not supported. Use RSA, ECDSA or Ed25519")
+		case crypto.Signer:
 			return signer, nil
 		}
 		return nil, errors.New("the key cannot sign. Use an RSA, ECDSA or Ed25519 key")
