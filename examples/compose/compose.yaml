@@ -19,7 +19,7 @@ services:
   # The agent must see the processes that call it, so all services share one PID namespace. A namespace ends with its
   # first process. This idle service owns it, so that the others can restart.
   pids:
-    image: docker.io/library/python:3.13-slim
+    image: docker.io/library/python:3.15-slim
     command: [sleep, infinity]
     init: true
     user: "65534:65534"

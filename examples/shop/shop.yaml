@@ -28,7 +28,7 @@ spec:
       terminationGracePeriodSeconds: 5
       containers:
         - name: api
-          image: docker.io/library/python:3.13-slim
+          image: docker.io/library/python:3.15-slim
           command: [python3, /shop/api.py, 0.0.0.0, "8080"]
           env: [{name: PAYMENT_KEY_FILE, value: /run/countersign/secrets/payment-key}]
           readinessProbe: {httpGet: {path: /products, port: 8080}, periodSeconds: 2}

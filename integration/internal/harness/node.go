@@ -91,7 +91,7 @@ func PythonImage(t *testing.T) node.Image {
 	if err != nil {
 		t.Fatal(err)
 	}
-	image := node.Image{Name: "docker.io/library/python:3.13-slim"}
+	image := node.Image{Name: "docker.io/library/python:3.15-slim"}
 	if err := errors.Join(image.AddLinked("/bin", "/bin/sleep", "/bin/ls"), image.AddLinked("", interpreter),
 		image.AddFolder("", "/usr/lib/"+filepath.Base(interpreter))); err != nil {
 		t.Fatal(err)

@@ -3,6 +3,7 @@
 package consumers
 
 import (
+	"errors"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -42,16 +43,20 @@ func TestSiteInBrowser(t *testing.T) {
 	server := httptest.NewServer(http.StripPrefix("/manual", http.FileServer(http.Dir(site))))
 	defer server.Close()
 
-	const script = "testdata/site/site.js"
-	modules := cluster.Tool("browser/node_modules")
+	// TypeScript looks for modules only beside the script.
+	dir := t.TempDir()
+	script, modules := filepath.Join(dir, "site.js"), filepath.Join(dir, "node_modules")
+	err = errors.Join(os.CopyFS(dir, os.DirFS("testdata/site")),
+		os.Symlink(cluster.Tool("browser/node_modules"), modules))
+	if err != nil {
+		t.Fatal(err)
+	}
 	for _, args := range [][]string{
 		{modules + "/typescript/bin/tsc", "--noEmit", "--checkJs", "--strict", "--noUnusedLocals", "--skipLibCheck",
-			"--module", "nodenext", "--baseUrl", modules, "--typeRoots", modules + "/@types", script},
+			"--module", "nodenext", "--typeRoots", modules + "/@types", "--types", "node", script},
 		{script, chromium, "file://" + site + "/", server.URL + "/manual/"},
 	} {
-		cmd := exec.CommandContext(t.Context(), "node", args...)
-		cmd.Env = append(os.Environ(), "NODE_PATH="+modules)
-		if out, err := cmd.CombinedOutput(); err != nil {
+		if out, err := exec.CommandContext(t.Context(), "node", args...).CombinedOutput(); err != nil {
 			t.Errorf("%s failed: %v\n%s", args[0], err, out)
 		}
 	}

@@ -60,7 +60,7 @@ func shopImages(p *meshPlay) []node.Image {
 	p.T.Helper()
 	program, err := filepath.EvalSymlinks("/usr/bin/python3")
 	p.must(err)
-	python := node.Image{Name: "docker.io/library/python:3.13-slim"}
+	python := node.Image{Name: "docker.io/library/python:3.15-slim"}
 	p.must(errors.Join(python.AddLinked("", program), python.AddFolder("", "/usr/lib/"+filepath.Base(program))))
 	python.Files["/python3"] = program
 	maps.DeleteFunc(python.Files, func(name, _ string) bool { return name == program || filepath.Ext(name) == ".a" })

@@ -5,8 +5,6 @@
 const assert = require('node:assert/strict')
 const readline = require('node:readline')
 
-globalThis.crypto ??= require('node:crypto').webcrypto // before Node 20
-
 async function main(issuer, audience) {
   const { createRemoteJWKSet, jwtVerify } = await import(require.resolve('jose')) // import alone ignores NODE_PATH
   const found = await (await fetch(issuer + '/.well-known/openid-configuration')).json()
