@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// maxChanges is how many changes of entries and intentions a member remembers.
+	// maxChanges is how many changes of entries and intentions a member remembers, and besides those how many new
+	// entries.
 	maxChanges = 4096
 	// replaceTime is the longest time between a deletion and a creation that together are an edit. That is how apply
 	// edits a record without a name.
@@ -62,11 +63,22 @@ type changeLog struct {
 	mu      sync.Mutex
 	all     []*loggedChange
 	renames map[string]*loggedChange // those of all that gave an entry another SPIFFE ID, by the new one
+	created []createdEntry           // these are not in all
 }
 
+// loggedChange has the records of an identity.Change.
 type loggedChange struct {
-	identity.Change
-	at time.Time
+	OldEntry, NewEntry         *identity.Entry
+	OldIntention, NewIntention *identity.Intention
+	at                         time.Time
+}
+
+// createdEntry is enough to recognize a deleted entry's successor. Most changes create an entry, and holding those
+// entries whole would take megabytes.
+type createdEntry struct {
+	id, spiffeID string
+	revision     uint64
+	at           time.Time
 }
 
 // Apply remembers the changes that may explain a later failure.
@@ -80,7 +92,13 @@ func (f *Failing) Apply(changes []identity.Change) {
 			continue
 		}
 
-		logged := &loggedChange{c, f.cfg.Now()}
+		if e := c.NewEntry; e != nil && c.OldEntry == nil {
+			l.created = append(l.created, createdEntry{e.ID, e.SPIFFEID, e.Revision, f.cfg.Now()})
+			l.created = l.created[max(0, len(l.created)-maxChanges):]
+			continue
+		}
+
+		logged := &loggedChange{c.OldEntry, c.NewEntry, c.OldIntention, c.NewIntention, f.cfg.Now()}
 		l.all = append(l.all, logged)
 		if c.OldEntry != nil && c.NewEntry != nil && c.OldEntry.SPIFFEID != c.NewEntry.SPIFFEID {
 			if l.renames == nil {
@@ -117,6 +135,19 @@ func (l *changeLog) latest(matches func(*loggedChange) bool) *loggedChange {
 		}
 	}
 	return nil
+}
+
+// successor returns the ID of the latest entry that was created to replace one that was deleted at that time.
+func (l *changeLog) successor(old *identity.Entry, deletedAt time.Time) (id string, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	for _, c := range slices.Backward(l.created) {
+		if c.revision > old.Revision && c.spiffeID == old.SPIFFEID && c.at.Sub(deletedAt).Abs() <= replaceTime {
+			return c.id, true
+		}
+	}
+	return "", false
 }
 
 // timeOf returns the zero time for a change that is not known.
@@ -313,13 +344,8 @@ func (f *Failing) changeOfIdentity(h *harm) change {
 		return out
 	}
 
-	successor := f.changes.latest(func(c *loggedChange) bool {
-		next := c.NewEntry
-		return c.OldEntry == nil && next != nil && next.Revision > old.Revision && next.SPIFFEID == old.SPIFFEID &&
-			c.at.Sub(last.at).Abs() <= replaceTime
-	})
-	if successor != nil {
-		if current, ok := f.cfg.State.Entry(successor.NewEntry.ID); ok {
+	if successor, ok := f.changes.successor(old, last.at); ok {
+		if current, ok := f.cfg.State.Entry(successor); ok {
 			out.kind, out.entry = edited, current
 		}
 	}

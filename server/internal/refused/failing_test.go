@@ -400,6 +400,22 @@ func TestWhichLostIdentitiesAreWarnings(t *testing.T) {
 		"a replacement": {
 			func(w *twoMembers) { w.deleteEntry("web"); w.putEntry("next", otherUser) }, checks.Warning, "was edited",
 		},
+		"a replacement that is created first": {
+			func(w *twoMembers) { w.putEntry("next", otherUser); w.deleteEntry("web") }, checks.Warning, "was edited",
+		},
+		"a deletion, and later another entry": {
+			func(w *twoMembers) { w.deleteEntry("web"); w.pass(2 * replaceTime); w.putEntry("next", otherUser) },
+			checks.Notice, "entry web was deleted",
+		},
+		"a deletion, and many entries for another ID": {
+			func(w *twoMembers) {
+				w.deleteEntry("web")
+				for i := range maxChanges + 1 {
+					w.putEntry(fmt.Sprint(i), func(e *identity.Entry) { otherUser(e); e.SPIFFEID = otherID })
+				}
+			},
+			checks.Notice, "entry web was deleted",
+		},
 		"an expiry": {
 			func(w *twoMembers) {
 				w.putEntry("web", func(e *identity.Entry) { e.ExpiresAt = w.now() })
