@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
-	"unicode"
 	"unicode/utf8"
 
 	"countersign.io/countersign/identity"
@@ -122,7 +121,7 @@ func parsePlaceholder(before, after string) (p Placeholder, rest string, err err
 // IsField reports whether a text may follow the "#" after a secret's name, in a placeholder or anywhere else.
 func IsField(field string) bool {
 	return field != "" && len(field) <= MaxFieldBytes && utf8.ValidString(field) &&
-		!strings.ContainsFunc(field, func(r rune) bool { return !unicode.IsPrint(r) })
+		!strings.ContainsFunc(field, func(r rune) bool { return !identity.IsPrintable(r) })
 }
 
 // Render takes values by the keys of the placeholders. It returns nothing unless every placeholder has a usable one.

@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"unicode"
 	"unicode/utf8"
 
 	"countersign.io/countersign/identity"
@@ -46,7 +45,7 @@ func (n fileNames) orDefaults() fileNames {
 }
 
 func checkFileName(attribute, name string) error {
-	invisible := func(r rune) bool { return r == ' ' || r == utf8.RuneError || !unicode.IsPrint(r) }
+	invisible := func(r rune) bool { return r == ' ' || r == utf8.RuneError || !identity.IsPrintable(r) }
 	if !files.IsName(name) || strings.HasPrefix(name, ".") || strings.ContainsFunc(name, invisible) {
 		return fmt.Errorf("%w: volume attribute %s has the invalid file name %s. Use 1 to 250 bytes of text without "+
 			"spaces or slashes. The name must not begin with a dot or end in .next",

@@ -76,7 +76,10 @@ func TestChosenNamesAndOwner(t *testing.T) {
 }
 
 func TestFileNamesAreVisibleText(t *testing.T) {
-	for name, want := range map[string]bool{"a": true, "bundle-a.crt": true, "a b": false, "a\ufffd": false} {
+	for name, want := range map[string]bool{
+		"a": true, "bundle-a.crt": true, "a b": false, "a\ufffd": false,
+		"a\u20c0": true, "a\u20c1": false, // the second came after Unicode 15
+	} {
 		if err := checkFileName(certAttribute, name); (err == nil) != want {
 			t.Errorf("the name %q gives %v, want accepted = %t", name, err, want)
 		}
