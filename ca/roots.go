@@ -43,6 +43,9 @@ func checkRoot(n int, r *x509.Certificate) error {
 	if err := CheckPublicKey(r.PublicKey); err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
+	if err := identity.CheckCANames(r); err != nil {
+		return fmt.Errorf("%w: %s: %w", identity.ErrInvalid, what, err)
+	}
 	// Compare only the names: verifiers take a root as it is, and an old one may well have signed itself by SHA-1.
 	if !r.IsCA || !bytes.Equal(r.RawIssuer, r.RawSubject) {
 		return fmt.Errorf("%w: %s is not a self-signed certificate authority", identity.ErrInvalid, what)

@@ -113,7 +113,7 @@ func checkCA(der []byte) error {
 	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
 		return errors.New("not a CA certificate")
 	}
-	return nil
+	return identity.CheckCANames(c)
 }
 
 func checkPublicKey(der []byte) error {

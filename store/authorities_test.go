@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/testing/roottest"
 )
 
 func newKey(t testing.TB) *ecdsa.PrivateKey {
@@ -511,5 +512,15 @@ func TestAdmitAgentRefusedLeavesNothing(t *testing.T) {
 			t.Errorf("%s: refused, and the token is %+v, the agent recorded: %v", name, j, ok)
 		}
 		checkConsistent(t, s)
+	}
+}
+
+func TestCANamesMustBeText(t *testing.T) {
+	root := roottest.New(t)
+	if err := checkCA(root.Raw); err != nil {
+		t.Errorf("got the error %v for an ordinary root, want none", err)
+	}
+	if err := checkCA(root.WithUniqueIdentifier(t).Raw); err == nil || !strings.Contains(err.Error(), "is not text") {
+		t.Errorf("got the error %v, want one about an attribute that is not text", err)
 	}
 }

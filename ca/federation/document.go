@@ -230,6 +230,9 @@ func addX509(b *identity.Bundle, chain []string) error {
 	if !c.BasicConstraintsValid || !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
 		return errors.New("a certificate in the bundle is not a CA certificate, so it cannot be a trusted root")
 	}
+	if err := identity.CheckCANames(c); err != nil {
+		return err
+	}
 	for _, u := range c.URIs {
 		if u.Scheme != "spiffe" {
 			continue

@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/textfile/textfiletest"
+	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/store/bundlesize"
 )
 
@@ -132,6 +133,7 @@ func TestParse(t *testing.T) {
 		"x509 with no certificate":    {keys(x509Key([]byte("no certificate"))), "certificate"},
 		"x509 of a leaf":              {keys(x509Key(leaf.Raw)), "not a CA certificate"},
 		"x509 with invalid SPIFFE ID": {keys(x509Key(foreign.Raw)), "other.org"},
+		"x509 with a name in bits":    {keys(x509Key(roottest.New(t).WithUniqueIdentifier(t).Raw)), "is not text"},
 		"jwt without kid":             {keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid"})), "kid"},
 		"jwt with a huge kid": {
 			keys(jwk(t, jose.JSONWebKey{Key: ec.Public(), Use: "jwt-svid", KeyID: strings.Repeat("k", 300)})),

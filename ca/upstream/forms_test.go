@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/parse/textfile/textfiletest"
+	"countersign.io/countersign/internal/testing/roottest"
 )
 
 func TestDiskInEveryForm(t *testing.T) {
@@ -32,6 +33,17 @@ func TestDiskInEveryForm(t *testing.T) {
 		if _, err := newAuthority(disk(t, cfg)); err == nil || !strings.Contains(err.Error(), says) {
 			t.Errorf("%v: want %s", err, says)
 		}
+	}
+}
+
+func TestDiskRefusesNamesThatAreNotText(t *testing.T) {
+	subject := roottest.New(t).WithUniqueIdentifier(t).RawSubject
+	root := newCA(t, "root", -1, nil, func(c *x509.Certificate) { c.RawSubject = subject })
+	mid := newCA(t, "mid", 3, root)
+	const want = "2.5.4.45 of the certificate's subject or issuer is not text"
+	_, err := newAuthority(disk(t, folder(t, pemOf(mid, root), mid.keyPEM(t), nil)))
+	if err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got the error %v, want one with %q", err, want)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/asn1"
 	"testing"
 	"time"
 )
@@ -44,6 +45,16 @@ func (r Root) Renamed(t testing.TB) Root {
 	t.Helper()
 	template, name := *r.Certificate, rand.Text()
 	template.RawSubject, template.Subject, template.SubjectKeyId = nil, pkix.Name{CommonName: name}, []byte(name)
+	return sign(t, r.Key, &template)
+}
+
+// WithUniqueIdentifier returns a certificate for the same key whose subject has an attribute that is a bit string.
+func (r Root) WithUniqueIdentifier(t testing.TB) Root {
+	t.Helper()
+	template := *r.Certificate
+	template.RawSubject, template.Subject.ExtraNames = nil, []pkix.AttributeTypeAndValue{
+		{Type: asn1.ObjectIdentifier{2, 5, 4, 45}, Value: asn1.BitString{Bytes: []byte{1}, BitLength: 8}},
+	}
 	return sign(t, r.Key, &template)
 }
 
