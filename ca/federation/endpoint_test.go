@@ -158,8 +158,8 @@ func dialPublic(t testing.TB, url string, conf *tls.Config) (tls.ConnectionState
 	return c.ConnectionState(), nil
 }
 
-// TestConformance22MozillaIntermediateServer: the endpoint's TLS is Mozilla's intermediate one, and asks for no client
-// certificate (SPIFFE Federation sections 5, 5.2.1 and 5.2.2).
+// TestConformance22MozillaIntermediateServer: the endpoint has Mozilla's intermediate versions and suites, and asks for
+// no client certificate (SPIFFE Federation sections 5, 5.2.1 and 5.2.2).
 func TestConformance22MozillaIntermediateServer(t *testing.T) {
 	p := newPartner(t, "partner.org")
 	url := p.serve(p.svid(p.endpointID()), "/bundle", p.endpoint(time.Minute))
