@@ -55,6 +55,7 @@ func flags(tree string) (items []string, err error) {
 		items = append(items, command)
 		for _, m := range lines {
 			short, name, kind, usage := m[1], command+" "+m[2], m[3], m[4]
+			kind = strings.TrimPrefix(kind, "[=true|false]") // only newer versions of pflag print this for a switch
 			items = append(items, strings.TrimSpace(name+kind+" "+flagDefault.FindString(usage)))
 			if short != "" {
 				items = append(items, name+" as "+short)
