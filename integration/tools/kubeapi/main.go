@@ -42,10 +42,8 @@ func main() {
 		waitReady(p.server(), filepath.Join(p.dir, "pki"))
 		return
 	}
-	if err := run(p, *bin, *issuer); err != nil {
-		fmt.Fprintln(os.Stderr, "kubeapi:", err)
-		os.Exit(1)
-	}
+	fmt.Fprintln(os.Stderr, "kubeapi:", run(p, *bin, *issuer)) // run returns only if it cannot start the API server
+	os.Exit(1)
 }
 
 // place holds the control plane's folder, addresses and node.

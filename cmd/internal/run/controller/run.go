@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"sync"
 
 	"google.golang.org/grpc"
 	"k8s.io/klog/v2"
@@ -99,7 +100,7 @@ func startWebhook(ctx context.Context, settings, kubeconfig, namespace string, l
 		return nil, fmt.Errorf("reading the hostname for the webhook's certificate: %w", err)
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	done := make(chan error, 1)
-	go func() { done <- control.NewWebhook(k, name, log).Run(ctx) }()
-	return func() { cancel(); <-done }, nil
+	var running sync.WaitGroup
+	running.Go(func() { _ = control.NewWebhook(k, name, log).Run(ctx) }) // it logs its faults, and returns nil
+	return func() { cancel(); running.Wait() }, nil
 }
