@@ -79,16 +79,18 @@ func (p *program) run(ctx context.Context) error {
 		return fmt.Errorf("opening the Workload API: %w", err)
 	}
 	defer source.Close()
-	go p.watch(ctx, source)
-	if p.listen != "" {
-		l, err := tls.Listen("tcp", p.listen, tlsconfig.MTLSServerConfig(source, source, tlsconfig.AuthorizeID(peer)))
-		if err != nil {
-			return fmt.Errorf("listening: %w", err)
-		}
-		context.AfterFunc(ctx, func() { l.Close() })
-		return p.serve(l)
+	if p.listen == "" {
+		go p.watch(ctx, source)
+		return p.call(ctx, source, peer)
 	}
-	return p.call(ctx, source, peer)
+
+	l, err := tls.Listen("tcp", p.listen, tlsconfig.MTLSServerConfig(source, source, tlsconfig.AuthorizeID(peer)))
+	if err != nil {
+		return fmt.Errorf("listening: %w", err)
+	}
+	context.AfterFunc(ctx, func() { l.Close() })
+	go p.watch(ctx, source) // only now, because tests start the client at the first event
+	return p.serve(l)
 }
 
 // watch prints each new SVID; an update may change only the bundle.
