@@ -42,7 +42,7 @@ func CheckUpstreamSigner(td spiffeid.TrustDomain, signer *x509.Certificate, chai
 	if err != nil {
 		return nil, err
 	}
-	if err := checkUpstreamCertificates(between, anchors); err != nil {
+	if err := checkChain(between); err != nil {
 		return nil, err
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)

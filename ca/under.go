@@ -282,18 +282,22 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	if err != nil {
 		return err
 	}
-	roots, err := parseMany("the roots", a.Roots, maxRoots)
+	usable, leftOut := UsableRoots(a.Roots) // an earlier release may have stored others
+	roots, err := parseMany("the roots", usable, maxRoots)
 	if err != nil {
 		return err
+	}
+	if len(roots) == 0 && leftOut != nil {
+		return leftOut
 	}
 	if len(roots) == 0 {
 		return fmt.Errorf("%w: the CA certificate came without a root, so SVIDs could not be verified. Configure the "+
 			"upstream CA's roots, or make it return its whole chain", identity.ErrInvalid)
 	}
-	if err := checkStrength(u.cert, "the CA certificate"); err != nil {
+	if err := checkBelowRoot(u.cert, "the CA certificate"); err != nil {
 		return err
 	}
-	if err := checkUpstreamCertificates(chain, roots); err != nil {
+	if err := checkChain(chain); err != nil {
 		return err
 	}
 	chains, err := u.cert.Verify(x509.VerifyOptions{
@@ -308,7 +312,7 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 				return dates
 			}
 		}
-		return explainChainError(td, "the chain does not lead to the upstream CA's roots", err)
+		return withLeftOut(explainChainError(td, "the chain does not lead to the upstream CA's roots", err), leftOut)
 	}
 	best := bestChain(chains)
 	u.root, u.end = best[len(best)-1], endOf(best)
@@ -318,19 +322,22 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	return nil
 }
 
-// checkUpstreamCertificates refuses weak certificates, and roots that verifiers cannot use.
-func checkUpstreamCertificates(chain, roots []*x509.Certificate) error {
+// checkChain checks each of an upstream's intermediates by itself.
+func checkChain(chain []*x509.Certificate) error {
 	for i, c := range chain {
-		if err := checkStrength(c, fmt.Sprintf("certificate %d of the chain", i+1)); err != nil {
-			return err
-		}
-	}
-	for i, r := range roots {
-		if err := checkRoot(i+1, r); err != nil {
+		if err := checkBelowRoot(c, fmt.Sprintf("certificate %d of the chain", i+1)); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkBelowRoot refuses a CA certificate that is weak, or that some verifiers cannot read.
+func checkBelowRoot(c *x509.Certificate, what string) error {
+	if err := identity.CheckCANames(c); err != nil {
+		return fmt.Errorf("%w: %s: %w", identity.ErrInvalid, what, err)
+	}
+	return checkStrength(c, what)
 }
 
 func certPool(certs []*x509.Certificate) *x509.CertPool {

@@ -38,12 +38,17 @@ func TestDiskInEveryForm(t *testing.T) {
 
 func TestDiskRefusesNamesThatAreNotText(t *testing.T) {
 	subject := roottest.New(t).WithUniqueIdentifier(t).RawSubject
-	root := newCA(t, "root", -1, nil, func(c *x509.Certificate) { c.RawSubject = subject })
-	mid := newCA(t, "mid", 3, root)
-	const want = "2.5.4.45 of the certificate's subject or issuer is not text"
-	_, err := newAuthority(disk(t, folder(t, pemOf(mid, root), mid.keyPEM(t), nil)))
-	if err == nil || !strings.Contains(err.Error(), want) {
-		t.Errorf("got the error %v, want one with %q", err, want)
+	rename := func(c *x509.Certificate) { c.RawSubject = subject }
+	root, renamedRoot := newCA(t, "root", -1, nil), newCA(t, "root", -1, nil, rename)
+	for name, chain := range map[string][]*signingCA{
+		"the root":         {newCA(t, "mid", 3, renamedRoot), renamedRoot},
+		"the intermediate": {newCA(t, "mid", 3, root, rename), root},
+	} {
+		const want = "2.5.4.45 of the certificate's subject or issuer is not text"
+		_, err := newAuthority(disk(t, folder(t, pemOf(chain...), chain[0].keyPEM(t), nil)))
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: got the error %v, want one with %q", name, err, want)
+		}
 	}
 }
 

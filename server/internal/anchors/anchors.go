@@ -74,7 +74,7 @@ func (s *Service) GetAnchors(context.Context, *adminv1.Empty) (*adminv1.AnchorSe
 	for _, c := range history {
 		cert, err := x509.ParseCertificate(c.DER)
 		if err != nil {
-			return nil, fmt.Errorf("reading the roots: %w", err)
+			continue // an earlier version of Go could parse it, and now nothing verifies under it
 		}
 		if c.Root {
 			set.Roots = append(set.Roots, c.DER)

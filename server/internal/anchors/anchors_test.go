@@ -287,3 +287,22 @@ func TestRootsOutliveTheirAuthorities(t *testing.T) {
 		}
 	})
 }
+
+// withUnreadableRoot is a state whose history has a root that only an earlier version of Go could parse.
+type withUnreadableRoot struct{ *storetest.State }
+
+func (withUnreadableRoot) RootHistory() ([]anchor.Certificate, error) {
+	return []anchor.Certificate{{DER: []byte("unreadable"), Root: true}}, nil
+}
+
+func TestUnreadablePastRootIsLeftOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t)
+		cfg := w.cfg
+		cfg.State = withUnreadableRoot{w.state}
+		set, err := New(cfg).GetAnchors(t.Context(), nil)
+		if err != nil || !strings.Contains(set.Json, `"roots":[]`) {
+			t.Errorf("got the anchors %v and the error %v, want anchors without a root", set, err)
+		}
+	})
+}
