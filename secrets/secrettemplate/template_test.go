@@ -105,6 +105,7 @@ var badTemplates = map[string]string{
 	"${countersign:a|s3cret}":          "line 1: the placeholder's encoding",
 	"${countersign:a|base64|json}":     "line 1: the placeholder's encoding",
 	"${countersign:../s3cret|url}":     "line 1: the placeholder has an invalid secret name",
+	"${countersign:a#\u20c1|url}":      "line 1: the placeholder has an invalid secret name", // after Unicode 15
 	"${countersign:a#|url}":            "line 1: the placeholder has an invalid secret name",
 	`"Bearer ${countersign:a|json}"`:   "line 1: the placeholder is in quotes",
 	`'${countersign:a|yaml} s3cret'`:   "line 1: the placeholder is in quotes",

@@ -123,7 +123,7 @@ func (s *Service) merge(old *identity.Migration, theirs *published) (*identity.M
 // clients tell the two sides' roots apart by that name.
 func (s *Service) addRoot(m *identity.Migration, cert *x509.Certificate, tainted bool) {
 	if cert.IsCA && usable(cert.RawSubjectPublicKeyInfo) && !identity.NamedAsOurs(cert) && m.GivenIndex(cert.Raw) < 0 &&
-		!m.HasRoot(cert.Raw) && !s.cfg.Compromised.HasCertificate(cert) {
+		!m.HasRoot(cert.Raw) && !s.cfg.Compromised.HasCertificate(cert) && identity.CheckCANames(cert) == nil {
 		m.Roots = append(m.Roots, identity.SPIRERoot{Cert: cert.Raw, Tainted: tainted})
 	}
 }
