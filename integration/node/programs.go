@@ -14,6 +14,7 @@ func (i *Image) AddLinked(root string, files ...string) error {
 	if i.Files == nil {
 		i.Files = map[string]string{}
 	}
+	i.Files["/etc/ld.so.cache"] = "/etc/ld.so.cache" // for libraries outside the loader's own directories
 	for _, f := range files {
 		out, err := exec.Command("ldd", f).Output()
 		if err != nil {
