@@ -282,13 +282,14 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	if err != nil {
 		return err
 	}
-	usable, leftOut := UsableRoots(a.Roots) // an earlier release may have stored others
+	// The first root is always published. Beside it, an earlier release may have stored some that are unusable now.
+	usable, leftOut := UsableRoots(a.Roots)
+	if leftOut != nil && (len(usable) == 0 || !bytes.Equal(usable[0], a.Roots[0])) {
+		return leftOut
+	}
 	roots, err := parseMany("the roots", usable, maxRoots)
 	if err != nil {
 		return err
-	}
-	if len(roots) == 0 && leftOut != nil {
-		return leftOut
 	}
 	if len(roots) == 0 {
 		return fmt.Errorf("%w: the CA certificate came without a root, so SVIDs could not be verified. Configure the "+
@@ -312,7 +313,7 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 				return dates
 			}
 		}
-		return withLeftOut(explainChainError(td, "the chain does not lead to the upstream CA's roots", err), leftOut)
+		return explainChainError(td, "the chain does not lead to the upstream CA's roots", err)
 	}
 	best := bestChain(chains)
 	u.root, u.end = best[len(best)-1], endOf(best)

@@ -434,8 +434,8 @@ func TestStoredAuthorityNeedsOnlyItsOwnRoot(t *testing.T) {
 		t.Errorf("got the error %v, want an authority that signs", err)
 	}
 
-	a.Roots = [][]byte{[]byte("unreadable"), newAbove(t, r.clock.now).root.Raw}
-	if err := r.set(a, r.j); err == nil || !strings.Contains(err.Error(), "One of the roots was left out") {
+	a.Roots = [][]byte{[]byte("unreadable"), a.Roots[0]}
+	if err := r.set(a, r.j); err == nil || !strings.Contains(err.Error(), "root 1") {
 		t.Errorf("got the error %v, want one that names the unreadable root", err)
 	}
 }

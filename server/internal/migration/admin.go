@@ -153,8 +153,8 @@ func (s *Service) readMinted(req *adminv1.StartMigrationRequest, m *identity.Mig
 		s.addRoot(m, root, false)
 	}
 	if len(m.Roots) == 0 {
-		return bad("the trust bundle that came with the SVID contains no SPIRE root certificate. Use the bundle that " +
-			"the SPIRE server wrote when it minted the SVID")
+		return bad("the trust bundle that came with the SVID contains no SPIRE root certificate whose key and name " +
+			"are supported. Use the bundle that the SPIRE server wrote when it minted the SVID")
 	}
 	cert := &tls.Certificate{PrivateKey: svid.PrivateKey}
 	for _, c := range svid.Certificates {
