@@ -7,12 +7,10 @@ import (
 	"golang.org/x/text/unicode/rangetable"
 )
 
-var unicode15 = rangetable.Assigned("15.0.0")
-
 // IsPrintable is unicode.IsPrint as of Unicode 15, whichever version Go has. The audit log's encoding and the checks of
 // replicated records depend on it, so all releases must give the same answer (docs/dev/FORMATS.md).
 func IsPrintable(r rune) bool {
-	return unicode.IsPrint(r) && (r <= unicode.MaxASCII || unicode.Is(unicode15, r))
+	return unicode.IsPrint(r) && (r <= unicode.MaxASCII || unicode.Is(rangetable.Assigned("15.0.0"), r))
 }
 
 // Printable makes untrusted text safe to print on one line of a terminal.
