@@ -282,7 +282,8 @@ func (u *authority) verifyUnderUpstream(td spiffeid.TrustDomain, a *identity.Aut
 	if err != nil {
 		return err
 	}
-	// The first root is always published. Beside it, an earlier release may have stored some that are unusable now.
+	// An earlier release may have stored roots that are unusable now. Only the first root must be usable, because it
+	// is always in the bundle.
 	usable, leftOut := UsableRoots(a.Roots)
 	if leftOut != nil && (len(usable) == 0 || !bytes.Equal(usable[0], a.Roots[0])) {
 		return leftOut

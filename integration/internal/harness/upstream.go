@@ -50,7 +50,7 @@ func WebPKI(t *testing.T, dir string) {
 		NotAfter:              time.Now().Add(time.Hour),
 		IsCA:                  true,
 		BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
-		SubjectKeyId: []byte("web CA"), // Python rejects a leaf that does not name it
+		SubjectKeyId: []byte("web CA"), // Python rejects a leaf without its issuer's key ID
 	}
 	leaf := &x509.Certificate{
 		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "127.0.0.1"}, NotBefore: ca.NotBefore,

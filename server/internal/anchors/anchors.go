@@ -74,7 +74,7 @@ func (s *Service) GetAnchors(context.Context, *adminv1.Empty) (*adminv1.AnchorSe
 	for _, c := range history {
 		cert, err := x509.ParseCertificate(c.DER)
 		if err != nil {
-			continue // an earlier version of Go could parse it, and now nothing verifies under it
+			continue // Go 1.27 rejects some roots that earlier releases stored, so no signature verifies under them
 		}
 		if c.Root {
 			set.Roots = append(set.Roots, c.DER)
