@@ -150,7 +150,7 @@ mutate: ## Remove each security condition in turn, and list those that no test n
 lint: ## Formatting, golangci-lint (with vet and staticcheck), actionlint, tidy module files
 	@GO=$(GO) .ci/lint
 
-RELEASED ?= a71df525
+RELEASED ?= da52ae66
 compat: ## Compare the promised Go packages, protobuf, flags, settings, resources, chart values and metrics with the last release
 	@git cat-file -e '$(RELEASED)^{commit}' || { echo "make compat needs the history: git fetch --unshallow" >&2; exit 1; }
 	@set -eo pipefail; buf=$$(.ci/tool buf); PATH=$${buf%/*}:$$PATH; d=$$(mktemp -d); trap 'rm -rf "$$d"' EXIT; \

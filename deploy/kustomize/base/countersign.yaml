@@ -11,8 +11,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: countersign}
@@ -36,8 +36,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: countersign-agent}
@@ -64,8 +64,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   maxUnavailable: 1
   selector:
@@ -82,8 +82,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 automountServiceAccountToken: false
 ---
 # Source: countersign/templates/members-rbac.yaml
@@ -96,8 +96,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 automountServiceAccountToken: false
 ---
 # Source: countersign/templates/agent.yaml
@@ -109,8 +109,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 rules: []
 ---
 # Source: countersign/templates/members-rbac.yaml
@@ -122,8 +122,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 rules:
   # Whose token is it?
   - apiGroups: [authentication.k8s.io]
@@ -162,8 +162,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -180,8 +180,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -199,8 +199,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 rules:
   # Publishing the bundle here: creating cannot be restricted to a name.
   - apiGroups: [""]
@@ -225,8 +225,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -245,8 +245,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -266,8 +266,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   clusterIP: None
   selector:
@@ -285,8 +285,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: countersign-agent}
@@ -327,7 +327,7 @@ spec:
       - operator: Exists
       containers:
         - name: countersign-agent
-          image: countersign.io/countersign-agent:0.11.0-dev
+          image: countersign.io/countersign-agent:0.12.0-dev
           imagePullPolicy: IfNotPresent
           args: [run, -c, /etc/countersign/agent.yaml]
           env:
@@ -402,8 +402,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   replicas: 3
   serviceName: countersign-members
@@ -454,7 +454,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: countersign
-          image: countersign.io/countersign:0.11.0-dev
+          image: countersign.io/countersign:0.12.0-dev
           imagePullPolicy: IfNotPresent
           args: [server, run, -c, /etc/countersign/server.yaml]
           ports:
@@ -524,8 +524,8 @@ metadata:
     security.openshift.io/csi-ephemeral-volume-profile: restricted
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   volumeLifecycleModes: [Ephemeral]
   attachRequired: false
@@ -548,8 +548,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   failurePolicy: Ignore
   paramKind: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding}
@@ -579,8 +579,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   failurePolicy: Ignore
   paramKind: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding}
@@ -611,8 +611,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -646,8 +646,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   failurePolicy: Ignore
   matchConstraints:
@@ -678,8 +678,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   policyName: countersign-members
   validationActions: [Deny]
@@ -694,8 +694,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   policyName: countersign-agent
   validationActions: [Deny]
@@ -710,8 +710,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   policyName: countersign-strict
   validationActions: [Deny]
@@ -725,8 +725,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   policyName: countersign-trust-domain
   validationActions: [Deny]

@@ -10,8 +10,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   podSelector:
     matchLabels: {app.kubernetes.io/name: countersign-controller}
@@ -27,8 +27,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 automountServiceAccountToken: false
 ---
 # Source: countersign/templates/controller.yaml
@@ -40,8 +40,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 rules:
   # Following resources: a finalizer keeps one until what it made is gone, and its status and events say what came of it.
   - apiGroups: [countersign.io]
@@ -79,8 +79,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -98,8 +98,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 rules:
   # One of the replicas works at a time: creating cannot be restricted to a name.
   - apiGroups: [coordination.k8s.io]
@@ -120,8 +120,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -139,8 +139,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   replicas: 2
   selector:
@@ -175,7 +175,7 @@ spec:
             weight: 100
       containers:
         - name: countersign-controller
-          image: countersign.io/countersign:0.11.0-dev
+          image: countersign.io/countersign:0.12.0-dev
           imagePullPolicy: IfNotPresent
           args:
             - controller
@@ -212,8 +212,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   failurePolicy: Ignore
   paramKind: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding}
@@ -243,8 +243,8 @@ metadata:
     app.kubernetes.io/name: countersign-controller
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   policyName: countersign-controller
   validationActions: [Deny]

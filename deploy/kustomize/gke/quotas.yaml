@@ -10,8 +10,8 @@ metadata:
     app.kubernetes.io/name: countersign
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   hard: {pods: 1M}
   scopeSelector:
@@ -29,8 +29,8 @@ metadata:
     app.kubernetes.io/name: countersign-agent
     app.kubernetes.io/part-of: countersign
     app.kubernetes.io/instance: countersign
-    app.kubernetes.io/version: "0.11.0-dev"
-    helm.sh/chart: countersign-0.11.0-dev
+    app.kubernetes.io/version: "0.12.0-dev"
+    helm.sh/chart: countersign-0.12.0-dev
 spec:
   hard: {pods: 1M}
   scopeSelector:

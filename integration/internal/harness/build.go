@@ -21,11 +21,11 @@ var Bin string
 // buildDir has a directory for each variant of the programs. integration/run gives all suites the same one.
 var buildDir string
 
-// LastCommit is the newest release, 0.10.0, and LastLevel is its level. The working tree may have the same level.
+// LastCommit is the newest release, 0.11.0, and LastLevel is its level. The working tree may have the same level.
 // No earlier release is supported beside the working tree, so no test builds one.
 const (
-	LastCommit = "a71df525"
-	LastLevel  = 9
+	LastCommit = "da52ae66"
+	LastLevel  = 10
 )
 
 var errNotInClone = errors.New("the commit is not in this clone (a shallow one, or no git)")
