@@ -1,13 +1,11 @@
 package rulefile
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
-
-	"golang.org/x/sync/errgroup"
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
@@ -18,62 +16,6 @@ import (
 type Result struct {
 	identity.Intention
 	Warnings []string `json:"warnings,omitempty"`
-}
-
-// parallelChanges is how many changes of a file are under way at once, so that members can commit them in groups.
-const parallelChanges = 16
-
-// Change is a step that Apply has made.
-type Change struct {
-	Change string `json:"change"` // create, update or delete
-	Place  string `json:"place"`
-	Result
-	Gains  []string `json:"gains"`
-	Losses []string `json:"losses"`
-}
-
-// Apply finishes each phase before the next. After an error it starts no more steps, and returns those done.
-// limit sets the deadline of each step.
-func Apply(ctx context.Context, c adminv1.IntentionsClient, steps []Step, dry bool,
-	limit func(context.Context) (context.Context, context.CancelFunc)) (done []*Change, err error) {
-	done = make([]*Change, len(steps))
-	for next := 0; next < len(steps) && err == nil; {
-		group, failed := errgroup.WithContext(ctx)
-		group.SetLimit(parallelChanges)
-		for phase := steps[next].Phase(); next < len(steps) && steps[next].Phase() == phase &&
-			failed.Err() == nil; next++ {
-			i := next
-			group.Go(func() (err error) {
-				ctx, cancel := limit(ctx)
-				defer cancel()
-				done[i], err = applyStep(ctx, c, steps[i], dry)
-				return err
-			})
-		}
-		err = cmp.Or(group.Wait(), ctx.Err())
-	}
-	return slices.DeleteFunc(done, func(c *Change) bool { return c == nil }), err
-}
-
-func applyStep(ctx context.Context, c adminv1.IntentionsClient, s Step,
-	dry bool) (_ *Change, err error) {
-	out := &Change{Change: "create", Place: s.Place}
-	if s.Old != nil {
-		out.Change = "update"
-	}
-	if s.New != nil {
-		out.Result, err = Put(ctx, c, s.New, dry)
-	} else {
-		out.Change = "delete"
-		out.Result, err = Delete(ctx, c, s.Old.ID, dry)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", s.Place, api.FromStatus(err))
-	}
-	if s.Effects != nil { // the step's own warnings are about a state on the way
-		out.Warnings, out.Gains, out.Losses = s.Effects.Warnings, s.Effects.Gains, s.Effects.Losses
-	}
-	return out, nil
 }
 
 // Put creates a rule or, if it has a revision, replaces that revision. A concurrent change makes it fail.
@@ -113,6 +55,24 @@ func Delete(ctx context.Context, c adminv1.IntentionsClient, id string, dry bool
 		}
 	}
 	return Result{Intention: api.IntentionFromWire(r), Warnings: ManagedWarning(r.GetManagedBy())}, err
+}
+
+// PreviewDeletion asks a member who would gain and who would lose by the deletion of a rule.
+func PreviewDeletion(ctx context.Context, c adminv1.PreviewClient, id string) (*adminv1.PreviewResponse, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stream, err := c.ChangeIntentions(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// After io.EOF the member has ended the call, and Recv says why.
+	if err := stream.Send(&adminv1.IntentionChange{DeleteId: id}); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	if err := stream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return stream.Recv()
 }
 
 // ManagedWarning warns that the manager of a rule, if it has one, undoes changes to it.

@@ -3,10 +3,8 @@ package rulefile
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"time"
 
-	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/yamlfile"
 	"countersign.io/countersign/mesh/intention"
@@ -17,10 +15,6 @@ type Step struct {
 	Old   *identity.Intention
 	New   *identity.Intention // with Old's revision; a created rule may have no ID
 	Place string              // in the file; empty for a rule that is deleted because the file lacks it
-
-	Effects *adminv1.PreviewResponse // set by Judge
-
-	renews bool // Old is a deny that has expired, so it holds nothing back
 }
 
 // content is equal for rules that the store takes for duplicates.
@@ -40,7 +34,7 @@ type planner struct {
 	yamlfile.Faults
 }
 
-// Plan returns the steps that lead from the current rules to what the file asks for, ordered by Phase. A rule replaces
+// Plan returns the steps that lead from the current rules to what the file asks for, deletions first. A rule replaces
 // the one with its ID, and is otherwise added unless it exists. With replaceAll, all rules that the file lacks are
 // deleted. After the steps, the same file gives no more steps. The error wraps identity.ErrInvalid.
 func (f *File) Plan(current []*identity.Intention, replaceAll bool,
@@ -73,10 +67,8 @@ func (f *File) Plan(current []*identity.Intention, replaceAll bool,
 		}
 	}
 	if !replaceAll { // which is only simulated
-		p.checkOrder()
 		warnings = append(warnings, p.leftBehind(current)...)
 	}
-	slices.SortStableFunc(p.steps, func(a, b Step) int { return a.Phase() - b.Phase() })
 	return p.steps, warnings, p.Err()
 }
 
@@ -150,7 +142,6 @@ func (p *planner) put(r Rule) {
 			"intention instead", r.ID, old.ManagedBy)
 	default:
 		r.CreatedAt, r.Revision = old.CreatedAt, old.Revision
-		renews := old.Action == identity.Deny && old.Expired(p.now)
-		p.steps = append(p.steps, Step{Old: old, New: &r.Intention, Place: r.Place, renews: renews})
+		p.steps = append(p.steps, Step{Old: old, New: &r.Intention, Place: r.Place})
 	}
 }

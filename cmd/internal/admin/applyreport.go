@@ -59,11 +59,8 @@ func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse,
 	refused := errors.Is(err, identity.ErrPrecondition) && len(answer.GetChanges()) > 0
 	var printErr error
 	switch {
-	case err != nil && !dry && (errors.Is(err, identity.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) ||
-		errors.Is(err, context.Canceled)):
-		return fmt.Errorf("%w. Either all changes were made or none, so it is safe to run the command again", err)
 	case err != nil && !refused:
-		return err
+		return explainUnknownOutcome(err, dry)
 	case a.out.Markdown():
 		printErr = r.markdown(cmd.OutOrStdout(), refused)
 	case refused && !dry: // a list of changes would read as made
@@ -76,6 +73,16 @@ func (a *admin) reportChanges(cmd *cobra.Command, answer *adminv1.ApplyResponse,
 		}
 	}
 	return cmp.Or(err, printErr)
+}
+
+// explainUnknownOutcome adds advice to an error after which the changes of an apply may or may not have been made.
+func explainUnknownOutcome(err error, dry bool) error {
+	unanswered := errors.Is(err, identity.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) ||
+		errors.Is(err, context.Canceled)
+	if dry || !unanswered {
+		return err
+	}
+	return fmt.Errorf("%w. Either all changes were made or none, so it is safe to run the command again", err)
 }
 
 // report is an answer as lines for people.

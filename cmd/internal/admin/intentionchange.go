@@ -174,8 +174,8 @@ func intentionCreate(a *admin) *cobra.Command {
 	cmd := a.declare(&cobra.Command{
 		Use: "create", Short: "Create an intention, or apply a file of them", Args: cobra.NoArgs,
 		Long: `Create one intention from the flags, or with -f make the changes that simulate shows for the same file.
-The whole file is checked first. The changes are then made one by one, in an order that never allows a call by accident.
-After a failure, run the same command again to make the remaining changes.
+All changes of a file take effect at once, or none does, so the command is safe to repeat. One file can change at most
+25,000 intentions.
 
 ` + ruleFileHelp,
 		Example: `  countersign intention create --from spiffe://example.org/web --to spiffe://example.org/db --allow --port 5432
@@ -265,9 +265,7 @@ func intentionDelete(a *admin) *cobra.Command {
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				res, err := rulefile.Delete(ctx, adminv1.NewIntentionsClient(conn), args[0], isDryRun(cmd))
 				if err == nil && isDryRun(cmd) {
-					steps := []rulefile.Step{{Old: &res.Intention}}
-					err = rulefile.Judge(ctx, adminv1.NewPreviewClient(conn), steps)
-					conn.Effects = steps[0].Effects
+					conn.Effects, err = rulefile.PreviewDeletion(ctx, adminv1.NewPreviewClient(conn), res.ID)
 				}
 				return intentionOutcome(cmd, &res, conn), err
 			})

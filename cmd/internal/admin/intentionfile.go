@@ -3,7 +3,6 @@ package admin
 import (
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -18,7 +17,7 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/api/errcode"
+	"countersign.io/countersign/api/warning"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
@@ -86,16 +85,6 @@ type rulePlan struct {
 	accept   map[string][]string // the names of warnings, by the place of their rule
 }
 
-// withRulePlan reads a file, compares it with the member's rules, and calls f on the same connection.
-func (a *admin) withRulePlan(cmd *cobra.Command, path string,
-	f func(context.Context, *grpc.ClientConn, rulePlan) error) error {
-	data, err := readRuleFile(cmd, path)
-	if err != nil {
-		return err
-	}
-	return a.planRuleFile(cmd, nameOfInput(path), data, false, f)
-}
-
 // nameOfInput returns what messages call the file at a path.
 func nameOfInput(path string) string {
 	if path == "-" {
@@ -119,7 +108,7 @@ func (a *admin) askTrustDomain(ctx context.Context, conn *grpc.ClientConn) (spif
 	return td, nil
 }
 
-// planRuleFile is withRulePlan for a file that has been read.
+// planRuleFile compares a file with the member's rules, and calls f on the same connection.
 func (a *admin) planRuleFile(cmd *cobra.Command, name string, data []byte, replaceAll bool,
 	f func(context.Context, *grpc.ClientConn, rulePlan) error) error {
 	return a.connectForMany(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
@@ -155,138 +144,142 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string) (err error) {
 	if err != nil {
 		return err
 	}
-	return a.withRulePlan(cmd, path, func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
-		dry := isDryRun(cmd)
-		if err := a.judgeFile(ctx, cmd, conn, p, callsStrictly(cmd)); err != nil {
-			return err
-		}
-		var done []*rulefile.Change
-		var err error
-		if callsStrictly(cmd) && !dry && len(p.steps) > 0 { // judgeFile has found that the cluster's level allows it
-			if done, err = a.applyAtOnce(ctx, cmd, conn, p); err != nil {
+	data, err := readRuleFile(cmd, path)
+	if err != nil {
+		return err
+	}
+	return a.planRuleFile(cmd, nameOfInput(path), data, false,
+		func(ctx context.Context, conn *grpc.ClientConn, p rulePlan) error {
+			if callsStrictly(cmd) && len(p.warnings) > 0 {
+				return a.refuseRuleFile(cmd, p.warnings)
+			}
+			answer, err := a.applyRulePlan(ctx, cmd, conn, p)
+			if err != nil {
 				return err
 			}
-		} else {
-			done, err = rulefile.Apply(ctx, adminv1.NewIntentionsClient(conn), p.steps, dry, a.oneCall)
-		}
-		t := cli.Table{Header: append(cells("CHANGE"), intentionTable().Header...)}
-		for _, c := range done {
-			t.Rows = append(t.Rows, append(cells(c.Change), intentionTable(&c.Intention).Rows[0]...))
-			for _, w := range c.Warnings {
-				warn(cmd, c.Place+": "+w)
+			changes := p.changes(answer)
+			if len(changes) > 0 && !isDryRun(cmd) {
+				a.confirm("Changed %s", prose.Count(len(changes), "intention", "intentions"))
+				if err := a.showAsStored(ctx, conn, changes); err != nil {
+					return fmt.Errorf("all changes were made, but the intentions could not be listed afterwards: %w",
+						err)
+				}
 			}
-		}
-		var inUse *adminv1.InUse
-		switch {
-		case len(p.steps) == 0:
-			t = cli.Table{Rows: [][]string{{"Nothing to change. Intentions that are not in the file are kept"}}}
-		case dry:
-			inUse = p.steps[0].Effects.GetInUse()
-			t.Rows = append(t.Rows, endOfDryRun(inUse)...)
-		case err != nil:
-			err = fmt.Errorf("%w. At least %d of %d changes were made. Run the command again to make the rest",
-				err, len(done), len(p.steps))
-		default:
-			a.confirm("Changed %s", prose.Count(len(done), "intention", "intentions"))
-		}
-		value := withInUse(map[string]any{"changes": done, "warnings": p.warnings}, inUse)
-		return cmp.Or(err, a.out.Print(cmd.OutOrStdout(), value, func() cli.Table { return t }))
-	})
+			return a.printRuleChanges(cmd, changes, p.warnings, answer.InUse)
+		})
 }
 
-// applyAtOnce makes the steps in one strict transaction, which fails if somebody has changed one of their rules.
-func (a *admin) applyAtOnce(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
-	p rulePlan) (done []*rulefile.Change, _ error) {
-	steps := p.steps
+// refuseRuleFile ends a strict command whose warnings have been printed.
+func (a *admin) refuseRuleFile(cmd *cobra.Command, warnings []string) error {
+	return errors.Join(a.printIfJSON(cmd, map[string]any{"changes": []string{}, "warnings": warnings}),
+		refusedByStrict(len(warnings)))
+}
+
+// applyRulePlan makes or previews the steps in one transaction, which fails if somebody has changed one of their rules.
+func (a *admin) applyRulePlan(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn,
+	p rulePlan) (*adminv1.ApplyResponse, error) {
+	if len(p.steps) == 0 {
+		return &adminv1.ApplyResponse{}, nil
+	}
 	if a.timeout > 0 {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, a.timeout+time.Duration(len(steps))*recordTime)
+		ctx, cancel = context.WithTimeout(ctx, a.timeout+time.Duration(len(p.steps))*recordTime)
 		defer cancel()
 	}
+
 	var records []manifest.Record
-	for _, s := range steps {
-		c := &rulefile.Change{Change: "delete", Place: s.Place, Gains: s.Effects.Gains, Losses: s.Effects.Losses}
-		c.Intention, c.Warnings = *cmp.Or(s.New, s.Old), s.Effects.Warnings
-		if s.Old == nil {
-			c.Change, c.ID = "create", cmp.Or(c.ID, rand.Text())
-		} else if s.New != nil {
-			c.Change = "update"
-		}
-		done = append(done, c)
-		records = append(records, manifest.Record{
-			Value: new(c.Intention), Place: s.Place, Delete: s.New == nil, Accept: p.accept[s.Place],
-		})
+	for _, s := range p.steps {
+		// The plan has its own warning of a similar rule that stays. That of the member advises flags of apply.
+		accept := append(slices.Clone(p.accept[s.Place]), string(warning.SimilarStays))
+		records = append(records,
+			manifest.Record{Value: cmp.Or(s.New, s.Old), Place: s.Place, Delete: s.New == nil, Accept: accept})
 	}
-	answer, err := manifest.Apply(ctx, conn, records, &adminv1.ApplyOptions{Strict: true, IgnoreOwners: true}, false)
-	if err = api.FromStatus(err); len(answer.Faults) > 0 {
+	dry := isDryRun(cmd)
+	options := &adminv1.ApplyOptions{Strict: callsStrictly(cmd), IgnoreOwners: true, AsApply: dry}
+	answer, err := manifest.Apply(ctx, conn, records, options, dry)
+	err = api.FromStatus(err)
+	if len(answer.Faults) > 0 {
 		return nil, a.reportFaults(cmd, answer.Faults, err)
-	} else if err != nil {
-		return nil, a.reportChanges(cmd, answer, false, err)
 	}
+	if err == nil {
+		warn(cmd, answer.Warnings...)
+		return answer, nil
+	}
+
+	r := newReport(answer, dry)
+	warn(cmd, slices.Concat(r.refusing, r.blocking)...)
+	if len(r.blocking) > 0 && len(r.refusing) == 0 { // without a side effect, only --strict refuses for a warning
+		return nil, a.refuseRuleFile(cmd, r.blocking)
+	}
+	return nil, explainUnknownOutcome(err, dry)
+}
+
+// ruleChange is a step that a member has made, or would make.
+type ruleChange struct {
+	Change string `json:"change"` // create, update or delete
+	Place  string `json:"place"`
+	rulefile.Result
+	Gains  []string `json:"gains"`
+	Losses []string `json:"losses"`
+}
+
+// changes returns the steps with what the member has said about each.
+func (p rulePlan) changes(answer *adminv1.ApplyResponse) []*ruleChange {
+	byPlace := map[string]*adminv1.RecordChange{}
+	for _, c := range answer.Changes {
+		byPlace[c.Place] = c
+	}
+
+	changes := []*ruleChange{}
+	for _, s := range p.steps {
+		made := byPlace[manifest.ShortPlace(s.Place)]
+		if made == nil { // somebody else has made the same change meanwhile
+			continue
+		}
+		c := &ruleChange{Change: made.Change, Place: s.Place, Gains: made.Gains, Losses: made.Losses}
+		c.Intention, c.Warnings = *cmp.Or(s.New, s.Old), made.Warnings
+		c.ID = made.Key
+		if s.New != nil { // only the store sets these
+			c.CreatedAt, c.Revision = time.Time{}, 0
+		}
+		if s.Old != nil { // this does not stop --strict, because the file may well be that manager
+			c.Warnings = append(c.Warnings, rulefile.ManagedWarning(s.Old.ManagedBy)...)
+		}
+		changes = append(changes, c)
+	}
+	return changes
+}
+
+// showAsStored gives the changed rules their revisions and creation times.
+func (a *admin) showAsStored(ctx context.Context, conn *grpc.ClientConn, changes []*ruleChange) error {
 	stored, err := a.listIntentions(ctx, conn, &adminv1.ListIntentionsRequest{})
 	if err != nil {
-		return nil, fmt.Errorf("all changes were made, but the intentions could not be listed afterwards: %w", err)
+		return err
 	}
 	byID := map[string]*identity.Intention{}
 	for _, r := range stored {
 		byID[r.ID] = r
 	}
-	for _, c := range done {
+	for _, c := range changes {
 		c.Intention = *cmp.Or(byID[c.ID], &c.Intention)
 	}
-	return done, nil
-}
-
-// judgeTime is how long a member may take to judge one change of a file.
-const judgeTime = 5 * time.Millisecond
-
-// judgeFile asks what the file's changes do together. With strict, it refuses them all if a warning stops any.
-func (a *admin) judgeFile(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn, p rulePlan,
-	strict bool) error {
-	if a.timeout > 0 { // --timeout is meant for one change, and this call judges all
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, a.timeout+time.Duration(len(p.steps))*judgeTime)
-		defer cancel()
-	}
-	if err := rulefile.Judge(ctx, adminv1.NewPreviewClient(conn), p.steps); err != nil {
-		return err
-	}
-	if err := refuseSideEffects(cmd, p); err != nil || !strict {
-		return err
-	}
-	var warnings []string
-	for _, s := range p.steps {
-		for _, w := range warningsOf(s.Effects) {
-			// A file may well be the manager of its rules.
-			managed := s.Old != nil && slices.Contains(rulefile.ManagedWarning(s.Old.ManagedBy), w.Text)
-			if w.Blocks && !managed && !p.accepts(cmd, s.Place, w.Name) {
-				warnings = append(warnings, warningLine(s.Place, w))
-			}
-		}
-	}
-	warn(cmd, warnings...)
-	if warnings = append(warnings, p.warnings...); len(warnings) == 0 {
-		return nil
-	}
-	return errors.Join(a.printIfJSON(cmd, map[string]any{"changes": []string{}, "warnings": warnings}),
-		refusedByStrict(len(warnings)))
-}
-
-// accepts reports whether the file or --accept accepts a warning about the intention at a place.
-func (p rulePlan) accepts(cmd *cobra.Command, place, name string) bool {
-	return slices.Contains(p.accept[place], name) || slices.Contains(accepted(cmd), name)
-}
-
-// refuseSideEffects stops a file before its first change. The changes are made one by one, and a member cannot tell
-// from a single call that a file has left something out.
-func refuseSideEffects(cmd *cobra.Command, p rulePlan) error {
-	for _, s := range p.steps {
-		for _, w := range warningsOf(s.Effects) {
-			if w.Refuses && w.Blocks && !p.accepts(cmd, s.Place, w.Name) {
-				return fmt.Errorf("%w: %w: %s: %s. To make the change anyway, repeat the command with "+
-					"--accept %s", identity.ErrPrecondition, errcode.ErrSideEffect, s.Place, w.Text, w.Name)
-			}
-		}
-	}
 	return nil
+}
+
+func (a *admin) printRuleChanges(cmd *cobra.Command, changes []*ruleChange, warnings []string,
+	inUse *adminv1.InUse) error {
+	t := cli.Table{Header: append(cells("CHANGE"), intentionTable().Header...)}
+	for _, c := range changes {
+		t.Rows = append(t.Rows, append(cells(c.Change), intentionTable(&c.Intention).Rows[0]...))
+		for _, w := range c.Warnings {
+			warn(cmd, c.Place+": "+w)
+		}
+	}
+	if len(changes) == 0 {
+		t = cli.Table{Rows: [][]string{{"Nothing to change. Intentions that are not in the file are kept"}}}
+	} else if isDryRun(cmd) {
+		t.Rows = append(t.Rows, endOfDryRun(inUse)...)
+	}
+	value := withInUse(map[string]any{"changes": changes, "warnings": warnings}, inUse)
+	return a.out.Print(cmd.OutOrStdout(), value, func() cli.Table { return t })
 }
