@@ -88,7 +88,7 @@ func Direct(ctx context.Context, cfg DirectConfig) (*identity.Update, error) {
 // is zero. Errors are as those of Direct.
 func DirectJWT(ctx context.Context, cfg DirectConfig, audience []string,
 	id spiffeid.ID) ([]identity.JWTSVID, *identity.Bundle, error) {
-	audience, err := checkAudience(audience)
+	audience, err := canonicalAudiences(audience)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -62,7 +62,7 @@ type jwtAnswer struct {
 // wraps identity.ErrInvalid for a bad audience, and is otherwise as for Updates.
 func (a *Agent) FetchJWT(ctx context.Context, attest attestor.Func, audience []string,
 	id spiffeid.ID) ([]identity.JWTSVID, error) {
-	audience, err := checkAudience(audience)
+	audience, err := canonicalAudiences(audience)
 	if err != nil {
 		return nil, err
 	}
@@ -217,27 +217,18 @@ func keyIDOf(token string) string {
 	return parsed.Signatures[0].Header.KeyID
 }
 
-// checkAudience returns the audience sorted, without duplicates.
-func checkAudience(in []string) ([]string, error) {
-	if len(in) == 0 || len(in) > identity.MaxAudiences {
-		return nil, fmt.Errorf("%w: the request has %d audiences, expected 1 to %d",
-			identity.ErrInvalid, len(in), identity.MaxAudiences)
+// canonicalAudiences returns the audiences sorted and without duplicates. None may contain a NUL byte, which separates
+// them in the cache's keys.
+func canonicalAudiences(in []string) ([]string, error) {
+	if err := identity.CheckAudiences(in...); err != nil {
+		return nil, err
 	}
 	for i, a := range in {
-		if a == "" {
-			return nil, fmt.Errorf("%w: audience %d of the request is empty", identity.ErrInvalid, i+1)
-		}
-		if len(a) > identity.MaxAudienceBytes {
-			return nil, fmt.Errorf("%w: audience %d of the request is too long (%d bytes, the limit is %d)",
-				identity.ErrInvalid, i+1, len(a), identity.MaxAudienceBytes)
-		}
 		if strings.ContainsRune(a, 0) {
 			return nil, fmt.Errorf("%w: audience %d of the request contains a NUL byte", identity.ErrInvalid, i+1)
 		}
 	}
-	out := slices.Clone(in)
-	slices.Sort(out)
-	return slices.Compact(out), nil
+	return slices.Compact(slices.Sorted(slices.Values(in))), nil
 }
 
 // jwtOutcome is what one member has answered.

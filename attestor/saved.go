@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
 )
 
 // saved carries the program cache across a restart of the agent. An upgrade may both replace executables and restart
@@ -64,12 +65,8 @@ func (a *Attestor) Programs() ([]byte, error) {
 // Restore loads data that Programs returned since the last boot. Entries of processes that have ended do no harm.
 func (a *Attestor) Restore(data []byte) error {
 	var in saved
-	if err := json.Unmarshal(data, &in); err != nil {
+	if err := durable.DecodeJSON(data, &in, savedVersion); err != nil {
 		return fmt.Errorf("%w: cannot parse the saved list of attested processes: %v", identity.ErrInvalid, err)
-	}
-	if in.Version != savedVersion {
-		return fmt.Errorf("%w: the saved list of attested processes has format version %d, but this agent reads "+
-			"version %d. Run the newer agent that wrote it", identity.ErrInvalid, in.Version, savedVersion)
 	}
 	for _, s := range in.Programs {
 		a.programs.cache.Add(process{s.PID, s.Started},

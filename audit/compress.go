@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 )
@@ -103,7 +104,7 @@ func (l *Log) compressFile(ctx context.Context, path string, atStart bool) error
 	}
 	// 4. Delete the plain file, once the archive's name is durable. A crash before this leaves both forms. Readers then
 	// use the plain one, and the next start compares them and continues here.
-	if err := syncDir(l.cfg.Dir); err != nil {
+	if err := durable.SyncDir(l.cfg.Dir); err != nil {
 		return err
 	}
 	if err = os.Remove(path); errors.Is(err, fs.ErrNotExist) {

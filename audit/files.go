@@ -197,7 +197,7 @@ func (s *files) recover() (recovery, error) {
 	if s.f, err = s.open(s.path(s.first), os.O_WRONLY|os.O_CREATE); err != nil {
 		return recovery{}, err
 	}
-	if err := errors.Join(s.trim(), syncDir(s.dir)); err != nil {
+	if err := errors.Join(s.trim(), durable.SyncDir(s.dir)); err != nil {
 		s.f.Close()
 		return recovery{}, err
 	}
@@ -396,7 +396,7 @@ func (s *files) create(next uint64) error {
 	if err != nil {
 		return err
 	}
-	if err := syncDir(s.dir); err != nil {
+	if err := durable.SyncDir(s.dir); err != nil {
 		f.Close()
 		os.Remove(s.path(next))
 		return err
@@ -465,7 +465,7 @@ func (s *files) spendReserve(next uint64) error {
 	s.mu.Lock()
 	s.first, s.size = next, 0
 	s.mu.Unlock()
-	return syncDir(s.dir)
+	return durable.SyncDir(s.dir)
 }
 
 // expired returns the files that retention should delete, oldest first. It never returns the current file, and returns
@@ -529,13 +529,4 @@ func (s *files) close() error {
 		err = errors.Join(err, s.f.Close())
 	}
 	return errors.Join(err, s.lock.Close())
-}
-
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	defer d.Close()
-	return d.Sync()
 }

@@ -5,7 +5,6 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io"
 	"io/fs"
 	"math"
@@ -120,20 +119,13 @@ func markPath(dir, name string) string { return filepath.Join(dir, "sent-"+name+
 // loadMark returns the position at which a sink resumes. A new sink starts after the newest record, and that position
 // is saved before anything is sent. If the mark is unreadable, the sink receives all records again.
 func loadMark(dir, name string, newest uint64) (seq uint64, err error) {
-	path := markPath(dir, name)
-	raw, err := durable.ReadPrivateFile(path, 1<<10)
+	var m mark
+	err = durable.ReadJSON(markPath(dir, name), 1<<10, &m, 1, durable.OrOlder)
 	if errors.Is(err, fs.ErrNotExist) {
 		return newest, saveMark(dir, name, newest)
 	}
-	var m mark
-	if err == nil {
-		err = durable.Newer(raw, 1)
-	}
-	if err == nil {
-		err = json.Unmarshal(raw, &m)
-	}
 	if err != nil {
-		return 0, fmt.Errorf("reading %s: %w", path, err)
+		return 0, err
 	}
 	if m.Seq > newest { // a truncated or restarted log reuses numbers, which the mark must not cover
 		return newest, saveMark(dir, name, newest)
@@ -142,9 +134,5 @@ func loadMark(dir, name string, newest uint64) (seq uint64, err error) {
 }
 
 func saveMark(dir, name string, seq uint64) error {
-	raw, err := json.Marshal(mark{1, seq})
-	if err != nil {
-		return err
-	}
-	return durable.WriteFile(markPath(dir, name), append(raw, '\n'), 0o600)
+	return durable.WriteJSONLine(markPath(dir, name), mark{1, seq}, 0o600)
 }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // PrepareACME is PrepareX509 for the certificate of an ACME client, which differs in two ways.
@@ -39,7 +40,7 @@ type longIssuer struct {
 // covers reports whether no issuer of the same authority could give a longer certificate.
 func (is *issuer) covers(now time.Time, ttl time.Duration) bool {
 	return is != nil && !now.Before(is.cert.NotBefore) &&
-		!is.cert.NotAfter.Before(earlier(now.Add(ttl), is.authority.end))
+		!is.cert.NotAfter.Before(times.Earlier(now.Add(ttl), is.authority.end))
 }
 
 // issuerLasting returns an issuer of the ordinary one's authority for a certificate with this TTL, or the longest that

@@ -29,6 +29,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/times"
 )
 
 const (
@@ -221,7 +222,7 @@ func (c *CA) refresh() error {
 		next.next = now.Add(c.backoff.Next())
 	default:
 		c.backoff.Reset()
-		next.next = earliest(next.issuer.due(), next.member.due())
+		next.next = times.EarlierNonZero(next.issuer.due(), next.member.due())
 	}
 	c.state.Store(next)
 	if next.problem != nil {
@@ -288,14 +289,6 @@ func (c *CA) refreshJWT(old *state) (*jwtSigner, error) {
 		return nil, fmt.Errorf("loading JWT authority %s: %w", want.ID, err)
 	}
 	return signer, nil
-}
-
-// earliest returns the earlier of two times, ignoring a zero time.
-func earliest(a, b time.Time) time.Time {
-	if a.IsZero() || !b.IsZero() && b.Before(a) {
-		return b
-	}
-	return a
 }
 
 // Run renews the issuer and the member's certificate at half-life, and retries after failures. It returns nil when ctx

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // One chain must verify under each of up to five roots, and verifiers walk it in different ways:
@@ -87,7 +88,7 @@ func parseCross(vouched [][]byte) (out []crossCertificate) {
 			break
 		}
 		if n := len(out); n > 0 { // each ends with the root whose key it has
-			out[n-1].end = earlier(out[n-1].end, cert.NotAfter)
+			out[n-1].end = times.Earlier(out[n-1].end, cert.NotAfter)
 		}
 		if isStop(der) {
 			stop = der

@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // The default and the maximum lifetime of a downstream cluster's authority.
@@ -100,7 +101,8 @@ func (c *CA) signDownstream(id spiffeid.ID, pub crypto.PublicKey, ttl time.Durat
 func (c *CA) downstreamTemplate(id spiffeid.ID, pub crypto.PublicKey, now time.Time, ttl time.Duration,
 	above *authority) (*x509.Certificate, error) {
 	td := c.cfg.TrustDomain
-	tmpl := caTemplate(td, td.Name(), later(now.Add(-backdate), above.cert.NotBefore), earlier(now.Add(ttl), above.end))
+	tmpl := caTemplate(td, td.Name(),
+		times.Later(now.Add(-backdate), above.cert.NotBefore), times.Earlier(now.Add(ttl), above.end))
 	tmpl.MaxPathLen = 1
 	tmpl.Subject.OrganizationalUnit = []string{identity.BelowMark(id)}
 	if c.cfg.NameConstraint {

@@ -17,6 +17,7 @@ import (
 
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // issuer is this member's intermediate. Only long ever changes. Its key is in memory alone, and is left to the garbage
@@ -99,7 +100,7 @@ func (c *CA) makeIssuer(now time.Time, a *identity.Authority, ttl time.Duration)
 func (c *CA) signIssuer(now time.Time, ttl time.Duration, parent *x509.Certificate, end time.Time,
 	signer crypto.Signer) (*x509.Certificate, *ecdsa.PrivateKey, error) {
 	tmpl := caTemplate(c.cfg.TrustDomain, nameconstraint.IssuerName(c.cfg.MemberName),
-		later(now.Add(-backdate), parent.NotBefore), earlier(now.Add(ttl), end))
+		times.Later(now.Add(-backdate), parent.NotBefore), times.Earlier(now.Add(ttl), end))
 	tmpl.MaxPathLenZero = true
 	if c.cfg.NameConstraint {
 		addConstraint(tmpl, c.cfg.TrustDomain)
@@ -123,20 +124,6 @@ func (c *CA) signIssuer(now time.Time, ttl time.Duration, parent *x509.Certifica
 		return nil, nil, fmt.Errorf("signing the issuing CA certificate: %w", err)
 	}
 	return resp.Certificate, key, nil
-}
-
-func later(a, b time.Time) time.Time {
-	if a.After(b) {
-		return a
-	}
-	return b
-}
-
-func earlier(a, b time.Time) time.Time {
-	if a.Before(b) {
-		return a
-	}
-	return b
 }
 
 // makeMember issues this member's own X.509-SVIDs.

@@ -171,7 +171,7 @@ type PreparedJWT struct {
 // cannot sign now).
 func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*PreparedJWT, error) {
 	p := &PreparedJWT{stamp: c.stamp(id, nil)}
-	if err := p.prepare(c, "JWT-SVID", id, ttl, checkAudience(audience)); err != nil {
+	if err := p.prepare(c, "JWT-SVID", id, ttl, checkAudiencesAsText(audience)); err != nil {
 		return nil, err
 	}
 	p.claims = claims{
@@ -181,19 +181,14 @@ func (c *CA) PrepareJWT(id spiffeid.ID, audience []string, ttl time.Duration) (*
 	return p, nil
 }
 
-// checkAudience requires at least one audience (JWT-SVID section 3.2).
-func checkAudience(audience []string) error {
-	if len(audience) == 0 {
-		return fmt.Errorf("%w: no audience was given. A JWT-SVID needs at least one audience", identity.ErrInvalid)
+// checkAudiencesAsText adds to the usual limits that each audience is UTF-8, which the token's JSON requires.
+func checkAudiencesAsText(audiences []string) error {
+	if err := identity.CheckAudiences(audiences...); err != nil {
+		return err
 	}
-	if len(audience) > identity.MaxAudiences {
-		return fmt.Errorf("%w: too many audiences (%d, the limit is %d)",
-			identity.ErrInvalid, len(audience), identity.MaxAudiences)
-	}
-	for _, a := range audience {
-		if a == "" || len(a) > identity.MaxAudienceBytes || !utf8.ValidString(a) {
-			return fmt.Errorf("%w: audience %.50q is invalid. It must be 1 to %d bytes of UTF-8",
-				identity.ErrInvalid, a, identity.MaxAudienceBytes)
+	for _, a := range audiences {
+		if !utf8.ValidString(a) {
+			return fmt.Errorf("%w: audience %.50q is not valid UTF-8", identity.ErrInvalid, a)
 		}
 	}
 	return nil

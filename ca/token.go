@@ -9,6 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // preparedToken is what a PreparedJWT and a PreparedWIT have in common.
@@ -49,7 +50,7 @@ func (p *preparedToken) prepare(c *CA, kind string, id spiffeid.ID, ttl time.Dur
 	}
 	p.ca, p.kind, p.id = c, kind, id
 	p.issued = now.UTC().Truncate(time.Second)
-	p.expires = earlier(now.Add(ttl), p.signer.notAfter).UTC().Truncate(time.Second)
+	p.expires = times.Earlier(now.Add(ttl), p.signer.notAfter).UTC().Truncate(time.Second)
 	return nil
 }
 

@@ -21,6 +21,7 @@ import (
 
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // The limits of an upstream's response. Every SVID carries the chain.
@@ -363,7 +364,7 @@ func bestChain(chains [][]*x509.Certificate) []*x509.Certificate {
 func endOf(chain []*x509.Certificate) time.Time {
 	end := chain[0].NotAfter
 	for _, c := range chain[1:] {
-		end = earlier(end, c.NotAfter)
+		end = times.Earlier(end, c.NotAfter)
 	}
 	return end
 }

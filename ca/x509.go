@@ -14,6 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 )
 
 // PreparedX509 is an X.509-SVID that was checked and linted, byte by byte as it will be signed, and is not signed
@@ -109,8 +110,8 @@ func (c *CA) prepareX509(now time.Time, is *issuer, iss identity.Issuance,
 	}
 	l := leaf{
 		serial:     iss.Basis.Serial(newSerial()),
-		notBefore:  later(now.Add(-backdate), is.cert.NotBefore).UTC().Truncate(time.Second),
-		notAfter:   earlier(now.Add(ttl), is.cert.NotAfter).UTC().Truncate(time.Second),
+		notBefore:  times.Later(now.Add(-backdate), is.cert.NotBefore).UTC().Truncate(time.Second),
+		notAfter:   times.Earlier(now.Add(ttl), is.cert.NotAfter).UTC().Truncate(time.Second),
 		id:         iss.ID.String(),
 		dnsNames:   names,
 		addresses:  addresses,

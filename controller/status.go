@@ -3,13 +3,13 @@ package controller
 import (
 	"errors"
 	"fmt"
-	"strings"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // The condition of every resource, and its reasons.
@@ -69,9 +69,5 @@ func ignoreNotFound(err error) error {
 
 // cut prepares a message for a condition or an event. It rewords the errors whose text the members cannot change.
 func cut(s string) string {
-	s = errtext.Reword(s)
-	if len(s) > maxMessage {
-		return strings.ToValidUTF8(s[:maxMessage-3], "") + "..." // half a character would not be read back as written
-	}
-	return s
+	return prose.Fit(errtext.Reword(s), maxMessage) // half a character would not be read back as written
 }

@@ -165,7 +165,7 @@ func restoreFolder(
 	if err := step("log"); err != nil {
 		return err
 	}
-	if err := syncDir(work); err != nil {
+	if err := durable.SyncDir(work); err != nil {
 		return err
 	}
 	if err := os.Rename(work, dir); err != nil { // over an empty folder if there is one
@@ -174,7 +174,7 @@ func restoreFolder(
 	if err := step("renamed"); err != nil {
 		return err
 	}
-	return syncDir(filepath.Dir(dir))
+	return durable.SyncDir(filepath.Dir(dir))
 }
 
 func writeSnapshot(
@@ -209,12 +209,4 @@ func writeSnapshot(
 		return fmt.Errorf("reading the snapshot back: %w", err)
 	}
 	return nil
-}
-
-func syncDir(dir string) error {
-	f, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(f.Sync(), f.Close())
 }

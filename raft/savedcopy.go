@@ -75,13 +75,13 @@ func (n *Node) saveCopy(reason string) error {
 			return err
 		}
 	}
-	if err := syncDir(work); err != nil {
+	if err := durable.SyncDir(work); err != nil {
 		return err
 	}
 	if err := os.Rename(work, filepath.Join(dir, time.Now().UTC().Format("20060102T150405.000Z"))); err != nil {
 		return err
 	}
-	return errors.Join(syncDir(dir), syncDir(filepath.Dir(dir)))
+	return errors.Join(durable.SyncDir(dir), durable.SyncDir(filepath.Dir(dir)))
 }
 
 func (n *Node) writeCopy(dir, reason string) error {

@@ -9,6 +9,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 )
 
 var revocationTable = table[revocation.Record]{
@@ -199,7 +200,7 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 	default:
 		r.Holders = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.Holders, old.Holders))))
 		if r.BlockUntil.IsZero() || !old.Before.Equal(old.BlockUntil) { // else it goes with the block that it came from
-			r.Before = latest(r.Before, old.Before)
+			r.Before = times.Later(r.Before, old.Before)
 		}
 		if r.BlockUntil.IsZero() {
 			r.BlockUntil = old.BlockUntil
@@ -208,7 +209,7 @@ func (a *applier) putRevocation(d *putData[revocation.Record]) (any, error) {
 		r.People = slices.Compact(slices.Sorted(slices.Values(slices.Concat(r.People, old.People))))
 	}
 	if old != nil { // it must outlast the copies of the old one
-		r.ExpiresAt = latest(r.ExpiresAt, old.ExpiresAt)
+		r.ExpiresAt = times.Later(r.ExpiresAt, old.ExpiresAt)
 	}
 	return r, a.reviseRevocation(old, r)
 }
@@ -249,13 +250,6 @@ func (a *applier) reviseRevocation(old, r *revocation.Record) error {
 		return err
 	}
 	return a.saveMark(c)
-}
-
-func latest(a, b time.Time) time.Time {
-	if b.After(a) {
-		return b
-	}
-	return a
 }
 
 func (a *applier) restoreRevocation(d *putData[revocation.Record]) (any, error) {

@@ -2,6 +2,7 @@ package store
 
 import (
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 )
 
 // At level 5 a mark is a log index, or else the revision of the record revocation.FloorID if that is higher.
@@ -24,7 +25,7 @@ func (a *applier) putFloor(old, r *revocation.Record) (any, error) {
 		if old.Revision >= r.Revision && !r.Before.After(old.Before) {
 			return old, nil
 		}
-		r.Revision, r.Before = max(r.Revision, old.Revision+1), latest(r.Before, old.Before)
+		r.Revision, r.Before = max(r.Revision, old.Revision+1), times.Later(r.Before, old.Before)
 	}
 	return r, a.replaceRevocation(old, r)
 }

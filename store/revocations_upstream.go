@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 )
 
 type adoptRevocationsData struct {
@@ -73,7 +74,7 @@ func (a *applier) adoptRevocation(r *revocation.Record) error {
 		up.Threshold = old.Upstream.Threshold
 	}
 	if old != nil { // it must outlast the copies of the old one
-		r.ExpiresAt = latest(r.ExpiresAt, old.ExpiresAt)
+		r.ExpiresAt = times.Later(r.ExpiresAt, old.ExpiresAt)
 	}
 	return a.reviseRevocation(old, r)
 }

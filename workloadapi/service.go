@@ -122,17 +122,8 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 			return nil, err
 		}
 	}
-	switch n := len(req.Audience); {
-	case n == 0:
-		return nil, checkAudience("")
-	case n > identity.MaxAudiences:
-		return nil, fmt.Errorf("%w: too many audiences (%d, the limit is %d)",
-			identity.ErrInvalid, n, identity.MaxAudiences)
-	}
-	for _, aud := range req.Audience {
-		if err := checkAudience(aud); err != nil {
-			return nil, err
-		}
+	if err := identity.CheckAudiences(req.Audience...); err != nil {
+		return nil, err
 	}
 	attest, err := s.attest(ctx)
 	if err != nil {
@@ -163,7 +154,7 @@ func (s *Server) FetchJWTSVID(ctx context.Context, req *workload.JWTSVIDRequest)
 // 6.2.3). It returns all claims.
 func (s *Server) ValidateJWTSVID(ctx context.Context,
 	req *workload.ValidateJWTSVIDRequest) (*workload.ValidateJWTSVIDResponse, error) {
-	if err := checkAudience(req.Audience); err != nil {
+	if err := identity.CheckAudiences(req.Audience); err != nil {
 		return nil, err
 	}
 	if req.Svid == "" {

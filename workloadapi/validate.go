@@ -36,19 +36,6 @@ func parseID(s string) (spiffeid.ID, error) {
 	return id, nil
 }
 
-func checkAudience(aud string) error {
-	if aud == "" {
-		return fmt.Errorf("%w: the audience is empty. Name the service that will receive the token (Workload API "+
-			"section 4.5)",
-			identity.ErrInvalid)
-	}
-	if len(aud) > identity.MaxAudienceBytes {
-		return fmt.Errorf("%w: the audience is too long (%d bytes, the limit is %d)",
-			identity.ErrInvalid, len(aud), identity.MaxAudienceBytes)
-	}
-	return nil
-}
-
 // validateJWT checks a JWT-SVID for the audience (JWT-SVID standard) and returns its subject and all its claims. keys
 // returns a trust domain's keys by kid, or nil if it is not trusted. Errors wrap ErrInvalid and never quote the token.
 func validateJWT(token, audience string, now time.Time,

@@ -187,16 +187,11 @@ func (r *Relay) Restore(sameCluster bool) {
 
 // readJSON parses a file into v, whose header is h.
 func (r *Relay) readJSON(name, suffix string, v any, h *header) error {
-	data, err := durable.ReadPrivateFile(filepath.Join(r.files.dir, name), maxFileBytes)
-	if err != nil {
+	if err := durable.ReadJSON(filepath.Join(r.files.dir, name), maxFileBytes, v, fileVersion); err != nil {
 		return err
 	}
-	if err := cmp.Or(durable.Newer(data, fileVersion), json.Unmarshal(data, v)); err != nil {
-		return err
-	}
-	if h.Version != fileVersion || name != stem(h.ID)+suffix || len(h.Proofs) == 0 {
-		return errors.New("the agent's state file is damaged. Its content is incomplete, or does not match the " +
-			"expected version and file name")
+	if name != stem(h.ID)+suffix || len(h.Proofs) == 0 {
+		return errors.New("the agent's state file is damaged. Its content is incomplete, or does not match its name")
 	}
 	r.holder.CompareAndSwap("", h.Proofs[len(h.Proofs)-1].Holder)
 	return nil

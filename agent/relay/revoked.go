@@ -64,7 +64,8 @@ func (r *Relay) saveRevoked(list *api.Revoked) error {
 // member.
 func (r *Relay) restoreRevoked() error {
 	defer r.revokedChanged.Notify()
-	data, err := durable.ReadPrivateFile(filepath.Join(r.files.dir, revokedName), maxFileBytes)
+	var f revokedFile
+	err := durable.ReadJSON(filepath.Join(r.files.dir, revokedName), maxFileBytes, &f, fileVersion)
 	if errors.Is(err, fs.ErrNotExist) {
 		r.revoked.Store(&api.Revoked{})
 		return nil
@@ -72,13 +73,8 @@ func (r *Relay) restoreRevoked() error {
 	if err != nil {
 		return err
 	}
-	var f revokedFile
-	if err := cmp.Or(durable.Newer(data, fileVersion), json.Unmarshal(data, &f)); err != nil {
-		return err
-	}
-	if f.Version != fileVersion || len(f.IDs) == 0 {
-		return errors.New("the agent's saved list of revoked CAs is damaged (the file is empty or has an unsupported " +
-			"version)")
+	if len(f.IDs) == 0 {
+		return errors.New("the agent's saved list of revoked CAs is damaged (the file is empty)")
 	}
 	r.revoked.Store(&f.Revoked)
 	return nil

@@ -6,7 +6,6 @@ package distrust
 
 import (
 	"bytes"
-	"cmp"
 	"crypto/sha256"
 	"crypto/x509"
 	"encoding/json"
@@ -208,11 +207,8 @@ func (l *List) Load(path string) error {
 
 func decode(raw []byte) ([][]byte, error) {
 	var f file
-	if err := cmp.Or(durable.Newer(raw, fileVersion), json.Unmarshal(raw, &f)); err != nil {
+	if err := durable.DecodeJSON(raw, &f, fileVersion); err != nil {
 		return nil, err
-	}
-	if f.Version != fileVersion {
-		return nil, errors.New("the file has no version")
 	}
 	return f.Hashes, nil
 }

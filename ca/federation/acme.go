@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // ACMEConfig configures certificates from an ACME CA (RFC 8555).
@@ -202,7 +203,7 @@ func (a *ACME) obtain(host string) error {
 
 // explain adds what to do if the CA refuses the account for its binding.
 func (a *ACME) explain(err error) string {
-	text := cut(err.Error(), 500)
+	text := prose.Truncate(err.Error(), 500)
 	problem, ok := errors.AsType[*acme.Error](err)
 	switch {
 	case !ok:

@@ -18,6 +18,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/svid/x509svid"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // ClientConfig configures a Client.
@@ -208,7 +209,8 @@ func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, no
 		return fmt.Errorf("the bundle endpoint's certificate is not an SVID: %w", plain(err))
 	}
 	if id != want { // checked before the chain, because an operator can fix this
-		return fmt.Errorf("the bundle endpoint has the SPIFFE ID %s, expected %s", cut(id.String(), 300), want)
+		return fmt.Errorf("the bundle endpoint has the SPIFFE ID %s, expected %s",
+			prose.Truncate(id.String(), 300), want)
 	}
 	if _, _, err := x509svid.ParseAndVerify(raw, roots, x509svid.WithTime(now)); err != nil {
 		name := want.TrustDomain().Name()
@@ -222,5 +224,5 @@ func verifyEndpoint(raw [][]byte, roots *x509bundle.Bundle, want spiffeid.ID, no
 
 // oneLine makes text safe to show on a terminal.
 func oneLine(s string) string {
-	return cut(identity.Printable(s), 500)
+	return prose.Truncate(identity.Printable(s), 500)
 }

@@ -12,7 +12,6 @@ import (
 	"io"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 	"unicode/utf8"
 
@@ -22,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/fips"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/store/bundlesize"
 )
 
@@ -238,7 +238,7 @@ func addX509(b *identity.Bundle, chain []string) error {
 			continue
 		}
 		if _, err := spiffeid.FromURI(u); err != nil {
-			return fmt.Errorf("the certificate has the invalid SPIFFE ID %q", cut(u.String(), 300))
+			return fmt.Errorf("the certificate has the invalid SPIFFE ID %q", prose.Truncate(u.String(), 300))
 		}
 	}
 	b.X509 = append(b.X509, der)
@@ -254,32 +254,26 @@ func addJWT(b *identity.Bundle, jwk *jose.JSONWebKey) error {
 	case *ecdsa.PublicKey:
 		if key.Curve.Params().BitSize < 256 {
 			return fmt.Errorf("the curve of key %q is too small (%d bits, the minimum is 256)",
-				cut(jwk.KeyID, 100), key.Curve.Params().BitSize)
+				prose.Truncate(jwk.KeyID, 100), key.Curve.Params().BitSize)
 		}
 	case *rsa.PublicKey:
 		if n := key.N.BitLen(); n < 2048 || n > 8192 {
-			return fmt.Errorf("RSA key %q has %d bits, expected 2048 to 8192", cut(jwk.KeyID, 100), n)
+			return fmt.Errorf("RSA key %q has %d bits, expected 2048 to 8192", prose.Truncate(jwk.KeyID, 100), n)
 		}
 	default:
-		return fmt.Errorf("key %q has the type %T, which is not supported for JWT-SVIDs", cut(jwk.KeyID, 100), jwk.Key)
+		return fmt.Errorf("key %q has the type %T, which is not supported for JWT-SVIDs",
+			prose.Truncate(jwk.KeyID, 100), jwk.Key)
 	}
 	der, err := x509.MarshalPKIXPublicKey(jwk.Key)
 	if err != nil {
-		return fmt.Errorf("key %q: %w", cut(jwk.KeyID, 100), err)
+		return fmt.Errorf("key %q: %w", prose.Truncate(jwk.KeyID, 100), err)
 	}
 	if old, ok := b.JWT[jwk.KeyID]; ok && !bytes.Equal(old, der) {
-		return fmt.Errorf("two different keys have the kid %q", cut(jwk.KeyID, 100))
+		return fmt.Errorf("two different keys have the kid %q", prose.Truncate(jwk.KeyID, 100))
 	}
 	b.JWT[jwk.KeyID] = der
 	return nil
 }
 
 // plain shortens an error, which may quote any amount of untrusted input.
-func plain(err error) error { return errors.New(cut(err.Error(), 200)) }
-
-func cut(s string, n int) string {
-	if len(s) <= n {
-		return s
-	}
-	return strings.ToValidUTF8(s[:n], "") + "..."
-}
+func plain(err error) error { return errors.New(prose.Truncate(err.Error(), 200)) }

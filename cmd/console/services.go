@@ -380,12 +380,13 @@ func (g *serviceGraph) draw() {
 		// The last segment tells most names apart, except for a pattern's star.
 		name := visible(strings.TrimPrefix(n.Name, "spiffe://"))
 		cut := strings.LastIndex(strings.TrimSuffix(name, "/*"), "/")
-		g.Boxes = append(g.Boxes, box{n, shorten(name[cut+1:], 21), shorten(name[:max(0, cut)], 25), g.inFocus(n.Name)})
+		g.Boxes = append(g.Boxes,
+			box{n, cutMiddle(name[cut+1:], 21), cutMiddle(name[:max(0, cut)], 25), g.inFocus(n.Name)})
 	}
 }
 
-// shorten drops the middle of a text that does not fit its box.
-func shorten(s string, most int) string {
+// cutMiddle drops the middle of a text that does not fit its box.
+func cutMiddle(s string, most int) string {
 	r := []rune(s)
 	if len(r) <= most {
 		return s

@@ -65,6 +65,7 @@ var plumbing = []directory{
 	{"internal/task", foundation, "background work, retries, probes of dependencies, and idle timeouts"},
 	{"internal/telemetry", foundation, "metrics, traces, health, logs and diagnostics"},
 	{"internal/text", foundation, "the wording of messages for people"},
+	{"internal/times", foundation, "the earlier and the later of two times"},
 	{"internal/version", foundation, "the number of this release"},
 	{"internal/compat", unlinked, "the comparison with the last release"},
 	{"internal/conventions", unlinked, "the tests of the layout and of the code's conventions"},

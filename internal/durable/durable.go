@@ -1,10 +1,9 @@
 // Package durable holds what it takes to trust a local file: writes that survive a power cut, folders and files nobody
-// else on the machine can read, and the lock that keeps a second process out. It does not interpret a file's content,
-// except for its version.
+// else on the machine can read, and the lock that keeps a second process out. It also reads and writes small JSON
+// files that have a version.
 package durable
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -87,18 +86,6 @@ func SharedDir(path string) error {
 		return nil
 	}
 	return err
-}
-
-// Newer returns an error with advice if the JSON's "version" or "format" field is higher than reads. Without this check
-// a strict parser would treat the new fields as damage, and the file would be set aside or overwritten.
-func Newer(data []byte, reads int) error {
-	var f struct{ Version, Format int }
-	if err := json.Unmarshal(data, &f); err != nil || max(f.Version, f.Format) <= reads {
-		return nil
-	}
-	return fmt.Errorf("the file has format version %d, but this release reads version %d. Use the newer release that "+
-		"wrote it",
-		max(f.Version, f.Format), reads)
 }
 
 func readAtMost(f io.Reader, path string, max int64) ([]byte, error) {

@@ -127,11 +127,3 @@ func CheckVacant(dir string) error {
 	return fmt.Errorf("%w: the directory is not empty (%s, including %s). Move it away first",
 		fs.ErrExist, prose.Count(len(entries), "item", "items"), entries[0].Name())
 }
-
-func syncDir(path string) error {
-	dir, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
-}

@@ -44,7 +44,7 @@ func (s *Snapshots) RemoveBefore(index uint64) error {
 			return err
 		}
 	}
-	return syncDir(s.path)
+	return durable.SyncDir(s.path)
 }
 
 // Wipe overwrites what deleted entries have left in the files. It touches only what the next write could take, so

@@ -143,7 +143,7 @@ func (f *Folder) removeFiles(names ...string) error {
 			return err
 		}
 	}
-	return syncDir(f.dir)
+	return durable.SyncDir(f.dir)
 }
 
 // checkedFile is a JSON value with a version and a checksum.
@@ -155,13 +155,10 @@ type checkedFile struct {
 
 func (f *Folder) writeChecked(name string, v any) error {
 	raw, err := json.Marshal(v)
-	if err == nil {
-		raw, err = json.Marshal(checkedFile{1, raw, Checksum(raw)})
-	}
 	if err != nil {
 		return err
 	}
-	return durable.WriteFile(filepath.Join(f.dir, name), raw, 0o600)
+	return durable.WriteJSON(filepath.Join(f.dir, name), checkedFile{1, raw, Checksum(raw)}, 0o600)
 }
 
 // readChecked leaves v alone if there is no such file.
@@ -172,15 +169,22 @@ func (f *Folder) readChecked(name string, v any) error {
 		return nil
 	}
 	if err == nil {
-		err = durable.Newer(raw, 1)
-	}
-	var c checkedFile
-	if err == nil && (json.Unmarshal(raw, &c) != nil || c.Version != 1 || c.CRC32C != Checksum(c.Data) ||
-		json.Unmarshal(c.Data, v) != nil) {
-		err = ErrCorrupt
+		err = parseChecked(raw, v)
 	}
 	if err != nil {
 		return fmt.Errorf("reading %s: %w", path, err)
+	}
+	return nil
+}
+
+func parseChecked(raw []byte, v any) error {
+	var c checkedFile
+	err := durable.DecodeJSON(raw, &c, 1)
+	if errors.Is(err, durable.ErrNewer) {
+		return err
+	}
+	if err != nil || c.CRC32C != Checksum(c.Data) || json.Unmarshal(c.Data, v) != nil {
+		return ErrCorrupt
 	}
 	return nil
 }

@@ -20,6 +20,8 @@ import (
 	"time"
 	"unicode"
 	"unicode/utf8"
+
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // The engines.
@@ -288,7 +290,7 @@ func (s *Session) printable(text string) string {
 		}
 	}
 	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) }), " ")
-	return strings.ToValidUTF8(text[:min(len(text), maxReason)], "")
+	return prose.Prefix(text, maxReason)
 }
 
 func (s *Session) step(ctx context.Context, what string, f func(context.Context) error) error {

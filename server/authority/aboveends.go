@@ -8,8 +8,8 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/holders"
 )
 
@@ -55,7 +55,7 @@ func (s *Service) belowCluster() bool {
 // The upstream may have renewed that certificate long ago, which only a new authority shows.
 func (s *Service) chainHasAged(a *identity.Authority, now time.Time) bool {
 	c := firstAbove(a)
-	return s.nearsEnd(c, now) && !s.nearsEnd(c, clock.Later(a.NotBefore, a.PreparedAt))
+	return s.nearsEnd(c, now) && !s.nearsEnd(c, times.Later(a.NotBefore, a.PreparedAt))
 }
 
 // renewalAdvice tells an operator what to do about an expiring or expired certificate above the active x509 authority.

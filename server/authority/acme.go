@@ -7,10 +7,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/presence"
 )
 
@@ -29,7 +29,7 @@ func (s *Gates) acmeUses(ctx context.Context, g *gate, c presence.Result, author
 		}
 	}
 	for _, u := range uses {
-		name, until := "acme:"+u.Account, clock.Sooner(u.Until, end)
+		name, until := "acme:"+u.Account, times.Earlier(u.Until, end)
 		if u.Certificates > 0 {
 			g.svids += uint64(u.Certificates)
 			g.wait(until, name, "the ACME account has not renewed %d of its certificates", u.Certificates)

@@ -14,11 +14,11 @@ import (
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/rootban"
 	"countersign.io/countersign/server/internal/skipmembers"
 )
@@ -319,7 +319,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 		if !ok || r.Ended() {
 			continue
 		}
-		where, age := place.General(string(kind)+" rotation"), x.Now.Sub(clock.Later(r.PhaseAt, r.NotBefore))
+		where, age := place.General(string(kind)+" rotation"), x.Now.Sub(times.Later(r.PhaseAt, r.NotBefore))
 		if problem := s.rotations.problemOf(kind); problem != "" {
 			x.Put(finding.Finding{
 				Severity: checks.Warning,

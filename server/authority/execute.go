@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 )
 
 // observe collects the input of plan.
@@ -104,7 +104,7 @@ func (u *upstreamLoop) activateRenewal(ctx context.Context, fresh *identity.Auth
 	}
 	active, ok := u.findAuthority(fresh.Kind, "", identity.AuthorityActive)
 	if ok && active.NotAfter.Sub(now) >= lastMoment {
-		r.NotBefore, r.AckDeadline = clock.Later(now, u.rootSettled(active, fresh, now)), defaultAckDeadline
+		r.NotBefore, r.AckDeadline = times.Later(now, u.rootSettled(active, fresh, now)), defaultAckDeadline
 	}
 
 	if may, err := u.mayActivate(ctx, &r, fresh); !may || err != nil {

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/presence"
@@ -219,7 +219,7 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 		g.wait(at, "settling", "workloads need time to load the new bundle")
 	}
 	if fetched := c.Parties[holders.UpstreamParty].Until; !fetched.IsZero() && !r.Compromised {
-		g.after(clock.Sooner(fetched, prepared.Add(defaultAckDeadline)), now, holders.UpstreamParty,
+		g.after(times.Earlier(fetched, prepared.Add(defaultAckDeadline)), now, holders.UpstreamParty,
 			"the upstream cluster's federated trust domains and OIDC consumers need time to fetch the new key")
 	}
 	if why := s.cfg.SPIRELacks(a); why != "" { // no ordinary deadline ends this wait: every call would fail
@@ -231,7 +231,7 @@ func (s *Gates) ackGateOf(ctx context.Context, a *identity.Authority, r *identit
 		if err != nil { // as for a member, an ordinary deadline does not end this wait: every token would be refused
 			g.waitMember("oidc.publish", "the bucket does not have the new key: %v", err)
 		} else {
-			published = clock.Later(prepared, now.Add(-age))
+			published = times.Later(prepared, now.Add(-age))
 		}
 	}
 	if !a.PreparedAt.IsZero() {
@@ -339,11 +339,11 @@ func (s *Gates) useGate(ctx context.Context, a *identity.Authority) gate {
 		return ""
 	})
 	for _, r := range c.Reports {
-		until := clock.Sooner(r.Until, last.Add(usage.MaxAhead)) // a clock that was ahead does not make it last longer
+		until := times.Earlier(r.Until, last.Add(usage.MaxAhead)) // a clock that was ahead does not make it last longer
 		because := "the member signed SVIDs that may still be valid and that no agent tracks, such as JWT-SVIDs, " +
 			"minted SVIDs or ACME certificates"
 		// It may have minted something before Since.
-		if unknown := clock.Sooner(r.Since, signed).Add(lifetime); !r.Since.IsZero() && !unknown.Before(until) {
+		if unknown := times.Earlier(r.Since, signed).Add(lifetime); !r.Since.IsZero() && !unknown.Before(until) {
 			until = unknown
 			because = "the member has no record of its earlier SVIDs (for example after a restore), so the longest " +
 				"SVID lifetime must pass. A rotation can stop waiting sooner with \"countersign bundle change " +
@@ -405,9 +405,9 @@ func (s *Gates) settledUseGate(ctx context.Context, a *identity.Authority) gate 
 func (s *Gates) agentUse(g *gate, c presence.Result, rec identity.Agent, longest time.Duration,
 	bound, end, now time.Time) {
 	p, known := c.Parties[rec.ID]
-	until := clock.Sooner(p.Until, end)
+	until := times.Earlier(p.Until, end)
 	if !rec.FirstAt.IsZero() { // an earlier process of the agent may have handed out SVIDs that this one does not know
-		until = clock.Later(until, clock.Sooner(rec.AttestedAt.Add(longest), bound))
+		until = times.Later(until, times.Earlier(rec.AttestedAt.Add(longest), bound))
 	}
 	if now.Before(end) { // or an agent that lies would keep the time to settle from ever passing
 		g.svids += uint64(p.SVIDs)

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/internal/nodenames"
 )
 
@@ -444,7 +444,7 @@ func (s *Service) mayActivate(ctx context.Context, r *identity.Rotation, fresh *
 // verify the new SVIDs anyway, and a longer wait would shorten every SVID. A downstream cluster's authority ends with
 // its signer and may last only hours, so that its last sixth would be shorter than an SVID.
 func absenceDeadline(active *identity.Authority) time.Time {
-	return clock.Sooner(scheduledActivation(active), active.NotAfter.Add(-2*identity.DefaultX509TTL))
+	return times.Earlier(scheduledActivation(active), active.NotAfter.Add(-2*identity.DefaultX509TTL))
 }
 
 // timeToActivate is KnownTime, except that a single member trusts its own clock in the last twentieth of the active

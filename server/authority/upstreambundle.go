@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -49,7 +49,7 @@ func (u *upstreamLoop) normalize(reported *identity.Above, known identity.Foreig
 		if k.NotAfter.IsZero() {
 			k.NotAfter = now.Add(upstreamKeyLife).UTC().Truncate(time.Hour)
 			if i := slices.IndexFunc(known.JWT, func(o identity.JWTKey) bool { return o.ID == k.ID }); i >= 0 {
-				k.NotAfter = clock.Later(k.NotAfter, known.JWT[i].NotAfter)
+				k.NotAfter = times.Later(k.NotAfter, known.JWT[i].NotAfter)
 			}
 		}
 		f.JWT = append(f.JWT, k)

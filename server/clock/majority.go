@@ -379,22 +379,6 @@ func (s *Service) CompareTime(ctx context.Context) error {
 	return s.cfg.Cluster.TransferLeader(ctx, o.by[0])
 }
 
-// Later returns the later of two times.
-func Later(a, b time.Time) time.Time {
-	if b.After(a) {
-		return b
-	}
-	return a
-}
-
-// Sooner returns the earlier of two times.
-func Sooner(a, b time.Time) time.Time {
-	if b.Before(a) {
-		return b
-	}
-	return a
-}
-
 // Sweep drops expired records, as of a known time. A delay is harmless, because an expired entry grants nothing.
 func (s *Service) Sweep(ctx context.Context) error {
 	if !s.cfg.State.SweepDue(s.cfg.Now()) {

@@ -10,6 +10,7 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/secrets"
@@ -93,20 +94,13 @@ func termStart(l *secret.Lease) time.Time {
 	return l.ExtendedAt
 }
 
-func earlier(a, b time.Time) time.Time {
-	if b.Before(a) {
-		return b
-	}
-	return a
-}
-
 // withinCredential cuts an expiry short. For an SVID and for a provider's token, only Until tells when the workload
 // ends.
 func withinCredential(g secrets.Grant, expiry time.Time) time.Time {
 	provider, _ := identity.ProviderOf(g.Selectors)
 	bounded := g.Capped || len(g.Selectors) == 0 || provider != ""
 	if bounded && !g.Until.IsZero() {
-		return earlier(expiry, g.Until.UTC())
+		return times.Earlier(expiry, g.Until.UTC())
 	}
 	return expiry
 }
@@ -132,7 +126,7 @@ func (s *Service) nextStep(g secrets.Grant, l *secret.Lease) (at time.Time, exte
 	case l.RefreshAt().Before(replaceAt) && withinCredential(g, limit).After(l.ExpiresAt):
 		return l.RefreshAt(), true
 	}
-	return earlier(replaceAt, lastMoment), false
+	return times.Earlier(replaceAt, lastMoment), false
 }
 
 // keep returns the lease, extended if that is due, or nil if it is to be replaced.
@@ -140,7 +134,7 @@ func (s *Service) keep(ctx context.Context, g secrets.Grant, l *secret.Lease) (*
 	now := s.cfg.Now()
 	at, extend := s.nextStep(g, l)
 	if g.OneOff {
-		at = earlier(at, l.RefreshAt())
+		at = times.Earlier(at, l.RefreshAt())
 	}
 	if now.Before(at) {
 		return l, nil
@@ -168,7 +162,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	}
 	next, now, limit := *l, s.cfg.Now().UTC(), l.CreatedAt.Add(c.maxAge())
 	next.ExtendedAt, next.ExtendedBy = now, g.Serial
-	next.ExpiresAt = withinCredential(g, earlier(now.Add(c.TTL), limit))
+	next.ExpiresAt = withinCredential(g, times.Earlier(now.Add(c.TTL), limit))
 	term, gain := next.ExpiresAt.Sub(now), next.ExpiresAt.Sub(l.ExpiresAt)
 	switch {
 	case gain <= 0: // this comes first, because check must not blame a change for an expiry that was due anyway

@@ -9,6 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/secrets"
 )
@@ -112,7 +113,7 @@ func TestExtensionWithANewerToken(t *testing.T) {
 				g.Serial, g.Until = "b2", time.Now().Add(15*time.Minute)
 				l, err := w.Extend(t.Context(), g, s.Id)
 				w.must(err)
-				if want := earlier(g.Until, limit); !l.ExpiresAt.Equal(want) {
+				if want := times.Earlier(g.Until, limit); !l.ExpiresAt.Equal(want) {
 					t.Fatalf("extended until %v, want %v", l.ExpiresAt, want)
 				}
 			}

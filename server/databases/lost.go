@@ -8,6 +8,7 @@ import (
 
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checks"
@@ -69,7 +70,7 @@ func (w *sweeper) copyExpiries(ctx context.Context) error {
 	for _, l := range leases {
 		next := *l
 		next.ExtendedAt = now.UTC()
-		next.ExpiresAt = earlier(next.ExtendedAt.Add(min(left[l.ID], c.TTL)), l.CreatedAt.Add(c.maxAge()))
+		next.ExpiresAt = times.Earlier(next.ExtendedAt.Add(min(left[l.ID], c.TTL)), l.CreatedAt.Add(c.maxAge()))
 		if !next.ExpiresAt.After(now) || next.ExpiresAt.Sub(l.ExpiresAt) < leastLost {
 			continue
 		}

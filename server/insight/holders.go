@@ -50,8 +50,8 @@ func (s *Service) heldIDs(w usage.Workload) (held []heldID) {
 	return held
 }
 
-// earlier returns the earlier of two times, of which either may be absent.
-func earlier(a, b *timestamppb.Timestamp) *timestamppb.Timestamp {
+// earlierTimestamp returns the earlier of two times, of which either may be absent.
+func earlierTimestamp(a, b *timestamppb.Timestamp) *timestamppb.Timestamp {
 	if a == nil || (b != nil && b.AsTime().Before(a.AsTime())) {
 		return b
 	}

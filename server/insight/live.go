@@ -119,7 +119,7 @@ func (s *Service) ListIdentities(ctx context.Context,
 		for _, row := range p.Identities.GetIdentities() {
 			sum := page.row(row.Id)
 			sum.Workloads += row.Workloads
-			sum.ExpiresAt = earlier(sum.ExpiresAt, row.ExpiresAt)
+			sum.ExpiresAt = earlierTimestamp(sum.ExpiresAt, row.ExpiresAt)
 		}
 	})
 	if err != nil {
@@ -131,7 +131,7 @@ func (s *Service) ListIdentities(ctx context.Context,
 		for _, h := range certificates {
 			row := page.row(id)
 			row.AcmeClients++
-			row.ExpiresAt = earlier(row.ExpiresAt, api.TimeToWire(h.NotAfter))
+			row.ExpiresAt = earlierTimestamp(row.ExpiresAt, api.TimeToWire(h.NotAfter))
 		}
 	}
 	clusters, gaps := s.cfg.Inventories(ctx)
@@ -290,7 +290,7 @@ func (s *Service) ownIdentities(ctx context.Context,
 		for _, held := range s.heldIDs(w) {
 			row := page.row(held.id)
 			row.Workloads++
-			row.ExpiresAt = earlier(row.ExpiresAt, api.TimeToWire(held.expires))
+			row.ExpiresAt = earlierTimestamp(row.ExpiresAt, api.TimeToWire(held.expires))
 		}
 	}
 	return page.response()

@@ -26,7 +26,7 @@ import (
 //
 //	1  can this member decide and sign?   Config.Ready
 //	2  who is the caller?                 rpc/calls.go admits an agent with a live record, or a guest
-//	3  is the request within bounds?      checkBatch, checkAudience, CountSVIDs; then it waits for its turn
+//	3  is the request within bounds?      checkBatch, CheckAudiences, CountSVIDs; then it waits for its turn
 //	4  what does the evidence prove?      Prove: the token is valid, and its node is the agent's
 //	5  which identities does that give?   Entitled: entries, or the kube cluster's default
 //	6  can each be signed as it stands?   ca.PrepareX509, ca.PrepareJWT: no key has been used so far
@@ -358,20 +358,6 @@ func checkBatch(n int, who rpc.Call) error {
 	case n > 1 && who.Kind == rpc.Guest:
 		return fmt.Errorf("%w: the call has %d requests, but a caller without a client certificate may send only one",
 			identity.ErrInvalid, n)
-	}
-	return nil
-}
-
-func checkAudience(aud []string) error {
-	if len(aud) == 0 || len(aud) > identity.MaxAudiences {
-		return fmt.Errorf("%w: the request has %d audiences, expected 1 to %d",
-			identity.ErrInvalid, len(aud), identity.MaxAudiences)
-	}
-	for _, a := range aud {
-		if a == "" || len(a) > identity.MaxAudienceBytes {
-			return fmt.Errorf("%w: an audience is %d bytes long, expected 1 to %d",
-				identity.ErrInvalid, len(a), identity.MaxAudienceBytes)
-		}
 	}
 	return nil
 }

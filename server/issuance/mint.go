@@ -116,7 +116,7 @@ func (s *Service) MintJWT(ctx context.Context, req *adminv1.MintJWTRequest) (*ad
 	if err != nil {
 		return nil, err
 	}
-	if err := checkAudience(req.Audience); err != nil {
+	if err := identity.CheckAudiences(req.Audience...); err != nil {
 		return nil, err
 	}
 	if err := checkMintTTL(req.Ttl.AsDuration(), identity.MaxJWTTL); err != nil {

@@ -20,7 +20,7 @@ import (
 // IssueJWT signs JWT-SVIDs for one workload.
 func (s *Service) IssueJWT(ctx context.Context, req *workloadv1.IssueJWTRequest) (*workloadv1.IssueJWTResponse, error) {
 	who := rpc.CallOf(ctx)
-	if err := s.accept(ctx, who, 1, checkAudience(req.Audience)); err != nil {
+	if err := s.accept(ctx, who, 1, identity.CheckAudiences(req.Audience...)); err != nil {
 		return nil, err
 	}
 	resp := &workloadv1.IssueJWTResponse{Revision: s.cfg.State.Revision()}

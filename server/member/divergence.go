@@ -64,7 +64,7 @@ func readReport(dir string) *divergenceReport {
 	r := new(divergenceReport)
 	raw, err := os.ReadFile(filepath.Join(dir, reportFile))
 	if err == nil {
-		err = errors.Join(durable.Newer(raw, 1), json.Unmarshal(raw, r))
+		err = durable.DecodeJSON(raw, r, 1, durable.OrOlder)
 	}
 	if err != nil {
 		r.Error = err.Error()

@@ -7,7 +7,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/internal/joined"
 	"countersign.io/countersign/server/peers"
 )
@@ -73,7 +73,7 @@ func (s *Service) agentsByCluster(ctx context.Context) map[string]joined.Agents 
 			of.Connected++
 		}
 		// A member that has just started has seen nobody before.
-		of.LastSeen = clock.Later(clock.Later(of.LastSeen, census.Oldest), clock.Later(a.AttestedAt, party.Seen))
+		of.LastSeen = times.Later(times.Later(of.LastSeen, census.Oldest), times.Later(a.AttestedAt, party.Seen))
 		of.Partial = len(census.Failed) > 0
 		all[a.KubeCluster] = of
 	}

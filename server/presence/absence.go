@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/usage"
 )
@@ -76,7 +76,7 @@ func (s *Service) checkAttendance(ctx context.Context, forget bool) (all bool, e
 		if !ok || a.Banned || !p.Connected && now.Sub(p.Seen) > usage.GoneAfter {
 			continue
 		}
-		if now.Sub(clock.Later(a.AttestedAt, a.SeenAt)) > s.cfg.ForgetAfter/seenAnew {
+		if now.Sub(times.Later(a.AttestedAt, a.SeenAt)) > s.cfg.ForgetAfter/seenAnew {
 			seen = append(seen, id)
 		}
 	}
@@ -112,7 +112,7 @@ func (s *Service) forgetInstances(ctx context.Context, c Result, now time.Time) 
 	for _, a := range s.cfg.Access.ActiveAgents() {
 		p := c.Parties[a.ID]
 		if a.Provider != "" && !p.Connected && p.Seen.Before(before) &&
-			clock.Later(a.AttestedAt, a.SeenAt).Before(before) {
+			times.Later(a.AttestedAt, a.SeenAt).Before(before) {
 			gone = append(gone, a.ID)
 		}
 	}

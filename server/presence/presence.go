@@ -25,6 +25,7 @@ import (
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/idle"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
@@ -277,7 +278,7 @@ func (s *Service) askReport(ctx context.Context, m identity.Member, kind identit
 			r.StartedAt, r.Until, r.Longest = toLocalTime(self.StartedAt, off), api.TimeFromWire(self.Until),
 				time.Duration(self.LongestMs)*time.Millisecond
 			// Its clock may have been set since it stored this time. The later value is the safe one.
-			r.Since, r.NoKey = clock.Later(api.TimeFromWire(self.KnowsSince), toLocalTime(self.KnowsSince, off)),
+			r.Since, r.NoKey = times.Later(api.TimeFromWire(self.KnowsSince), toLocalTime(self.KnowsSince, off)),
 				rpc.ShortText(self.NoKey)
 		} else if first {
 			return r, fmt.Errorf("%w: the member's report on CA key usage is malformed (it lacks the member's own "+

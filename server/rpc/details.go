@@ -14,6 +14,7 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/store/bundlesize"
 )
 
@@ -286,11 +287,7 @@ func BundleDetails(b *identity.FederatedBundle) audit.Details {
 
 // ShortText makes a text safe for a terminal: one printable line of at most MaxText bytes.
 func ShortText(s string) string {
-	s = identity.Printable(s)
-	if len(s) <= MaxText {
-		return s
-	}
-	return strings.ToValidUTF8(s[:MaxText-3], "") + "..."
+	return prose.Fit(identity.Printable(s), MaxText)
 }
 
 // Fingerprint is the SHA-256 of a certificate in hex, as audit records show it.

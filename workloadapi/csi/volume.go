@@ -2,11 +2,9 @@ package csi
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -210,11 +208,7 @@ func nameOf(id string) string {
 
 // write writes a volume's record.
 func (d *folder) write(w *wanted) error {
-	data, err := json.Marshal(record{w.version(), *w})
-	if err == nil {
-		err = durable.WriteFile(d.recordFile(nameOf(w.ID)), data, 0o600)
-	}
-	if err != nil {
+	if err := durable.WriteJSON(d.recordFile(nameOf(w.ID)), record{w.version(), *w}, 0o600); err != nil {
 		return fmt.Errorf("saving the volume's state: %w", err)
 	}
 	return nil
@@ -223,19 +217,11 @@ func (d *folder) write(w *wanted) error {
 // parseRecord parses a record strictly, with the same checks as for a request.
 func parseRecord(data []byte) (*wanted, error) {
 	var r record
-	d := json.NewDecoder(bytes.NewReader(data))
-	d.DisallowUnknownFields()
-	if err := d.Decode(&r); err != nil {
-		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, namesVersion), err))
-	}
-	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%w: the volume's state file is damaged (it has unexpected data after the JSON value)",
-			identity.ErrInvalid)
+	if err := durable.DecodeJSON(data, &r, namesVersion, durable.Strict, durable.OrOlder); err != nil {
+		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 	}
 	if r.Version != r.version() {
-		return nil, fmt.Errorf("%w: %w", identity.ErrInvalid,
-			cmp.Or(durable.Newer(data, namesVersion), fmt.Errorf("the file has unsupported format version %d",
-				r.Version)))
+		return nil, fmt.Errorf("%w: the file has unsupported format version %d", identity.ErrInvalid, r.Version)
 	}
 	if err := r.validate(); err != nil {
 		return nil, err

@@ -122,8 +122,8 @@ func (s *SDS) fetch(ctx context.Context, req *envoyv1.DiscoveryRequest) (proto.M
 		}
 		if one == nil {
 			s.unknown.Add(1)
-			return nil, fmt.Errorf("%w: this workload has no secret named %q. %s", identity.ErrDenied, shorten(name),
-				namesHint)
+			return nil, fmt.Errorf("%w: this workload has no secret named %q. %s", identity.ErrDenied,
+				cutBeforePEM(name), namesHint)
 		}
 		found = append(found, one)
 	}
@@ -140,7 +140,7 @@ const namesHint = "Use \"default\", one of the workload's SPIFFE IDs, \"ROOTCA\"
 
 func checkType(url string) error {
 	if url != "" && url != secretType { // the service implies the type
-		return fmt.Errorf("%w: SDS serves %s, not %q", identity.ErrInvalid, secretType, shorten(url))
+		return fmt.Errorf("%w: SDS serves %s, not %q", identity.ErrInvalid, secretType, cutBeforePEM(url))
 	}
 	return nil
 }
@@ -150,9 +150,9 @@ func wantsPlain(node *envoyv1.Node) bool {
 	return v.GetBoolValue() || v.GetStringValue() == "true"
 }
 
-// shorten makes a caller's text fit for a log or an error. It cuts before any PEM block, because a client may quote the
-// secret that it rejects.
-func shorten(text string) string {
+// cutBeforePEM makes a caller's text fit for a log or an error. It cuts before any PEM block, because a client may
+// quote the secret that it rejects.
+func cutBeforePEM(text string) string {
 	text, _, _ = strings.Cut(text[:min(len(text), 256)], "-----")
 	return strings.Clone(strings.ToValidUTF8(text, "?"))
 }

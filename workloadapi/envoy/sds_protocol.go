@@ -171,13 +171,13 @@ func (incremental) subscribe(to subscriptions, r sdsRequest, first bool) error {
 	}
 	if first && slices.Contains(names, wildcard) && len(req.InitialResourceVersions) <= maxNames {
 		for name, version := range req.InitialResourceVersions { // some may need a stand-in
-			to[name] = &subscription{version: shorten(version), implied: true}
+			to[name] = &subscription{version: cutBeforePEM(version), implied: true}
 		}
 	}
 	for _, name := range names {
 		switch sub := to[name]; {
 		case first:
-			to[name] = &subscription{version: shorten(req.InitialResourceVersions[name])}
+			to[name] = &subscription{version: cutBeforePEM(req.InitialResourceVersions[name])}
 		case sub != nil: // xDS wants it sent again: the client may have dropped it
 			sub.owed, sub.missing, sub.implied = true, false, false
 		default:

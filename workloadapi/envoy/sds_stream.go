@@ -103,7 +103,7 @@ func (st *sdsStream) takeRequest(req sdsRequest) error {
 	defer st.mu.Unlock()
 	first := !st.asked
 	if first {
-		st.asked, st.node, st.plain = true, shorten(req.GetNode().GetId()), wantsPlain(req.GetNode())
+		st.asked, st.node, st.plain = true, cutBeforePEM(req.GetNode().GetId()), wantsPlain(req.GetNode())
 	}
 	if err := st.protocol.subscribe(st.names, req, first); err != nil {
 		clear(st.names) // a sender may still run
@@ -114,7 +114,7 @@ func (st *sdsStream) takeRequest(req sdsRequest) error {
 		st.sds.rejections.Add(1)
 		st.sds.logRejection.Do(func() {
 			st.sds.log.Warn("an SDS client rejected a secret, and keeps its previous one: see the client's log",
-				"workload", st.update.SVIDs[0].ID.String(), "node", st.node, "reason", shorten(nack.Message))
+				"workload", st.update.SVIDs[0].ID.String(), "node", st.node, "reason", cutBeforePEM(nack.Message))
 		})
 	}
 	if first || st.names.unanswered() { // most requests are only ACKs
@@ -214,7 +214,7 @@ func (st *sdsStream) replaceMissing(name string, sub *subscription) (*secret, er
 		st.sds.unknown.Add(1)
 		st.sds.logUnknown.Do(func() {
 			st.sds.log.Warn("an SDS client requested a secret that its workload does not have. "+namesHint,
-				"workload", st.update.SVIDs[0].ID.String(), "node", st.node, "name", shorten(name))
+				"workload", st.update.SVIDs[0].ID.String(), "node", st.node, "name", cutBeforePEM(name))
 		})
 	}
 	if sub.version == "" {

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"time"
 
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/workloadapi/files"
 	"countersign.io/countersign/workloadapi/internal/generations"
 )
@@ -103,7 +104,7 @@ func (f *Folder) noteDelivery(values map[string][]byte) {
 
 func (f *Folder) readEnds() (e ends, ok bool) {
 	data, _, err := files.Read(filepath.Join(f.Dir, files.DataLink, endsFile), maxEnds)
-	ok = err == nil && json.Unmarshal(data, &e) == nil && e.Version == endsVersion
+	ok = err == nil && durable.DecodeJSON(data, &e, endsVersion) == nil
 	return e, ok
 }
 

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // A member whose clock is ahead signs SVIDs that have not started yet, and peers reject those. A routine renewal
@@ -44,7 +45,7 @@ func (c *Cache) deferEarly(w *Workload, res *Result, now time.Time) *Result {
 	if w.early != nil && c.stillUsable(w.early, res, now) {
 		res = w.early
 	}
-	at := earlier(res.Starts(), w.expires().Add(-lastRenewal))
+	at := times.Earlier(res.Starts(), w.expires().Add(-lastRenewal))
 	if !at.After(now) {
 		return res
 	}

@@ -7,6 +7,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/fault"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // This file handles pod tokens that fail only the time check. All tokens of a node expire while its API server or
@@ -37,7 +38,7 @@ func (c *Cache) awaitToken(w *Workload, res *Result, now time.Time) {
 	w.late = &lateToken{sum: res.TokenHash, why: res.Err.Error(), retryAt: c.retryAt(w, now)}
 	w.keepNone()
 	w.renewAt = w.late.retryAt // until then callers are served from the cache
-	c.schedule(w, earlier(w.late.retryAt, now.Add(ReadTokenEvery)))
+	c.schedule(w, times.Earlier(w.late.retryAt, now.Add(ReadTokenEvery)))
 }
 
 // countLate counts workloads with such a token, and says what is wrong with one. The caller holds mu.
@@ -57,15 +58,8 @@ func (c *Cache) AwaitsNewToken(w *Workload, token []byte, now time.Time) bool {
 	if w.late == nil || w.late.sum != sha256.Sum256(token) || !now.Before(w.late.retryAt) {
 		return false
 	}
-	c.schedule(w, earlier(w.late.retryAt, now.Add(ReadTokenEvery)))
+	c.schedule(w, times.Earlier(w.late.retryAt, now.Add(ReadTokenEvery)))
 	return true
-}
-
-func earlier(a, b time.Time) time.Time {
-	if a.Before(b) {
-		return a
-	}
-	return b
 }
 
 // LateTokens returns how many workloads cannot be renewed because of their tokens' dates, and one of the refusals.

@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/agent/internal/clock"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 const (
@@ -193,7 +194,7 @@ func (c *Cache) ClockSetBack(by time.Duration, now time.Time) {
 		}
 		w.renewAt = w.renewAt.Add(-by)
 		if !w.changedAt.IsZero() { // keep asking, and let the grace period start no later than now
-			w.changedAt, w.renewAt = earlier(w.changedAt, now), now
+			w.changedAt, w.renewAt = times.Earlier(w.changedAt, now), now
 		}
 		if w.edit != nil {
 			w.edit.at, w.renewAt = now, now

@@ -47,7 +47,7 @@ func encodeCluster(c *Cluster) ([]byte, error) {
 
 func parseCluster(data []byte) (*Cluster, error) {
 	var f clusterJSON
-	if err := decode(data, &f, func(f *clusterJSON) int { return f.Version }); err != nil {
+	if err := decode(data, &f); err != nil {
 		return nil, err
 	}
 

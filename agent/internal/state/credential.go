@@ -39,7 +39,7 @@ func (d *Dir) SaveCredential(id spiffeid.ID, setting string) error {
 func (d *Dir) CredentialDiffers(id spiffeid.ID, setting string) bool {
 	var saved credentialFile
 	data, err := readState(d.credentialPath(), maxStateFile)
-	if err != nil || decode(data, &saved, func(f *credentialFile) int { return f.Version }) != nil {
+	if err != nil || decode(data, &saved) != nil {
 		return false
 	}
 	return saved.SPIFFEID == id.String() && saved != newCredentialFile(id, setting)

@@ -41,7 +41,7 @@ func encodeDigests(digests entryDigests) ([]byte, error) {
 
 func parseDigests(data []byte) (entryDigests, error) {
 	var f digestsFile
-	if err := decode(data, &f, func(f *digestsFile) int { return f.Version }); err != nil {
+	if err := decode(data, &f); err != nil {
 		return nil, err
 	}
 

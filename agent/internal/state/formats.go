@@ -2,13 +2,10 @@ package state
 
 import (
 	"bytes"
-	"cmp"
 	"crypto"
 	"crypto/x509"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
 	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
@@ -70,20 +67,9 @@ type svidJSON struct {
 }
 
 // decode is a strict parse: known fields, one value, the right version.
-func decode[T any](data []byte, out *T, version func(*T) int) error {
-	d := json.NewDecoder(bytes.NewReader(data))
-	d.DisallowUnknownFields()
-	if err := d.Decode(out); err != nil {
-		return fmt.Errorf("%w: %w", identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), err))
-	}
-	if _, err := d.Token(); !errors.Is(err, io.EOF) {
-		return fmt.Errorf("%w: the agent's saved state is damaged (the file has unexpected data after the JSON value)",
-			identity.ErrInvalid)
-	}
-	if v := version(out); v != stateVersion {
-		return fmt.Errorf("%w: %w",
-			identity.ErrInvalid, cmp.Or(durable.Newer(data, stateVersion), fmt.Errorf(
-				"the file has unsupported format version %d", v)))
+func decode(data []byte, out any) error {
+	if err := durable.DecodeJSON(data, out, stateVersion, durable.Strict); err != nil {
+		return fmt.Errorf("%w: %w", identity.ErrInvalid, err)
 	}
 	return nil
 }
@@ -118,7 +104,7 @@ func EncodeTrust(t *trust.Bundles, anchor string, members []string) ([]byte, err
 // ParseTrust reads trust.json and validates its bundles.
 func ParseTrust(data []byte) (t *trust.Bundles, anchor string, members []string, err error) {
 	var f trustFile
-	if err := decode(data, &f, func(f *trustFile) int { return f.Version }); err != nil {
+	if err := decode(data, &f); err != nil {
 		return nil, "", nil, err
 	}
 	own, err := f.Own.bundle()
@@ -144,7 +130,7 @@ func EncodeUses(detached map[string]time.Time) ([]byte, error) {
 // ParseUses reads uses.json.
 func ParseUses(data []byte) (map[string]time.Time, error) {
 	var f usesFile
-	if err := decode(data, &f, func(f *usesFile) int { return f.Version }); err != nil {
+	if err := decode(data, &f); err != nil {
 		return nil, err
 	}
 	return f.Stray, nil
@@ -160,7 +146,7 @@ func EncodeOwn(o *trust.AgentSVID) ([]byte, error) {
 // parseOwn checks the SVID as if a member had sent it.
 func parseOwn(data []byte, t *trust.Bundles, now time.Time) (*trust.AgentSVID, error) {
 	var f ownFile
-	if err := decode(data, &f, func(f *ownFile) int { return f.Version }); err != nil {
+	if err := decode(data, &f); err != nil {
 		return nil, err
 	}
 	key, err := pairOf(f.Key)
@@ -221,7 +207,7 @@ func EncodeWorkload(w *cache.Snapshot) ([]byte, error) {
 // with a zero NotAfter, so it is not among Snapshot.Served.
 func parseWorkload(data []byte, t *trust.Bundles, now time.Time) (*cache.Snapshot, error) {
 	var f svidFile
-	if err := decode(data, &f, func(f *svidFile) int { return f.Version }); err != nil {
+	if err := decode(data, &f); err != nil {
 		return nil, err
 	}
 	if f.Key == "" || len(f.SVIDs) == 0 || len(f.Selectors) > 2*identity.MaxSelectors {

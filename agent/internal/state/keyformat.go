@@ -40,7 +40,7 @@ func encodeKeyFile(f *KeyRecord) ([]byte, error) { return json.Marshal(f) }
 
 func parseKeyFile(data []byte) (*KeyRecord, *ecdsa.PrivateKey, error) {
 	var f KeyRecord
-	if err := decode(data, &f, func(f *KeyRecord) int { return f.Version }); err != nil {
+	if err := decode(data, &f); err != nil {
 		return nil, nil, err
 	}
 	key, err := parseLasting(f.Key)

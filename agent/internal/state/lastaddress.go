@@ -1,7 +1,6 @@
 package state
 
 import (
-	"encoding/json"
 	"slices"
 
 	"countersign.io/countersign/internal/durable"
@@ -22,7 +21,7 @@ const lastAddressSuffix = ".address"
 func ReadLastAddress(keyFile string) LastAddress {
 	var last LastAddress
 	data, err := readState(keyFile+lastAddressSuffix, maxStateFile)
-	if err != nil || decode(data, &last, func(l *LastAddress) int { return l.Version }) != nil {
+	if err != nil || decode(data, &last) != nil {
 		return LastAddress{}
 	}
 	return last
@@ -43,9 +42,5 @@ func (l LastAddress) Save(keyFile string) error {
 	}
 
 	l.Version = stateVersion
-	data, err := json.Marshal(l)
-	if err != nil {
-		return err
-	}
-	return durable.WriteFile(keyFile+lastAddressSuffix, data, 0o600)
+	return durable.WriteJSON(keyFile+lastAddressSuffix, l, 0o600)
 }

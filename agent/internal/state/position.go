@@ -86,7 +86,7 @@ func (s *Store) restorePosition(sequence uint64) {
 	var f positionFile
 	data, err := readState(s.cfg.Dir.positionPath(), maxStateFile)
 	if data != nil {
-		err = decode(data, &f, func(f *positionFile) int { return f.Version })
+		err = decode(data, &f)
 	}
 	if err != nil {
 		s.ignoreFile(s.cfg.Dir.positionPath(), err)

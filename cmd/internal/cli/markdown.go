@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 const (
@@ -47,7 +48,7 @@ func (s Section) block(room int) (text, fence string, shown int) {
 	fence = "```"
 	for _, line := range s.Lines {
 		if line = identity.Printable(line); len(line) > maxCommentLine {
-			line = strings.ToValidUTF8(line[:maxCommentLine], "") + " ... (cut off)"
+			line = prose.Prefix(line, maxCommentLine) + " ... (cut off)"
 		}
 		needed := fence
 		for strings.Contains(line, needed) {

@@ -15,6 +15,7 @@ import (
 
 	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // Options are the operator's decisions.
@@ -169,7 +170,7 @@ func (t *translation) add(e *entry) error {
 		}
 		ours := base
 		ours.Selectors = identity.SortSelectors(append(s.selectorsFor(pods), base.Selectors...))
-		ours.ExpiresAt = earlier(base.ExpiresAt, s.until)
+		ours.ExpiresAt = times.EarlierNonZero(base.ExpiresAt, s.until)
 		notes := slices.Clone(notes)
 		if err := identity.CheckEntry(t.TrustDomain, &ours); err != nil {
 			// SPIRE, too, gives the common name to every workload that matches.

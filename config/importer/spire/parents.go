@@ -11,6 +11,7 @@ import (
 	"countersign.io/countersign/config/importer"
 	"countersign.io/countersign/config/spireparent"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/times"
 )
 
 // SPIRE gives an entry to the agents that its parent ID stands for: the agent with that ID, the agents that match a
@@ -168,7 +169,7 @@ func (p *parents) resolve(parent spiffeid.ID) (r reach) {
 			r.lacks, r.remedy = part.lacks, part.remedy
 		}
 		for _, s := range part.scopes {
-			s.until = earlier(s.until, e.expiry())
+			s.until = times.EarlierNonZero(s.until, e.expiry())
 			if key := fmt.Sprintf("%q %q %q %d", s.selectors, s.cluster, s.node, s.until.Unix()); !seen[key] {
 				seen[key], r.scopes = true, append(r.scopes, s)
 			}
@@ -263,12 +264,4 @@ func (s scope) selectorsFor(pods bool) []identity.Selector {
 		out = append(out, identity.Selector(node+s.node))
 	}
 	return out
-}
-
-// earlier takes the zero time for never.
-func earlier(a, b time.Time) time.Time {
-	if a.IsZero() || !b.IsZero() && b.Before(a) {
-		return b
-	}
-	return a
 }

@@ -26,6 +26,7 @@ import (
 	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 )
 
@@ -349,10 +350,7 @@ func redact(s string, secrets ...any) string {
 		}
 		return r
 	}, s)
-	if len(s) > maxMessage {
-		s = strings.ToValidUTF8(s[:maxMessage], "") + "..."
-	}
-	return s
+	return prose.Truncate(s, maxMessage)
 }
 
 // secretsOf returns the secrets in a request body.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/telemetry/redact"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // These limits bound a span, and with QueueLength the memory that a dead collector costs.
@@ -144,5 +145,5 @@ func (s *Span) End(err error) {
 // clip returns a short copy that does not keep the original alive. It drops invalid UTF-8, for which a collector would
 // refuse the whole export.
 func clip(s string, limit int) string {
-	return strings.ToValidUTF8(strings.Clone(s[:min(len(s), limit)]), "")
+	return strings.Clone(prose.Prefix(s, limit))
 }

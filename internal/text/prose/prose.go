@@ -47,6 +47,25 @@ func Duration(d time.Duration) string {
 // Ago describes a past time, such as "42 minutes ago". A time after now comes from another clock, and counts as now.
 func Ago(t, now time.Time) string { return Duration(max(now.Sub(t), 0)) + " ago" }
 
+// Prefix returns at most the first n bytes of s. It drops invalid UTF-8, such as half a character at the end.
+func Prefix(s string, n int) string { return strings.ToValidUTF8(s[:min(len(s), n)], "") }
+
+// Truncate returns s if it has at most n bytes, and otherwise its Prefix followed by "...".
+func Truncate(s string, n int) string {
+	if len(s) <= n {
+		return s
+	}
+	return Prefix(s, n) + "..."
+}
+
+// Fit is Truncate for a hard limit, which the three dots must not exceed either.
+func Fit(s string, n int) string {
+	if len(s) <= n {
+		return s
+	}
+	return Truncate(s, n-len("..."))
+}
+
 // suggestion matches a suggested command, which is its first group. A backtick within the shell's single quotes does
 // not end the command. The first alternative skips a value in double quotes, because someone else may have chosen that
 // value, and must not be able to make it look like our advice. Its closing quote is optional, because a long

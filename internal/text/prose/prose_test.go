@@ -68,3 +68,18 @@ func FuzzSplit(f *testing.F) {
 		}
 	})
 }
+
+func TestCuttingText(t *testing.T) {
+	for _, c := range []struct{ text, prefix, truncated, fitted string }{
+		{"", "", "", ""},
+		{"abcde", "abcde", "abcde", "abcde"},
+		{"abcdef", "abcde", "abcde...", "ab..."},
+		{"aébéc", "aéb", "aéb...", "a..."},
+		{"a\xffb", "ab", "a\xffb", "a\xffb"},
+	} {
+		got := [...]string{Prefix(c.text, 5), Truncate(c.text, 5), Fit(c.text, 5)}
+		if want := [...]string{c.prefix, c.truncated, c.fitted}; got != want {
+			t.Errorf("Prefix, Truncate and Fit of %q to 5 bytes = %q, want %q", c.text, got, want)
+		}
+	}
+}

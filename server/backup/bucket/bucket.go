@@ -20,6 +20,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 const (
@@ -218,8 +219,5 @@ func (b *Bucket) wrapError(doing string, err error) error {
 }
 
 func sanitise(s string) string {
-	if len(s) > maxReason {
-		s = s[:maxReason] + "..."
-	}
-	return identity.Printable(s)
+	return identity.Printable(prose.Truncate(s, maxReason))
 }

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -31,7 +31,7 @@ func (s *Service) Uses(ctx context.Context, authority string,
 	until := map[string]time.Time{}
 	for _, h := range v.all {
 		if a, ok := s.cfg.Store.ACMEAccount(h.Account); ok && a.Client(h.Client) != nil && live(h) {
-			until[h.Account] = clock.Later(until[h.Account], h.NotAfter)
+			until[h.Account] = times.Later(until[h.Account], h.NotAfter)
 		}
 	}
 	for account, last := range until {

@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/internal/text/errtext"
+	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks"
@@ -72,11 +73,7 @@ func Of(ctx context.Context, member string, results []probe.Result) (l List) {
 // detailOf removes credentials, because an error may quote the answer of an outside service.
 func detailOf(err error) string {
 	text := strings.Join(strings.Fields(errtext.OnePrefix(checks.Reason(err))), " ")
-	text = identity.Printable(redact.String(text))
-	if len(text) > maxDetail {
-		return strings.ToValidUTF8(text[:maxDetail], "") + "..."
-	}
-	return text
+	return prose.Truncate(identity.Printable(redact.String(text)), maxDetail)
 }
 
 func idOf(d Row) probe.ID { return probe.ID{Kind: probe.Kind(d.Kind), Name: d.Name} }

@@ -18,7 +18,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/internal/times"
 	agentuse "countersign.io/countersign/server/usage"
 )
 
@@ -237,9 +237,9 @@ func (s *Service) abortWaits(ctx context.Context) (waits []string, err error) {
 		began := s.cfg.Now()
 		c := s.cfg.Census(ctx, a.Kind, a.ID)
 		for _, r := range c.Reports {
-			until = clock.Later(until, r.Until)
+			until = times.Later(until, r.Until)
 			if !r.Since.IsZero() { // what was signed before then is unknown
-				until = clock.Later(until, r.Since.Add(max(identity.MaxX509TTL, c.LongestACME)))
+				until = times.Later(until, r.Since.Add(max(identity.MaxX509TTL, c.LongestACME)))
 			}
 		}
 		uses, unanswered := s.cfg.ACME(ctx, a.ID, began)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 // Anybody can cause the refusals in this file, and many are intended, so they only ever cause notices. Each kind of
@@ -124,8 +125,6 @@ func quoteReason(text string) string {
 // quote makes a caller's text safe to show. It cannot pose as our words or as a suggested command.
 func quote(text string) string {
 	const limit = 300
-	if len(text) > limit {
-		text = strings.ToValidUTF8(text[:limit], "") + "..."
-	}
+	text = prose.Truncate(text, limit)
 	return strconv.Quote(strings.NewReplacer(`"`, "'", "`", "'").Replace(identity.Printable(text)))
 }

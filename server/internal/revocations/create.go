@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/skipmembers"
@@ -190,7 +191,7 @@ func (s *Service) findHolder(ctx context.Context, r *revocation.Record, force bo
 	switch {
 	case issued != nil:
 		// An expired certificate may still have open connections.
-		r.ID, r.ExpiresAt = issued.Subjects[0], later(issued.NotAfter, r.CreatedAt).Add(revocation.Leeway)
+		r.ID, r.ExpiresAt = issued.Subjects[0], times.Later(issued.NotAfter, r.CreatedAt).Add(revocation.Leeway)
 		if strings.Contains(workloadKey(issued), acmeAccount) {
 			r.ExpiresAt = r.ExpiresAt.Add(revocation.StolenACMEKeyTime)
 		}
@@ -227,14 +228,7 @@ func (s *Service) issuanceOf(ctx context.Context, r *revocation.Record) (issued 
 func (s *Service) now(ctx context.Context) time.Time {
 	ctx, cancel := context.WithTimeout(ctx, revocation.AskClocksFor)
 	defer cancel()
-	return later(s.cfg.TimeOnRecord(ctx), s.cfg.Now())
-}
-
-func later(a, b time.Time) time.Time {
-	if b.After(a) {
-		return b
-	}
-	return a
+	return times.Later(s.cfg.TimeOnRecord(ctx), s.cfg.Now())
 }
 
 // tableName names the revocations in a precondition.

@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/internal/write"
@@ -211,9 +212,9 @@ func (s *Service) revokeSibling(ctx context.Context, of *revocation.Record, c si
 	if err != nil {
 		return err
 	}
-	now := later(of.CreatedAt, s.cfg.Now()).UTC().Truncate(time.Second)
+	now := times.Later(of.CreatedAt, s.cfg.Now()).UTC().Truncate(time.Second)
 	next := revocation.Record{
-		Serial: serial, ID: c.id, CreatedAt: now, ExpiresAt: later(c.expires, now).Add(revocation.Leeway),
+		Serial: serial, ID: c.id, CreatedAt: now, ExpiresAt: times.Later(c.expires, now).Add(revocation.Leeway),
 		By: rpc.CallOf(ctx).Name(), Reason: fmt.Sprintf("it has a key that was revoked with %.200s", of.Key()),
 	}
 	if c.sameWorkload {

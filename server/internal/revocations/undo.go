@@ -8,6 +8,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/rpc"
@@ -18,7 +19,7 @@ import (
 
 // shortensBlock reports whether next ends the block of old early.
 func (s *Service) shortensBlock(old, next *revocation.Record) bool {
-	return !old.Deleted && !next.BlockUntil.IsZero() && old.BlockUntil.After(later(next.BlockUntil, s.cfg.Now()))
+	return !old.Deleted && !next.BlockUntil.IsZero() && old.BlockUntil.After(times.Later(next.BlockUntil, s.cfg.Now()))
 }
 
 // whileUnchanged makes a write depend on the stored record, by which the caller's role is about to be judged.

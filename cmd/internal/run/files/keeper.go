@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/workloadapi/files"
 )
 
@@ -253,19 +254,11 @@ func (k *keeper) addFiles(p *plan) {
 			Inherit: k.inherit && !f.modeSet, InheritOwner: k.inherit,
 		})
 
-		p.endsAt, p.renewAt = earlier(p.endsAt, c.endsAt), earlier(p.renewAt, c.renewAt)
+		p.endsAt, p.renewAt = times.EarlierNonZero(p.endsAt, c.endsAt), times.EarlierNonZero(p.renewAt, c.renewAt)
 		if f.holds("chain") || f.holds("leaf") {
-			p.endsAt = earlier(p.endsAt, p.from.svid.Certificates[0].NotAfter)
+			p.endsAt = times.EarlierNonZero(p.endsAt, p.from.svid.Certificates[0].NotAfter)
 		}
 	}
-}
-
-// earlier takes the zero time for never.
-func earlier(a, b time.Time) time.Time {
-	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
-		return b
-	}
-	return a
 }
 
 // token returns last until half of its time is over, or its key has left the bundle. It also asks again after a new

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/text/prose"
+	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
@@ -172,7 +173,8 @@ func (t *Tracker) lasting(database string, now time.Time) (sum failure, _ bool) 
 		}
 
 		anyOverdue = anyOverdue || overdue
-		sum.first, sum.expiresAt = earliest(sum.first, f.first), earliest(sum.expiresAt, f.expiresAt)
+		sum.first = times.EarlierNonZero(sum.first, f.first)
+		sum.expiresAt = times.EarlierNonZero(sum.expiresAt, f.expiresAt)
 		if f.last.After(sum.last) {
 			sum.last, sum.reason = f.last, f.reason
 		}
@@ -199,14 +201,6 @@ func (t *Tracker) lastSuccess(database string) (last time.Time) {
 		}
 	}
 	return last
-}
-
-// earliest ignores a zero time.
-func earliest(a, b time.Time) time.Time {
-	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
-		return b
-	}
-	return a
 }
 
 // CountFailing returns the number of databases in which requests keep failing, or in which a Vault client has lost its

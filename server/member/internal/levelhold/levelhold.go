@@ -3,8 +3,6 @@
 package levelhold
 
 import (
-	"encoding/json"
-	"fmt"
 	"os"
 	"time"
 
@@ -32,14 +30,9 @@ func Since(path string, hold bool, p Program, now time.Time) (time.Time, error) 
 		return time.Time{}, os.RemoveAll(path)
 	}
 	var f file
-	raw, err := durable.ReadPrivateFile(path, maxFile)
-	readable := err == nil && json.Unmarshal(raw, &f) == nil && f.Version == 1
+	readable := durable.ReadJSON(path, maxFile, &f, 1) == nil
 	if readable && f.Program == p && !f.Since.IsZero() && !f.Since.After(now) {
 		return f.Since, nil
 	}
-	raw, err = json.Marshal(file{Version: 1, Program: p, Since: now})
-	if err != nil {
-		return now, fmt.Errorf("encoding the start time of cluster.hold_level: %w", err)
-	}
-	return now, durable.WriteFile(path, raw, 0o600)
+	return now, durable.WriteJSON(path, file{Version: 1, Program: p, Since: now}, 0o600)
 }
