@@ -204,6 +204,10 @@ func (b *Bucket) wrapError(doing string, err error) error {
 	// InvalidObjectState: the object is archived, so retrying does not help
 	case minio.NoSuchBucket, "InvalidObjectState":
 		kind = identity.ErrPrecondition
+		// The library also gives this code to a 404 without the XML of S3, which a proxy may send during an outage.
+		if refused.Code == minio.NoSuchBucket && refused.XMLName.Local != "" {
+			kind = ErrNoBucket
+		}
 	case minio.AccessDenied, "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken":
 		kind, advice = identity.ErrDenied, " (check the credentials and their permissions on the bucket)"
 	case "PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException":
@@ -217,6 +221,9 @@ func (b *Bucket) wrapError(doing string, err error) error {
 	return fmt.Errorf("%w: %s: %s answers %s: %s%s",
 		kind, doing, b.cfg.Endpoint, sanitise(refused.Code), sanitise(refused.Error()), advice)
 }
+
+// ErrNoBucket is wrapped by an error if the service itself has answered that the bucket does not exist.
+var ErrNoBucket = fmt.Errorf("%w", identity.ErrPrecondition)
 
 func sanitise(s string) string {
 	return identity.Printable(prose.Truncate(s, maxReason))
