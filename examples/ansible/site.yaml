@@ -22,15 +22,20 @@
         that: rejoin is undefined or with_data | length > 0
         fail_msg: No member has data. Restore a backup instead.
     # A rebuilt first member cannot know that the others have only failed to mount their disks.
+    # A member has run if it has a token, or has settings but has spent the grant that init wrote with them.
     - name: Look for signs of an earlier cluster
-      stat: {path: "/etc/countersign/{{ item[1] }}", get_checksum: false}
-      delegate_to: "{{ item[0] }}"
-      loop: "{{ groups.members | product(['server.yaml.started', 'server.token']) | list }}"
+      shell: >-
+        test -e /etc/countersign/server.token ||
+        { grep -qs ^advertise /etc/countersign/server.yaml && test ! -e /var/lib/countersign/first-start.json; }
+      delegate_to: "{{ item }}"
+      loop: "{{ groups.members }}"
+      changed_when: false
+      failed_when: false
       register: signs
       when: with_data | length == 0
     - name: Check that the playbook creates no second CA
       assert:
-        that: with_data | length > 0 or signs.results | selectattr('stat.exists') | list | length == 0
+        that: with_data | length > 0 or signs.results | selectattr('rc', '==', 0) | list | length == 0
         fail_msg: >-
           No member has data, but one has run before. Check that the members' disks are mounted.
           If the data is lost, restore a backup. To start over, see "Start over with a new CA" in docs/operate/cluster.md.

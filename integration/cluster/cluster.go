@@ -4,6 +4,7 @@ package cluster
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -169,7 +170,28 @@ func (c *Cluster) StartMember(ctx context.Context) (*Member, error) {
 		return nil, fmt.Errorf("writing the configuration: %w", err)
 	}
 	c.Members = append(c.Members, m)
+	_, err := os.Stat(filepath.Join(m.Dir, "data", "member.json")) // Prepare may have restored a backup
+	if len(c.Members) == 1 && err != nil {
+		if err := c.AllowNewCA(ctx, m); err != nil {
+			return m, err
+		}
+	}
 	return m, c.RestartMember(ctx, m)
+}
+
+// AllowNewCA runs the command that a first member with hand-written settings needs before its first start.
+func (c *Cluster) AllowNewCA(ctx context.Context, m *Member) error {
+	cmd := exec.CommandContext(ctx, c.program(m), "server", "allow-new-ca", "-c", filepath.Join(m.Dir, "server.yaml"),
+		"--confirm", c.TrustDomain)
+	cmd.Env = append(os.Environ(), m.Env...)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("countersign server allow-new-ca: %w: %s", err, out)
+	}
+	return nil
+}
+
+func (c *Cluster) program(m *Member) string {
+	return cmp.Or(m.Bin, filepath.Join(c.Bin, "countersign"))
 }
 
 // place gives the member its addresses.
@@ -224,10 +246,7 @@ func (c *Cluster) RestartMember(ctx context.Context, m *Member) error {
 
 // LaunchMember starts the member's process again, and waits for nothing.
 func (c *Cluster) LaunchMember(m *Member) error {
-	argv := []string{filepath.Join(c.Bin, "countersign"), "server", "run", "-c", filepath.Join(m.Dir, "server.yaml")}
-	if m.Bin != "" {
-		argv[0] = m.Bin
-	}
+	argv := []string{c.program(m), "server", "run", "-c", filepath.Join(m.Dir, "server.yaml")}
 	argv = slices.Concat(m.Wrap, argv)
 	if c.Net != nil {
 		argv = append(c.Net.Wrap(m.Name), argv...)

@@ -29,6 +29,7 @@ import (
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/databases"
+	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member"
 	"countersign.io/countersign/server/member/simulated"
 	"countersign.io/countersign/server/rpc"
@@ -104,7 +105,7 @@ func (w *world) newCluster(domain, prefix string, size int) *cluster {
 		}
 		c.members = append(c.members, h)
 	}
-	c.members[0].start()
+	c.members[0].createCA()
 	w.must(w.await(time.Minute, c.joinLost))
 	return c
 }
@@ -114,6 +115,13 @@ func (c *cluster) newHost(name string) *host {
 }
 
 func (h *host) dataDir() string { return filepath.Join(h.dir, "data") }
+
+// createCA starts a first member with the grant that "server allow-new-ca" writes.
+func (h *host) createCA() {
+	h.w.must(os.MkdirAll(h.dataDir(), 0o700))
+	h.w.must(firststart.Write(h.dataDir(), firststart.Note{State: firststart.Forced, At: time.Now()}))
+	h.start()
+}
 
 func (h *host) config() *config.Server {
 	text := fmt.Sprintf(`version: 1

@@ -89,7 +89,7 @@ func (w *world) installSite() {
 	s.cluster = &cluster{w: w, td: w.home.td, balancer: w.newAddress(), upstream: w.home}
 	h := s.newHost("s1")
 	h.dir, s.members = w.newFolder(h.name), []*host{h}
-	h.start()
+	h.createCA()
 	w.must(w.await(time.Minute, s.checkHealthy))
 	s.workload, s.spare = w.newNode(s.cluster, "sn", false).addWorkload(), w.newNode(s.cluster, "spare", false)
 	_, err = h.admin().CreateEntry(background,

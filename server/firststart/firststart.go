@@ -1,12 +1,12 @@
-// Package firststart holds the files that say whether a member without data may create a CA. A member cannot tell a new
-// installation from a disk that is not mounted by its empty data directory alone.
+// Package firststart holds the grant that lets a member without data create a CA. A member cannot tell a new
+// installation from a disk that is not mounted, so somebody must ask for the CA.
 //
-// There are two files. A [Note] in the data directory grants or refuses the first start. A grant is kept there because
-// the member must be able to spend it, and may be unable to write anywhere else. The file at [StartedPath] lies beside
-// the settings, so that it outlasts the data directory.
+// The grant is a [Note] in the data directory, because the member must be able to spend it, and may be unable to write
+// anywhere else.
 package firststart
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -22,26 +22,26 @@ import (
 // FileName is the name of the note in the data directory.
 const FileName = "first-start.json"
 
-// InitComment is a line of every member's settings that "countersign init" has written, in any release. Such settings
-// need a grant to create a CA. It is a comment because earlier releases refuse a setting that they do not know, and
-// because their files have this line already. It must never be reworded.
-const InitComment = "# Neither of these can change once the member has data."
+const (
+	// Lifetime is how long a grant lasts. A grant may have been written below a mount point, or copied into an image
+	// or a snapshot, and would otherwise reappear whenever the data is missing.
+	Lifetime = time.Hour
+	// maxClockStep is how far the clock may be set back between a grant and the start, as it is on a new machine.
+	maxClockStep = 5 * time.Minute
 
-// ForcedFor is how long the state [Forced] lasts. It expires because it may have been written below a mount point, and
-// would then reappear whenever the volume is not mounted.
-const ForcedFor = time.Hour
-
-const maxNoteBytes = 64 << 10
+	maxNoteBytes = 64 << 10
+)
 
 // State is what a note says.
 type State string
 
 const (
-	// Granted says that init has written new settings. Any sign of an earlier CA overrules it.
+	// Granted is the grant that init writes together with new settings.
 	Granted State = "granted"
-	// Forced says that an admin wants a new CA despite the signs of an earlier one.
+	// Forced is the grant of "server allow-new-ca". It also holds if backup.dir is unreadable, or if files of an
+	// earlier member are left.
 	Forced State = "forced"
-	// Refused says that the member has seen a sign of an earlier CA. It stays when that sign is out of reach.
+	// Refused says that a grant was cancelled or has expired. It stays when the cause is out of reach.
 	Refused State = "refused"
 )
 
@@ -50,13 +50,29 @@ type Note struct {
 	Version int       `json:"version"`
 	State   State     `json:"state"`
 	At      time.Time `json:"at"`
-	Sign    string    `json:"sign,omitempty"` // with Refused, what the member has seen
+	Sign    string    `json:"sign,omitempty"`    // with Refused, the cause
+	Expired bool      `json:"expired,omitempty"` // with Refused, that nothing has shown an earlier CA
 }
 
-// IsForced reports whether the note allows a new CA at this time, whatever the signs.
-func (n Note) IsForced(now time.Time) bool {
-	return n.State == Forced && now.Sub(n.At).Abs() < ForcedFor
+// Objection completes "does not create a new CA, because". It is empty if the note is a valid grant.
+func (n Note) Objection(now time.Time) string {
+	at := n.At.UTC().Format(time.RFC3339)
+	switch {
+	case n.State == "":
+		return "nobody has asked for one"
+	case n.State == Refused:
+		return cmp.Or(n.Sign, "its grant was cancelled")
+	case now.Sub(n.At) >= Lifetime:
+		return "the grant of " + at + " has expired after an hour"
+	case n.At.Sub(now) > maxClockStep:
+		return "the grant of " + at + " was dated in the future, so a clock was wrong"
+	}
+	return ""
 }
+
+// ShowsEarlierCA reports whether a sign of an earlier CA has cancelled the grant. Only "server allow-new-ca" replaces
+// such a note.
+func (n Note) ShowsEarlierCA() bool { return n.State == Refused && !n.Expired }
 
 // Read returns the note in a data directory. Without one, it returns the zero Note.
 func Read(dataDir string) (Note, error) {
@@ -90,6 +106,16 @@ func Write(dataDir string, n Note) error {
 	return durable.WriteFile(filepath.Join(dataDir, FileName), append(raw, '\n'), 0o644)
 }
 
+// Cancel replaces the grant in a data directory, if there is one, with a sign of an earlier CA. Otherwise the member
+// would create a CA at the first moment in which its peers or its backups are out of reach.
+func Cancel(dataDir, sign string, now time.Time) error {
+	note, _ := Read(dataDir) // a damaged note grants nothing
+	if note.State == "" || note.ShowsEarlierCA() {
+		return nil
+	}
+	return Write(dataDir, Note{State: Refused, At: now, Sign: sign})
+}
+
 // Spend removes the note from a data directory, if there is one.
 func Spend(dataDir string) error {
 	err := os.Remove(filepath.Join(dataDir, FileName))
@@ -101,7 +127,3 @@ func Spend(dataDir string) error {
 	}
 	return durable.SyncDir(dataDir)
 }
-
-// StartedPath returns the file whose presence says that a member has run with the settings in configPath. The packaged
-// unit has this name too.
-func StartedPath(configPath string) string { return configPath + ".started" }

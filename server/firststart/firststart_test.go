@@ -3,6 +3,7 @@ package firststart
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 )
@@ -45,14 +46,52 @@ func TestDamagedNoteGrantsNothing(t *testing.T) {
 	}
 }
 
-func TestForcedExpires(t *testing.T) {
+func TestExpiredSample(t *testing.T) {
+	got, err := Read("testdata/expired")
+	if err != nil || got.ShowsEarlierCA() || !strings.Contains(got.Objection(got.At), "has expired") {
+		t.Errorf("Read = %+v, %v, want an expired grant that shows no earlier CA", got, err)
+	}
+}
+
+func TestEveryGrantExpires(t *testing.T) {
 	now := time.Now()
-	for age, want := range map[time.Duration]bool{0: true, time.Minute: true, ForcedFor: false, -ForcedFor: false} {
-		if got := (Note{State: Forced, At: now.Add(-age)}).IsForced(now); got != want {
-			t.Errorf("at the age of %v, IsForced = %v, want %v", age, got, want)
+	for age, want := range map[time.Duration]string{
+		0: "", Lifetime - time.Second: "", -time.Minute: "",
+		Lifetime: "has expired", -30 * time.Minute: "in the future",
+	} {
+		for _, state := range []State{Granted, Forced} {
+			got := Note{State: state, At: now.Add(-age)}.Objection(now)
+			if (got == "") != (want == "") || !strings.Contains(got, want) {
+				t.Errorf("%s at the age of %v: the objection is %q, want %q", state, age, got, want)
+			}
 		}
 	}
-	if (Note{State: Granted, At: now}).IsForced(now) {
-		t.Error("the grant of init counts as forced")
+	for _, n := range []Note{{}, {State: Granted}, {State: Refused, At: now}} {
+		if n.Objection(now) == "" {
+			t.Errorf("%+v counts as a grant", n)
+		}
+	}
+}
+
+func TestCancel(t *testing.T) {
+	for before, want := range map[Note]string{
+		{}:               "",
+		{State: Granted}: "a peer",
+		{State: Forced}:  "a peer",
+		{State: Refused, Sign: "expired", Expired: true}: "a peer",
+		{State: Refused, Sign: "a backup"}:               "a backup",
+	} {
+		dir := t.TempDir()
+		if before.State != "" {
+			if err := Write(dir, before); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := Cancel(dir, "a peer", time.Now()); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := Read(dir); err != nil || got.Sign != want || got.ShowsEarlierCA() != (want != "") {
+			t.Errorf("%+v has become %+v, %v, want the sign %q", before, got, err, want)
+		}
 	}
 }

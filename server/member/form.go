@@ -179,7 +179,7 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 	}
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
-			f.guard.remember(p.asSign())
+			f.guard.cancel(p.asSign())
 			return datadir.Origin{}, fmt.Errorf("%w: this member cannot join, because ConfigMap %s is missing. "+
 				"Member %s runs at %s, so no second cluster is created. The leader should recreate the ConfigMap in "+
 				"about a minute. If not, check the leader's log and status",
@@ -198,6 +198,7 @@ func (f *former) bootstrapOrRestore(ctx context.Context, d *datadir.Dir) (datadi
 					"running",
 				identity.ErrUnavailable, f.quiet)
 		}
+		f.guard.cancel("this pod has tried to restore a backup of an earlier one")
 		if err := f.restoreBackup(ctx, d); err != nil {
 			return datadir.Origin{}, fmt.Errorf("restoring the backup selected by backup.restore: %w", err)
 		}

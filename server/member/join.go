@@ -25,7 +25,8 @@ import (
 )
 
 // openDataDir opens the member's data folder. With an empty folder the member first gets a cluster: f decides how, if
-// it is not nil. Otherwise the member joins with its join token or, if it has none, bootstraps a new cluster.
+// it is not nil. Otherwise the member joins with its join token or, if it has none, waits for a grant to
+// bootstrap a new cluster.
 func (m *member) openDataDir(ctx context.Context, f *former) (*datadir.Dir, error) {
 	if f != nil {
 		f.guard.configPath = m.newCAGuard().configPath
@@ -35,20 +36,21 @@ func (m *member) openDataDir(ctx context.Context, f *former) (*datadir.Dir, erro
 		}
 	}
 
+	hasWaited := false
+	waiting := func(reason error) {
+		hasWaited = hasWaited || reason != nil
+		m.reportKEKWait(reason)
+	}
 	origin := func(ctx context.Context, d *datadir.Dir) (datadir.Origin, error) {
 		switch {
 		case f != nil:
 			return f.form(ctx, d)
 		case m.c.JoinTokenFile == "":
-			return newCluster(m.c)
+			return m.createCluster(ctx, hasWaited)
 		}
 		return m.joinByToken(ctx, d)
 	}
-	d, err := datadir.Open(ctx, m.c, datadir.Options{Origin: origin, Unattended: f != nil, Waiting: m.reportKEKWait})
-	if err == nil {
-		m.markStarted()
-	}
-	return d, err
+	return datadir.Open(ctx, m.c, datadir.Options{Origin: origin, Unattended: f != nil, Waiting: waiting})
 }
 
 // errCannotBootstrap marks a fault in the configuration, which retrying cannot mend.

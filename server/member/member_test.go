@@ -21,7 +21,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/store"
 )
@@ -44,6 +46,17 @@ func testConfig(t *testing.T, more ...string) *config.Server {
 	return c
 }
 
+// allowNewCA does what "server allow-new-ca" does, if the member needs a grant.
+func allowNewCA(c *config.Server) error {
+	if hasData(c.DataDir) || c.JoinTokenFile != "" || c.Kubernetes.Forms() {
+		return nil
+	}
+	if err := durable.PrivateDir(c.DataDir); err != nil {
+		return fmt.Errorf("opening data_dir: %w", err)
+	}
+	return firststart.Write(c.DataDir, firststart.Note{State: firststart.Forced, At: time.Now()})
+}
+
 func (m *member) testDir() string { return filepath.Dir(m.c.DataDir) }
 
 // startMember runs a member in this process until stop is called. The member gets a copy of c, so that the test can
@@ -55,6 +68,9 @@ func startMember(t *testing.T, c *config.Server, edits ...func(*member)) (m *mem
 	m.version = "dev"
 	for _, edit := range edits {
 		edit(m)
+	}
+	if err := allowNewCA(m.c); err != nil {
+		t.Fatal(err)
 	}
 	ready, done := make(chan struct{}), make(chan error, 1)
 	go func() { done <- m.serve(ctx, func() { close(ready) }) }()
@@ -168,6 +184,9 @@ func launchHere(t *testing.T, dir, name, more string, prepare func(*member)) *te
 	}
 	m.version = "dev"
 	prepare(m.member)
+	if err := allowNewCA(c); err != nil {
+		t.Fatal(err)
+	}
 	var ctx context.Context
 	ctx, m.stop = context.WithCancel(context.Background())
 	go func() { m.done <- m.serve(ctx, func() { close(m.ready) }) }()
@@ -224,6 +243,9 @@ func freeAddress(t *testing.T) string {
 }
 
 func openDataDir(ctx context.Context, c *config.Server, f *former) (*datadir.Dir, error) {
+	if err := allowNewCA(c); err != nil {
+		return nil, err
+	}
 	return newMember(c, slog.New(slog.DiscardHandler)).openDataDir(ctx, f)
 }
 

@@ -1,7 +1,6 @@
 package member
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +8,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"reflect"
 	"strings"
 	"sync"
 	"time"
@@ -21,29 +21,31 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/server/member/datadir"
 )
 
 // This file keeps a member without data from creating a second CA by accident. Such a CA would look healthy, although
-// no agent trusts it and it has none of the secrets.
+// no agent trusts it and it has none of the secrets. No list of the signs of an earlier CA is complete, so a member
+// creates a CA only with a grant (see package firststart). The signs can only cancel that grant.
 
 const (
 	// newCARetry is how often a waiting member looks whether it may go on.
 	newCARetry = time.Second
-	// findBackupTimeout limits how long a bucket that does not answer delays a new installation.
+	// findBackupTimeout limits one search of a bucket that does not answer.
 	findBackupTimeout = 20 * time.Second
 )
 
-// errEarlierCA marks the reason why a member waits instead of creating a CA.
-var errEarlierCA = errors.New("this member has no data, and does not create a new CA")
+// errNoNewCA marks the reason why a member waits instead of creating a CA.
+var errNoNewCA = errors.New("this member has no data, and does not create a new CA")
 
 // errNewSettings ends the wait, so that the service manager or the kubelet starts the member with its new settings.
-var errNewSettings = fmt.Errorf("%w: the settings now tell this member to join a cluster or to restore a backup. "+
-	"Start the member again", identity.ErrUnavailable)
+// It would otherwise create a CA from the settings that somebody has just corrected or replaced.
+var errNewSettings = fmt.Errorf("%w: the settings have changed while this member had no data. Start the member again",
+	identity.ErrUnavailable)
 
 // newCAGuard decides whether a member without data may create a CA.
 type newCAGuard struct {
@@ -62,64 +64,90 @@ func (m *member) newCAGuard() newCAGuard {
 	return g
 }
 
-// check returns nil if the member may create a CA. Otherwise the error says why not, and what to do.
+// check returns nil if the member may create a CA. Otherwise the error says why not, and what to do. The caller has
+// asked the peers.
 func (g newCAGuard) check(ctx context.Context) error {
-	note, err := firststart.Read(g.c.DataDir)
-	switch {
-	case err != nil:
-		return g.refusal(err.Error())
-	case note.IsForced(time.Now()):
-		g.log.Warn("creating a new CA, because an admin has allowed that", "allowed_at", note.At)
-		return nil
-	case g.hasNewSettings():
-		return errNewSettings
-	case note.State == firststart.Refused:
-		return g.refusal(note.Sign)
-	}
-
-	sign, err := g.findSign(ctx, note.State == firststart.Granted)
-	if err != nil || sign == "" {
+	note, err := g.readGrant()
+	if err != nil {
 		return err
 	}
-	g.remember(sign)
-	return g.refusal(sign)
+
+	sign, err := g.findSign(ctx, note.State == firststart.Forced)
+	if err != nil {
+		return err
+	}
+	if sign != "" {
+		g.cancel(sign)
+		return g.refusal(sign)
+	}
+
+	_, err = g.readGrant() // the search takes time, in which somebody may have tried a restore
+	return err
 }
 
-// findSign describes something that shows that this member or its trust domain has had a CA, or returns "". A key file
-// is no such sign, because admins create those before the first start.
-func (g newCAGuard) findSign(ctx context.Context, granted bool) (string, error) {
+// readGrant returns the grant, or a refusal. To install a StatefulSet is to ask for a CA, so its pod needs no grant,
+// and may get the zero Note.
+func (g newCAGuard) readGrant() (firststart.Note, error) {
+	// The note is read before the settings, so that a grant for new settings never counts for the old ones.
+	note, err := firststart.Read(g.c.DataDir)
+	switch {
+	case g.hasNewSettings():
+		return note, errNewSettings
+	case err != nil:
+		return note, g.refusal(err.Error())
+	case note.State == "" && g.c.Kubernetes.Forms():
+		return note, nil
+	}
+
+	now := time.Now()
+	objection := note.Objection(now)
+	if objection == "" {
+		return note, nil
+	}
+	if note.State == firststart.Granted || note.State == firststart.Forced {
+		// A clock that is corrected, or that reaches the grant's date, must not make the grant valid again.
+		expired := firststart.Note{State: firststart.Refused, At: now, Sign: objection, Expired: true}
+		if err := firststart.Write(g.c.DataDir, expired); err != nil {
+			g.log.Warn("cannot record in data_dir that the grant has expired", "error", err)
+		}
+	}
+	return note, g.refusal(objection)
+}
+
+// findSign describes something that shows that this member or its trust domain has had a CA, or returns "". An admin
+// who has forced a new CA has answered all that is doubtful or merely left over, so only a backup counts then.
+func (g newCAGuard) findSign(ctx context.Context, forced bool) (string, error) {
 	limited, cancel := context.WithTimeout(ctx, findBackupTimeout)
 	defer cancel()
-	backup, err := backups.FindAny(limited, g.c)
-	if ctx.Err() != nil {
+	backup, unreadable := backups.FindAny(limited, g.c)
+	switch {
+	case ctx.Err() != nil:
 		return "", ctx.Err()
-	}
-	if err != nil { // a new installation starts before its bucket works, and reports that in its status
-		g.log.Warn("cannot look for the backups of an earlier CA in backup.dir", "error", err)
-	}
-	if backup != "" {
+	case backup != "":
 		return "the backup " + backup + " shows that there has been one", nil
+	case forced:
+		return "", nil
 	}
 
 	if path := g.findLeftover(); path != "" {
 		return path + " is left from an earlier one", nil
 	}
-	if started := firststart.StartedPath(g.configPath); g.configPath != "" && isPresent(started) {
-		return started + " shows that a member has run here before", nil
-	}
-	if !granted && g.isFromInit() {
-		return "\"countersign init\" has set this member up, and the one first start that it grants is not in " +
-			"data_dir, so it has probably been used", nil
+	if g.published != nil {
+		object, err := g.published(ctx)
+		if err != nil {
+			return "", err
+		}
+		if object != "" {
+			return object + " has the roots of an earlier one", nil
+		}
 	}
 
-	if g.published == nil {
-		return "", nil
+	if unreadable != nil {
+		return "", fmt.Errorf("%w, because it cannot look for the backups of an earlier one in backup.dir (%v). It "+
+			"keeps trying. If you are sure that there has been no CA, run: `%s`",
+			errNoNewCA, unreadable, g.allowCommand())
 	}
-	object, err := g.published(ctx)
-	if err != nil || object == "" {
-		return "", err
-	}
-	return object + " has the roots of an earlier one", nil
+	return "", nil
 }
 
 // findLeftover returns a file that only a member of a cluster writes, or "". An interrupted first start leaves none of
@@ -145,50 +173,55 @@ func (g newCAGuard) findLeftover() string {
 	return ""
 }
 
-func (g newCAGuard) isFromInit() bool {
-	text, _ := input.ReadFile(g.configPath, input.MaxBytes) // settings that came from no file are not from init
-	return bytes.Contains(text, []byte(firststart.InitComment))
-}
-
-// hasNewSettings reports whether an admin has followed the advice of refusal, and edited the settings.
+// hasNewSettings also counts settings that cannot be loaded, because init removes those of the package before it writes
+// its grant.
 func (g newCAGuard) hasNewSettings() bool {
 	if g.configPath == "" {
 		return false
 	}
 	c, err := config.LoadServer(g.configPath)
-	return err == nil && (c.JoinTokenFile != g.c.JoinTokenFile || c.Backup.Restore != g.c.Backup.Restore)
+	return err != nil || len(changedSettings("", reflect.ValueOf(*g.c), reflect.ValueOf(*c))) > 0
 }
 
-// remember records a sign in the data directory. Without that, the member would create a CA at the first moment in
-// which its peers or its backups are out of reach.
-func (g newCAGuard) remember(sign string) {
-	now := time.Now()
-	if note, _ := firststart.Read(g.c.DataDir); note.State == firststart.Refused || note.IsForced(now) {
-		return
+// cancel replaces the grant with a sign of an earlier CA. A pod needs no grant, so it records the sign in any case.
+func (g newCAGuard) cancel(sign string) {
+	dir, now := g.c.DataDir, time.Now()
+	var err error
+	if g.c.Kubernetes.Forms() && !isPresent(filepath.Join(dir, firststart.FileName)) {
+		err = firststart.Write(dir, firststart.Note{State: firststart.Refused, At: now, Sign: sign})
+	} else {
+		err = firststart.Cancel(dir, sign, now)
 	}
-	refused := firststart.Note{State: firststart.Refused, At: now, Sign: sign}
-	if err := firststart.Write(g.c.DataDir, refused); err != nil {
+	if err != nil {
 		g.log.Warn("cannot record in data_dir that there has been a CA", "error", err)
 	}
 }
 
-func (g newCAGuard) refusal(sign string) error {
-	const allow = "countersign server allow-new-ca"
-	if k := g.c.Kubernetes; k.Forms() {
-		return fmt.Errorf("%w, because %s. If other members still have their volumes, start them. Otherwise set the "+
-			"chart value backup.restore (docs/operate/backup-kubernetes.md). Only if you want a new CA, which no "+
-			"agent will trust, run: `kubectl exec -it -n %s %s -- /%s`",
-			errEarlierCA, sign, k.Namespace, g.c.Name, allow)
-	}
-
-	command := allow
-	if g.configPath != "" {
-		command += " -c " + shellword.Quote(g.configPath)
-	}
-	return fmt.Errorf("%w, because %s. If the disk of data_dir %s is not mounted, mount it and restart the member. "+
+func (g newCAGuard) refusal(reason string) error {
+	keep := fmt.Sprintf("If it has had data, check that the disk of data_dir %s is mounted, and restart the member. "+
 		"If the data is lost, stop the member, and join it to the others or restore a backup "+
-		"(docs/operate/cluster.md#a-member-has-lost-its-data). Only if you want a new CA, which no agent will trust, "+
-		"run: `%s`", errEarlierCA, sign, g.c.DataDir, command)
+		"(docs/operate/cluster.md#a-member-has-lost-its-data)", g.c.DataDir)
+	if g.c.Kubernetes.Forms() {
+		keep = "If other members still have their volumes, start them. Otherwise set the chart value " +
+			"backup.restore (docs/operate/backup-kubernetes.md)"
+	}
+	anew := "run"
+	if g.c.Backup.Dir != "" {
+		anew = "move any backups of this trust domain out of backup.dir, and run"
+	}
+	return fmt.Errorf("%w, because %s. %s. Only if you want a new CA, which no existing agent will trust, %s: `%s`",
+		errNoNewCA, reason, keep, anew, g.allowCommand())
+}
+
+func (g newCAGuard) allowCommand() string {
+	const allow = "countersign server allow-new-ca"
+	switch k := g.c.Kubernetes; {
+	case k.Forms():
+		return fmt.Sprintf("kubectl exec -it -n %s %s -- /%s", k.Namespace, g.c.Name, allow)
+	case g.configPath != "":
+		return allow + " -c " + shellword.Quote(g.configPath)
+	}
+	return allow
 }
 
 // awaitFirstStart returns when a member without a join token has data, or may create a CA. It runs before the data
@@ -213,7 +246,7 @@ func (m *member) awaitFirstStart(ctx context.Context) error {
 	}
 
 	reason := m.checkFirstStart(ctx, locked)
-	if !errors.Is(reason, errEarlierCA) {
+	if !errors.Is(reason, errNoNewCA) {
 		return reason
 	}
 	return m.waitForAdmin(ctx, locked, reason)
@@ -230,8 +263,8 @@ func (m *member) waitForAdmin(ctx context.Context, locked fs.FileInfo, reason er
 	var serving sync.WaitGroup
 	serving.Go(func() { _ = explainer.Serve(m.admin) }) // the log and /ready have the reason too
 
-	for errors.Is(reason, errEarlierCA) && retry.Sleep(ctx, newCARetry) {
-		if reason = m.checkFirstStart(ctx, locked); errors.Is(reason, errEarlierCA) {
+	for errors.Is(reason, errNoNewCA) && retry.Sleep(ctx, newCARetry) {
+		if reason = m.checkFirstStart(ctx, locked); errors.Is(reason, errNoNewCA) {
 			m.reportNewCAWait(reason)
 		}
 	}
@@ -259,30 +292,37 @@ func (m *member) checkFirstStart(ctx context.Context, locked fs.FileInfo) error 
 			return nil
 		}
 		return fmt.Errorf("%w. Files have since appeared in data_dir %s. Restart the member when they are complete",
-			errEarlierCA, dir)
+			errNoNewCA, dir)
 	}
 
+	return m.checkNewCA(ctx)
+}
+
+func (m *member) checkNewCA(ctx context.Context) error {
 	if err := m.checkNoCluster(ctx); err != nil {
 		return err
-	}
-	// Once the member waits, only an admin ends that. The note may go with a directory that somebody is replacing.
-	note, _ := firststart.Read(dir) // the guard reports a damaged note
-	if why := m.newCAWait.Load(); why != nil && note.State == "" {
-		m.newCAGuard().remember("the member has been waiting for its data")
 	}
 	return m.newCAGuard().check(ctx)
 }
 
-// markStarted leaves a file beside the settings, which tells a later start that an empty data directory is not new.
-// Many services cannot write there. The packaged unit then writes the file itself.
-func (m *member) markStarted() {
-	path := firststart.StartedPath(m.configPath)
-	if !m.canRereadSettings() || isPresent(path) {
-		return
+// createCluster is the only place where a member outside a StatefulSet begins a CA. It reads the grant again, because
+// the lock was released after awaitFirstStart. If the member has waited for its seal key since, its peers and its
+// backups may have returned meanwhile, so it repeats every check.
+func (m *member) createCluster(ctx context.Context, hasWaited bool) (datadir.Origin, error) {
+	if m.development {
+		return newCluster(m.c)
 	}
-	if err := durable.WriteFile(path, nil, 0o644); err != nil {
-		m.log.Debug("cannot record beside the settings that this member has started", "error", err)
+	if hasWaited {
+		if err := m.checkNewCA(ctx); err != nil {
+			return datadir.Origin{}, err
+		}
 	}
+	grant, err := m.newCAGuard().readGrant()
+	if err != nil {
+		return datadir.Origin{}, err
+	}
+	m.log.Info("creating a new CA", "granted_at", grant.At)
+	return newCluster(m.c)
 }
 
 func hasData(dataDir string) bool { return isPresent(filepath.Join(dataDir, "member.json")) }

@@ -51,7 +51,8 @@ func (s firstMachine) move(from, to string) {
 
 func (s firstMachine) configure(more string) {
 	s.put("server.yaml", fmt.Sprintf("version: 1\ntrust_domain: example.org\nname: ca-1\ndata_dir: %s/data\n"+
-		"seal: {key: 'file:%[1]s/kek'}\nbackup: {dir: %[1]s/backups}\naudit: {file: {dir: %[1]s/audit}}\n%s\n",
+		"admin_socket: %[1]s/admin.sock\nseal: {key: 'file:%[1]s/kek'}\n"+
+		"backup: {dir: %[1]s/backups}\naudit: {file: {dir: %[1]s/audit}}\n%s\n",
 		s.dir, more))
 }
 
@@ -70,7 +71,7 @@ func (s firstMachine) start() (m *member, ended <-chan error, stop func()) {
 		s.t.Fatal(err)
 	}
 	m = newMember(c, slog.New(slog.DiscardHandler))
-	m.configPath, m.c.AdminSocket = s.path("server.yaml"), s.path("admin.sock")
+	m.configPath = s.path("server.yaml")
 	m.bindAdmin = func(string) (net.Listener, error) { return unboundPort{}, nil }
 	m.admin = unboundPort{}
 
@@ -98,12 +99,12 @@ func (s firstMachine) expect(reason string) {
 	if reason == "" && (err != nil || !hasData(s.path("data"))) {
 		s.t.Fatalf("the start ended with %v, want a member with data", err)
 	}
-	if reason != "" && (!errors.Is(err, errEarlierCA) || !strings.Contains(why.Error(), reason)) {
+	if reason != "" && (!errors.Is(err, errNoNewCA) || !strings.Contains(why.Error(), reason)) {
 		s.t.Fatalf("the member says %q and ended with %v, want it to wait because of %q", why, err, reason)
 	}
 }
 
-func TestSignsOfAnEarlierCA(t *testing.T) {
+func TestOnlyAGrantCreatesACA(t *testing.T) {
 	sample, err := os.ReadFile("testdata/release1/backup")
 	if err != nil {
 		t.Fatal(err)
@@ -114,43 +115,37 @@ func TestSignsOfAnEarlierCA(t *testing.T) {
 		text, _ := os.ReadFile(s.path("server.yaml"))
 		s.put("server.yaml", strings.Replace(string(text), "example.org", "example.com", 1))
 	}
-	fromInit := func(s firstMachine) { s.configure(firststart.InitComment) }
 
 	for name, row := range map[string]struct {
 		prepare         func(firstMachine)
-		waits           string
-		overrulesAGrant bool
+		granted, forced string // why the member waits despite that grant
 	}{
 		"nothing":                {prepare: func(firstMachine) {}},
 		"a key file":             {prepare: file("kek", strings.Repeat("k", 32))},
 		"an interrupted start":   {prepare: file("data/issued.json", "{}")},
 		"another trust domain's": {prepare: foreignBackup},
 		"no backup":              {prepare: file("backups/README", "")},
-		"an unusable backup.dir": {prepare: file("backups", "")},
 
-		"a backup":         {file("backups/a.backup", string(sample)), "a.backup shows", true},
-		"a damaged backup": {file("backups/a.backup", string(sample[:20])), "a.backup shows", true},
-		"an audit log":     {file("audit/audit-00000000000000000001.jsonl", ""), "audit-0", true},
-		"remains of data":  {file("data/authorities.json", "{}"), "authorities.json is left", true},
-		"an earlier start": {file("server.yaml.started", ""), "server.yaml.started shows", true},
-		"settings of init": {fromInit, "has probably been used", false},
-		"a damaged note":   {file("data/"+firststart.FileName, "{"), "is damaged", false},
+		"an unreadable backup.dir": {file("backups", ""), "cannot look for the backups", ""},
+		"a backup":                 {file("backups/a.backup", string(sample)), "a.backup shows", "a.backup shows"},
+		"a damaged backup":         {file("backups/a.backup", string(sample[:20])), "a.backup shows", "a.backup shows"},
+		"an audit log":             {file("audit/audit-00000000000000000001.jsonl", ""), "audit-0", ""},
+		"remains of data":          {file("data/authorities.json", "{}"), "authorities.json is left", ""},
 	} {
-		for _, state := range []firststart.State{"", firststart.Granted, firststart.Forced} {
+		for state, want := range map[firststart.State]string{
+			"": "nobody has asked for one", firststart.Granted: row.granted, firststart.Forced: row.forced,
+		} {
 			t.Run(name+"/"+string(state), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					s := newFirstMachine(t, "")
 					row.prepare(s)
-					want := row.waits
 					if state != "" {
 						s.note(state, 0)
 					}
-					if state == firststart.Forced || (state == firststart.Granted && !row.overrulesAGrant) {
-						want = ""
-					}
+					hadKey := isPresent(s.path("kek"))
 
 					s.expect(want)
-					if want != "" && (hasData(s.path("data")) || isPresent(s.path("kek"))) {
+					if want != "" && (hasData(s.path("data")) || isPresent(s.path("kek")) != hadKey) {
 						t.Error("the waiting member has created data or a seal key")
 					}
 					if want == "" && isPresent(s.path("data/"+firststart.FileName)) {
@@ -165,11 +160,10 @@ func TestSignsOfAnEarlierCA(t *testing.T) {
 // The files come from a real start, so that a file which a later change adds is covered too.
 func TestFirstStartIsRepeatedAfterACrashBeforeItsLastStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newFirstMachine(t, firststart.InitComment)
+		s := newFirstMachine(t, "")
 		s.note(firststart.Granted, 0)
 		s.expect("")
 
-		s.move("server.yaml.started", "not yet marked")
 		s.move("data/member.json", "not yet written")
 		s.note(firststart.Granted, 0)
 		s.expect("")
@@ -179,18 +173,92 @@ func TestFirstStartIsRepeatedAfterACrashBeforeItsLastStep(t *testing.T) {
 func TestLostDataMakesAMemberWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFirstMachine(t, "")
+		s.note(firststart.Granted, 0)
 		s.expect("")
 		s.expect("")
 		s.move("data", "unmounted")
-		s.expect("server.yaml.started")
+		s.expect("nobody has asked for one")
 
-		// The member remembers a sign that has gone, and an old permission does not count.
-		s.move("server.yaml.started", "elsewhere")
-		s.expect("server.yaml.started")
-		s.move("elsewhere", "server.yaml.started")
-		s.note(firststart.Forced, firststart.ForcedFor)
-		s.expect("server.yaml.started")
+		s.put("data/"+firststart.FileName, "{")
+		s.expect("is damaged")
 	})
+}
+
+func TestInvalidGrantStaysInvalid(t *testing.T) {
+	for _, state := range []firststart.State{firststart.Granted, firststart.Forced} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newFirstMachine(t, "")
+			s.note(state, firststart.Lifetime)
+			s.expect("has expired")
+
+			s.note(state, -24*time.Hour)
+			s.expect("in the future")
+			time.Sleep(24 * time.Hour)
+			s.expect("in the future")
+
+			s.note(state, 0)
+			s.put("backups/a.backup", "")
+			s.expect("a.backup shows")
+			s.move("backups", "out of reach")
+			s.expect("a.backup shows")
+
+			s.note(firststart.Forced, 0)
+			s.expect("")
+		})
+	}
+}
+
+func TestUnreadableBackupsDelayTheGrant(t *testing.T) {
+	for name, row := range map[string]struct {
+		age     time.Duration
+		returns string // the file in backup.dir once that is readable
+		waits   string
+	}{
+		"empty":         {0, "README", ""},
+		"with a backup": {0, "a.backup", "a.backup shows"},
+		"too late":      {firststart.Lifetime - 5*newCARetry, "README", "has expired"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := newFirstMachine(t, "")
+				s.note(firststart.Granted, row.age)
+				s.put("backups", "")
+				s.put("readable/"+row.returns, "")
+				m, _, stop := s.start()
+				defer stop()
+
+				time.Sleep(10*newCARetry + newCARetry/2)
+				if hasData(s.path("data")) {
+					t.Fatal("the member has created a CA without having seen backup.dir")
+				}
+				s.move("backups", "unreadable")
+				s.move("readable", "backups")
+				time.Sleep(10 * newCARetry)
+				created := hasData(s.path("data"))
+				if why := m.ready(); created != (row.waits == "") || !strings.Contains(why.Error(), row.waits) {
+					t.Errorf("created a CA: %t, and the member says %q, want it to wait for %q", created, why, row.waits)
+				}
+			})
+		})
+	}
+}
+
+func TestChecksAreRepeatedAfterAWaitForTheSealKey(t *testing.T) {
+	s := newFirstMachine(t, "")
+	c, err := config.LoadServer(s.path("server.yaml"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	m := newMember(c, slog.New(slog.DiscardHandler))
+	if _, err := m.createCluster(t.Context(), false); !errors.Is(err, errNoNewCA) {
+		t.Errorf("without a grant: got %v, want a refusal", err)
+	}
+
+	s.note(firststart.Granted, 0)
+	s.put("backups/a.backup", "")
+	if _, err := m.createCluster(t.Context(), true); !errors.Is(err, errNoNewCA) {
+		t.Errorf("beside a backup that has appeared: got %v, want a refusal", err)
+	}
 }
 
 func TestWhatEndsTheWait(t *testing.T) {
@@ -210,17 +278,20 @@ func TestWhatEndsTheWait(t *testing.T) {
 		"files are being copied": {
 			act: func(s firstMachine) { s.move("unmounted/member.json", "data/member.json") }, goingOn: true,
 		},
-		"every sign is removed": {
-			act: func(s firstMachine) {
-				s.move("server.yaml.started", "a")
-				s.move("data/"+firststart.FileName, "b")
-			},
-			goingOn: true,
+		"init replaces the settings": {
+			act:  func(s firstMachine) { s.move("server.yaml", "gone"); s.note(firststart.Granted, 0) },
+			want: errNewSettings,
 		},
+		"the grant is for other settings": {
+			act:  func(s firstMachine) { s.configure("ca: {jwt_algorithm: RS256}"); s.note(firststart.Forced, 0) },
+			want: errNewSettings,
+		},
+		"nothing happens": {act: func(firstMachine) {}, goingOn: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newFirstMachine(t, "")
+				s.note(firststart.Granted, 0)
 				s.expect("")
 				before, err := os.ReadFile(s.path("data/keyring"))
 				if err != nil {
@@ -283,10 +354,25 @@ func TestPodCreatesNoSecondCA(t *testing.T) {
 		"ClusterTrustBundle old": func(_ *testing.T, _ *former, home *fakeFormHome) {
 			home.elsewhere = "ClusterTrustBundle old"
 		},
+		"cannot look for the backups": func(_ *testing.T, f *former, _ *fakeFormHome) {
+			f.c.Backup.Dir = os.DevNull
+		},
 		"a.backup": func(t *testing.T, f *former, _ *fakeFormHome) {
 			s := firstMachine{t, t.TempDir()}
 			s.put("a.backup", "")
 			f.c.Backup.Dir = s.dir
+			firstMachine{t, filepath.Dir(f.c.DataDir)}.note(firststart.Forced, 0)
+			if _, err := f.formOnce(t.Context(), dirOf(t, f.c)); err == nil {
+				t.Fatal("pod 0 has created a CA beside a backup")
+			}
+			s.move("a.backup", "moved")
+		},
+		"tried to restore": func(t *testing.T, f *former, _ *fakeFormHome) {
+			f.c.Backup.Dir, f.c.Backup.Restore, f.quiet = t.TempDir(), config.RestoreNewest, 0
+			if _, err := f.formOnce(t.Context(), dirOf(t, f.c)); err == nil {
+				t.Fatal("pod 0 has restored a backup that does not exist")
+			}
+			f.c.Backup.Restore = ""
 		},
 		"has answered": func(t *testing.T, f *former, _ *fakeFormHome) {
 			peers := f.c.Cluster.Peers
@@ -302,7 +388,7 @@ func TestPodCreatesNoSecondCA(t *testing.T) {
 			d, f, _ := newTestFormer(t, "countersign-0", home)
 			prepare(t, f, home)
 			_, err := f.formOnce(t.Context(), d)
-			if !errors.Is(err, errEarlierCA) || !strings.Contains(err.Error(), name) ||
+			if !errors.Is(err, errNoNewCA) || !strings.Contains(err.Error(), name) ||
 				!strings.Contains(err.Error(), "-n ns countersign-0 -- /countersign server allow-new-ca") {
 				t.Fatalf("got %v, want a refusal that names the sign and the way to start over", err)
 			}

@@ -27,7 +27,7 @@ func (m *member) checkNoCluster(ctx context.Context) error {
 	f.dialer.Lookup = m.dialer.Lookup
 	for _, p := range f.probePeers(ctx) {
 		if p.err == nil {
-			f.guard.remember(p.asSign())
+			f.guard.cancel(p.asSign())
 			return fmt.Errorf("%w: data_dir %s is empty, but %s is already running at %s (cluster.peers). Check that "+
 				"the data disk is mounted. If the data is lost, run \"countersign cluster remove %s\" on another "+
 				"member. Then join again with a new token (docs/operate/cluster.md#replace-a-dead-member)",

@@ -44,14 +44,17 @@ func TestEmptyFirstMemberAsksItsPeers(t *testing.T) {
 	c.Cluster.Peers = []string{freeAddress(t), peer}
 	m := newMember(c, slog.New(slog.DiscardHandler))
 	loopbackDNS(m)
+	if err := allowNewCA(c); err != nil {
+		t.Fatal(err)
+	}
 	_, err := m.openDataDir(t.Context(), nil)
 	if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), peer) ||
 		exists(filepath.Join(c.DataDir, "member.json")) {
 		t.Fatalf("with a live peer: %v", err)
 	}
 
-	// The member remembers that answer while the peer is down.
-	if err := m.newCAGuard().check(t.Context()); !errors.Is(err, errEarlierCA) || !strings.Contains(err.Error(), peer) {
+	// That answer has cancelled the grant, so it still counts while the peer is down.
+	if err := m.newCAGuard().check(t.Context()); !errors.Is(err, errNoNewCA) || !strings.Contains(err.Error(), peer) {
 		t.Fatalf("after a peer has answered: %v", err)
 	}
 

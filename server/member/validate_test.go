@@ -102,6 +102,9 @@ func TestPreflightAndTheStartAgree(t *testing.T) {
 			m := newMember(c, log)
 			err := m.listen(ctx)
 			if err == nil {
+				err = allowNewCA(c)
+			}
+			if err == nil {
 				err = m.open(ctx)
 			}
 			if err = errors.Join(err, m.close()); (err == nil) != (tt.fault == "") {

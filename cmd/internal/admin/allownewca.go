@@ -16,6 +16,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
+	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/sealkey"
 )
@@ -23,15 +24,17 @@ import (
 func allowNewCACommand(a *admin) *cobra.Command {
 	var file, confirm string
 	cmd := a.declare(&cobra.Command{
-		Use: "allow-new-ca -c FILE", Short: "Let a member without data create a new CA, although there has been one",
+		Use: "allow-new-ca -c FILE", Short: "Let a member without data create a new CA",
 		Args:        cobra.NoArgs,
 		Annotations: map[string]string{cli.Warns: "true"},
-		Long: `Let the member on this machine create a new CA. A first member with an empty data directory waits instead, if
-anything shows that it or its trust domain has had a CA. Usually its disk is not mounted, or you need to restore a
-backup. Use this command only to start over: the new CA has no entries or secrets, and no agent trusts it.
+		Long: `Let the first member on this machine create a new CA. With an empty data directory, that member waits until
+this command or "init first" has written a grant there. Run the command once for settings that init did not write, or to
+start over. Never put it into a unit or a start script: after the loss of a disk, that would create a second CA, which
+has no entries or secrets and which no agent trusts.
 
-A waiting member goes on at once. Otherwise the permission holds for one start within the next hour. It does not apply
-while another member answers. The command asks you to confirm by typing the trust domain.`,
+A waiting member goes on at once. Otherwise the grant holds for one start within the next hour. It is cancelled if
+another member answers, if backup.dir holds a backup of this trust domain, or if you try a restore. The command asks you
+to confirm by typing the trust domain.`,
 		Example: `  countersign server allow-new-ca -c /etc/countersign/server.yaml --confirm example.org
   kubectl exec -it -n countersign countersign-0 -- /countersign server allow-new-ca`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -42,7 +45,7 @@ while another member answers. The command asks you to confirm by typing the trus
 			if err := checkWouldCreateCA(c); err != nil {
 				return err
 			}
-			if err := checkNoEarlierBackupKey(c, file); err != nil {
+			if err := checkNoEarlierBackupKey(c); err != nil {
 				return err
 			}
 
@@ -93,13 +96,15 @@ func checkWouldCreateCA(c *config.Server) error {
 }
 
 // checkNoEarlierBackupKey keeps a new CA from taking the key that init has stored for an earlier one. That cluster may
-// have replaced the key, and the member cannot update the file.
-func checkNoEarlierBackupKey(c *config.Server, configPath string) error {
+// have replaced the key, and the member cannot update the file. A first start removes the note of init, so the key is
+// unused while that note is there, even if its grant is no longer valid.
+func checkNoEarlierBackupKey(c *config.Server) error {
 	path := sealkey.FirstBackupKey(c)
-	if _, err := os.Lstat(firststart.StartedPath(configPath)); path == "" || errors.Is(err, fs.ErrNotExist) {
+	if note, _ := firststart.Read(c.DataDir); path == "" || note.State != "" {
 		return nil
 	}
-	return fmt.Errorf("%w: the new CA would encrypt its backups with the key in %s, which the earlier cluster "+
-		"may have replaced. Move that file away, and repeat the command. Once the member runs, give it a key that "+
-		"you have: `countersign backup key set FILE`", identity.ErrPrecondition, path)
+	return fmt.Errorf("%w: the new CA would encrypt its backups with the key in %s, which an earlier cluster may "+
+		"have replaced. Stop the member, move that file away, and repeat the command. Before you start the member, "+
+		"give it a key that you have: `countersign init first --ensure --dir %s --backup-key-file FILE`",
+		identity.ErrPrecondition, path, shellword.Quote(filepath.Dir(path)))
 }

@@ -51,11 +51,8 @@ func startMember(t *testing.T, ts *testscript.TestScript, args []string) {
 		args[1], dir, freeAddress(t), socketDir, freeAddress(t), strings.Join(args[2:], "\n"))
 	c, err := config.ParseServer("server.yaml", text)
 	ts.Check(err)
-	if _, err := os.Stat(ts.MkAbs("log")); err == nil {
-		// The script has prepared an audit log, which shows an earlier CA. An admin would run "server allow-new-ca".
-		ts.Check(os.MkdirAll(c.DataDir, 0o700))
-		ts.Check(firststart.Write(c.DataDir, firststart.Note{State: firststart.Forced, At: time.Now()}))
-	}
+	ts.Check(os.MkdirAll(c.DataDir, 0o700))
+	ts.Check(firststart.Write(c.DataDir, firststart.Note{State: firststart.Forced, At: time.Now()}))
 	ctx, cancel := context.WithCancel(t.Context())
 	ready, done := make(chan struct{}), make(chan struct{})
 	go func() {

@@ -21,8 +21,8 @@ func serverRun() *cobra.Command {
 	run := &cobra.Command{
 		Use: "run -c FILE", Short: "Run a member until it is interrupted", Args: cobra.NoArgs,
 		Long: `Run a member until it is interrupted. With an empty data directory it joins the cluster of its join
-token, or, without one, creates a new CA. If anything shows that there has been a CA before, it waits instead, and
-says why. docs/reference/settings.md lists the settings.`,
+token. Without one, it creates a new CA if "init first" or "server allow-new-ca" has asked for that within the last
+hour. Otherwise it waits, and says why. docs/reference/settings.md lists the settings.`,
 		Example: `  countersign server run -c /etc/countersign/server.yaml
 
   # server.yaml

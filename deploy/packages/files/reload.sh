@@ -3,7 +3,7 @@
 # A purge leaves the files alone if the other package, with or without PKCS#11, uses them now.
 if [ "${1:-}" = purge ] && [ ! -e /usr/bin/countersign ]; then
   rm -f /etc/countersign/server.token /etc/countersign/agent.token # init stored them, so dpkg does not know them
-  rm -f /etc/countersign/agent.name /etc/countersign/server.yaml.started
+  rm -f /etc/countersign/agent.name /etc/countersign/server.yaml.started # an earlier release wrote the latter
   rm -f /etc/systemd/system/countersign-agent.service.d/10-read-all.conf \
     /etc/systemd/system/countersign-agent.service.d/10-shared-user.conf
   rmdir /etc/systemd/system/countersign-agent.service.d 2>/dev/null || true

@@ -89,7 +89,6 @@ func (in *installation) writeFiles(context.Context) error {
 		in.write("tls.pem", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}))),
 		in.write("tls.key", string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}))),
 		in.write("backup.key", hex.EncodeToString(backupKey)), in.write("value", "value"),
-		in.write("first.yaml", settings+"data_dir: $DIR/ca-1/data\n"),
 		in.write("restored.yaml", settings+"data_dir: $DIR/restored\n"))
 }
 
@@ -109,10 +108,6 @@ func (in *installation) startMember(ctx context.Context) (err error) {
 
 	if err := writeHistory(ctx, "ca-1", filepath.Join(in.dir, "ca-1", "data", "audit"), in.teams); err != nil {
 		return fmt.Errorf("writing the audit log: %w", err)
-	}
-	// A member that finds an audit log takes it for a sign of lost data.
-	if err := in.runAll(ctx, "server allow-new-ca -c first.yaml --confirm "+trustDomain); err != nil {
-		return err
 	}
 
 	files := fmt.Sprintf("cert_file: %s/tls.pem, key_file: %[1]s/tls.key", in.dir)

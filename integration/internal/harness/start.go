@@ -125,6 +125,22 @@ func (p *Place) MustStart(t *testing.T, ctx context.Context, more string) {
 	}
 }
 
+// AllowNewCA writes the configuration of a first member, and lets it create a CA.
+func (p *Place) AllowNewCA(t *testing.T, more string) {
+	t.Helper()
+	p.Configure(t, more)
+	if err := p.Cluster.AllowNewCA(t.Context(), p.Member); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// MustCreateCA starts a first member without data, which must come up.
+func (p *Place) MustCreateCA(t *testing.T, ctx context.Context, more string) {
+	t.Helper()
+	p.AllowNewCA(t, more)
+	p.MustStart(t, ctx, more)
+}
+
 // Refused runs a command that must end by itself, with that code and all those words, and returns what it said.
 func (p *Place) Refused(t *testing.T, code int, words []string, argv ...string) string {
 	t.Helper()

@@ -35,7 +35,7 @@ func TestConsumerStep(t *testing.T) {
 	for _, intermediate := range []string{"--profile intermediate-ca", "--template ca.tpl --set length=2"} {
 		settings, _ := upstream(defaults + intermediate)
 		place, log := harness.NewPlace(t, "a", ""), harness.NewLines()
-		place.Configure(t, settings)
+		place.AllowNewCA(t, settings)
 		_, err := place.Cluster.Start("member", nil, log, filepath.Join(harness.Bin, "countersign"),
 			"server", "run", "-c", filepath.Join(place.Member.Dir, "server.yaml"))
 		w.Must(err)

@@ -113,7 +113,7 @@ func veteran(t *testing.T, ctx context.Context, kill bool) (data string, served 
 		t.Fatal(err)
 	}
 	p.Member.Bin, p.Member.Env = program, []string{"COUNTERSIGN_FAULT_SNAPSHOTS=20 20 200ms"}
-	p.MustStart(t, ctx, "")
+	p.MustCreateCA(t, ctx, "")
 	c := adminOf(t, p.Member)
 	snapshots := func() int {
 		found, _ := filepath.Glob(p.Data("raft/snapshots/*[0-9]"))

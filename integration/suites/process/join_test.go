@@ -30,7 +30,7 @@ func TestStartJoinTokens(t *testing.T) {
 	t.Parallel()
 	w := harness.WorldOf(t, 1, "")
 	foreign := harness.NewPlace(t, "ca-1", "") // another cluster of the same trust domain's name
-	foreign.MustStart(t, w.Ctx, "")
+	foreign.MustCreateCA(t, w.Ctx, "")
 	create := func(args ...string) string { return w.MustAdmin(append([]string{"token", "create"}, args...)...) }
 
 	t.Run("used", func(t *testing.T) {
@@ -213,10 +213,7 @@ func TestStartJoinBrokenOff(t *testing.T) {
 			}
 			harness.WriteFile(t, p.Data(f), from)
 		}
-		// Those files show that the trust domain has a CA, so a new one takes an explicit permission.
-		p.Configure(t, "")
-		allowNewCA(t, p, harness.TrustDomain, 0, "Allowed a new CA")
-		p.MustStart(t, w.Ctx, "")
+		p.MustCreateCA(t, w.Ctx, "")
 		var mine, theirs struct {
 			CAPin string `json:"ca_pin"`
 		}

@@ -28,7 +28,7 @@ func flip(at int) func([]byte) []byte {
 func remains(t *testing.T, ctx context.Context, kill bool) string {
 	t.Helper()
 	p := harness.NewPlace(t, "ca-1", "")
-	p.MustStart(t, ctx, "")
+	p.MustCreateCA(t, ctx, "")
 	for i := range 3 {
 		if _, err := p.Member.Admin(ctx, harness.Bin, "entry", "create", "-s", fmt.Sprint("unix:uid:", i),
 			"-s", "agent:kind:join_token", "--id", fmt.Sprintf("spiffe://%s/entry-%d", harness.TrustDomain,
@@ -265,7 +265,7 @@ func TestStartWhatIsTaken(t *testing.T) {
 	t.Run("a dead process's admin socket", func(t *testing.T) {
 		p := harness.NewPlace(t, "ca-2", "")
 		stale(t, p.Socket)
-		p.MustStart(t, w.Ctx, "")
+		p.MustCreateCA(t, w.Ctx, "")
 		p.Entries(t, w.Ctx)
 	})
 	t.Run("a file in the admin socket's place", func(t *testing.T) {

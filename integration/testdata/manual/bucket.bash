@@ -22,6 +22,7 @@ backup:
   ca_file: $CA_FILE
 END
 one "export COUNTERSIGN_ADMIN_SOCKET=$PWD/admin.sock"
+one 'countersign server allow-new-ca -c server.yaml --confirm example.org'
 start 'countersign server run -c server.yaml'
 soon 'countersign entry create -s k8s:ns:shop --id spiffe://example.org/kept'
 one "countersign backup save 's3://$BUCKET/prod/last.backup?endpoint=https://$HOST&region=us-east-1' -c server.yaml"

@@ -142,6 +142,7 @@ configure() {
 }
 member() {
   configure "$@"
+  [[ $* == *join_token_file* ]] || one "countersign server allow-new-ca --confirm ${domain:-example.org}"
   start 'countersign server run'
   ready
 }

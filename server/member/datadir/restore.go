@@ -213,13 +213,7 @@ func (d *Dir) writeRestored(
 // WithdrawGrant keeps a start from creating a CA if a restore fails. Whoever tries a restore has had a CA, so this
 // comes before the search for the backup.
 func (d *Dir) WithdrawGrant(now time.Time) error {
-	note, _ := firststart.Read(d.path) // a damaged note grants nothing
-	if note.State != firststart.Granted && note.State != firststart.Forced {
-		return nil
-	}
-	return firststart.Write(d.path, firststart.Note{
-		State: firststart.Refused, At: now, Sign: "somebody has tried to restore a backup of an earlier one here",
-	})
+	return firststart.Cancel(d.path, "somebody has tried to restore a backup of an earlier one here", now)
 }
 
 // DiscardRestore removes the remains of this member's own interrupted restore.

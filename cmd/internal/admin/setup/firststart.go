@@ -24,15 +24,17 @@ func (a *Answers) grantFirstStart() error {
 		return fmt.Errorf("creating the data directory (--data-dir): %w", err)
 	}
 
-	// The only settings that init replaces are those of the package, whose CA is a trial in another trust domain.
-	// Any other sign of an earlier CA stays, because the member's disk may only be unmounted.
-	settings := a.service().file
-	if afterTrial, _ := exists(settings); afterTrial {
-		if err := os.Remove(firststart.StartedPath(settings)); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return err
-		}
-	} else if note, _ := firststart.Read(a.dataDir()); note.State == firststart.Refused {
+	if note, _ := firststart.Read(a.dataDir()); note.ShowsEarlierCA() {
 		return nil
+	}
+
+	// The only settings that init replaces are those of the package. They go first, so that no member, whether it is
+	// waiting or starts after a crash, spends this grant on the CA of a trial.
+	if err := os.Remove(a.service().file); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("replacing the settings of the package: %w", err)
+	}
+	if err := durable.SyncDir(a.Dir); err != nil {
+		return err
 	}
 	return firststart.Write(a.dataDir(), firststart.Note{State: firststart.Granted, At: time.Now()})
 }

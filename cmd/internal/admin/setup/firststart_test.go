@@ -1,8 +1,11 @@
 package setup
 
 import (
+	"reflect"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -21,26 +24,25 @@ func newPlainSite(t *testing.T) *site {
 func TestOnlyNewSettingsGrantAFirstStart(t *testing.T) {
 	for _, s := range []*site{newSite(t), newPlainSite(t)} {
 		s.put("etc/server.yaml", defaultServer)
-		s.put("etc/server.yaml.started", "") // by a trial
 		s.succeeds()
-		if note, err := firststart.Read(s.DataDir); err != nil || note.State != firststart.Granted {
+		if note, err := firststart.Read(s.DataDir); err != nil || note.Objection(time.Now()) != "" {
 			t.Fatalf("the note is %+v, %v, want a grant", note, err)
 		}
-		// Files of earlier releases are recognized by this text, so it is spelled out here.
-		const comment = "\n# Neither of these can change once the member has data.\n"
-		files := s.files()
-		_, marked := files["etc/server.yaml.started"]
-		if marked || !strings.Contains(files["etc/server.yaml"], comment) {
-			t.Errorf("got the files %q, want settings that need a grant, and no mark of the trial", files)
+
+		// A repeated init does not prolong a grant.
+		old := firststart.Note{State: firststart.Granted, At: time.Now().Add(-firststart.Lifetime)}
+		if err := firststart.Write(s.DataDir, old); err != nil {
+			t.Fatal(err)
+		}
+		before := s.files()[grantFile]
+		if changed := s.succeeds().Changed; changed || s.files()[grantFile] != before {
+			t.Errorf("--ensure has renewed the grant: %q", s.files())
 		}
 
 		// The member has run, and its disk is not mounted.
 		s.remove(grantFile)
-		s.put("etc/server.yaml.started", "")
-		changed := s.succeeds().Changed
-		files = s.files()
-		if _, marked := files["etc/server.yaml.started"]; changed || !marked || files[grantFile] != "" {
-			t.Errorf("--ensure has granted another first start: %q", files)
+		if changed := s.succeeds().Changed; changed || s.files()[grantFile] != "" {
+			t.Errorf("--ensure has granted another first start: %q", s.files())
 		}
 	}
 
@@ -52,21 +54,46 @@ func TestOnlyNewSettingsGrantAFirstStart(t *testing.T) {
 	}
 }
 
-func TestNewSettingsKeepTheSignsOfAnEarlierCA(t *testing.T) {
+func TestNewSettingsReplaceOnlyAnExpiredGrant(t *testing.T) {
+	for expired, want := range map[bool]firststart.State{false: firststart.Refused, true: firststart.Granted} {
+		s := newPlainSite(t)
+		s.succeeds()
+		if err := firststart.Write(s.DataDir, firststart.Note{State: firststart.Refused, Expired: expired}); err != nil {
+			t.Fatal(err)
+		}
+
+		s.remove("etc/server.yaml")
+		s.succeeds()
+		if note, err := firststart.Read(s.DataDir); err != nil || note.State != want {
+			t.Errorf("expired %t: the note is %+v, %v, want the state %s", expired, note, err, want)
+		}
+	}
+}
+
+// A crash after the grant must not leave it to the member of the trial.
+func TestGrantNeverMeetsThePackagedSettings(t *testing.T) {
 	s := newPlainSite(t)
-	s.succeeds()
-	s.put("etc/server.yaml.started", "")
-	if err := firststart.Write(s.DataDir, firststart.Note{State: firststart.Refused, Sign: "a peer"}); err != nil {
+	s.put("etc/server.yaml", defaultServer)
+	if err := s.grantFirstStart(); err != nil {
 		t.Fatal(err)
 	}
-
-	s.remove("etc/server.yaml")
-	s.succeeds()
-	if _, marked := s.files()["etc/server.yaml.started"]; !marked {
-		t.Error("init has removed the mark of the earlier start")
+	if files := s.files(); files[grantFile] == "" || files["etc/server.yaml"] != "" {
+		t.Fatalf("got the files %q, want a grant and no settings", files)
 	}
-	if note, err := firststart.Read(s.DataDir); err != nil || note.State != firststart.Refused {
-		t.Errorf("the note is %+v, %v, want the member's refusal", note, err)
+	s.succeeds()
+}
+
+func TestCommentedSettingsAreTheDefaults(t *testing.T) {
+	s := newPlainSite(t)
+	s.succeeds()
+	text := s.files()["etc/server.yaml"]
+	_, more, _ := strings.Cut(text, moreSettings)
+	want := s.config()
+
+	uncommented := regexp.MustCompile(`(?m)^#( *[a-z0-9_]+:)`).ReplaceAllString(more, "$1")
+	s.put("etc/server.yaml", strings.Replace(text, more, uncommented, 1))
+	if got := s.config(); !strings.Contains(uncommented, "\nadmin_socket:") || !reflect.DeepEqual(got, want) {
+		t.Errorf("with the lines%s\nthe settings are %+v, want %+v", uncommented, got, want)
 	}
 }
 

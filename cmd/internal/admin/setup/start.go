@@ -110,6 +110,10 @@ func (a *Answers) adviseStart(out io.Writer) {
 		fmt.Fprintln(out, "\nThe first start creates a new CA. If you are restoring a backup, first run:"+
 			"\n\n  countersign backup restore DIR -c", shellword.Quote(s.file))
 	}
+	if a.Role == RoleFirst && !a.found.configured {
+		fmt.Fprintln(out, "\nStart the member within an hour. After that, it waits for \"countersign server "+
+			"allow-new-ca\".")
+	}
 	if a.Production && a.packagedUser() != nil {
 		fmt.Fprintln(out, "\nTo start the service and its timers, repeat this command with --ensure and --start.")
 		return

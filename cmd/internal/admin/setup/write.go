@@ -19,7 +19,6 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/server/firststart"
 )
 
 //go:embed defaults/server.yaml
@@ -75,7 +74,7 @@ func (a *Answers) render() (string, error) {
 		return text, err
 	}
 	_, port, _ := net.SplitHostPort(a.Advertise)
-	text := head + "version: 1\n\n" + firststart.InitComment + "\n" +
+	text := head + "version: 1\n\n# Neither of these can change once the member has data.\n" +
 		a.unlessShared("trust_domain", setting("trust_domain", a.TrustDomain)) + setting("name", a.Name) +
 		"\n# Members and agents connect to this port, and the firewall must let them.\n" +
 		setting("advertise", a.Advertise) + a.unlessShared("listen", setting("listen", ":"+port))
@@ -100,6 +99,9 @@ func (a *Answers) render() (string, error) {
 		text += a.renderPlainSeal()
 	}
 	tail = strings.Replace(tail, defaultSealSettings, "", 1)
+	// The package's file keeps the former path, because a change to it would make dpkg stop and ask.
+	tail = strings.Replace(tail, "#admin_socket: "+config.FormerAdminSocket,
+		"#admin_socket: "+config.DefaultAdminSocket, 1)
 	if a.DataDir != "" {
 		tail = strings.Replace(tail, "#data_dir: "+config.DefaultDataDir+"\n",
 			a.unlessShared("data_dir", setting("data_dir", a.DataDir)), 1)
