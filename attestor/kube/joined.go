@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -21,6 +22,7 @@ import (
 
 	"countersign.io/countersign/api/errcode"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
 )
 
@@ -34,6 +36,27 @@ const (
 	// or whose clock is behind, refuses a good token for a moment.
 	lapseAfter = 10 * time.Second
 )
+
+// joinedAccess is how the members reach a joined cluster.
+type joinedAccess struct {
+	client *apiClient                           // is never replaced, because another address gets another apiServer
+	record atomic.Pointer[identity.KubeCluster] // has the present token
+
+	// newToken ends the backoff of the watches, because a join should repair a lapse at once.
+	newToken retry.Broadcast
+	// reviewFailed is when reviewJoined last got no answer.
+	reviewFailed atomic.Pointer[time.Time]
+	// notHome is set once ruleOutClones has shown that this is not the members' own API server.
+	notHome atomic.Bool
+}
+
+// rejoined returns a channel that is closed when the cluster has a new token. With a kubeconfig, that never happens.
+func (a *apiServer) rejoined() <-chan struct{} {
+	if a.joined == nil {
+		return nil
+	}
+	return a.joined.newToken.Changed()
+}
 
 // joinAgain is the cure for a joined cluster whose token or rights are gone.
 func joinAgain(cluster string) string {
@@ -76,40 +99,23 @@ func (b bearer) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-func (a *apiServer) noteAnswer(status int) {
-	if status == http.StatusTooManyRequests {
-		a.throttledAt.Store(new(a.cfg.Now()))
-	}
-
-	if status == http.StatusUnauthorized {
-		a.refusedSince.CompareAndSwap(nil, new(a.cfg.Now()))
-	} else {
-		a.refusedSince.Store(nil)
-	}
-}
-
-// keepsRefusing reports whether the API server has refused the members' token in every answer for lapseAfter.
-func (a *apiServer) keepsRefusing() bool {
-	since := a.refusedSince.Load()
-	return since != nil && a.cfg.Now().Sub(*since).Abs() >= lapseAfter
-}
-
 // joinedAPIServer returns old if the cluster is still at the same API server, so that a new token interrupts no watch.
 func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiServer, error) {
 	if old != nil && old.api != nil && old.SameAPIServer(k) {
-		before := old.api.joined.Swap(k)
+		before := old.api.joined.record.Swap(k)
 		if !bytes.Equal(before.Credential.SealedToken, k.Credential.SealedToken) {
-			old.api.newToken.Notify()
+			old.api.joined.newToken.Notify()
 		}
 		old.api.own.fallBackOn(k.Credential.JWKS)
 		return old.api, nil
 	}
 	a := newAPIServer(v.cfg, k.Name, k.Kubeconfig)
-	a.setInterest(newInterest(v.interests[k.Name]))
-	a.joined.Store(k)
+	a.interest.set(v.interests[k.Name])
+	a.joined = &joinedAccess{}
+	a.joined.record.Store(k)
 	a.own.fallBackOn(k.Credential.JWKS)
 	var err error
-	if a.fixed, err = newJoinedClient(k, a.openToken, a.noteAnswer); err != nil {
+	if a.joined.client, err = newJoinedClient(k, a.openToken, a.noteAnswer); err != nil {
 		return nil, fmt.Errorf("%w: cannot create a client for the API server of Kubernetes cluster %q: %v",
 			identity.ErrInvalid, k.Name, err)
 	}
@@ -117,7 +123,7 @@ func (v *Verifier) joinedAPIServer(k *identity.KubeCluster, old *cluster) (*apiS
 }
 
 func (a *apiServer) openToken() ([]byte, error) {
-	k := a.joined.Load()
+	k := a.joined.record.Load()
 	if len(k.Credential.SealedToken) == 0 || a.cfg.OpenToken == nil {
 		return nil, errors.New("the members have no access token for this Kubernetes cluster, so they cannot call " +
 			"its API server")

@@ -95,7 +95,7 @@ func TestJoinedWatchesMoveWithTheAPIServer(t *testing.T) {
 	go func() {
 		defer close(done)
 		r.whileJoined(ctx, "edge", func(ctx context.Context, a *apiServer) {
-			events <- a.fixed.host.String()
+			events <- a.joined.client.host.String()
 			<-ctx.Done()
 			events <- "end"
 		})

@@ -12,7 +12,7 @@ import (
 // their identities while the cluster's API server is out of the members' reach.
 func (c *cluster) reviewJoined(ctx context.Context, t *token) error {
 	a := c.api
-	if failed := a.reviewFailed.Load(); failed != nil && a.cfg.Now().Sub(*failed).Abs() < a.cfg.FetchInterval {
+	if failed := a.joined.reviewFailed.Load(); failed != nil && a.cfg.Now().Sub(*failed).Abs() < a.cfg.FetchInterval {
 		return nil // an API server that hangs must not delay every pod
 	}
 	rctx, cancel := context.WithTimeout(ctx, a.cfg.RequestTimeout/2) // a lookup of the pod may follow
@@ -22,7 +22,7 @@ func (c *cluster) reviewJoined(ctx context.Context, t *token) error {
 		return err
 	}
 	now := a.cfg.Now()
-	a.reviewFailed.Store(&now)
+	a.joined.reviewFailed.Store(&now)
 	a.cfg.Log.Debug("TokenReview failed; relying on the token's signature", "cluster", c.Name, "error", err)
 	return nil
 }

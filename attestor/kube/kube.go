@@ -202,13 +202,13 @@ func (v *Verifier) makeCluster(k identity.KubeCluster, old *cluster) (*cluster, 
 		return c, c.fault
 	}
 	if k.Kubeconfig != "" {
-		if old != nil && old.api != nil && old.api.kubeconfig == k.Kubeconfig {
+		if old != nil && old.api != nil && old.api.kubeconfig.path == k.Kubeconfig {
 			c.api = old.api
 		} else {
 			c.api = newAPIServer(v.cfg, k.Name, k.Kubeconfig)
-			c.api.setInterest(newInterest(v.interests[k.Name]))
+			c.api.interest.set(v.interests[k.Name])
 		}
-		c.api.registered.Store(&k)
+		c.api.kubeconfig.record.Store(&k)
 	}
 	if len(k.JWKS) > 0 || k.JWKSURL != "" {
 		if old != nil && old.keys.madeFrom(&k) {

@@ -23,6 +23,41 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 )
 
+const (
+	inCluster          = "in-cluster" // as identity.KubeCluster.Kubeconfig
+	maxKubeconfigBytes = 1 << 20
+)
+
+// RESTConfig reads a kubeconfig, or takes the pod's own credentials for "in-cluster". It refuses a kubeconfig that does
+// not authenticate the API server.
+func RESTConfig(kubeconfig string) (*rest.Config, error) {
+	cfg, err := serverConfig(kubeconfig)
+	if err != nil {
+		return nil, err
+	}
+	if err := takeCredentials(cfg); err != nil {
+		return nil, fmt.Errorf("reading kubeconfig %s: %w", kubeconfig, err)
+	}
+	return cfg, nil
+}
+
+// serverConfig is RESTConfig without a look at the credentials.
+func serverConfig(kubeconfig string) (*rest.Config, error) {
+	cfg, err := loadKubeconfig(kubeconfig)
+	if err != nil {
+		return nil, err
+	}
+	host, _, err := rest.DefaultServerUrlFor(cfg)
+	switch {
+	case err != nil || host.Scheme != "https":
+		return nil, fmt.Errorf("the server address in kubeconfig %s must be an https URL", kubeconfig)
+	case cfg.Insecure:
+		return nil, fmt.Errorf("kubeconfig %s sets insecure-skip-tls-verify, which would let an attacker impersonate "+
+			"the API server. Use certificate-authority-data instead", kubeconfig)
+	}
+	return cfg, nil
+}
+
 // loadKubeconfig never quotes the file: a wrong path may lead to a secret.
 func loadKubeconfig(path string) (*rest.Config, error) {
 	if path == inCluster {

@@ -1,8 +1,6 @@
 package kube
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -24,13 +22,6 @@ var (
 func isOverload(err error) bool {
 	has := func(phrase string) bool { return strings.Contains(err.Error(), phrase) }
 	return apierrors.IsTooManyRequests(err) || has("received too many requests") || has("would exceed context deadline")
-}
-
-// timedOutThrottled reports whether a request ran out of time while the API server was turning requests away. Its 429
-// has a Retry-After, so client-go waits and tries again until the deadline, and then reports only the deadline.
-func (a *apiServer) timedOutThrottled(err error) bool {
-	at := a.throttledAt.Load()
-	return at != nil && errors.Is(err, context.DeadlineExceeded) && a.cfg.Now().Sub(*at).Abs() < 2*a.cfg.RequestTimeout
 }
 
 // isOutage reports whether the error in a TokenReview's status is about the API server, and not about the token. The

@@ -60,14 +60,14 @@ func (p *podSet) status() (watching bool, pods int, fault error) {
 	return p.fresh.watching, len(p.live), p.fault
 }
 
-// facts returns nil if the pod's facts are unknown or stale.
-func (p *podSet) facts(uid string, under *interest, now time.Time) *facts {
+// facts reports false if the pod's facts are unknown or stale.
+func (p *podSet) facts(uid string, under *interest, now time.Time) (*facts, bool) {
 	p.mu.RLock()
 	defer p.mu.RUnlock()
 	if f := p.live[uid]; f != nil && f.under == under && p.fresh.good(now) {
-		return f
+		return f, true
 	}
-	return nil
+	return nil, false
 }
 
 // ownedBy returns the UIDs of the pods that any of the ReplicaSets controls.

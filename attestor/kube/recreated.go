@@ -121,8 +121,8 @@ func (a *apiServer) isRecreated(ctx context.Context, namespace string, old ref) 
 
 // howToGrant tells operators how to give the members a permission that the chart has and an older one lacked.
 func (a *apiServer) howToGrant() string {
-	if a.fixed != nil {
+	if a.joined != nil {
 		return "To grant it, " + joinAgain(a.cluster)
 	}
-	return "Grant it to the user of kubeconfig " + a.kubeconfig
+	return "Grant it to the user of kubeconfig " + a.kubeconfig.path
 }

@@ -70,7 +70,7 @@ func (a *apiServer) joinedKeys(ctx context.Context, published keySet) (keySet, e
 	if err != nil {
 		return nil, err
 	}
-	return signingKeys(ctx, a.joined.Load(), token, published)
+	return signingKeys(ctx, a.joined.record.Load(), token, published)
 }
 
 // kubeconfigKeys is signingKeys for a cluster that is registered with a kubeconfig, as the members' own cluster is.
@@ -79,7 +79,7 @@ func (a *apiServer) joinedKeys(ctx context.Context, published keySet) (keySet, e
 // hold the token of a company login or of another cluster, whose issuer must not be able to sign for these pods.
 func (s *keySource) kubeconfigKeys(ctx context.Context, c *apiClient, published keySet,
 	why fetchReason) (keySet, error) {
-	k := *s.api.registered.Load()
+	k := *s.api.kubeconfig.record.Load()
 	own := c.ownJWT()
 	counts := own != nil && slices.Contains(k.Issuers(), own.claims.Issuer)
 	needsIssuer := counts && len(published[own.kid]) == 0

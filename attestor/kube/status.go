@@ -58,7 +58,7 @@ func (v *Verifier) Status() []Status {
 		if c.api != nil {
 			s.Watching, s.Pods, s.APIFault = c.api.status()
 			if c.TokenReview {
-				review = c.api.reviewError()
+				review = cmp.Or(c.api.kubeconfig.fault(), c.api.reviews.fault())
 			}
 			if review != nil {
 				s.APIFault = review
@@ -86,24 +86,12 @@ func (v *Verifier) Status() []Status {
 	return out
 }
 
-// reviewError returns the reason, if any, why TokenReviews fail.
-func (a *apiServer) reviewError() error {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for _, f := range []error{a.fault, a.accessFault, a.reviewFault} {
-		if f != nil {
-			return f
-		}
-	}
-	return nil
-}
-
 // probe checks the API server periodically until ctx ends. It finds problems that would otherwise appear only with a
 // pod's token.
 func (a *apiServer) probe(ctx context.Context) {
 	for {
 		wait := a.cfg.RefreshInterval / 5
-		joined := a.fixed != nil // such a cluster works without TokenReview
+		joined := a.joined != nil // such a cluster works without TokenReview
 		noReview := !joined && a.checkReviewAccess(ctx) != nil
 		_ = a.refreshIssuer(ctx) // it keeps its result for later callers
 		if noKeys := a.own.refresh(ctx) != nil; noReview || joined && noKeys {
@@ -145,12 +133,7 @@ func (a *apiServer) checkReviewAccess(ctx context.Context) error {
 	case err != nil:
 		err = a.failure(client, "checking access to TokenReviews", reviewRight, err, "")
 	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.accessFault = err
-	if known && err == nil { // the last failed review may be long past
-		a.reviewFault = nil
-	}
+	a.reviews.noteAccess(known && err == nil, err)
 	return err
 }
 

@@ -103,7 +103,7 @@ func (v *Verifier) trustsOnlyHomeCA(joined *cluster) bool {
 func (v *Verifier) checkNotFormer(c *cluster, issuer string) error {
 	for _, joined := range c.joinsHere {
 		ownIssuer := slices.Contains(c.Issuers(), issuer) && !slices.Contains(joined.Issuers(), issuer)
-		clone := joined.api != nil && joined.api.notHome.Load()
+		clone := joined.api != nil && joined.api.joined.notHome.Load()
 		if joined.Name == v.cfg.HomeCluster || (!ownIssuer && !clone && c.findsKeyOf(joined)) {
 			return fmt.Errorf("the members seem to run in the joined cluster %q. Check kubernetes.cluster (chart: "+
 				"cluster), and see %s", joined.Name, LostClusterGuide)
@@ -146,7 +146,7 @@ func (v *Verifier) ruleOutClones(ctx context.Context, c *cluster, t *token) {
 			continue
 		}
 		if here, _ := c.api.podExists(ctx, pod.Namespace, pod.PodName, pod.PodUID); here {
-			joined.api.notHome.Store(true)
+			joined.api.joined.notHome.Store(true)
 		}
 	}
 }

@@ -176,10 +176,10 @@ func TestVaultReviewsHaveTheirOwnBudget(t *testing.T) {
 	r.wantReviews(1)
 
 	var err error
-	api.fixed.review, err = rest.NewRESTClient(api.fixed.host, "/apis/authentication.k8s.io/v1",
+	api.joined.client.review, err = rest.NewRESTClient(api.joined.client.host, "/apis/authentication.k8s.io/v1",
 		rest.ClientContentConfig{
 			GroupVersion: authv1.SchemeGroupVersion, Negotiator: reviewNegotiator(t),
-		}, flowcontrol.NewFakeNeverRateLimiter(), api.fixed.http)
+		}, flowcontrol.NewFakeNeverRateLimiter(), api.joined.client.http)
 	if err != nil {
 		t.Fatal(err)
 	}

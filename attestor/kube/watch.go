@@ -164,7 +164,7 @@ func (a *apiServer) run(ctx context.Context, events Events) {
 	} {
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				want, other := a.wanted()
+				want, other := a.interest.watch()
 				if !w.wanted(want) {
 					w.forget()
 					select {
@@ -194,7 +194,7 @@ func watchAll[T metav1.Object](ctx context.Context, a *apiServer, resource strin
 	backoff := retry.Backoff{Min: a.cfg.RetryInterval, Max: 32 * a.cfg.RetryInterval}
 	defer to.setState(false, nil)
 	for {
-		began, newToken := time.Now(), a.newToken.Changed()
+		began, newToken := time.Now(), a.rejoined()
 		progress, err := listAndWatch(ctx, a, resource, open, to)
 		if ctx.Err() != nil {
 			return
