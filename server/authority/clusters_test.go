@@ -154,7 +154,7 @@ func TestUnusedAuthorityDoesNotHoldUpTheUpstream(t *testing.T) {
 	s.says(agent)
 	s.run(time.Second)
 	wantFirst("once it is unused", identity.AuthorityRevoked)
-	if uses := s.loop.below().Uses; len(uses) != 1 || uses[0] == parentOf(&first) {
+	if uses := s.loop.report().Uses; len(uses) != 1 || uses[0] == signerOf(&first) {
 		t.Errorf("the cluster reports that it uses %v, want only the upstream's new authority", uses)
 	}
 }

@@ -44,7 +44,7 @@ func (s *Service) replacement(old, fresh *identity.Authority) *holders.Replaceme
 		r.RootWithdrawn = !rootcert.In(old.Anchor(), s.upstreamBundle().X509...)
 		r.RootKeeper = s.rootKeeper(old)
 		r.RootStays = !r.RootWithdrawn || r.RootKeeper != nil
-		r.NewParent = parentOf(active) != parentOf(old)
+		r.NewParent = signerOf(active) != signerOf(old)
 	}
 	return r
 }

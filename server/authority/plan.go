@@ -156,8 +156,8 @@ func (s *situation) nextRotation(active, prepared *identity.Authority) (r identi
 		return r, true
 	}
 
-	fresh.Why = followReason + parentOf(active) + ", ends"
-	return fresh, s.parentEnds(active) && !running(&r) && prepared == nil && !s.backingOff
+	fresh.Why = followReason + signerOf(active) + ", ends"
+	return fresh, s.signerEnds(active) && !running(&r) && prepared == nil && !s.backingOff
 }
 
 // exposed returns an authority that has signed below a stolen or revoked key, preferably the active one, and the worst
@@ -191,7 +191,7 @@ func (s *situation) endOfRetired(a *identity.Authority, r *identity.Rotation) st
 		next.action, next.why, next.rotation.Compromised = actionTaint, taint.reason(), taint.emergency()
 	case running(r) && (r.Compromised || a.ID == r.Old || a.ID == r.New):
 		// The rotation decides, and may have to taint the authority first.
-	case tainted && (taint.hurried || slices.Contains(s.lost, a.ID)), retiring && s.parentEnds(a):
+	case tainted && (taint.hurried || slices.Contains(s.lost, a.ID)), retiring && s.signerEnds(a):
 		next.action, next.why = actionRevoke, "the upstream cluster has replaced the authority above it"
 	case !s.Manual && slices.ContainsFunc(onGivenUp(s.authorities, s.above.X509, s.now), sameID):
 		next.action, next.why = actionRevokeWithdrawn, "the upstream CA has withdrawn its root"
@@ -213,7 +213,7 @@ func (s *situation) renewal(active *identity.Authority, r *identity.Rotation) (_
 		return actionRenewAged, "half of the authority's lifetime is over"
 	case s.backingOff:
 		return "", ""
-	case s.chainAged, s.parentEnds(active) && !s.now.Before(absenceDeadline(active)):
+	case s.chainAged, s.signerEnds(active) && !s.now.Before(absenceDeadline(active)):
 		return actionRenewAged, "a certificate in the chain expires soon"
 	case s.constrained:
 		return actionUnconstrain, "ca.name_constraint is off"

@@ -62,7 +62,7 @@ type upstreamLoop struct {
 	// ID of the active authority that the upstream would not replace by one without our name constraint
 	constrains string
 	givenUpAt  map[string]time.Time // the steady time of the next check of each authority under a withdrawn root, by ID
-	keys       chan identity.Below  // of the Follow that runs
+	reports    chan identity.Below  // of the Follow that runs
 	sent       *identity.Below
 
 	acked               uint64 // the upstream bundle sequence that all parties have
@@ -74,7 +74,7 @@ type upstreamLoop struct {
 	newest  uint64          // the highest sequence of any bundle; guarded by mu
 	news    bool            // a bundle has arrived since the last step; guarded by mu
 
-	nextKeys chan identity.Below // of the latest Follow, which the next step takes as keys; guarded by mu
+	nextReports chan identity.Below // of the latest Follow, which the next step takes as reports; guarded by mu
 }
 
 func (s *Service) newUpstreamLoop() *upstreamLoop {
@@ -120,15 +120,15 @@ func (u *upstreamLoop) follow(ctx context.Context) {
 		Log: u.cfg.Log.With("upstream", u.up.String()), Message: followFailed,
 		Backoff: retry.Backoff{Min: upstreamRetryFirst, Max: upstreamRetryMost},
 	}.Run(ctx, func(ctx context.Context, healthy func()) error {
-		keys := make(chan identity.Below, 1)
+		reports := make(chan identity.Below, 1)
 		u.mu.Lock()
-		u.nextKeys = keys
+		u.nextReports = reports
 		u.mu.Unlock()
 		u.WakeUpstream()
 		// A rejected root ends the attempt, so that a later one finds out whether an admin has allowed that root.
 		attempt, reject := context.WithCancelCause(ctx)
 		defer reject(nil)
-		err := u.up.Follow(attempt, keys, func(f *identity.Above, err error) {
+		err := u.up.Follow(attempt, reports, func(f *identity.Above, err error) {
 			if rejection := u.receiveAccepted(f, err); rejection != nil {
 				reject(rejection)
 			} else if err == nil {
@@ -176,8 +176,8 @@ func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 	u.mu.Lock()
 	news := u.news
 	u.news = false
-	if u.nextKeys != nil {
-		u.keys, u.sent, u.nextKeys = u.nextKeys, nil, nil
+	if u.nextReports != nil {
+		u.reports, u.sent, u.nextReports = u.nextReports, nil, nil
 	}
 	u.mu.Unlock()
 	if news { // an operator may have just repaired the upstream, so retry at once
@@ -185,7 +185,7 @@ func (u *upstreamLoop) step(ctx context.Context) (time.Duration, error) {
 	}
 	u.storePending(ctx)
 	waits := u.acknowledge(ctx)
-	u.reportUpstream()
+	u.sendReport()
 
 	wait, err := u.execute(ctx, plan(u.observe()))
 	if waits {
@@ -274,7 +274,7 @@ func (u *upstreamLoop) acceptChain(a *identity.Authority) error {
 // backOffIfOutdated keeps the leader from asking again and again while the upstream signs under a root that it does not
 // publish, or with an authority that it has retired. Any other signature ends the backoff.
 func (u *upstreamLoop) backOffIfOutdated(signed *identity.Authority) {
-	if v := u.upstreamView(); !v.lacksRoot(signed) && !v.parentEnds(signed) {
+	if v := u.upstreamView(); !v.lacksRoot(signed) && !v.signerEnds(signed) {
 		u.outdated, u.earlyRenewalAt = 0, time.Time{}
 		return
 	}

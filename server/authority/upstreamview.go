@@ -12,6 +12,8 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
+	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/usage"
 )
 
 // upstreamView says what the upstream's last bundle means for this cluster's authorities.
@@ -32,10 +34,19 @@ func (v upstreamView) lacksRoot(a *identity.Authority) bool {
 	return len(v.above.X509) > 0 && !contains(v.above.X509, a.Anchor())
 }
 
-// parentEnds reports whether the upstream cluster no longer signs with the authority that signed a.
-func (v upstreamView) parentEnds(a *identity.Authority) bool {
-	parent := parentOf(a)
-	return slices.ContainsFunc(v.above.Ending, func(e identity.Ending) bool { return e.ID == parent })
+// signerOf returns the ID of the upstream's authority that signed a.
+func signerOf(a *identity.Authority) string {
+	cert, err := x509.ParseCertificate(a.Cert)
+	if err != nil {
+		return ""
+	}
+	return hex.EncodeToString(cert.AuthorityKeyId)
+}
+
+// signerEnds reports whether the upstream cluster no longer signs with the authority that signed a.
+func (v upstreamView) signerEnds(a *identity.Authority) bool {
+	signer := signerOf(a)
+	return slices.ContainsFunc(v.above.Ending, func(e identity.Ending) bool { return e.ID == signer })
 }
 
 // revokedUseDeadline is the time for renewing SVIDs that the upstream cluster's workloads already refuse.
@@ -96,4 +107,39 @@ func (s *Service) examineTaintsAbove(x *checks.Report) {
 			})
 		}
 	}
+}
+
+// upstreamParty returns the upstream cluster as a party that must trust a JWT authority of this cluster. Its bundle
+// shows which of our keys it trusts. Only the leader receives that bundle, and the state's copy omits our own keys.
+func (s *Service) upstreamParty(authority string) []usage.Party {
+	bundle, connected := s.upstream.lastBundle()
+	_, isJWT := s.findAuthority(identity.AuthorityJWT, authority, "")
+	if !isJWT || authority == "" || bundle == nil {
+		return nil
+	}
+
+	// Read the sequence before the authorities, so that it may be too low but never too high.
+	p := usage.Party{ID: holders.UpstreamParty, Connected: connected, Sequence: s.cfg.State.Bundle().Sequence}
+	for _, a := range s.cfg.State.Authorities() {
+		if a.Kind != identity.AuthorityJWT || !s.cfg.Now().Before(a.NotAfter) {
+			continue
+		}
+		has := slices.ContainsFunc(bundle.JWT, func(k identity.JWTKey) bool { return k.ID == a.ID })
+		needed := a.State == identity.AuthorityActive || a.State == identity.AuthorityPrepared
+		if (needed && !has) || (has && a.State == identity.AuthorityRevoked) {
+			p.Sequence = 0
+		}
+	}
+
+	if at := s.upstream.publishedAt(authority); !at.IsZero() && bundle.JWTPublishAhead > 0 {
+		p.Until = at.Add(bundle.JWTPublishAhead)
+	}
+	return []usage.Party{p}
+}
+
+// knownEarlier reports whether a key of the upstream's bundle is not news, because the state has it or because this is
+// the first contact. The state's copy omits our own keys, so a new leader begins the wait for those again.
+func (s *Service) knownEarlier(id string) bool {
+	stored := s.upstreamBundle().JWT
+	return len(stored) == 0 || slices.ContainsFunc(stored, func(k identity.JWTKey) bool { return k.ID == id })
 }

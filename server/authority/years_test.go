@@ -238,7 +238,7 @@ func (y *years) exchange() {
 	if !y.linked {
 		return
 	}
-	main, report := y.main.srv, y.site.loop.below()
+	main, report := y.main.srv, y.site.loop.report()
 	main.downstreams.setReport(yearsSite,
 		clusterBelow{at: y.main.Now, sequence: report.Acked, reportsUse: true, uses: report.Uses})
 
@@ -280,7 +280,7 @@ func (c *yearsCluster) checkSigner() {
 	if !ok {
 		return
 	}
-	if !a.TaintedAt.IsZero() || (a.ID != c.signer && c.stolen[parentOf(a)]) {
+	if !a.TaintedAt.IsZero() || (a.ID != c.signer && c.stolen[signerOf(a)]) {
 		c.T.Fatalf("the %s cluster signs with %s, want no tainted or banned key: %s", c.name, a.ID, c.ids())
 	}
 	c.signer = a.ID
