@@ -104,10 +104,11 @@ func Load(name string) (*Context, error) {
 	c := &Context{Name: name}
 	text, err := textfile.Decode(raw)
 	if err == nil {
-		err = durable.DecodeJSON(text, c, fileVersion)
+		err = durable.DecodeJSON(text, c, fileVersion, durable.OrOlder)
 	}
-	if err == nil && (len(c.Members) == 0 || len(c.Roots) == 0) {
-		err = errors.New("the context file is incomplete. It needs member addresses and root certificates")
+	if err == nil && (c.Version != fileVersion || len(c.Members) == 0 || len(c.Roots) == 0) {
+		err = errors.New("the context file is incomplete. It needs a valid version, member addresses and root " +
+			"certificates")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot read %s (%v). To start over with a new login, first run: `countersign "+
