@@ -36,15 +36,16 @@ x-workload: &workload
   depends_on: [agent]
 
 services:
-  # The services init, token, join and apply each run one command at every "up". Each is safe to repeat.
+  # "up" never runs this service, so lost volumes cannot lead to a second CA. Run it once, with: docker compose run --rm init
   init:
     <<: *step
+    profiles: [setup]
     command: >
       init first --ensure --production --name member --advertise member
-      --shared-file /member.yaml --backup-key-file /run/secrets/backup-key
+      --shared-file /member.yaml --backup-key-file /project/backup.key
     cap_add: [DAC_READ_SEARCH] # to read your private copy of the backup key
-    secrets: [backup-key]
     volumes:
+      - ./:/project:ro # for backup.key, which you delete after the first start
       - ./member.yaml:/member.yaml:ro
       - settings:/etc/countersign
       - data:/data
@@ -63,9 +64,8 @@ services:
     healthcheck:
       test: [CMD, /countersign, status]
       start_period: 1m
-    depends_on:
-      init: {condition: service_completed_successfully}
 
+  # The services token, join and apply each run one command at every "up". Each is safe to repeat.
   token:
     <<: *admin-step
     command: token create --agent --name docker --label host=docker --write /token/token
@@ -109,7 +109,8 @@ services:
       - /run/docker.sock:/run/docker.sock # this equals root on the host
     depends_on:
       join: {condition: service_completed_successfully}
-      apply: {condition: service_completed_successfully}
+      # If apply is refused, "up" warns, and the agent starts with the records that the member already has.
+      apply: {condition: service_completed_successfully, required: false}
 
   web:
     <<: *workload
@@ -128,11 +129,8 @@ services:
 networks:
   ca: {internal: true} # only the agent reaches the member
 
-secrets:
-  backup-key: {file: ./backup.key}
-
 volumes:
-  settings: # server.yaml and the seal key
+  settings: # server.yaml, the seal key, and the backup key in encrypted form
   data: # the CA, the secrets and the audit log
   admin: # the admin socket
   token: # the newest join token

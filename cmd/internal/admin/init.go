@@ -39,7 +39,8 @@ mount its disk before you run init.
 
 --backup-key-file gives a new cluster its backup key, which --production requires. init stores the key encrypted with the
 seal key, and never generates or replaces one. A member that joins gets the key from the cluster, and init refuses a
-different one. Only if the cluster has no backup key does "init join --production" need the file.
+different one. Only if the cluster has no backup key does "init join --production" need the file. Once
+the member has data, --ensure accepts that the file is gone.
 
 With --ensure, a script can repeat the command. A machine that has joined needs no token and is left alone, and one
 that has never joined gets the new token. Flags that contradict the existing file are an error. In the output of

@@ -68,14 +68,18 @@ func TestComposeInstallation(t *testing.T) {
 	const (
 		admin = "docker compose exec member /countersign "
 		up    = "docker compose up --detach"
+		setUp = "docker compose run --rm init"
 	)
 
 	m.OK("(umask 077; touch backup.key && chmod 600 backup.key && " +
 		"{ test -s backup.key || head -c 32 /dev/urandom | base64 > backup.key; })")
 	m.OK("chown 1000 backup.key") // people who run Compose are seldom root
+	m.OK(setUp)
 	m.OK(up)
 	m.awaitCalls("example.org")
 	m.OK("docker compose logs web api")
+	m.OK("cp backup.key /root/saved.key") // the password manager
+	m.OK("rm backup.key")
 	m.OK(admin + "check")
 	m.OK("echo kept | docker compose exec -T member /countersign secret put shop/key")
 	roots := m.OK(admin + "bundle show --format pem")
@@ -101,6 +105,9 @@ func TestComposeInstallation(t *testing.T) {
 		t.Errorf("the cluster has %q agents, want the first one only", agents)
 	}
 
+	m.checkRefusedApply()
+	nothingIsLost("a refused apply")
+
 	for _, name := range []string{"countersign.io/countersign", "countersign.io/countersign-agent"} {
 		m.OK("docker tag " + name + ":local " + name + ":0.12.0")
 	}
@@ -110,18 +117,53 @@ func TestComposeInstallation(t *testing.T) {
 	nothingIsLost("the upgrade")
 	m.OK(admin + "backup rehearse -c /etc/countersign/server.yaml")
 
-	// First only the data volume is lost, and then all volumes, as on a new host.
-	for _, loss := range []string{" && docker volume rm countersign_data", " --volumes"} {
-		m.OK("docker compose down --timeout 5" + loss)
-		m.OK("docker compose up --detach member")
-		m.soon("docker compose logs member | grep 'waiting instead of creating a new CA'")
-
+	restore := func() {
+		t.Helper()
 		m.OK("docker compose stop member")
 		m.OK("docker compose run --rm member backup restore /backups/member -c /etc/countersign/server.yaml")
 		m.OK("docker compose run --rm join init agent --replace-token --token-file /token/token")
 		m.OK(up)
 		nothingIsLost("a restore")
 	}
+
+	// The backups are moved away, so that nothing but the missing grant keeps the member from creating a CA.
+	t.Log("The data volume is lost. The volume of the settings still has the backup key.")
+	m.OK("docker compose down --timeout 5 && docker volume rm countersign_data && mv backups /root/backups")
+	m.OK("docker compose up --detach member")
+	m.soon("docker compose logs member | grep 'does not create a new CA'")
+	m.OK("docker compose down --timeout 5 && rm -r backups && mv /root/backups backups")
+	restore()
+
+	t.Log("All volumes are lost, as on a new host. Even with the key at hand, up sets no member up.")
+	m.OK("docker compose down --timeout 5 --volumes && cp /root/saved.key backup.key")
+	m.OK("docker compose up --detach member")
+	m.soon("docker compose logs member | grep server.yaml")
+	m.OK("docker compose down --timeout 5")
+	m.OK(setUp)
+	m.OK("rm backup.key")
+	restore()
+}
+
+// checkRefusedApply replaces all records in access.yaml, which apply refuses, and then puts the file back.
+func (m machine) checkRefusedApply() {
+	m.T.Helper()
+	const entries = "docker compose exec member /countersign entry list"
+	m.OK("cp access.yaml /root/access.yaml && echo 'entries: [{spiffe_id: \"spiffe://example.org/wiki\", " +
+		"selectors: [\"agent:label:host:docker\", \"docker:label:org.example.service:wiki\"]}]' >access.yaml")
+	m.OK("docker compose down --timeout 5")
+	if said := m.OK("docker compose up --detach 2>&1"); !strings.Contains(said, "didn't complete successfully") {
+		m.T.Errorf("up printed\n%s\nwant a warning that apply has failed", said)
+	}
+	m.awaitCalls("example.org")
+	if said := m.OK("docker compose logs apply"); !strings.Contains(said, "--allow-mass-delete") {
+		m.T.Errorf("apply logged\n%s\nwant a refusal that names the flag", said)
+	}
+
+	m.OK("docker compose run --rm apply apply -f /access.yaml --owner compose --prune --allow-mass-delete")
+	if got := m.OK(entries); !strings.Contains(got, "/wiki") || strings.Contains(got, "/web") {
+		m.T.Errorf("the entries are\n%s\nwant only that of the wiki", got)
+	}
+	m.OK("cp /root/access.yaml access.yaml && docker compose down --timeout 5 && docker compose up --detach")
 }
 
 // checkIsolation shows what the services and the agent cannot get.

@@ -33,7 +33,7 @@ func (a *Answers) planBackupKey() (err error) {
 	if !a.Production && a.BackupKeyFile == "" && (a.Role != RoleFirst || a.found.configured) {
 		return nil
 	}
-	if a.BackupKeyFile != "" {
+	if a.BackupKeyFile != "" && !a.givenKeyIsDeleted() {
 		if p.given, err = a.readGivenKey(); err != nil {
 			return err
 		}
@@ -70,6 +70,13 @@ func (a *Answers) planBackupKey() (err error) {
 			identity.ErrPrecondition, backupKeyPage)
 	}
 	return nil
+}
+
+// givenKeyIsDeleted reports whether the admin has followed init's advice to delete --backup-key-file. A member with data
+// needs that file no longer, so a script can still repeat the command.
+func (a *Answers) givenKeyIsDeleted() bool {
+	has, err := exists(a.BackupKeyFile)
+	return a.found.joined && !has && err == nil && !durable.IsStdin(a.BackupKeyFile)
 }
 
 func (a *Answers) readGivenKey() ([]byte, error) {

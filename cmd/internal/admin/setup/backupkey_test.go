@@ -161,6 +161,18 @@ func TestMemberWithDataComparesWithItsOwnCopy(t *testing.T) {
 	}
 }
 
+func TestOnlyAMemberWithDataDoesWithoutTheGivenFile(t *testing.T) {
+	s := newSite(t)
+	s.succeeds()
+	s.remove("upload")
+	s.fails("reading --backup-key-file")
+
+	s.put("data/member.json", "")
+	if s.succeeds().Changed {
+		t.Error("repeating the command after the deletion of the file changed something")
+	}
+}
+
 func TestInitDoesNotGiveARunningClusterAKey(t *testing.T) {
 	s := newSite(t)
 	s.succeeds()
