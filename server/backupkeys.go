@@ -16,13 +16,15 @@ import (
 func (s *Server) backupKeys() backupkeys.Service {
 	return backupkeys.Service{
 		TrustDomain: s.cfg.TrustDomain, State: s.cfg.State, Seal: s.cfg.Sealing.Seal, IsSealKey: s.cfg.IsSealKey,
+		Save: s.cfg.BackupWithKey, Stream: s.export.StreamBackup,
 	}
 }
 
 // examineBackupKeys finds members whose backups open only with a file that is lost together with them, and members
-// whose key file overrides the cluster's backup key. These are only notices, because a cluster may save all its backups
-// at one member, and the operator may have a copy of the file.
-func examineBackupKeys(x *checks.Report, clusterHasKey bool) {
+// whose key file overrides the cluster's backup key. A schedule without any backup key fails the check, except in a CA
+// for development. The rest are only notices, because a cluster may save all its backups at one member, and an admin
+// who names a file may have a copy of it.
+func examineBackupKeys(x *checks.Report, clusterHasKey, development bool) {
 	members := slices.Sorted(maps.Keys(x.Infos))
 	safe := slices.IndexFunc(members, func(id string) bool {
 		return x.Infos[id].BackupKeyInData != nil && !backupKeyDiesWith(x.Infos[id])
@@ -30,6 +32,7 @@ func examineBackupKeys(x *checks.Report, clusterHasKey bool) {
 
 	for _, id := range members {
 		var problem string
+		severity := checks.Notice
 		remedy := "give the cluster a backup key with \"countersign backup key set FILE\", or set the same " +
 			"backup.key on every member (docs/operate/backup.md#the-backup-key)"
 		switch info := x.Infos[id]; {
@@ -40,16 +43,19 @@ func examineBackupKeys(x *checks.Report, clusterHasKey bool) {
 				"(docs/operate/backup.md#convert-a-cluster-with-key-files)"
 		case !backupKeyDiesWith(info):
 			continue
-		case safe >= 0: // as after init join
-			problem = "this member encrypts its backups with a different key than " + members[safe] +
-				". The key is a file that would be lost together with the member"
 		case info.BackupEvery > 0:
 			problem = "this member's scheduled backups can only be decrypted with a key file on its own disk. " +
 				"If that file is lost, the backups are useless"
+			if info.BackupsUseSealFile && !clusterHasKey && !development {
+				severity = checks.Warning
+			}
+		case safe >= 0: // as after init join
+			problem = "this member encrypts its backups with a different key than " + members[safe] +
+				". The key is a file that would be lost together with the member"
 		default:
 			continue
 		}
-		x.Put(finding.Finding{Severity: checks.Notice, Subject: place.Member(id), Problem: problem, Remedy: remedy})
+		x.Put(finding.Finding{Severity: severity, Subject: place.Member(id), Problem: problem, Remedy: remedy})
 	}
 }
 

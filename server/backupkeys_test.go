@@ -29,13 +29,36 @@ func TestExamineBackupKeys(t *testing.T) {
 		"a conversion is unfinished":  {elsewhere, keyFile, true, []string{"member b"}},
 	} {
 		x := &checks.Report{Infos: map[string]peers.MemberInfo{"a": c.a, "b": c.b}}
-		examineBackupKeys(x, c.clusterHasKey)
+		examineBackupKeys(x, c.clusterHasKey, false)
 		var got []string
 		for _, f := range x.Findings {
 			got = append(got, f.Where)
 		}
 		if !slices.Equal(got, c.want) {
 			t.Errorf("%s: found %q, want %q", name, got, c.want)
+		}
+	}
+}
+
+func TestScheduleWithoutABackupKeyFailsTheCheck(t *testing.T) {
+	keyless := peers.MemberInfo{BackupKeyInData: new(false), BackupsUseSealFile: true, BackupEvery: 3600}
+	unscheduled := peers.MemberInfo{BackupKeyInData: new(false), BackupsUseSealFile: true}
+	named := peers.MemberInfo{BackupKeyInData: new(true), BackupEvery: 3600}
+	for name, c := range map[string]struct {
+		member                     peers.MemberInfo
+		clusterHasKey, development bool
+		want                       string
+	}{
+		"a schedule without a key":       {member: keyless, want: checks.Warning},
+		"no schedule":                    {member: unscheduled, want: checks.Notice},
+		"backup.key names the seal key":  {member: named, want: checks.Notice},
+		"the key has yet to arrive here": {member: keyless, clusterHasKey: true, want: checks.Notice},
+		"development":                    {member: keyless, development: true, want: checks.Notice},
+	} {
+		x := &checks.Report{Infos: map[string]peers.MemberInfo{"a": c.member, "b": {BackupKeyInData: new(false)}}}
+		examineBackupKeys(x, c.clusterHasKey, c.development)
+		if len(x.Findings) != 1 || x.Findings[0].Severity != c.want {
+			t.Errorf("%s: found %v, want one %s", name, x.Findings, c.want)
 		}
 	}
 }

@@ -30,7 +30,7 @@ func (s *Server) declaredChecks() checks.List {
 		checks.New("backups", cluster(func(ctx context.Context, x *checks.Report) {
 			s.membership.ExamineBackups(ctx, x)
 			_, hasKey := s.cfg.State.BackupKey()
-			examineBackupKeys(x, hasKey)
+			examineBackupKeys(x, hasKey, s.cfg.Development)
 			s.authority.ExamineRevocations(ctx, x)
 			examineUnsavedAuthorities(x, s.cfg.State.Authorities())
 		}), records(s.transit.ExamineBackups)),

@@ -154,6 +154,8 @@ type Disk struct {
 	KeepIssued  func(map[string]time.Time) error
 	Clock       clock.Source
 	Backup      func(ctx context.Context, w io.Writer) error // see export.Config
+	// BackupWithKey is Save of backupkeys.Service.
+	BackupWithKey func(ctx context.Context, w io.Writer, key []byte) error
 	// BackupStored is told the revision of a backup that a client has stored. It may be nil.
 	BackupStored func(revision uint64)
 	// BackupKey is that of operator.Config.

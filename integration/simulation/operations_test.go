@@ -211,6 +211,8 @@ var notGenerated = map[string]string{
 	adminv1.Migrations_AbortMigration_FullMethodName:  needsSPIRE,
 
 	adminv1.Trust_AllowRoot_FullMethodName: "it needs a company's root, which random schedules do not have",
+
+	adminv1.BackupKeys_SaveBackupWithKey_FullMethodName: "every simulated member has backup.key, and refuses the call",
 }
 
 // admin makes one operation, on the socket of one member.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"time"
 
 	"google.golang.org/grpc"
@@ -26,6 +27,12 @@ func (s *Service) SaveBackup(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 		return fmt.Errorf("%w: backups are not available on this member, because the program that embeds the server "+
 			"did not set Config.Backup", identity.ErrPrecondition)
 	}
+	return s.StreamBackup(stream, s.cfg.Backup)
+}
+
+// StreamBackup sends the backup that save writes. It returns only after save has.
+func (s *Service) StreamBackup(stream grpc.ServerStreamingServer[adminv1.BackupChunk],
+	save func(context.Context, io.Writer) error) error {
 	select {
 	case s.backups <- struct{}{}:
 		defer func() { <-s.backups }()
@@ -37,7 +44,7 @@ func (s *Service) SaveBackup(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	defer cancel(nil)
 	w := &chunkWriter{ctx: ctx, chunks: make(chan []byte), stall: s.backupStall}
 	done := make(chan error, 1)
-	go func() { done <- s.saveBackup(ctx, w) }()
+	go func() { done <- s.saveBackup(ctx, w, save) }()
 	// Send blocks as long as the client lives, and only returning from this handler ends it. The backup therefore runs
 	// in another goroutine, which can give up.
 	sending := make(chan error, 1)
@@ -62,9 +69,9 @@ func (s *Service) SaveBackup(_ *adminv1.Empty, stream grpc.ServerStreamingServer
 	}
 }
 
-func (s *Service) saveBackup(ctx context.Context, w *chunkWriter) error {
+func (s *Service) saveBackup(ctx context.Context, w *chunkWriter, save func(context.Context, io.Writer) error) error {
 	started := s.cfg.Now()
-	err := s.cfg.Backup(ctx, w)
+	err := save(ctx, w)
 	if err == nil {
 		err = w.flush()
 	}

@@ -21,9 +21,37 @@ import (
 // state gets back what it had before a restart, and in a new cluster its authorities.
 const confirmTimeout = 5 * time.Second
 
-// saveRequested writes a backup for an operator, and notes for countersign check which revision it includes.
+// saveRequested writes a backup for an admin, with this member's backup key.
 func (m *member) saveRequested(ctx context.Context, w io.Writer) error {
-	revision, err := m.writeBackup(ctx, w, m.checkBackupKeySurvives)
+	err := m.saveForAdmin(ctx, w, func(ctx context.Context) (seal.KEK, func(), error) {
+		if err := m.checkBackupKeySurvives(); err != nil {
+			return nil, nil, err
+		}
+		if sealkey.InFolder(m.backupKeyURI(), m.c.DataDir) {
+			callmeta.MarkKeyInData(ctx)
+		}
+		return m.openBackupKey(ctx)
+	})
+	if err == nil {
+		m.backupKeyWorked(ctx)
+	}
+	return err
+}
+
+// saveWithKey writes a backup for the local admin, with their key.
+func (m *member) saveWithKey(ctx context.Context, w io.Writer, key []byte) error {
+	return m.saveForAdmin(ctx, w, func(context.Context) (seal.KEK, func(), error) {
+		if err := m.checkLacksBackupKey(); err != nil {
+			return nil, nil, err
+		}
+		kek, err := sealkey.BackupKEK(key)
+		return kek, func() {}, err
+	})
+}
+
+// saveForAdmin writes a backup, and notes for countersign check which revision it includes.
+func (m *member) saveForAdmin(ctx context.Context, w io.Writer, openKey backupKeyOpener) error {
+	revision, err := m.writeBackup(ctx, w, openKey)
 	if err == nil && !callmeta.ReceiptPromised(ctx) {
 		m.noteBackup(revision)
 	}
@@ -48,32 +76,27 @@ func (m *member) noteBackup(revision uint64) {
 
 // saveBackup writes a backup of this member's state as of now.
 func (m *member) saveBackup(ctx context.Context, w io.Writer) error {
-	_, err := m.writeBackup(ctx, w, func() error { return nil })
-	return err
-}
-
-// writeBackup is saveBackup, and also returns the revision in the backup's header. It calls allow once the state is
-// loaded, because only then does it show whether the cluster has a backup key.
-func (m *member) writeBackup(ctx context.Context, w io.Writer, allow func() error) (uint64, error) {
-	confirmed, err := m.checkStateComplete(ctx)
-	if err == nil {
-		err = allow()
-	}
-	if err != nil {
-		return 0, err
-	}
-	if sealkey.InFolder(m.backupKeyURI(), m.c.DataDir) {
-		callmeta.MarkKeyInData(ctx)
-	}
-
-	revision, err := m.encodeBackup(ctx, w, confirmed)
+	_, err := m.writeBackup(ctx, w, m.openBackupKey)
 	if err == nil {
 		m.backupKeyWorked(ctx)
 	}
-	return revision, err
+	return err
 }
 
-func (m *member) encodeBackup(ctx context.Context, w io.Writer, confirmed bool) (uint64, error) {
+// backupKeyOpener opens the key that encrypts a backup, or refuses the backup.
+type backupKeyOpener func(context.Context) (kek seal.KEK, closeKEK func(), err error)
+
+// writeBackup is saveBackup, and also returns the revision in the backup's header.
+func (m *member) writeBackup(ctx context.Context, w io.Writer, openKey backupKeyOpener) (uint64, error) {
+	confirmed, err := m.checkStateComplete(ctx)
+	if err != nil {
+		return 0, err
+	}
+	return m.encodeBackup(ctx, w, confirmed, openKey)
+}
+
+func (m *member) encodeBackup(ctx context.Context, w io.Writer, confirmed bool,
+	openKey backupKeyOpener) (uint64, error) {
 	revision := m.store.Revision() // before the snapshot, so that the header never claims too much
 	snap, keyring, err := m.snapshotWithKeyring()
 	if err != nil {
@@ -82,8 +105,8 @@ func (m *member) encodeBackup(ctx context.Context, w io.Writer, confirmed bool) 
 	defer snap.Release()
 
 	// The key is chosen after the snapshot. Otherwise a key that was replaced in between, because it was stolen, would
-	// encrypt a state that holds its successor.
-	kek, closeKEK, err := m.openBackupKey(ctx)
+	// encrypt a state that holds its successor. Likewise an admin's key could encrypt a state that has a backup key.
+	kek, closeKEK, err := openKey(ctx)
 	if err != nil {
 		return 0, err
 	}

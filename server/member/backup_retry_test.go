@@ -12,7 +12,7 @@ func TestOnlyARejectedSecretIDSlowsBackupsDown(t *testing.T) {
 	t.Parallel()
 	v, dir := newStandIn(t), shortDir(t)
 	m := startHere(t, dir, "m1", v.settings(t, dir), func(m *member) {
-		m.c.Backup.Dir, m.c.Backup.Key = "", "transit:transit/backup"
+		m.c.Backup.Key = "transit:transit/backup"
 	})
 
 	for _, c := range []struct {
@@ -45,7 +45,7 @@ func TestALimitedTokenSlowsBackupsDown(t *testing.T) {
 
 		settings, _, _ := strings.Cut(v.settings(t, dir), "approle:")
 		m := startHere(t, dir, "m1", settings+"token_file: "+file+"\n", func(m *member) {
-			m.c.Backup.Dir, m.c.Backup.Key = "", "transit:transit/backup"
+			m.c.Backup.Key = "transit:transit/backup"
 			m.probes.Speedup = 10_000
 		})
 		until(t, "the seal key was probed", func() bool {

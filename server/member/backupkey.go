@@ -35,32 +35,41 @@ func (m *member) backupKeyURI() string {
 
 // backsUpWithSealFile reports whether a seal key in a file encrypts the backups only because nothing else is set.
 func (m *member) backsUpWithSealFile() bool {
-	return m.c.Backup.Key == "" && isKeyFile(m.backupKeyURI())
+	return m.c.Backup.Key == "" && sealkey.IsFile(m.backupKeyURI())
 }
 
 // checkBackupKeySurvives refuses a backup whose only key would be lost with this machine. An admin who has a copy of
-// that file says so by naming it in backup.key, which works without a quorum and at any feature level.
+// that file says so by naming it in backup.key.
 func (m *member) checkBackupKeySurvives() error {
 	if !m.backsUpWithSealFile() {
 		return nil
 	}
 
-	cure := fmt.Sprintf("Copy that key file to a safe place, set backup.key to %q on that member, and restart it",
-		m.c.Seal.Key)
-	page := "docs/operate/backup.md#the-backup-key"
-	if m.c.Kubernetes.Forms() { // the image has no program that could copy the file out of the pod
-		cure = "Put a new key into a Secret, and name that Secret in the chart value backup.keySecret"
-		page = "docs/operate/backup-kubernetes.md#without-a-schedule"
+	cure := "repeat the command on that member with --key-file and a key of your own " +
+		"(docs/operate/backup.md#save-without-a-backup-key)"
+	if m.c.Kubernetes.Forms() {
+		cure = "repeat the command in that pod with --key-file and a key of your own, or set the chart value " +
+			"backup.keySecret (docs/operate/backup-kubernetes.md#without-a-schedule)"
 	}
 	return fmt.Errorf("%w: the cluster has no backup key, and a backup that only the seal key of member %s decrypts "+
-		"would be useless after the loss of that member. %s. If the cluster has a quorum and feature level %d, give "+
-		"it a backup key instead (%s): `countersign backup key set FILE`",
-		identity.ErrPrecondition, m.c.Name, cure, featurelevel.BackupKey, page)
+		"would be useless after the loss of that member. To save a backup now, %s. If the cluster has a quorum and "+
+		"feature level %d, give it a backup key instead: `countersign backup key set FILE`",
+		identity.ErrPrecondition, m.c.Name, cure, featurelevel.BackupKey)
+}
+
+// checkLacksBackupKey refuses an admin's own key wherever a backup can be saved without it. A backup holds the data
+// keys, so such a key would get around a backup key or a seal key that is in an HSM or a KMS.
+func (m *member) checkLacksBackupKey() error {
+	if m.backsUpWithSealFile() {
+		return nil
+	}
+	return fmt.Errorf("%w: member %s already has a key for its backups, so it accepts no other. Repeat the command "+
+		"without --key-file", identity.ErrPrecondition, m.c.Name)
 }
 
 // isSealKey reports whether key is in the file that seal.key names.
 func (m *member) isSealKey(ctx context.Context, key []byte) bool {
-	return isKeyFile(m.c.Seal.Key) && m.data.SealKeyOpens(ctx, key)
+	return sealkey.IsFile(m.c.Seal.Key) && m.data.SealKeyOpens(ctx, key)
 }
 
 // openBackupKey opens the key that encrypts a backup now. It does not repeat a PIN that was refused.
@@ -243,5 +252,5 @@ func (m *member) reportBackupKey(i *peers.MemberInfo) {
 	i.BackupKeyInData = new(sealkey.InFolder(m.backupKeyURI(), m.c.DataDir))
 	i.BackupsUseSealFile = m.backsUpWithSealFile()
 	// A pod keeps its file, because it restores with that key after its volume is gone.
-	i.BackupKeyFile = isKeyFile(m.c.Backup.Key) && !m.c.Kubernetes.Forms()
+	i.BackupKeyFile = sealkey.IsFile(m.c.Backup.Key) && !m.c.Kubernetes.Forms()
 }

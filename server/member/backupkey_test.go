@@ -111,7 +111,7 @@ func TestBackupKeyOfACluster(t *testing.T) {
 	t.Parallel()
 	dir, unchanged := shortDir(t), func(*member) {}
 	settings := storeAsInitDoes(t, filepath.Join(dir, "a"), firstBackupKey)
-	a := startHere(t, dir, "a", settings, unchanged)
+	a := startHere(t, dir, "a", settings+"backup: {dir: "+shortDir(t)+"}\n", unchanged)
 
 	token := a.memberToken(t)
 	if content, err := node.ParseToken(token); err != nil || content.BackupKey != fingerprintOf(firstBackupKey) {
@@ -227,14 +227,14 @@ func fileWith(t *testing.T, dir, text string) (found string) {
 func TestBackupNeedsAKeyThatOutlivesTheMember(t *testing.T) {
 	t.Parallel()
 	c := testConfig(t)
-	c.Backup.Key, c.Backup.Dir = "", shortDir(t)
+	c.Backup.Key = ""
 	m, _, stop := startMember(t, c)
 	err := m.saveRequested(t.Context(), io.Discard)
-	if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), `backup.key to "`+c.Seal.Key) {
-		t.Errorf("got the error %v, want one that names the setting", err)
+	if !errors.Is(err, identity.ErrPrecondition) || !strings.Contains(err.Error(), "--key-file") {
+		t.Errorf("got the error %v, want one that names the flag", err)
 	}
-	if err := m.saveBackup(t.Context(), io.Discard); err != nil {
-		t.Errorf("a scheduled backup: %v", err)
+	if err := m.saveWithKey(t.Context(), io.Discard, []byte(firstBackupKey)); err != nil {
+		t.Errorf("with the admin's key: %v", err)
 	}
 	stop()
 
@@ -243,6 +243,76 @@ func TestBackupNeedsAKeyThatOutlivesTheMember(t *testing.T) {
 	if err := m.saveRequested(t.Context(), io.Discard); err != nil {
 		t.Errorf("with backup.key: %v", err)
 	}
+	var saved bytes.Buffer
+	err = m.saveWithKey(t.Context(), &saved, []byte(firstBackupKey))
+	if !errors.Is(err, identity.ErrPrecondition) || saved.Len() > 0 {
+		t.Errorf("the admin's key beside backup.key gave %d bytes and the error %v, want a refusal", saved.Len(), err)
+	}
+}
+
+func TestAdminsKeyDoesNotGetAroundASealKeyInVault(t *testing.T) {
+	t.Parallel()
+	v, dir := newStandIn(t), shortDir(t)
+	m := startHere(t, dir, "a", "backup: {dir: "+shortDir(t)+"}\n"+v.settings(t, dir), func(*member) {})
+	if err := m.saveWithKey(t.Context(), io.Discard, []byte(firstBackupKey)); !errors.Is(err, identity.ErrPrecondition) {
+		t.Errorf("saving with the admin's key: %v, want a refusal", err)
+	}
+	m.end(t)
+}
+
+func TestScheduleWithoutABackupKey(t *testing.T) {
+	t.Parallel()
+	dir, unchanged := shortDir(t), func(*member) {}
+	schedule := "backup: {dir: " + shortDir(t) + "}\n"
+
+	m := launchHere(t, dir, "a", schedule, unchanged)
+	select {
+	case <-m.ready:
+		t.Fatal("the member has created a CA whose backups only its seal key opens")
+	case err := <-m.done:
+		if !errors.Is(err, errCannotBootstrap) || !strings.Contains(err.Error(), "backup.key") {
+			t.Fatalf("the first start ended with %v, want a refusal that names backup.key", err)
+		}
+	}
+
+	// A member that has a CA starts with that schedule and follows it, but nothing calls that a success.
+	startHere(t, dir, "a", "", unchanged).end(t)
+	m = startHere(t, dir, "a", schedule, unchanged)
+	rehearse := func(c config.Server, revision uint64) error {
+		t.Helper()
+		until(t, "a backup is made", func() bool { return m.backups.Covered() >= revision })
+		newest, err := backups.Choose(t.Context(), &c, "")
+		if err == nil {
+			_, err = Rehearse(t.Context(), &c, newest.Path, nil)
+		}
+		return err
+	}
+	if err := rehearse(*m.c, 1); err == nil || !strings.Contains(err.Error(), "only this member's seal key") {
+		t.Errorf("the rehearsal returned %v, want a failure that names the seal key", err)
+	}
+	until(t, "check warns", func() bool { return strings.Contains(m.findings(t, "backups"), "warning member a") })
+
+	sealKey, err := os.ReadFile(m.data.File("kek"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	withCopy := *m.c
+	withCopy.Backup.Key = "file:" + writePrivate(t, filepath.Join(dir, "copy"), string(sealKey))
+	if err := rehearse(withCopy, 1); err != nil {
+		t.Errorf("the rehearsal with a copy of the seal key: %v", err)
+	}
+
+	// The advice of both cures it without a restart.
+	if err := m.setBackupKey(t, firstBackupKey, false); err != nil {
+		t.Fatal(err)
+	}
+	m.awaitCopyOf(t, firstBackupKey)
+	stored, _ := m.store.BackupKey()
+	if err := rehearse(*m.c, stored.Revision); err != nil {
+		t.Errorf("the rehearsal with a backup key: %v", err)
+	}
+	until(t, "check is content", func() bool { return !strings.Contains(m.findings(t, "backups"), "warning") })
+	m.end(t)
 }
 
 func TestSealKeyIsNoBackupKey(t *testing.T) {
@@ -265,7 +335,7 @@ func TestSettingWinsOverTheClustersKey(t *testing.T) {
 	t.Parallel()
 	dir := shortDir(t)
 	own := writePrivate(t, filepath.Join(dir, "own.key"), secondBackupKey)
-	m := startHere(t, dir, "a", "  key: file:"+own+"\n", func(*member) {}) // it continues the section backup
+	m := startHere(t, dir, "a", "backup: {key: 'file:"+own+"'}\n", func(*member) {})
 	if err := m.setBackupKey(t, firstBackupKey, false); err != nil {
 		t.Fatal(err)
 	}

@@ -88,7 +88,7 @@ func (m *member) completeCopy(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	_, err = m.encodeBackup(ctx, idle.Writer(ctx, f), false)
+	_, err = m.encodeBackup(ctx, idle.Writer(ctx, f), false, m.openBackupKey)
 	return errors.Join(err, f.Sync(), f.Close())
 }
 

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/internal/parse/textfile"
 	"countersign.io/countersign/server/checks/kubesettings"
 	"countersign.io/countersign/server/member/datadir"
+	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/store/seal"
 )
@@ -59,7 +60,7 @@ var errCannotBootstrap = errors.New("cannot create a new cluster")
 // newCluster makes the keyring of a new cluster, unless the configuration is invalid. An existing cluster runs with
 // such a configuration and reports itself as degraded.
 func newCluster(c *config.Server) (datadir.Origin, error) {
-	if err := kubesettings.Check(c); err != nil {
+	if err := errors.Join(kubesettings.Check(c), sealkey.CheckNewSchedule(c)); err != nil {
 		return datadir.Origin{}, fmt.Errorf("%w: %w", errCannotBootstrap, err)
 	}
 	keyring, err := seal.NewKeyring()

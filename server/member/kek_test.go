@@ -248,7 +248,6 @@ func TestKeyInVault(t *testing.T) {
 func TestKeyFileThatIsGone(t *testing.T) {
 	m := startHere(t, shortDir(t), "m1", "", func(m *member) {
 		m.probes.Speedup = 10_000
-		m.c.Backup.Dir = "" // a scheduled backup needs the key too, and its failure would be a second warning
 	})
 	if d := m.member.healthWarnings(); len(d) != 0 {
 		t.Fatalf("degraded: %q", d)

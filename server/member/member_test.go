@@ -163,7 +163,7 @@ func launchHere(t *testing.T, dir, name, more string, prepare func(*member)) *te
 	if errors.Is(err, fs.ErrNotExist) { // the first start: it keeps its addresses
 		own = fmt.Appendf(nil,
 			"version: 1\ntrust_domain: leak.test\nname: %s\ndata_dir: %s/data\nlisten: %s\nadmin_socket: %s/s\n"+
-				"health: %s\nbackup:\n  dir: %s/data/backups\n", name, d, freeAddress(t), d, freeAddress(t), d)
+				"health: %s\n", name, d, freeAddress(t), d, freeAddress(t))
 		err = os.WriteFile(filepath.Join(d, "own.yaml"), own, 0o600)
 	}
 	if err != nil {

@@ -219,7 +219,7 @@ func (m *member) replicate(ctx context.Context) error {
 				Trusted: m.development,
 			},
 			Backup: m.saveRequested, BackupStored: m.backupStored, Degraded: m.degraded,
-			BackupKey: m.backupKeyFingerprint, IsSealKey: m.isSealKey,
+			BackupWithKey: m.saveWithKey, BackupKey: m.backupKeyFingerprint, IsSealKey: m.isSealKey,
 		},
 		Authority: server.Authorities{
 			KeySettings: authority.KeySettings{

@@ -37,7 +37,7 @@ func (m *member) probeSettings() server.Probes {
 func (m *member) dependencies() []probe.Dependency {
 	c := m.c
 	all := []probe.Dependency{{
-		ID: sealKeyID(), Local: isKeyFile(c.Seal.Key), Try: m.trySealKey,
+		ID: sealKeyID(), Local: sealkey.IsFile(c.Seal.Key), Try: m.trySealKey,
 		Version: probe.FileVersions(pinFile(c.Seal.Key), m.data.File("keyring")) + vaultVersion(c.Seal.Vault),
 	}}
 	if c.CA.Key != "" {
@@ -56,7 +56,7 @@ func (m *member) dependencies() []probe.Dependency {
 	}
 	if m.backups != nil && c.Backup.Key != "" && c.Backup.Key != c.Seal.Key {
 		all = append(all, probe.Dependency{
-			ID: backupKeyID(), Local: isKeyFile(c.Backup.Key),
+			ID: backupKeyID(), Local: sealkey.IsFile(c.Backup.Key),
 			Version: probe.FileVersions(pinFile(c.Backup.Key)) + vaultVersion(c.Seal.Vault),
 			Try:     m.beforeBackup(m.tryBackupKey),
 		})
@@ -156,8 +156,6 @@ func (m *member) countFailingDependencies() (n int) {
 	}
 	return n
 }
-
-func isKeyFile(uri string) bool { return strings.HasPrefix(uri, "file:") }
 
 func isCloudSigner(uri string) bool {
 	scheme, _, _ := strings.Cut(uri, ":")

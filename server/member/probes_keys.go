@@ -19,6 +19,7 @@ import (
 	"countersign.io/countersign/internal/keys/vault"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store/seal"
 )
 
@@ -62,7 +63,7 @@ func (m *member) trySealKey(ctx context.Context) error {
 	switch {
 	case errors.Is(err, vault.ErrLimited):
 		return probe.NotVerified.On(vault.ErrLimited)
-	case errors.Is(err, seal.ErrOpen) && !isKeyFile(m.c.Seal.Key):
+	case errors.Is(err, seal.ErrOpen) && !sealkey.IsFile(m.c.Seal.Key):
 		// The outer error has the advice for a member that cannot start. This one still has its data keys in memory.
 		return fmt.Errorf("%w. If an old version of the key was retired, run \"countersign seal rewrap\" on each "+
 			"affected member, and then save a new backup", cmp.Or(errors.Unwrap(err), err))
@@ -74,7 +75,7 @@ func (m *member) trySealKey(ctx context.Context) error {
 func (m *member) tryBackupKey(ctx context.Context) error {
 	uri := m.c.Backup.Key
 	err := m.withPIN(uri, func() error {
-		if m.probed.backup == nil || isKeyFile(uri) {
+		if m.probed.backup == nil || sealkey.IsFile(uri) {
 			options := seal.Options{MustExist: true}
 			if m.data.Vault != nil {
 				options.Vault = m.data.Vault

@@ -22,7 +22,7 @@ func TestProbesOfKeysInVault(t *testing.T) {
 	t.Parallel()
 	v, dir := newStandIn(t), shortDir(t)
 	m := startHere(t, dir, "m1", v.settings(t, dir), func(m *member) {
-		m.c.Backup.Dir, m.c.Backup.Key = "", "transit:transit/backup"
+		m.c.Backup.Key = "transit:transit/backup"
 	})
 	watched := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{GetConn: func(string) {
 		if err := m.keyCalls.Check(0); err != nil {

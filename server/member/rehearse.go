@@ -98,6 +98,9 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 		return nil, fmt.Errorf("the backup %s is intact, but a test member restored from it cannot issue "+
 			"certificates: %w", path, err)
 	}
+	if err := backups.CheckOutlivesMember(ctx, c, path); err != nil {
+		return nil, err
+	}
 	return &Rehearsal{
 		Backup: res.Backup, Age: began.Sub(res.Backup.Header.CreatedAt).Seconds(), Seconds: time.Since(began).Seconds(),
 	}, nil

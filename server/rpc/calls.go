@@ -228,6 +228,10 @@ var calls = map[string]Row{
 		By: Local | Remote, Role: identity.AdminSecurity, Leader: confirmAlways,
 		Action: "admin.set_backup_key", Mode: AuditChange, Of: "backup",
 	},
+	adminv1.BackupKeys_SaveBackupWithKey_FullMethodName: { // the handler refuses a remote admin
+		By: Local | Remote, Role: identity.AdminSecurity,
+		Action: "admin.save_backup_with_key", Mode: AuditChange, Of: "backup", AnyLevel: true,
+	},
 	// An auditor needs no right to change anything.
 	adminv1.Admin_QueryAudit_FullMethodName: {
 		By: Local | Remote, Role: identity.AdminReader,

@@ -205,11 +205,55 @@ func (x *SetBackupKeyResponse) GetPreviousFingerprint() string {
 	return ""
 }
 
+type SaveBackupWithKeyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // 32 random bytes
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SaveBackupWithKeyRequest) Reset() {
+	*x = SaveBackupWithKeyRequest{}
+	mi := &file_api_admin_v1_backupkey_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SaveBackupWithKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SaveBackupWithKeyRequest) ProtoMessage() {}
+
+func (x *SaveBackupWithKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_admin_v1_backupkey_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SaveBackupWithKeyRequest.ProtoReflect.Descriptor instead.
+func (*SaveBackupWithKeyRequest) Descriptor() ([]byte, []int) {
+	return file_api_admin_v1_backupkey_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *SaveBackupWithKeyRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
 var File_api_admin_v1_backupkey_proto protoreflect.FileDescriptor
 
 const file_api_admin_v1_backupkey_proto_rawDesc = "" +
 	"\n" +
-	"\x1capi/admin/v1/backupkey.proto\x12\x14countersign.admin.v1\"-\n" +
+	"\x1capi/admin/v1/backupkey.proto\x12\x14countersign.admin.v1\x1a\x18api/admin/v1/admin.proto\"-\n" +
 	"\tBackupKey\x12 \n" +
 	"\vfingerprint\x18\x01 \x01(\tR\vfingerprint\"\x15\n" +
 	"\x13GetBackupKeyRequest\"A\n" +
@@ -218,11 +262,14 @@ const file_api_admin_v1_backupkey_proto_rawDesc = "" +
 	"\areplace\x18\x02 \x01(\bR\areplace\"k\n" +
 	"\x14SetBackupKeyResponse\x12 \n" +
 	"\vfingerprint\x18\x01 \x01(\tR\vfingerprint\x121\n" +
-	"\x14previous_fingerprint\x18\x02 \x01(\tR\x13previousFingerprint2\xcf\x01\n" +
+	"\x14previous_fingerprint\x18\x02 \x01(\tR\x13previousFingerprint\",\n" +
+	"\x18SaveBackupWithKeyRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key2\xb9\x02\n" +
 	"\n" +
 	"BackupKeys\x12Z\n" +
 	"\fGetBackupKey\x12).countersign.admin.v1.GetBackupKeyRequest\x1a\x1f.countersign.admin.v1.BackupKey\x12e\n" +
-	"\fSetBackupKey\x12).countersign.admin.v1.SetBackupKeyRequest\x1a*.countersign.admin.v1.SetBackupKeyResponseB1Z/countersign.io/countersign/api/admin/v1;adminv1b\x06proto3"
+	"\fSetBackupKey\x12).countersign.admin.v1.SetBackupKeyRequest\x1a*.countersign.admin.v1.SetBackupKeyResponse\x12h\n" +
+	"\x11SaveBackupWithKey\x12..countersign.admin.v1.SaveBackupWithKeyRequest\x1a!.countersign.admin.v1.BackupChunk0\x01B1Z/countersign.io/countersign/api/admin/v1;adminv1b\x06proto3"
 
 var (
 	file_api_admin_v1_backupkey_proto_rawDescOnce sync.Once
@@ -236,20 +283,24 @@ func file_api_admin_v1_backupkey_proto_rawDescGZIP() []byte {
 	return file_api_admin_v1_backupkey_proto_rawDescData
 }
 
-var file_api_admin_v1_backupkey_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_api_admin_v1_backupkey_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_api_admin_v1_backupkey_proto_goTypes = []any{
-	(*BackupKey)(nil),            // 0: countersign.admin.v1.BackupKey
-	(*GetBackupKeyRequest)(nil),  // 1: countersign.admin.v1.GetBackupKeyRequest
-	(*SetBackupKeyRequest)(nil),  // 2: countersign.admin.v1.SetBackupKeyRequest
-	(*SetBackupKeyResponse)(nil), // 3: countersign.admin.v1.SetBackupKeyResponse
+	(*BackupKey)(nil),                // 0: countersign.admin.v1.BackupKey
+	(*GetBackupKeyRequest)(nil),      // 1: countersign.admin.v1.GetBackupKeyRequest
+	(*SetBackupKeyRequest)(nil),      // 2: countersign.admin.v1.SetBackupKeyRequest
+	(*SetBackupKeyResponse)(nil),     // 3: countersign.admin.v1.SetBackupKeyResponse
+	(*SaveBackupWithKeyRequest)(nil), // 4: countersign.admin.v1.SaveBackupWithKeyRequest
+	(*BackupChunk)(nil),              // 5: countersign.admin.v1.BackupChunk
 }
 var file_api_admin_v1_backupkey_proto_depIdxs = []int32{
 	1, // 0: countersign.admin.v1.BackupKeys.GetBackupKey:input_type -> countersign.admin.v1.GetBackupKeyRequest
 	2, // 1: countersign.admin.v1.BackupKeys.SetBackupKey:input_type -> countersign.admin.v1.SetBackupKeyRequest
-	0, // 2: countersign.admin.v1.BackupKeys.GetBackupKey:output_type -> countersign.admin.v1.BackupKey
-	3, // 3: countersign.admin.v1.BackupKeys.SetBackupKey:output_type -> countersign.admin.v1.SetBackupKeyResponse
-	2, // [2:4] is the sub-list for method output_type
-	0, // [0:2] is the sub-list for method input_type
+	4, // 2: countersign.admin.v1.BackupKeys.SaveBackupWithKey:input_type -> countersign.admin.v1.SaveBackupWithKeyRequest
+	0, // 3: countersign.admin.v1.BackupKeys.GetBackupKey:output_type -> countersign.admin.v1.BackupKey
+	3, // 4: countersign.admin.v1.BackupKeys.SetBackupKey:output_type -> countersign.admin.v1.SetBackupKeyResponse
+	5, // 5: countersign.admin.v1.BackupKeys.SaveBackupWithKey:output_type -> countersign.admin.v1.BackupChunk
+	3, // [3:6] is the sub-list for method output_type
+	0, // [0:3] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
@@ -260,13 +311,14 @@ func file_api_admin_v1_backupkey_proto_init() {
 	if File_api_admin_v1_backupkey_proto != nil {
 		return
 	}
+	file_api_admin_v1_admin_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_admin_v1_backupkey_proto_rawDesc), len(file_api_admin_v1_backupkey_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,8 +19,9 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	BackupKeys_GetBackupKey_FullMethodName = "/countersign.admin.v1.BackupKeys/GetBackupKey"
-	BackupKeys_SetBackupKey_FullMethodName = "/countersign.admin.v1.BackupKeys/SetBackupKey"
+	BackupKeys_GetBackupKey_FullMethodName      = "/countersign.admin.v1.BackupKeys/GetBackupKey"
+	BackupKeys_SetBackupKey_FullMethodName      = "/countersign.admin.v1.BackupKeys/SetBackupKey"
+	BackupKeys_SaveBackupWithKey_FullMethodName = "/countersign.admin.v1.BackupKeys/SaveBackupWithKey"
 )
 
 // BackupKeysClient is the client API for BackupKeys service.
@@ -33,6 +34,9 @@ type BackupKeysClient interface {
 	GetBackupKey(ctx context.Context, in *GetBackupKeyRequest, opts ...grpc.CallOption) (*BackupKey, error)
 	// SetBackupKey gives the cluster its backup key, and needs feature level 10. Repeating the call changes nothing.
 	SetBackupKey(ctx context.Context, in *SetBackupKeyRequest, opts ...grpc.CallOption) (*SetBackupKeyResponse, error)
+	// SaveBackupWithKey is Admin.SaveBackup with the caller's key, which the member does not keep. It needs no quorum.
+	// It is served only on the admin socket, and only by a member that has nothing but its seal key's file for backups.
+	SaveBackupWithKey(ctx context.Context, in *SaveBackupWithKeyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupChunk], error)
 }
 
 type backupKeysClient struct {
@@ -63,6 +67,25 @@ func (c *backupKeysClient) SetBackupKey(ctx context.Context, in *SetBackupKeyReq
 	return out, nil
 }
 
+func (c *backupKeysClient) SaveBackupWithKey(ctx context.Context, in *SaveBackupWithKeyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupChunk], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &BackupKeys_ServiceDesc.Streams[0], BackupKeys_SaveBackupWithKey_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[SaveBackupWithKeyRequest, BackupChunk]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type BackupKeys_SaveBackupWithKeyClient = grpc.ServerStreamingClient[BackupChunk]
+
 // BackupKeysServer is the server API for BackupKeys service.
 // All implementations must embed UnimplementedBackupKeysServer
 // for forward compatibility.
@@ -73,6 +96,9 @@ type BackupKeysServer interface {
 	GetBackupKey(context.Context, *GetBackupKeyRequest) (*BackupKey, error)
 	// SetBackupKey gives the cluster its backup key, and needs feature level 10. Repeating the call changes nothing.
 	SetBackupKey(context.Context, *SetBackupKeyRequest) (*SetBackupKeyResponse, error)
+	// SaveBackupWithKey is Admin.SaveBackup with the caller's key, which the member does not keep. It needs no quorum.
+	// It is served only on the admin socket, and only by a member that has nothing but its seal key's file for backups.
+	SaveBackupWithKey(*SaveBackupWithKeyRequest, grpc.ServerStreamingServer[BackupChunk]) error
 	mustEmbedUnimplementedBackupKeysServer()
 }
 
@@ -88,6 +114,9 @@ func (UnimplementedBackupKeysServer) GetBackupKey(context.Context, *GetBackupKey
 }
 func (UnimplementedBackupKeysServer) SetBackupKey(context.Context, *SetBackupKeyRequest) (*SetBackupKeyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetBackupKey not implemented")
+}
+func (UnimplementedBackupKeysServer) SaveBackupWithKey(*SaveBackupWithKeyRequest, grpc.ServerStreamingServer[BackupChunk]) error {
+	return status.Error(codes.Unimplemented, "method SaveBackupWithKey not implemented")
 }
 func (UnimplementedBackupKeysServer) mustEmbedUnimplementedBackupKeysServer() {}
 func (UnimplementedBackupKeysServer) testEmbeddedByValue()                    {}
@@ -146,6 +175,17 @@ func _BackupKeys_SetBackupKey_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _BackupKeys_SaveBackupWithKey_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(SaveBackupWithKeyRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(BackupKeysServer).SaveBackupWithKey(m, &grpc.GenericServerStream[SaveBackupWithKeyRequest, BackupChunk]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type BackupKeys_SaveBackupWithKeyServer = grpc.ServerStreamingServer[BackupChunk]
+
 // BackupKeys_ServiceDesc is the grpc.ServiceDesc for BackupKeys service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -162,6 +202,12 @@ var BackupKeys_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _BackupKeys_SetBackupKey_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "SaveBackupWithKey",
+			Handler:       _BackupKeys_SaveBackupWithKey_Handler,
+			ServerStreams: true,
+		},
+	},
 	Metadata: "api/admin/v1/backupkey.proto",
 }

@@ -43,7 +43,7 @@ const backupTime = 24 * time.Hour
 
 func backupSave(a *admin) *cobra.Command {
 	var force bool
-	var file string
+	var file, keyFile string
 	save := &cobra.Command{
 		Use: "save FILE", Short: "Save a backup of the running cluster", Args: cobra.ExactArgs(1),
 		Long: `Save a backup of the running cluster. FILE is written atomically, and only its owner can read it. It may be an object in
@@ -54,17 +54,25 @@ If the cluster has no leader, the backup holds this member's own state and is ma
 have lost data in a restart refuses to save a backup.
 
 The command fails if only the member's seal key file could decrypt the backup, because that file is lost with the member.
-Give the cluster a backup key ("backup key set"), or copy that file elsewhere and name it in backup.key.`,
+Give the cluster a backup key ("backup key set"). If you cannot, as without a quorum, run the command on the member and
+add --key-file. A member that has a backup key rejects that flag.`,
 		Example: `  countersign backup save /srv/backup/countersign-$(date +%F)
-  countersign backup save - | ssh vault 'cat > countersign.backup'`,
+  countersign backup save - | ssh vault 'cat > countersign.backup'
+  countersign backup save last.backup --key-file backup.key`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			key, err := a.readOwnKey(cmd, keyFile)
+			if err != nil {
+				return err
+			}
+			defer clear(key)
+
 			if args[0] == "-" {
 				if f, ok := cmd.OutOrStdout().(*os.File); ok && isTerminal(f) {
 					return fmt.Errorf("%w: cannot write a backup to a terminal. Give a file name, or redirect the "+
 						"output",
 						identity.ErrInvalid)
 				}
-				h, err := a.receiveBackup(cmd, cmd.OutOrStdout())
+				h, err := a.receiveBackup(cmd, cmd.OutOrStdout(), key)
 				if err == nil {
 					a.confirmBackup(cmd, h)
 				}
@@ -83,7 +91,7 @@ Give the cluster a backup key ("backup key set"), or copy that file elsewhere an
 				return err
 			}
 			defer f.Abort()
-			h, err := a.receiveBackup(cmd, f)
+			h, err := a.receiveBackup(cmd, f, key)
 			if err != nil {
 				return err
 			}
@@ -103,7 +111,31 @@ Give the cluster a backup key ("backup key set"), or copy that file elsewhere an
 		"overwrite FILE if it exists; an unconfirmed backup never overwrites a confirmed one")
 	save.Flags().StringVarP(&file, "config", "c", "",
 		"configuration file with backup.credentials_file, if FILE is in a bucket")
+	save.Flags().StringVar(&keyFile, "key-file", "",
+		"file with the key that encrypts this backup, or - for standard input; for a member without a backup key")
 	return save
+}
+
+// readOwnKey returns the key in --key-file, or nil without that flag.
+func (a *admin) readOwnKey(cmd *cobra.Command, file string) ([]byte, error) {
+	if !cmd.Flags().Changed("key-file") {
+		return nil, nil
+	}
+	if len(a.target.Remote()) > 0 { // the member would refuse too, but only after it has received the key
+		return nil, fmt.Errorf("%w: only the local admin can use --key-file. Run the command on the member",
+			identity.ErrInvalid)
+	}
+	return readBackupKey(file, cmd.InOrStdin())
+}
+
+// requestBackup asks for a backup that key encrypts, or the member's own backup key if key is nil.
+func requestBackup(ctx context.Context, conn *grpc.ClientConn,
+	key []byte) (grpc.ServerStreamingClient[adminv1.BackupChunk], error) {
+	ctx = callmeta.PromiseReceipt(ctx)
+	if key == nil {
+		return adminv1.NewAdminClient(conn).SaveBackup(ctx, &adminv1.Empty{})
+	}
+	return adminv1.NewBackupKeysClient(conn).SaveBackupWithKey(ctx, &adminv1.SaveBackupWithKeyRequest{Key: key})
 }
 
 // confirmBackup tells the member that a backup is stored.
@@ -119,15 +151,15 @@ func (a *admin) confirmBackup(cmd *cobra.Command, h backup.Header) {
 	}
 }
 
-// receiveBackup streams a backup from the member into w.
-func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer) (backup.Header, error) {
+// receiveBackup streams a backup from the member into w. key is that of requestBackup.
+func (a *admin) receiveBackup(cmd *cobra.Command, w io.Writer, key []byte) (backup.Header, error) {
 	patient := *a
 	patient.timeout = max(a.timeout, backupTime)
 	var head bytes.Buffer // the first bytes, from which the header is parsed
 	var h backup.Header
 	var keyInData bool
-	err := patient.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
-		stream, err := c.SaveBackup(callmeta.PromiseReceipt(ctx), &adminv1.Empty{})
+	err := patient.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
+		stream, err := requestBackup(ctx, conn, key)
 		if err != nil {
 			return err
 		}

@@ -124,7 +124,9 @@ isolated member there, has that member sign under the cluster's authority, and r
 contact the running cluster.
 
 In DIR, or in backup.dir without an argument, it tests the backup that "backup restore" would choose. That is the one
-with the newest data, whichever member made it.`,
+with the newest data, whichever member made it.
+
+The test fails if only the member's seal key file decrypts the backup, because that file is lost with the member.`,
 		Example: `  countersign backup rehearse -c /etc/countersign/server.yaml
   kubectl exec -n countersign countersign-0 -- /countersign backup rehearse -c /etc/countersign/server.yaml`,
 		RunE: func(cmd *cobra.Command, args []string) error {

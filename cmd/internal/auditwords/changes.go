@@ -17,7 +17,9 @@ import (
 var actionsThatChange string
 
 // notChanges are recorded with an attempt too. An apply only sums up changes that have their own records.
-var notChanges = []audit.Action{"admin.apply", "admin.save_backup", "admin.confirm_backup"}
+var notChanges = []audit.Action{
+	"admin.apply", "admin.save_backup", "admin.save_backup_with_key", "admin.confirm_backup",
+}
 
 // ChangeActions returns a filter's actions that select at least all changes.
 func ChangeActions() []string { return []string{"admin.", string(audit.WriteSecret)} }

@@ -58,7 +58,10 @@ func dashboardQueries(t *testing.T) (all []panelQuery) {
 // TestDashboardsAreFilled runs every query against a Prometheus that scrapes three members below an upstream, an agent
 // and proxies, while they issue, serve secrets and logins, pass calls and rotate an authority.
 func TestDashboardsAreFilled(t *testing.T) {
-	w := newWatchedWorld(t, 3, harness.NewCompanyPKI(t).YAML()+"backup: {dir: "+filepath.Join(t.TempDir(), "b")+"}\n")
+	dir := t.TempDir()
+	harness.WriteFile(t, filepath.Join(dir, "key"), []byte(harness.Random(16)))
+	schedule := fmt.Sprintf("backup: {dir: %[1]s/b, key: 'file:%[1]s/key'}\n", dir)
+	w := newWatchedWorld(t, 3, harness.NewCompanyPKI(t).YAML()+schedule)
 	w.addProxies()
 	w.addIssuance()
 	useSecrets := w.addSecrets()

@@ -255,7 +255,9 @@ func checkRestored(t *testing.T, w *harness.World, first *cluster.Member, before
 func TestBackupsThatFail(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "absent", "backups")
-	w := harness.WorldOf(t, 1, fmt.Sprintf("backup: {dir: %s, every: 1m}\n", dir))
+	key := filepath.Join(t.TempDir(), "backup.key")
+	harness.WriteFile(t, key, []byte(harness.Random(16)))
+	w := harness.WorldOf(t, 1, fmt.Sprintf("backup: {dir: %s, every: 1m, key: 'file:%s'}\n", dir, key))
 	w.Eventually("the status says it", func() error {
 		var st struct {
 			Issuing  bool
@@ -273,7 +275,6 @@ func TestBackupsThatFail(t *testing.T) {
 	})
 	// A manual backup does not depend on that folder. It is neither overwritten nor left incomplete.
 	file := filepath.Join(t.TempDir(), "backup")
-	w.SetBackupKey()
 	w.MustAdmin("backup", "save", file)
 	if out, err := w.Admin(w.Ctx, "backup", "save", file); err == nil || !strings.Contains(err.Error(), "--force") {
 		t.Errorf("over another: %s, %v", out, err)

@@ -70,8 +70,9 @@ func (w *divergedWorld) isRepaired() {
 		t.Errorf("the report lacks the ban or the entry: %s", report)
 	}
 	w.says(first, "audit query --action state.rebuild -o json", 0, "lost bans: 1")
+	sealKey := "file:" + filepath.Join(first.Dir, "data", "kek") // this cluster has no backup key
 	if r := w.Countersign(nil, "backup", "rehearse", filepath.Join(copies[0], "backup"),
-		"-c", filepath.Join(first.Dir, "server.yaml")); r.Code != 0 {
+		"-c", filepath.Join(first.Dir, "server.yaml"), "--key", sealKey); r.Code != 0 {
 		t.Errorf("the copy cannot be restored: %+v", r)
 	}
 

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"strings"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -56,11 +55,41 @@ func Read(
 func explainMissingKey(err error, c *config.Server) error {
 	uri := cmp.Or(c.Backup.Key, c.Seal.Key)
 	missing, ok := errors.AsType[*fs.PathError](err)
-	if !ok || !errors.Is(missing, fs.ErrNotExist) || !errors.Is(err, seal.ErrKEK) || !strings.HasPrefix(uri, "file:") {
+	if !ok || !errors.Is(missing, fs.ErrNotExist) || !errors.Is(err, seal.ErrKEK) || !sealkey.IsFile(uri) {
 		return err
 	}
 	return fmt.Errorf("%w: the key that decrypts the backup was not found (%w). Pass your saved copy of the key with "+
 		"--key file:/PATH/TO/COPY", identity.ErrPrecondition, missing)
+}
+
+// CheckOutlivesMember fails if c names no backup key, and the backup at path opens with the seal key's file. It tries
+// that key instead of asking the header, because the file may have moved since the backup was made.
+func CheckOutlivesMember(ctx context.Context, c *config.Server, path string) error {
+	if c.Backup.Key != "" || !sealkey.IsFile(c.Seal.Key) {
+		return nil
+	}
+	kek, closeKEK, err := sealkey.OpenForBackups(ctx, c, c.Seal.Key)
+	if err != nil {
+		return err
+	}
+	defer closeKEK()
+	f, err := Open(ctx, c.Backup, path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	_, err = backup.Open(ctx, f, kek, spiffeid.TrustDomain{})
+	if errors.Is(err, seal.ErrOpen) {
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	return fmt.Errorf("%w: the backup %s is intact, but only this member's seal key (%s) decrypts it, so it would be "+
+		"useless after the loss of this member. If you have a copy of that file, test the copy with --key. For later "+
+		"backups, give the cluster a backup key (docs/operate/backup.md#the-backup-key): "+
+		"`countersign backup key set FILE`", identity.ErrPrecondition, path, c.Seal.Key)
 }
 
 // ExpectEOF checks that r is at its end. Only the end proves that a backup is complete.

@@ -13,6 +13,7 @@ import (
 	"slices"
 
 	"countersign.io/countersign/config"
+	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/keys/keyfile"
 	"countersign.io/countersign/internal/parse/input"
@@ -61,6 +62,23 @@ func FirstBackupKey(c *config.Server) string {
 		return ""
 	}
 	return InitCopy(c)
+}
+
+// CheckNewSchedule rejects the settings of a new CA if only its seal key's file would decrypt its scheduled backups.
+// An admin who has a copy of that file says so by naming it in backup.key.
+func CheckNewSchedule(c *config.Server) error {
+	if c.Backup.Dir == "" || c.Backup.Key != "" || !IsFile(c.Seal.Key) || FirstBackupKey(c) != "" {
+		return nil
+	}
+
+	cure := "Create a backup key (docs/operate/backup.md#create-the-key), and name it in backup.key, or give it " +
+		"to \"countersign init first --ensure\" with --backup-key-file"
+	if c.Kubernetes.Forms() {
+		cure = "Put a new key into a Secret, and name that Secret in the chart value backup.keySecret " +
+			"(docs/operate/backup-kubernetes.md)"
+	}
+	return fmt.Errorf("%w: backup.dir is set, but there is no backup key. Only the seal key's file would decrypt the "+
+		"scheduled backups, so they would be useless after the loss of this member. %s", identity.ErrInvalid, cure)
 }
 
 func isAbsent(path string) bool {

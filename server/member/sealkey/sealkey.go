@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/url"
 	"path/filepath"
+	"strings"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
@@ -111,6 +112,9 @@ func VaultConfig(v *config.Vault) vault.Config {
 
 // UsedIn returns the URI of the key that a data directory needs, for messages. It is empty if that is unknown.
 func UsedIn(dataDir string) string { return seal.SavedUnder(filepath.Join(dataDir, "keyring")) }
+
+// IsFile reports whether a key is a file, as opposed to a key in an HSM, a KMS or Vault.
+func IsFile(uri string) bool { return strings.HasPrefix(uri, "file:") }
 
 // InFolder reports whether a key is a file in a folder.
 func InFolder(uri, dir string) bool {
