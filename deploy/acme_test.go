@@ -17,7 +17,7 @@ func TestACME(t *testing.T) {
 		`{enabled: true}`: "https://countersign-acme.countersign.svc",
 		`{enabled: true, url: "https://ca.example.org"}`: "https://ca.example.org",
 	} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nacme: "+text)})
+		got := render(t, deploy.Options{Values: values(t, required+"acme: "+text)})
 		// Other settings are complete only in a pod, and are tested elsewhere.
 		server, _ := config.ParseServer("s",
 			[]byte(into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]))

@@ -40,6 +40,8 @@ type Options struct {
 	Test bool // render only the pod of helm test
 	// Cluster answers the chart's questions, as for helm install. nil: they find nothing, as with helm template.
 	Cluster Cluster
+
+	removing bool // the objects are only listed for deletion
 }
 
 // Cluster is the cluster for which the chart is rendered.
@@ -141,6 +143,7 @@ func Removable(o Options) ([]byte, error) {
 	if d, _ := o.Values["trustDomain"].(string); d == "" { // no name depends on it
 		o.Values = merge(o.Values, map[string]any{"trustDomain": "example.org"})
 	}
+	o.removing = true
 	chart, values, err := prepare(&o)
 	if err != nil {
 		return nil, err
@@ -277,6 +280,10 @@ func execute(o *Options, chart *chartFile, values map[string]any) ([]manifest, e
 	var out []manifest
 	for _, name := range names {
 		if base := path.Base(name); strings.HasPrefix(base, "_") || base == "NOTES.txt" {
+			continue
+		}
+		// Only output that installs members needs the choice of a seal key.
+		if path.Base(name) == "seal.yaml" && (o.Test || o.removing) {
 			continue
 		}
 		var text strings.Builder

@@ -20,6 +20,9 @@ import (
 	"countersign.io/countersign/identity"
 )
 
+// required has the values without which the chart installs no members.
+const required = "trustDomain: example.org\nseal: {keySecret: countersign-seal}\n"
+
 // object is one rendered object.
 type object struct {
 	APIVersion string `json:"apiVersion"`
@@ -84,7 +87,7 @@ func values(t testing.TB, text string) map[string]any {
 
 func TestRenderDefaults(t *testing.T) {
 	got := render(t, deploy.Options{
-		Namespace: "cs", AppVersion: "9.8.7", NewSpace: true, Values: values(t, "trustDomain: example.org"),
+		Namespace: "cs", AppVersion: "9.8.7", NewSpace: true, Values: values(t, required),
 	})
 	want := []string{
 		"CSIDriver/csi.countersign.io", "ClusterRole/countersign-agent", "ClusterRole/countersign-members",
@@ -126,7 +129,7 @@ func TestRenderDefaults(t *testing.T) {
 // TestMembersPodIsRestricted: member pods keep Pod Security's "restricted", and have no more than they need.
 func TestMembersPodIsRestricted(t *testing.T) {
 	pod := into[appsv1.StatefulSet](t, render(t, deploy.Options{
-		Values: values(t, "trustDomain: example.org"),
+		Values: values(t, required),
 	})["StatefulSet/countersign"]).Spec.Template.Spec
 	checkRestricted(t, pod)
 	if pod.HostNetwork || pod.HostPID {
@@ -167,7 +170,7 @@ func checkRestricted(t *testing.T, pod corev1.PodSpec) {
 // TestTestPodIsOrdinary: helm test stands for an application's pod, so its pod must have no extra privileges.
 func TestTestPodIsOrdinary(t *testing.T) {
 	got := render(t, deploy.Options{
-		Test: true, NewSpace: true, CRDs: true, Values: values(t, "trustDomain: example.org"),
+		Test: true, NewSpace: true, CRDs: true, Values: values(t, required),
 	})
 	if len(got) != 1 {
 		t.Fatalf("rendered %v, want the test's pod alone", slices.Sorted(maps.Keys(got)))
@@ -183,7 +186,7 @@ func TestTestPodIsOrdinary(t *testing.T) {
 // in its pod.
 func TestAgentHasNoRights(t *testing.T) {
 	got := render(t, deploy.Options{
-		Values: values(t, "trustDomain: example.org\nresources: true\nbundle: {namespaces: a=b}"),
+		Values: values(t, required+"resources: true\nbundle: {namespaces: a=b}"),
 	})
 	for id, o := range got {
 		if o.Kind == "RoleBinding" || o.Kind == "ClusterRoleBinding" {
@@ -253,7 +256,7 @@ func TestRights(t *testing.T) {
 			"apiextensions.k8s.io customresourcedefinitions secretsyncs.countersign.io get,patch",
 		}}},
 	} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+c.values)})
+		got := render(t, deploy.Options{Values: values(t, required+c.values)})
 		if rules, want := rulesOf(t, got["ClusterRole/countersign-members"]),
 			slices.Concat(c.want...); !slices.Equal(rules, want) {
 			t.Errorf("with %q members may\n%s\nwant\n%s", c.values, strings.Join(rules, "\n"), strings.Join(want, "\n"))
@@ -340,7 +343,7 @@ func rulesOf(t *testing.T, o object) (out []string) {
 
 func TestCSIDriver(t *testing.T) {
 	got := render(t, deploy.Options{
-		Values: values(t, "trustDomain: example.org\naudience: mine\nagent: {csi: {tokenSeconds: 900}}"),
+		Values: values(t, required+"audience: mine\nagent: {csi: {tokenSeconds: 900}}"),
 	})
 	d := into[storagev1.CSIDriver](t, got["CSIDriver/csi.countersign.io"]).Spec
 	switch {
@@ -351,7 +354,7 @@ func TestCSIDriver(t *testing.T) {
 		!slices.Equal(d.VolumeLifecycleModes, []storagev1.VolumeLifecycleMode{"Ephemeral"}):
 		t.Errorf("driver: %+v", d)
 	}
-	off := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nagent: {csi: {enabled: false}}")})
+	off := render(t, deploy.Options{Values: values(t, required+"agent: {csi: {enabled: false}}")})
 	if _, ok := off["CSIDriver/csi.countersign.io"]; ok {
 		t.Error("a driver is registered that no agent serves")
 	}
@@ -364,7 +367,7 @@ func TestCSIDriver(t *testing.T) {
 // TestRoll: a change of the configuration replaces the pods, and no other change of the values does.
 func TestRoll(t *testing.T) {
 	sums := func(text string) (members, agent string) {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		got := render(t, deploy.Options{Values: values(t, required+text)})
 		return into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Annotations["checksum/config"],
 			into[appsv1.DaemonSet](t, got["DaemonSet/countersign-agent"]).Spec.Template.Annotations["checksum/config"]
 	}
@@ -380,7 +383,7 @@ func TestRoll(t *testing.T) {
 // TestElsewhere: agents of members in another cluster.
 func TestElsewhere(t *testing.T) {
 	got := render(t, deploy.Options{
-		Values: values(t, "trustDomain: example.org\nmembers: {enabled: false}\n"+
+		Values: values(t, required+"members: {enabled: false}\n"+
 			"agent: {servers: ['ca.example.org:8443'], caPin: 'sha256:"+strings.Repeat("ab", 32)+"'}"),
 	})
 	for _, id := range []string{
@@ -403,37 +406,37 @@ func TestBadValues(t *testing.T) {
 	for _, c := range []struct{ values, want string }{
 		{"", "trustDomain"},
 		{"trustDomain: Example.ORG", "trustDomain"},
-		{"trustDomain: example.org\ntrustdomain: x", "'trustdomain' not allowed"},
-		{"trustDomain: example.org\nmembers: {replica: 5}", "members: additional properties 'replica'"},
-		{"trustDomain: example.org\nmembers: {replicas: 0}", "members.replicas"},
-		{"trustDomain: example.org\nmembers: {replicas: three}", "members.replicas"},
-		{"trustDomain: example.org\nmembers: {config: text}", "members.config"},
-		{"trustDomain: example.org\nmembers: {image: 'x y'}", "members.image"},
-		{"trustDomain: example.org\nmembers: {antiAffinity: none}", "members.antiAffinity"},
-		{"trustDomain: example.org\nmembers: {enabled: false}", "agent.servers"},
-		{"trustDomain: example.org\nagent: {caPin: abc}", "agent.caPin"},
-		{"trustDomain: example.org\nspire: {parents: ['spiffe://example.org/a=unix:uid:7']}", "spire.parents.0"},
-		{"trustDomain: example.org\nagent: {csi: {tokenSeconds: 60}}", "agent.csi.tokenSeconds"},
-		{"trustDomain: example.org\nagent: {csi: {kubeletDir: var/lib}}", "agent.csi.kubeletDir"},
-		{"trustDomain: example.org\nagent: {maxUnavailable: 0}", "agent.maxUnavailable"},
-		{"trustDomain: example.org\nimage: {tag: 'a b'}", "image.tag"},
-		{"trustDomain: example.org\nbundle: {clusterTrustBundle: yes please}", "bundle.clusterTrustBundle"},
-		{"trustDomain: example.org\nnetworkPolicy: {clients: [{}]}", "networkPolicy.clients.0"},
-		{"trustDomain: example.org\nmonitoring: {from: [{}]}", "monitoring.from.0"},
-		{"trustDomain: example.org\nmonitoring: {interval: often}", "monitoring.interval"},
-		{"trustDomain: example.org\nmonitoring: {labels: {app.kubernetes.io/name: x}}", "monitoring.labels"},
-		{"trustDomain: example.org\ncontroller: {enabled: true}", "members.enabled"},
+		{required + "trustdomain: x", "'trustdomain' not allowed"},
+		{required + "members: {replica: 5}", "members: additional properties 'replica'"},
+		{required + "members: {replicas: 0}", "members.replicas"},
+		{required + "members: {replicas: three}", "members.replicas"},
+		{required + "members: {config: text}", "members.config"},
+		{required + "members: {image: 'x y'}", "members.image"},
+		{required + "members: {antiAffinity: none}", "members.antiAffinity"},
+		{required + "members: {enabled: false}", "agent.servers"},
+		{required + "agent: {caPin: abc}", "agent.caPin"},
+		{required + "spire: {parents: ['spiffe://example.org/a=unix:uid:7']}", "spire.parents.0"},
+		{required + "agent: {csi: {tokenSeconds: 60}}", "agent.csi.tokenSeconds"},
+		{required + "agent: {csi: {kubeletDir: var/lib}}", "agent.csi.kubeletDir"},
+		{required + "agent: {maxUnavailable: 0}", "agent.maxUnavailable"},
+		{required + "image: {tag: 'a b'}", "image.tag"},
+		{required + "bundle: {clusterTrustBundle: yes please}", "bundle.clusterTrustBundle"},
+		{required + "networkPolicy: {clients: [{}]}", "networkPolicy.clients.0"},
+		{required + "monitoring: {from: [{}]}", "monitoring.from.0"},
+		{required + "monitoring: {interval: often}", "monitoring.interval"},
+		{required + "monitoring: {labels: {app.kubernetes.io/name: x}}", "monitoring.labels"},
+		{required + "controller: {enabled: true}", "members.enabled"},
 		{
-			"trustDomain: example.org\nmembers: {enabled: false}\nagent: {enabled: false}\ncontroller: {enabled: true}",
+			required + "members: {enabled: false}\nagent: {enabled: false}\ncontroller: {enabled: true}",
 			"servers",
 		},
 		{
-			"trustDomain: example.org\nmembers: {enabled: false}\nagent: {enabled: false}\n" +
+			required + "members: {enabled: false}\nagent: {enabled: false}\n" +
 				"controller: {enabled: true, members: ['a b:1']}", "controller.members.0",
 		},
-		{"trustDomain: example.org\ncontroller: {spiffeID: 'x, --kubeconfig=y'}", "controller.spiffeID"},
-		{"trustDomain: example.org\ncontroller: {replicas: 0}", "controller.replicas"},
-		{"trustDomain: example.org\nresources: null", ""},
+		{required + "controller: {spiffeID: 'x, --kubeconfig=y'}", "controller.spiffeID"},
+		{required + "controller: {replicas: 0}", "controller.replicas"},
+		{required + "resources: null", ""},
 	} {
 		_, err := deploy.Render(deploy.Options{Values: values(t, c.values)})
 		if c.want == "" {
@@ -447,7 +450,7 @@ func TestBadValues(t *testing.T) {
 		}
 	}
 	if _, err := deploy.Render(deploy.Options{
-		Namespace: "a b", Values: values(t, "trustDomain: example.org"),
+		Namespace: "a b", Values: values(t, required),
 	}); !errors.Is(err, identity.ErrInvalid) {
 		t.Errorf("namespace with a space: %v", err)
 	}
@@ -547,13 +550,13 @@ func FuzzValues(f *testing.F) {
 		"members.defaultID", "members.image", "agent.caPin", "audience", "cluster", "trustDomain", "image.tag",
 		"image.registry", "members.priorityClassName",
 		"members.storage.className", "members.storage.size", "bundle.namespaces", "agent.csi.kubeletDir", "logFormat",
-		"agent.maxUnavailable",
+		"agent.maxUnavailable", "seal.keySecret",
 	} {
 		quoted, err := json.Marshal(evil)
 		if err != nil {
 			f.Fatal(err)
 		}
-		v, err := deploy.Set(map[string]any{"trustDomain": "example.org"}, fmt.Sprintf("%s=%s", key, quoted))
+		v, err := deploy.Set(values(f, required), fmt.Sprintf("%s=%s", key, quoted))
 		if err != nil {
 			f.Fatal(err)
 		}

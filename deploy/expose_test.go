@@ -26,7 +26,7 @@ func TestExpose(t *testing.T) {
 		spiffe + "\n" + `expose: {federation: {enabled: true, url: "https://a"}}`: "LoadBalancer 443>9000 1>9001",
 	} {
 		got := render(t, deploy.Options{
-			Values: deploy.Merge(values(t, "trustDomain: example.org"), values(t, text)),
+			Values: deploy.Merge(values(t, required), values(t, text)),
 		})
 		ports := into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec.Containers[0].Ports
 		var open []string // to everybody
@@ -59,7 +59,7 @@ func TestExpose(t *testing.T) {
 		`expose: {members: {enabled: true, type: ClusterIP, nodePort: 30000}}`: "needs the type",
 		`joined: true`: "members.enabled=false",
 	} {
-		_, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		_, err := deploy.Render(deploy.Options{Values: values(t, required+text)})
 		if err == nil || !strings.Contains(err.Error(), why) {
 			t.Errorf("%s: got %v, want %q", text, err, why)
 		}

@@ -23,7 +23,7 @@ func TestHoldStaysOutOfTheConfigMap(t *testing.T) {
 		"config: {cluster: {hold_level: false}}":      nil,
 		"config: {cluster: {hold_level: 'no'}}":       nil,
 	} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nmembers: {"+members+"}")})
+		got := render(t, deploy.Options{Values: values(t, required+"members: {"+members+"}")})
 		env := into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template.Spec.Containers[0].Env
 		if !slices.Equal(env, want) {
 			t.Errorf("%s: the environment is %v, want %v", members, env, want)

@@ -45,7 +45,7 @@ func TestReusedValues(t *testing.T) {
 	for _, more := range []string{
 		"", "members: {enabled: false}\nagent: {servers: ['a:1']}\ncontroller: {enabled: true}\n",
 	} {
-		set := values(t, "trustDomain: example.org\n"+more)
+		set := values(t, required+more)
 		want, err := deploy.Render(deploy.Options{Values: set})
 		if err != nil {
 			t.Fatal(err)
@@ -74,7 +74,7 @@ func TestExtras(t *testing.T) {
     volumeMounts: [{name: hsm, mountPath: /etc/hsm, readOnly: true}]
     initContainers: [{name: wait, image: "r.example/wait:1", args: ["for it"]}]
 `
-	got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\nmembers:"+extras+"agent:"+extras)})
+	got := render(t, deploy.Options{Values: values(t, required+"members:"+extras+"agent:"+extras)})
 	for name, pod := range map[string]corev1.PodTemplateSpec{
 		"countersign":       into[appsv1.StatefulSet](t, got["StatefulSet/countersign"]).Spec.Template,
 		"countersign-agent": into[appsv1.DaemonSet](t, got["DaemonSet/countersign-agent"]).Spec.Template,
@@ -111,7 +111,7 @@ func TestExtras(t *testing.T) {
 // stays readable for older members.
 func TestAudience(t *testing.T) {
 	for audience, want := range map[string]bool{"countersign": false, "ids": true} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\naudience: "+audience)})
+		got := render(t, deploy.Options{Values: values(t, required+"audience: "+audience)})
 		text := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
 		c, err := config.ParseServer("server.yaml", []byte(text+"\nname: countersign-0\n"))
 		if err != nil || c.Kubernetes.Audience != audience || strings.Contains(text, "audience") != want {
@@ -123,7 +123,7 @@ func TestAudience(t *testing.T) {
 // TestBackupKeyWithoutASchedule: a cluster that cannot take a backup key has only this way to save a backup by hand.
 func TestBackupKeyWithoutASchedule(t *testing.T) {
 	for secret, want := range map[string]string{"k": "file:/etc/countersign-backup/key", "": ""} {
-		text := "trustDomain: example.org\nbackup: {keySecret: '" + secret + "'}"
+		text := required + "backup: {keySecret: '" + secret + "'}"
 		got := render(t, deploy.Options{Values: values(t, text)})
 		settings := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
 		c, err := config.ParseServer("server.yaml", []byte(settings+"\nname: countersign-0\n"))
@@ -151,14 +151,14 @@ func TestBackups(t *testing.T) {
 			Dir: "/backup/countersign", Every: 6 * time.Hour, Keep: 7, Key: "file:/etc/countersign-backup/key",
 			Restore: "newest",
 		},
-		"backup: {" + volume + "}\nmembers: {config: {seal: {key: 'awskms:k?region=r'}}}": {
+		"backup: {" + volume + "}\nseal: null\nmembers: {config: {seal: {key: 'awskms:k?region=r'}}}": {
 			Dir: "/backup/countersign", Every: 24 * time.Hour, Keep: 7, Key: "awskms:k?region=r",
 		},
 		"backup: {" + volume + "}\nmembers: {config: {backup: {key: 'transit:t/k', keep: 3}}}": {
 			Dir: "/backup/countersign", Every: 24 * time.Hour, Keep: 3, Key: "transit:t/k",
 		},
 	} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		got := render(t, deploy.Options{Values: deploy.Merge(values(t, required), values(t, text))})
 		c, err := config.ParseServer("server.yaml",
 			[]byte(into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]+
 				"\nname: countersign-0\n"))
@@ -186,7 +186,7 @@ func TestBackups(t *testing.T) {
 	}
 	const url = "s3://backups/prod?endpoint=https://s3.example.org&region=eu-1"
 	got := render(t, deploy.Options{
-		Values: values(t, "trustDomain: example.org\nbackup: {url: '"+url+"', credentialsSecret: c, keySecret: k}"),
+		Values: values(t, required+"backup: {url: '"+url+"', credentialsSecret: c, keySecret: k}"),
 	})
 	c, err := config.ParseServer("server.yaml",
 		[]byte(into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]+"\nname: countersign-0\n"))
@@ -224,7 +224,7 @@ func TestBackups(t *testing.T) {
 		"backup: {restore: newest}": "start a new cluster",
 		"backup: {restore: ../x}":   "backup.restore",
 	} {
-		if _, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)}); err == nil ||
+		if _, err := deploy.Render(deploy.Options{Values: values(t, required+text)}); err == nil ||
 			!strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v", text, err)
 		}
@@ -235,7 +235,7 @@ func TestBackups(t *testing.T) {
 // members' pods are as nonroot-v2 wants them, and agents reach OpenShift's name servers.
 func TestOpenShift(t *testing.T) {
 	plain, got := map[string]object{}, map[string]object{}
-	for _, text := range []string{elsewhere, "trustDomain: example.org"} {
+	for _, text := range []string{elsewhere, required} {
 		maps.Copy(plain, render(t, deploy.Options{Values: values(t, text)}))
 		maps.Copy(got, render(t, deploy.Options{Values: values(t, strings.TrimSuffix(text, "\n")+"\nopenshift: true")}))
 	}
@@ -262,12 +262,12 @@ func TestOpenShift(t *testing.T) {
 		t.Errorf("the members' pods are %+v", pod)
 	}
 	for _, v := range pod.Volumes {
-		if v.ConfigMap == nil && v.EmptyDir == nil && v.Projected == nil {
+		if v.ConfigMap == nil && v.EmptyDir == nil && v.Projected == nil && v.Secret == nil {
 			t.Errorf("volume %s is of a kind that nonroot-v2 may not have", v.Name)
 		}
 	}
 	test := render(t, deploy.Options{
-		Test: true, Values: values(t, "trustDomain: example.org\nopenshift: true"),
+		Test: true, Values: values(t, required+"openshift: true"),
 	})["Pod/countersign-test"]
 	if s := into[corev1.Pod](t, test).Spec.SecurityContext; s.RunAsUser != nil || s.RunAsGroup != nil ||
 		!*s.RunAsNonRoot {
@@ -283,7 +283,7 @@ func TestOpenShift(t *testing.T) {
 func TestTrustBundleOff(t *testing.T) {
 	for _, off := range []string{"off", "'off'"} {
 		got := render(t, deploy.Options{
-			Values: values(t, "trustDomain: example.org\nbundle: {clusterTrustBundle: "+off+"}"),
+			Values: values(t, required+"bundle: {clusterTrustBundle: "+off+"}"),
 		})
 		if text := got["ConfigMap/countersign"].text; !strings.Contains(text, "cluster_trust_bundle: \"off\"") ||
 			strings.Contains(got["ClusterRole/countersign-members"].text, "clustertrustbundles") {
@@ -295,7 +295,7 @@ func TestTrustBundleOff(t *testing.T) {
 // TestKeep: every installed object can be deleted by name, except those that hold the CA and the resources. Those have
 // the label by which the policy protects them.
 func TestKeep(t *testing.T) {
-	set := values(t, "trustDomain: example.org\nmonitoring: {enabled: true}")
+	set := values(t, required+"monitoring: {enabled: true}")
 	all := render(t, deploy.Options{Namespace: "cs", NewSpace: true, CRDs: true, Keep: true, Values: set})
 	raw, err := deploy.Removable(deploy.Options{Namespace: "cs", Values: values(t, "monitoring: {enabled: true}")})
 	if err != nil {
@@ -336,7 +336,7 @@ func TestKeep(t *testing.T) {
 		}
 	}
 	off := render(t, deploy.Options{
-		NewSpace: true, CRDs: true, Keep: true, Values: values(t, "trustDomain: example.org\nguard: false"),
+		NewSpace: true, CRDs: true, Keep: true, Values: values(t, required+"guard: false"),
 	})
 	for id := range off {
 		if strings.HasPrefix(id, "ValidatingAdmission") {
@@ -353,7 +353,7 @@ func TestOneOfEach(t *testing.T) {
 		"members: {enabled: false}\nagent: {servers: ['a:1']}":      {"countersign-agent"},
 		strings.TrimPrefix(elsewhere, "trustDomain: example.org\n"): {"countersign-agent", "countersign-controller"},
 	} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		got := render(t, deploy.Options{Values: values(t, required+text)})
 		var have []string
 		for id, o := range got {
 			if o.Kind != "ValidatingAdmissionPolicyBinding" {
@@ -386,7 +386,8 @@ func TestNamespacesSelector(t *testing.T) {
 	} {
 		_, want := labels.Parse(selector)
 		_, err := deploy.Render(deploy.Options{Values: map[string]any{
-			"trustDomain": "example.org", "bundle": map[string]any{"namespaces": selector},
+			"trustDomain": "example.org", "seal": map[string]any{"onVolume": true},
+			"bundle": map[string]any{"namespaces": selector},
 		}})
 		if (err == nil) != (want == nil) ||
 			(err != nil && !strings.Contains(err.Error(), "must be a label selector")) {
@@ -399,11 +400,11 @@ func TestNamespacesSelector(t *testing.T) {
 // the values applies too.
 func TestLinuxNodes(t *testing.T) {
 	const of = "kubernetes.io/os"
-	set := "trustDomain: example.org\nmembers: {nodeSelector: {disk: ssd}}\nagent: {nodeSelector: {" + of + ": other}}"
+	set := required + "members: {nodeSelector: {disk: ssd}}\nagent: {nodeSelector: {" + of + ": other}}"
 	got := render(t, deploy.Options{Values: values(t, set)})
 	test := render(t, deploy.Options{Test: true, Values: values(t, set)})
 	apart := render(t, deploy.Options{
-		Values: values(t, "trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['a:1']}\n"+
+		Values: values(t, required+"members: {enabled: false}\nagent: {servers: ['a:1']}\n"+
 			"controller: {enabled: true, nodeSelector: null}"),
 	})
 	for name, c := range map[string]struct {

@@ -49,7 +49,7 @@ func checkWebhook(t *testing.T, got map[string]object, app string, c corev1.Cont
 }
 
 func TestMesh(t *testing.T) {
-	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "7", Values: values(t, "trustDomain: example.org\n"+
+	got := render(t, deploy.Options{Namespace: "cs", AppVersion: "7", Values: values(t, required+
 		"mesh: {enabled: true, proxy: {resources: {limits: {cpu: 1, memory: 134217728}}, pullSecrets: [a]}}")})
 	text := into[corev1.ConfigMap](t, got["ConfigMap/countersign"]).Data["server.yaml"]
 	c, err := config.ParseServer("server.yaml", []byte(text+"\nname: countersign-0\n"))
@@ -103,7 +103,7 @@ func TestBadMeshValues(t *testing.T) {
 		"mesh: {gateway: {enabled: true}}":                      "needs mesh.enabled",
 		"mesh: {webhook: {port: 8443}}":                         "mesh.webhook.port",
 	} {
-		_, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		_, err := deploy.Render(deploy.Options{Values: values(t, required+text)})
 		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v; want one about %q", text, err, want)
 		}
@@ -114,13 +114,13 @@ func TestBadMeshValues(t *testing.T) {
 // mesh.enabled, and it exempts the same namespaces as the webhook.
 func TestStrictPolicyGoesWithTheAgents(t *testing.T) {
 	const name = "ValidatingAdmissionPolicy/countersign-strict"
-	members := render(t, deploy.Options{Namespace: "cs", Values: values(t, "trustDomain: example.org\n"+
+	members := render(t, deploy.Options{Namespace: "cs", Values: values(t, required+
 		"agent: {enabled: false}\nmembers: {agentAccounts: [agents/countersign-agent]}")})
 	if _, ok := members[name]; ok {
 		t.Error("the members' half has the policy, which the agents' release owns")
 	}
 
-	agents := render(t, deploy.Options{Namespace: "agents", Values: values(t, "trustDomain: example.org\n"+
+	agents := render(t, deploy.Options{Namespace: "agents", Values: values(t, required+
 		"members: {enabled: false}\nagent: {servers: ['countersign.cs.svc:8443']}")})
 	policy := into[admissionv1.ValidatingAdmissionPolicy](t, agents[name])
 	exempt := policy.Spec.MatchConstraints.NamespaceSelector.MatchExpressions[2].Values

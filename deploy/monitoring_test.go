@@ -31,6 +31,7 @@ type monitor struct {
 
 const withMonitoring = `
 trustDomain: example.org
+seal: {onVolume: true}
 monitoring:
   enabled: true
   labels: {release: prometheus}
@@ -95,9 +96,9 @@ func TestProxiesAreScrapedOnRequest(t *testing.T) {
 // everybody.
 func TestNoScraperIsLetIn(t *testing.T) {
 	for what, text := range map[string]string{
-		"the default":   "trustDomain: example.org",
-		"nobody named":  "trustDomain: example.org\nmonitoring: {enabled: true}",
-		"an empty list": "trustDomain: example.org\nmonitoring: {enabled: true, from: []}",
+		"the default":   required,
+		"nobody named":  required + "monitoring: {enabled: true}",
+		"an empty list": required + "monitoring: {enabled: true, from: []}",
 	} {
 		got := render(t, deploy.Options{Values: values(t, text)})
 		for _, name := range []string{"countersign", "countersign-agent"} {
@@ -170,7 +171,7 @@ func shippedRules(t *testing.T) (f ruleFile) {
 
 func TestRulesAreInstalled(t *testing.T) {
 	all := shippedRules(t)
-	const on = "trustDomain: example.org\nmonitoring: {rules: true, labels: {release: prometheus}}\n"
+	const on = required + "monitoring: {rules: true, labels: {release: prometheus}}\n"
 	const agentsOnly = "members: {enabled: false}\nagent: {servers: ['ca.example.org:8443'], caPin: 'sha256:"
 	for text, want := range map[string]ruleFile{
 		on: all, on + agentsOnly + strings.Repeat("0", 64) + "'}": {all.Groups[1:]},
@@ -186,7 +187,7 @@ func TestRulesAreInstalled(t *testing.T) {
 
 func TestAlertsLinkToRunbooks(t *testing.T) {
 	withBase := func(url string) deploy.Options {
-		text := "trustDomain: example.org\nmonitoring: {rules: true, runbookBaseURL: '" + url + "'}"
+		text := required + "monitoring: {rules: true, runbookBaseURL: '" + url + "'}"
 		return deploy.Options{Values: values(t, text)}
 	}
 	const base = "https://manual.example.org/our%20docs/RUNBOOKS.html"
@@ -218,7 +219,7 @@ func TestDashboardsAreInstalled(t *testing.T) {
 	}
 	for labels, want := range map[string]string{"{}": "1", "null": "1", "{grafana_dashboard: ours}": "ours"} {
 		got := render(t, deploy.Options{
-			Values: values(t, "trustDomain: example.org\nmonitoring: {dashboards: true, labels: "+labels+"}"),
+			Values: values(t, required+"monitoring: {dashboards: true, labels: "+labels+"}"),
 		})
 		for _, name := range names {
 			file := filepath.Base(name)

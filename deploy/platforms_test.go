@@ -25,7 +25,7 @@ func TestQuotaCoversTheSystemClassesInUse(t *testing.T) {
 			"priorityClassName: system-node-critical}}", "system-node-critical"},
 	} {
 		all := render(t, deploy.Options{
-			KubeVersion: "v1.34.1-gke.1000", Values: values(t, "trustDomain: example.org\n"+c.values),
+			KubeVersion: "v1.34.1-gke.1000", Values: values(t, required+c.values),
 		})
 		var got []string
 		for _, o := range all {
@@ -58,7 +58,7 @@ func TestQuotaOnlyWhereItIsMissing(t *testing.T) {
 		{quota("countersign", "operator: In, values: [system-node-critical]"), "", 2},
 	} {
 		out, err := deploy.Render(deploy.Options{
-			Values: values(t, "trustDomain: example.org\n"+c.values), Cluster: clusterByKind(values(t, c.cluster)),
+			Values: values(t, required+c.values), Cluster: clusterByKind(values(t, c.cluster)),
 		})
 		if got := strings.Count(string(out), "\nkind: ResourceQuota\n"); err != nil || got != c.want {
 			t.Errorf("%s with %q: the chart has %d quotas (%v), want %d", c.cluster, c.values, got, err, c.want)
@@ -70,6 +70,7 @@ func TestQuotaOnlyWhereItIsMissing(t *testing.T) {
 func TestPoliciesGiveTheirPodsPortsAsNumbers(t *testing.T) {
 	all := render(t, deploy.Options{Values: values(t, `
 trustDomain: example.org
+seal: {onVolume: true}
 acme: {enabled: true}
 expose: {members: {enabled: true}, federation: {enabled: true, url: "https://a"}}
 mesh: {enabled: true, gateway: {enabled: true}, webhook: {port: 9000}}
@@ -91,7 +92,7 @@ monitoring: {from: [{podSelector: {}}]}`)})
 }
 
 func TestRestrictedWebhookAdmitsKonnectivity(t *testing.T) {
-	all := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+
+	all := render(t, deploy.Options{Values: values(t, required+
 		"mesh: {enabled: true, webhook: {from: [{ipBlock: {cidr: 192.0.2.0/28}}]}}")})
 	rules := into[networkingv1.NetworkPolicy](t, all["NetworkPolicy/countersign"]).Spec.Ingress
 	var got []string
@@ -166,7 +167,7 @@ func TestPreflight(t *testing.T) {
 		{nodes("{spec: {providerID: 'aws:///a'}}"), "", ""},
 	} {
 		_, err := deploy.Render(deploy.Options{
-			Values:  values(t, "trustDomain: example.org\n"+c.values),
+			Values:  values(t, required+c.values),
 			Cluster: clusterByKind(values(t, "Namespace/kube-system: {metadata: {}}\n"+c.cluster)),
 		})
 		if (err == nil) != (c.cure == "") || !strings.Contains(fmt.Sprint(err), c.cure) {

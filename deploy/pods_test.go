@@ -20,6 +20,7 @@ import (
 
 const placed = `
 trustDomain: example.org
+seal: {onVolume: true}
 commonLabels: {team: common, cost: "7"}
 revisionHistoryLimit: 0
 agent: &placed
@@ -99,7 +100,7 @@ func TestEveryPartCanBePlaced(t *testing.T) {
 func TestAgentsAvoidServerlessNodes(t *testing.T) {
 	const own = "eks.amazonaws.com/compute-type NotIn fargate;type NotIn virtual-kubelet;"
 	for text, want := range map[string][]string{
-		"trustDomain: example.org": {own}, placed: {"compute NotIn serverless;" + own, own},
+		required: {own}, placed: {"compute NotIn serverless;" + own, own},
 	} {
 		pod := into[appsv1.DaemonSet](t,
 			render(t, deploy.Options{Values: values(t, text)})["DaemonSet/countersign-agent"]).Spec.Template.Spec
@@ -119,7 +120,7 @@ func TestAgentsAvoidServerlessNodes(t *testing.T) {
 }
 
 func TestValuesOfAParentChart(t *testing.T) {
-	const all = "trustDomain: example.org\nenabled: true\nglobal: {a: b}\nresources: true\nsecretSync: true\n" +
+	const all = required + "enabled: true\nglobal: {a: b}\nresources: true\nsecretSync: true\n" +
 		"spire: {enabled: true}\nmonitoring: {enabled: true, rules: true}\nacme: {enabled: true}\n" +
 		"mesh: {enabled: true, gateway: {enabled: true}, webhook: {hostNetwork: true, port: 10260}}\n"
 	want, err := deploy.Render(deploy.Options{Namespace: "ids", NewSpace: true, Values: values(t, all)})
@@ -136,7 +137,7 @@ func TestValuesOfAParentChart(t *testing.T) {
 		"commonLabels: {app.kubernetes.io/name: a}": "commonLabels",
 		"commonLabels: {rbac.authorization.k8s.io/aggregate-to-view: 'true'}": "commonLabels",
 	} {
-		_, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		_, err := deploy.Render(deploy.Options{Values: values(t, required+text)})
 		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v; want one about %q", text, err, want)
 		}
@@ -144,7 +145,7 @@ func TestValuesOfAParentChart(t *testing.T) {
 }
 
 func TestWebhookOnTheHostsNetwork(t *testing.T) {
-	got := render(t, deploy.Options{Namespace: "cs", NewSpace: true, Values: values(t, "trustDomain: example.org\n"+
+	got := render(t, deploy.Options{Namespace: "cs", NewSpace: true, Values: values(t, required+
 		"agent: {enabled: false}\nmembers: {agentAccounts: [a/b]}\n"+
 		"mesh: {enabled: true, webhook: {hostNetwork: true, port: 10260}}")})
 	pod := into[appsv1.Deployment](t, got["Deployment/countersign-webhook"]).Spec.Template.Spec
@@ -175,7 +176,7 @@ func TestWebhookOnTheHostsNetwork(t *testing.T) {
 }
 
 func TestMeshInTwoNamespaces(t *testing.T) {
-	const both = "trustDomain: example.org\nnetworkPolicy: {clients: []}\nmonitoring: {enabled: true}\n" +
+	const both = required + "networkPolicy: {clients: []}\nmonitoring: {enabled: true}\n" +
 		"mesh: {enabled: true, proxy: {metricsReaders: ['spiffe://example.org/a']}}\n"
 	members := render(t, deploy.Options{Namespace: "cs", Values: values(t, both+
 		"agent: {enabled: false}\nmembers: {agentAccounts: [agents/countersign-agent]}")})

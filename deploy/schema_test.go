@@ -231,7 +231,7 @@ func TestConfigTypos(t *testing.T) {
 		{"agent: {config: {key_typ: ed25519}}", "agent.config: additional properties 'key_typ' not allowed"},
 		{"agent: {config: {key_type: rsa}}", "agent.config.key_type"},
 	} {
-		_, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+c.values)})
+		_, err := deploy.Render(deploy.Options{Values: values(t, required+c.values)})
 		if !errors.Is(err, identity.ErrInvalid) || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("values %s: %v; want one about %q", c.values, err, c.want)
 		}
@@ -249,7 +249,7 @@ func TestConfigFormsStay(t *testing.T) {
 		"members: {config: {backup: {dir: /b, keep: 3.0}, log: {level: '', format: text}, audit: {stdout: 'on'}}}",
 		"agent: {config: {workload: {sha256: true}, attest: {kube: {token_path: /t}}, log: {level: debug}}}",
 	} {
-		got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		got := render(t, deploy.Options{Values: values(t, required+text)})
 		conf := into[struct {
 			APIVersion string            `json:"apiVersion"`
 			Kind       string            `json:"kind"`

@@ -13,7 +13,7 @@ import (
 func TestSharedAddresses(t *testing.T) {
 	for _, list := range []string{"[]", "[10.0.8.0/28]"} {
 		got := render(t, deploy.Options{
-			Values: values(t, "trustDomain: example.org\nmembers: {sharedAddresses: "+list+"}"),
+			Values: values(t, required+"members: {sharedAddresses: "+list+"}"),
 		})
 		// Other settings are complete only in a pod.
 		server, _ := config.ParseServer("s",

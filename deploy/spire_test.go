@@ -17,7 +17,7 @@ import (
 func renderSPIRE(t *testing.T, text string) (map[string]object, *config.Kubernetes, *config.Agent) {
 	t.Helper()
 	t.Setenv("NODE_NAME", "node-1")
-	got := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+	got := render(t, deploy.Options{Values: values(t, required+text)})
 	file := func(object, name string) []byte { return []byte(into[corev1.ConfigMap](t, got[object]).Data[name]) }
 	server, err := config.ParseServer("server.yaml",
 		append(file("ConfigMap/countersign", "server.yaml"), "\nname: countersign-0\n"...))
@@ -32,7 +32,7 @@ func renderSPIRE(t *testing.T, text string) (map[string]object, *config.Kubernet
 }
 
 func TestSPIRE(t *testing.T) {
-	if raw, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org")}); err != nil ||
+	if raw, err := deploy.Render(deploy.Options{Values: values(t, required)}); err != nil ||
 		strings.Contains(string(raw), "spire") || strings.Contains(string(raw), "spiffe.io") {
 		t.Errorf("without the value: %v, or the chart mentions SPIRE", err)
 	}

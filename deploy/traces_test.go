@@ -24,7 +24,7 @@ func TestTraces(t *testing.T) {
 		{`{endpoint: "https://[::1]/x", sampleRatio: 0.00001, caConfigMap: ca, headersSecret: h}`, 0.00001, 443, true},
 	} {
 		got := render(t, deploy.Options{
-			Values: values(t, "trustDomain: example.org\nnetworkPolicy: {enabled: true}\ntraces: "+c.values),
+			Values: values(t, required+"networkPolicy: {enabled: true}\ntraces: "+c.values),
 		})
 		// Other settings are complete only in a pod, and are tested elsewhere.
 		server, _ := config.ParseServer("s",

@@ -24,7 +24,7 @@ func TestVaultAPIReach(t *testing.T) {
 		"vaultAPI: {tlsSecret: v}": {inside: 8200, pods: true},
 		"vaultAPI: {tlsSecret: v}\nexpose: {vaultAPI: {enabled: true, port: 443}}": {8200, 443, true, true},
 	} {
-		objects := render(t, deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		objects := render(t, deploy.Options{Values: values(t, required+text)})
 		port := func(name string) int32 {
 			if service, ok := objects["Service/"+name]; ok {
 				return into[corev1.Service](t, service).Spec.Ports[0].Port
@@ -47,7 +47,7 @@ func TestVaultAPIReach(t *testing.T) {
 
 func TestVaultAPIGetsItsCertificate(t *testing.T) {
 	objects := render(t, deploy.Options{Values: values(t,
-		"{trustDomain: example.org, vaultAPI: {tlsSecret: v}, members: {config: {vault_api: {kv_mount: kv}}}}")})
+		required+"vaultAPI: {tlsSecret: v}\nmembers: {config: {vault_api: {kv_mount: kv}}}")})
 	settings := into[corev1.ConfigMap](t, objects["ConfigMap/countersign"]).Data["server.yaml"]
 	server, err := config.ParseServer("server.yaml", []byte(settings+"\nname: countersign-0\n"))
 	if err != nil || server.VaultAPI.Listen != ":8200" || server.VaultAPI.KVMount != "kv" {
@@ -80,7 +80,7 @@ func TestVaultAPIContradictions(t *testing.T) {
 		"expose: {vaultAPI: {enabled: true}}":                                      "needs vaultAPI.tlsSecret",
 		"vaultAPI: {tlsSecret: v}\nmembers: {config: {vault_api: {listen: ':1'}}}": "vault_api.listen are both set",
 	} {
-		_, err := deploy.Render(deploy.Options{Values: values(t, "trustDomain: example.org\n"+text)})
+		_, err := deploy.Render(deploy.Options{Values: values(t, required+text)})
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("with %q, the error is %v, want %q in it", text, err, want)
 		}

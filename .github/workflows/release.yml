@@ -111,9 +111,10 @@ jobs:
           PRERELEASE: ${{ contains(github.ref_name, '-') }}
         run: |
           gh release create "$GITHUB_REF_NAME" ./* --verify-tag --prerelease="$PRERELEASE" --notes-file - <<END
-          Read docs/operate/upgrade.md before you upgrade. docs/install/linux.md says how to verify a release. On Kubernetes:
+          Read docs/operate/upgrade.md before you upgrade. docs/install/linux.md says how to verify a release.
+          On Kubernetes, docs/install/kubernetes.md says how to create the Secret that this command names:
 
-              helm install countersign oci://$REGISTRY/charts/countersign --version $VERSION -n countersign --create-namespace --set trustDomain=example.org
+              helm install countersign oci://$REGISTRY/charts/countersign --version $VERSION -n countersign --create-namespace --set trustDomain=example.org --set seal.keySecret=countersign-seal
 
           The zip files hold the admin program for macOS and Windows. docs/install/linux.md lists its limits.
           END

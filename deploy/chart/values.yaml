@@ -3,6 +3,14 @@
 # The trust domain, such as example.org: the first part of every identity. Needed. It cannot be changed later.
 trustDomain: ""
 
+# Where the seal key is, which encrypts the members' data (docs/operate/sealing.md#on-kubernetes). Members need one of these two
+# values, or members.config.seal.key.
+seal:
+  # Secret whose item "key" is the members' seal key: 32 random bytes. You create it, and keep a copy outside the cluster
+  keySecret: ""
+  # true: each member keeps its seal key on its data volume, so a copy of that volume gives away the CA and all secrets
+  onVolume: false
+
 # The name by which the members know this Kubernetes cluster. Each cluster that one trust domain serves has another.
 cluster: main
 
@@ -160,7 +168,7 @@ backup:
   every: 24h
   # how many of each member
   keep: 7
-  # Secret whose item "key" opens them: 32 random bytes; empty: the KMS or HSM of members.config.backup.key, or of members.config.seal.key
+  # Secret whose item "key" opens them: 32 random bytes, and not those of seal.keySecret; empty: the KMS or HSM of members.config.backup.key, or of members.config.seal.key
   keySecret: ""
   # newest, or the name of one: the first member brings the cluster back from it where it would begin a new one
   restore: ""

@@ -8,6 +8,16 @@ import (
 	"strings"
 )
 
+// SealKey is the key in the Secret countersign-seal of every Installation.
+const SealKey = "5ea1000000000000000000000000000000000000000000000000000000005ea1"
+
+const sealSecret = `---
+apiVersion: v1
+kind: Secret
+metadata: {name: countersign-seal, namespace: countersign}
+stringData: {key: "` + SealKey + `"}
+`
+
 // Installation is Countersign on a node, by its chart.
 type Installation struct {
 	Countersign string // a program of this machine's, which renders the chart
@@ -58,12 +68,13 @@ func (i Installation) Images() []Image {
 	return []Image{image("countersign", "65532:65532"), image("countersign-agent", "")}
 }
 
-// Render returns the manifest that Install applies, with more arguments of countersign install kube.
+// Render returns the manifest that Install applies, with more arguments of countersign install kube. If it has
+// members, it also has the Secret that an admin would create for them.
 func (i Installation) Render(ctx context.Context, more ...string) (string, error) {
 	args := []string{"install", "kube", "--trust-domain", i.TrustDomain}
 	for _, set := range append([]string{
 		"image.registry=node.test", "image.tag=it", fmt.Sprint("members.replicas=", i.Members),
-		"members.antiAffinity=preferred",
+		"members.antiAffinity=preferred", "seal.keySecret=countersign-seal",
 	}, i.Set...) {
 		args = append(args, "--set", set)
 	}
@@ -77,6 +88,9 @@ func (i Installation) Render(ctx context.Context, more ...string) (string, error
 	manifest, err := cmd.Output()
 	if err != nil {
 		return "", fmt.Errorf("countersign %s: %w: %s", strings.Join(args, " "), err, errs.String())
+	}
+	if strings.Contains(string(manifest), "\nkind: StatefulSet\n") {
+		return string(manifest) + sealSecret, nil
 	}
 	return string(manifest), nil
 }

@@ -91,9 +91,12 @@ func installKube(version string) *cobra.Command {
 		Long: `Print manifests for kubectl apply that install Countersign: the members, the agents, the CSI driver and their RBAC rules.
 
 They are rendered from the Helm chart (deploy/chart), which is built into this program and takes the values listed in
-docs/reference/chart-values.md. The command does not contact a cluster, and the same values give the same output.`,
-		Example: `  countersign install kube --trust-domain example.org --kube-version "$(kubectl version)" | kubectl apply -f -
-  countersign install kube --trust-domain example.org --set members.replicas=5 --set 'members.config={x509_ttl: 30m}' | kubectl diff -f -
+docs/reference/chart-values.md. The command does not contact a cluster, and the same values give the same output.
+
+The values must say where the members' seal key is: seal.keySecret names a Secret that you create and keep a copy of
+(docs/install/kubernetes.md). The other choices are members.config.seal.key and seal.onVolume.`,
+		Example: `  countersign install kube --trust-domain example.org --set seal.keySecret=countersign-seal --kube-version "$(kubectl version)" | kubectl apply -f -
+  countersign install kube -f values.yaml --set members.replicas=5 --set 'members.config={x509_ttl: 30m}' | kubectl diff -f -
   countersign install kube -f values.yaml --test | kubectl apply -f -     # a pod that fetches an SVID from its volume`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			values, err := v.read(cmd.InOrStdin())

@@ -82,6 +82,13 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- end -}}
 {{- end }}
 
+{{/* The path in a key's URI, or nothing if the key is not a file. */}}
+{{- define "countersign.keyFile" -}}
+{{- if hasPrefix "file:" (toString .) -}}
+{{ (urlParse .).path | clean }}
+{{- end -}}
+{{- end }}
+
 {{- define "countersign.server.yaml" -}}
 {{- $accounts := .Values.members.agentAccounts | default (list (printf "%s/countersign-agent" (include "countersign.namespace" .))) -}}
 {{- $bundle := dict "config_map" "countersign-bundle" "namespaces" .Values.bundle.namespaces "cluster_trust_bundle" (include "countersign.trustBundle" .) -}}
@@ -169,6 +176,10 @@ countersign.io/joined-as: {{ .Values.cluster | quote }}
 {{- end -}}
 {{- end -}}
 {{- $conf = mustMergeOverwrite $conf (deepCopy .Values.members.config) -}}
+{{- /* This comes after the merge, where an empty members.config.seal.key would put the key back on the volume. */ -}}
+{{- if (.Values.seal).keySecret -}}
+{{- $_ := set $conf "seal" (set ($conf.seal | default dict) "key" "file:/etc/countersign-seal/key") -}}
+{{- end -}}
 {{- /* The hold goes into the pods' environment. A pod of 0.4.0 that restarts reads this file, and would refuse it. */ -}}
 {{- $_ := unset ($conf.cluster | default dict) "hold_level" -}}
 {{- toYaml $conf }}

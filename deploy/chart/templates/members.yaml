@@ -101,6 +101,9 @@ metadata:
             # The member makes countersign-member/ in it for the admin socket: an emptyDir itself is everybody's to write.
             - {name: run, mountPath: /run}
             - {name: join, mountPath: /var/run/secrets/countersign.io/join, readOnly: true}
+            {{- if (.Values.seal).keySecret }}
+            - {name: seal-key, mountPath: /etc/countersign-seal/key, subPath: key, readOnly: true}
+            {{- end }}
             {{- with .Values.backup }}
             {{- if .volume }}
             # The members make countersign/ in it, for themselves alone.
@@ -131,6 +134,10 @@ metadata:
           projected:
             sources:
               - serviceAccountToken: {path: token, audience: countersign-member, expirationSeconds: 600}
+        {{- with (.Values.seal).keySecret }}
+        - name: seal-key
+          secret: {secretName: {{ quote . }}, defaultMode: 0400, items: [{key: key, path: key}]}
+        {{- end }}
         {{- with .Values.backup }}
         {{- if .volume }}
         - name: backup

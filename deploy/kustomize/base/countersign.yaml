@@ -421,7 +421,7 @@ spec:
         app.kubernetes.io/name: countersign
       annotations:
         kubectl.kubernetes.io/default-container: countersign
-        checksum/config: a9ec70334972a45db3b2403bbe19748b56c7e22b4af59ae93dc29710ae314838
+        checksum/config: f0f290d0c66fd9aa1aa3f160f561dbd413aea3e52a2f7faa76d6adf7e9ab00e6
     spec:
       serviceAccountName: countersign
       automountServiceAccountToken: true
@@ -493,6 +493,7 @@ spec:
             # The member makes countersign-member/ in it for the admin socket: an emptyDir itself is everybody's to write.
             - {name: run, mountPath: /run}
             - {name: join, mountPath: /var/run/secrets/countersign.io/join, readOnly: true}
+            - {name: seal-key, mountPath: /etc/countersign-seal/key, subPath: key, readOnly: true}
       volumes:
         - name: config
           configMap: {name: countersign}
@@ -502,6 +503,8 @@ spec:
           projected:
             sources:
               - serviceAccountToken: {path: token, audience: countersign-member, expirationSeconds: 600}
+        - name: seal-key
+          secret: {secretName: "countersign-seal", defaultMode: 0400, items: [{key: key, path: key}]}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

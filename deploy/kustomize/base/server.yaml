@@ -15,5 +15,7 @@ kubernetes:
   stateful_set: countersign
 log:
   format: json
+seal:
+  key: file:/etc/countersign-seal/key
 trust_domain: example.org
 version: 1

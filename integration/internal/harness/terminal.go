@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/integration/cluster"
+	"countersign.io/countersign/integration/node"
 )
 
 // Terminal returns a shell with the administrator's kubeconfig.
@@ -54,7 +55,7 @@ type Terminal struct {
 	Launcher []string
 }
 
-// newTerminal has the values that make image leaves for the chart, as given.
+// newTerminal has the values that make image leaves for the chart, as given, and the admin's file seal.key.
 func newTerminal(t *testing.T, ctx context.Context, kubeconfig, values string) *Terminal {
 	t.Helper()
 	dir := t.TempDir()
@@ -66,6 +67,7 @@ func newTerminal(t *testing.T, ctx context.Context, kubeconfig, values string) *
 		os.Symlink(filepath.Join(root, "deploy"), filepath.Join(dir, "deploy")),
 		os.MkdirAll(filepath.Join(dir, "bin", "image"), 0o755),
 		os.WriteFile(filepath.Join(dir, "bin", "image", "values.yaml"), []byte(values), 0o644),
+		os.WriteFile(filepath.Join(dir, "seal.key"), []byte(node.SealKey), 0o600),
 	} {
 		if err != nil {
 			t.Fatal(err)

@@ -157,7 +157,8 @@ func (m *vaultMove) file(name string) string { return filepath.Join(m.shell.Dir,
 // settings returns the section vault_api that the chart makes of the guide's values. There is no kubelet, so the member
 // is a process with its own address and paths.
 func (m *vaultMove) settings(t *testing.T) string {
-	rendered := m.shell.OK(`countersign install kube --trust-domain example.org -f bin/image/values.yaml -f values.yaml |
+	rendered := m.shell.OK(`countersign install kube --trust-domain example.org -f bin/image/values.yaml \
+		-f values.yaml --set seal.keySecret=countersign-seal |
 		kubectl create --dry-run=client -f - -o json | jq -r '.data."server.yaml" // empty'`)
 	var server struct {
 		VaultAPI map[string]any `json:"vault_api"`

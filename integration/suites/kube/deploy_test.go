@@ -25,13 +25,17 @@ import (
 	"countersign.io/countersign/integration/internal/harness"
 )
 
+// required has the values without which the chart installs no members.
+const required = "trustDomain: example.org\nseal: {keySecret: countersign-seal}\n"
+
 // chartValues returns the values that are applied one after the other in the same cluster, as upgrades.
 func chartValues() []string {
 	return []string{
-		"trustDomain: example.org\n",
-		"trustDomain: example.org\nopenshift: true\n" +
+		required,
+		required + "openshift: true\n" +
 			"backup: {volume: {persistentVolumeClaim: {claimName: kept}}, keySecret: backups, restore: newest}\n",
 		`trustDomain: example.org
+seal: {onVolume: true}
 cluster: prod
 audience: ids
 image: {registry: registry.example/team, tag: v1, pullSecrets: [one, two], pullPolicy: Always}
@@ -51,9 +55,9 @@ resources: true
 agent: {hostPID: false, maxUnavailable: 2, csi: {kubeletDir: /data/kubelet, tokenSeconds: 900}, config: {key_type: ed25519}, annotations: {a: b}}
 networkPolicy: {clients: [{namespaceSelector: {matchLabels: {team: a}}}], extraIngress: [{ports: [{port: 9443}]}]}
 `,
-		"trustDomain: example.org\nagent: {csi: {enabled: false}, caPin: 'sha256:" + strings.Repeat("0a", 32) +
+		required + "agent: {csi: {enabled: false}, caPin: 'sha256:" + strings.Repeat("0a", 32) +
 			"', tolerations: null}\nnetworkPolicy: {enabled: false}\n",
-		"trustDomain: example.org\nmembers: {image: 'r.example/m@sha256:" + strings.Repeat("0", 64) +
+		required + "members: {image: 'r.example/m@sha256:" + strings.Repeat("0", 64) +
 			"'}\nagent: {enabled: false}\nnetworkPolicy: {clients: []}\n",
 		"trustDomain: example.org\nmembers: {enabled: false}\n" +
 			"agent: {servers: ['ca.example.org:8443', '[::1]:8443']}\n",
@@ -65,12 +69,12 @@ agent: {enabled: false}
 image: {tag: v1, pullSecrets: [one]}
 controller: {enabled: true, replicas: 3, members: ['ca.example.org:8443'], spiffeID: 'spiffe://example.org/edge/controller', image: r.example/c:v2, priorityClassName: system-cluster-critical, nodeSelector: {a: b}, tolerations: [{operator: Exists}], annotations: {c: d}}
 `,
-		"trustDomain: example.org\nspire: {enabled: true, className: a, csiDriver: true, " +
+		required + "spire: {enabled: true, className: a, csiDriver: true, " +
 			"parents: ['spiffe://example.org/a=agent:kind:kube']}\n",
 		"trustDomain: example.org\nmembers: {enabled: false}\nagent: {servers: ['ca.example.org:8443']}\n" +
 			"controller: {enabled: true}\nspire: {enabled: true, hostSockets: [/var/run/a/b.sock]}\n" +
 			"mesh: {enabled: true}\n",
-		"trustDomain: example.org\nmesh: {enabled: true, gateway: {enabled: true}}\n", `trustDomain: example.org
+		required + "mesh: {enabled: true, gateway: {enabled: true}}\n", `trustDomain: example.org
 members: {enabled: false}
 agent: {servers: ['ca.example.org:8443']}
 controller: {enabled: true}
@@ -80,6 +84,7 @@ mesh:
   webhook: {port: 9443, from: [{ipBlock: {cidr: 192.0.2.0/24}}]}
   gateway: {enabled: true, replicas: 3, service: {type: NodePort, nodePort: 30443, annotations: {a: b}}, nodeSelector: {c: d}, tolerations: [{operator: Exists}], annotations: {e: f}}
 `, `trustDomain: example.org
+seal: {keySecret: other}
 commonLabels: {team: a}
 revisionHistoryLimit: 0
 members: &placed
@@ -95,7 +100,7 @@ mesh:
   webhook: {<<: *placed, hostNetwork: true, port: 10260}
   gateway: {<<: *placed, enabled: true, priorityClassName: high, env: [{name: A, value: b}]}
 `,
-		"trustDomain: example.org\nagent: {enabled: false}\nmembers: {agentAccounts: [agents/countersign-agent]}\n" +
+		required + "agent: {enabled: false}\nmembers: {agentAccounts: [agents/countersign-agent]}\n" +
 			"mesh: {enabled: true}\n",
 	}
 }
@@ -132,7 +137,7 @@ func TestRenderedAsHelmDoes(t *testing.T) {
 		out, err := cmd.Output()
 		return out, faults.String(), err
 	}
-	const monitoring = "trustDomain: example.org\nmonitoring: {rules: true, dashboards: true, labels: {a: b}}\n"
+	const monitoring = required + "monitoring: {rules: true, dashboards: true, labels: {a: b}}\n"
 	for i, values := range append(chartValues(), monitoring) {
 		for _, version := range []string{"1.30.0", "1.37.2"} {
 			want, faults, err := run(values, "--kube-version", version, "--skip-tests")
@@ -145,8 +150,8 @@ func TestRenderedAsHelmDoes(t *testing.T) {
 		}
 	}
 	for _, bad := range []string{
-		"", "trustDomain: example.org\nmember: {}", "trustDomain: example.org\nmembers: {replicas: x}",
-		"trustDomain: example.org\nmembers: {config: {name: x}}",
+		"", "trustDomain: example.org", required + "member: {}", required + "members: {replicas: x}",
+		required + "members: {config: {name: x}}",
 	} {
 		if _, _, err := run(bad, "--kube-version", "1.37.2"); err == nil {
 			t.Errorf("Helm takes %q", bad)
@@ -205,11 +210,11 @@ func TestChartAccepted(t *testing.T) {
 	k := harness.NewKubeAPI(t, "--allow-privileged=true")
 	// Without the guard, or the installation that follows would be refused as a second one.
 	secured(k, "restricted", "restricted")
-	members := rendered(t, "trustDomain: example.org\nguard: false\nagent: {enabled: false}\n",
+	members := rendered(t, required+"guard: false\nagent: {enabled: false}\n",
 		deploy.Options{Namespace: "restricted", KubeVersion: k.Version()})
 	k.Apply("members alone", members)
 	k.Apply("the pod of helm test",
-		rendered(t, "trustDomain: example.org\nguard: false\n", deploy.Options{Namespace: "restricted", Test: true}))
+		rendered(t, required+"guard: false\n", deploy.Options{Namespace: "restricted", Test: true}))
 	k.Apply("a member's pod", podOf(t, "StatefulSet", members))
 	far := rendered(t, "trustDomain: example.org\nguard: false\nmembers: {enabled: false}\n"+
 		"agent: {enabled: false}\ncontroller: {enabled: true, members: ['ca.example.org:8443']}\n",
@@ -218,7 +223,7 @@ func TestChartAccepted(t *testing.T) {
 	k.Apply("a controller's pod", podOf(t, "Deployment", far))
 
 	// Pod Security is really enforced: an agent's pod is refused there.
-	agent := rendered(t, "trustDomain: example.org\nguard: false\n",
+	agent := rendered(t, required+"guard: false\n",
 		deploy.Options{Namespace: "restricted", KubeVersion: k.Version()})
 	var refused map[string]any
 	if err := yaml.Unmarshal(podOf(t, "DaemonSet", agent), &refused); err != nil {
@@ -342,13 +347,13 @@ func TestChartRights(t *testing.T) {
 		{"patch", "countersign.io", "workloadidentities/status", "shop", "web"},
 	}
 
-	k.Apply("least", rendered(t, "trustDomain: example.org\nbundle: {clusterTrustBundle: 'off'}\n",
+	k.Apply("least", rendered(t, required+"bundle: {clusterTrustBundle: 'off'}\n",
 		deploy.Options{KubeVersion: k.Version()}))
 	check("least", "countersign", true, needed...)
 	for _, rights := range [][]right{never, spaces, trust, own} {
 		check("least", "countersign", false, rights...)
 	}
-	k.Apply("most", rendered(t, "trustDomain: example.org\nbundle: {namespaces: a=b}\nresources: true\n",
+	k.Apply("most", rendered(t, required+"bundle: {namespaces: a=b}\nresources: true\n",
 		deploy.Options{KubeVersion: k.Version()}))
 	for _, rights := range [][]right{needed, spaces, trust, own} {
 		check("most", "countersign", true, rights...)
@@ -369,7 +374,7 @@ func TestChartRights(t *testing.T) {
 		{"patch", "storage.k8s.io", "csidrivers", "", "csi.spiffe.io"},
 	}
 	check("most", "countersign", false, reads...)
-	k.Apply("spire", rendered(t, "trustDomain: example.org\nspire: {enabled: true}\n",
+	k.Apply("spire", rendered(t, required+"spire: {enabled: true}\n",
 		deploy.Options{KubeVersion: k.Version()}))
 	check("spire", "countersign", true, reads...)
 	check("spire", "countersign", false, slices.Concat(writes, never)...)

@@ -35,7 +35,8 @@ func TestHandOverToGitOps(t *testing.T) {
 	}
 
 	// helm upgrade would reject these values, because a namespace is in the mesh.
-	const forgotten = "helm template countersign deploy/chart -n countersign --set trustDomain=example.org"
+	const forgotten = "helm template countersign deploy/chart -n countersign --set trustDomain=example.org" +
+		useSealSecret
 	if strings.Contains(m.OK(forgotten), "kind: MutatingWebhookConfiguration") {
 		t.Error("without mesh.enabled, the rendering has the webhook, although the manual says that it is removed")
 	}

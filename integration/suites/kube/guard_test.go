@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/integration/node"
 )
 
-const installLine = "countersign install kube --trust-domain example.org -f bin/image/values.yaml --kube-version"
+const installLine = "countersign install kube --trust-domain example.org -f bin/image/values.yaml --set seal."
 
 // TestDeletedByThePipe: piping the output of install kube to kubectl delete, once or twice, deletes only the running
 // parts: not the namespace, with the claims that hold the CA, and not the resources. The same line installs it again.

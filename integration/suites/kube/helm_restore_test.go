@@ -30,7 +30,7 @@ func TestHelmUpgradeAndRestore(t *testing.T) {
 	harness.TypesManual(t)
 	p, m := onLastRelease(t)
 	var (
-		upgrade        = strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1)
+		upgrade        = upgradeFromLastRelease(t, "it")
 		setKey         = documented(t, backupGuide, "kubectl exec -i ")
 		save           = documented(t, backupGuide, inFirstMember+"backup save - ")
 		claimAndSecret = saveBackupFiles(m, "")

@@ -61,10 +61,10 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 		t.Fatal(err)
 	}
 	install := documented(t, installGuide, "helm install countersign deploy/")
-	m.OK(strings.Replace(install, "deploy/chart", first, 1) +
+	m.OK(strings.NewReplacer("deploy/chart", first, useSealSecret, "").Replace(install) +
 		" --set members.config.x509_ttl=30m,resources=true,members.replicas=5" +
 		" --set bundle.namespaces='a b'") // invalid, which the first chart did not notice: it must not block an upgrade
-	upgrade := documented(t, upgradeGuide, "helm upgrade countersign")
+	upgrade := upgradeFromLastRelease(t, "VERSION")
 	const define = "kubectl apply --server-side -f deploy/chart/crds/intentions.yaml"
 	if notes := m.OK(strings.Replace(upgrade, "VERSION", "v2", 1)); !strings.Contains(notes, define) {
 		t.Errorf("the upgrade does not say how to get the new definition:\n%s", notes)
@@ -94,11 +94,8 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 		t.Errorf("a misspelt setting: %v: %s", err, faults)
 	}
 	m.Refuses(strings.Replace(upgrade, "VERSION", "v3", 1)+" --set bundle.namespaces='c d'", "must be a label selector")
-	if _, faults, err := m.Run(
-		"helm install second deploy/chart -n other --create-namespace --set trustDomain=other.example"); err == nil ||
-		!strings.Contains(faults, "invalid ownership metadata") {
-		t.Errorf("a second release: %v: %s", err, faults)
-	}
+	m.Refuses("helm install second deploy/chart -n other --create-namespace --set trustDomain=other.example"+
+		useSealSecret, "invalid ownership metadata")
 	m.OK(documented(t, upgradeGuide, "helm rollback countersign"))
 	m.OK(strings.Replace(upgrade, "VERSION", "v2", 1))
 
@@ -164,10 +161,12 @@ func TestHelmGuardsTheNamespace(t *testing.T) {
 	m.OK(uninstall)
 
 	// A parent chart has the namespace among its objects, and Helm deletes that before the policy.
+	const installParent = "helm install parent ./parent --set countersign.trustDomain=example.org," +
+		"countersign.seal.keySecret=countersign-seal,"
 	m.OK(`mkdir -p parent/charts parent/templates && cp -rL deploy/chart parent/charts/countersign &&
 		echo '{apiVersion: v2, name: parent, version: 1.0.0}' > parent/Chart.yaml &&
 		echo '{apiVersion: v1, kind: Namespace, metadata: {name: owned}}' > parent/templates/namespace.yaml`)
-	m.OK("helm install parent ./parent --set countersign.trustDomain=example.org,countersign.namespaceOverride=owned")
+	m.OK(installParent + "countersign.namespaceOverride=owned")
 	m.Refuses(
 		"kubectl label -n owned cm countersign countersign.io/trust-domain-hash=0 --overwrite --dry-run=server",
 		"another trust domain") // the release's policies are in force
@@ -176,7 +175,7 @@ func TestHelmGuardsTheNamespace(t *testing.T) {
 	// Helm does not delete a namespace that it is told to keep, so that one needs no exemption.
 	m.OK(`echo '{apiVersion: v1, kind: Namespace,
 		metadata: {name: kept, annotations: {helm.sh/resource-policy: keep}}}' | tr -d '\t' > parent/templates/namespace.yaml`)
-	m.OK("helm install parent ./parent --set countersign.trustDomain=example.org,countersign.namespaceOverride=kept")
+	m.OK(installParent + "countersign.namespaceOverride=kept")
 	m.Refuses("kubectl delete namespace kept --dry-run=server", "helm uninstall parent")
 	m.OK("helm uninstall parent")
 }
@@ -186,7 +185,7 @@ func TestHelmKeepsTheMeshOn(t *testing.T) {
 	t.Parallel()
 	m := harness.NewKubeAPI(t, "--allow-privileged=true").Terminal()
 	const upgrade = "helm upgrade --install countersign deploy/chart -n countersign --create-namespace " +
-		"--set trustDomain=example.org"
+		"--set trustDomain=example.org" + useSealSecret
 	const webhook = "kubectl get mutatingwebhookconfiguration countersign-mesh"
 	m.OK(upgrade + " --set mesh.enabled=true")
 	m.OK(upgrade + " --dry-run=server > /dev/null") // no namespace has the label yet

@@ -17,15 +17,10 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 )
 
-// onLastRelease starts a node of its own, and installs the last release there with that release's chart and Helm. The
-// node also has the working tree's images, with the tag "it".
-func onLastRelease(t *testing.T) (*harness.Play, *harness.Terminal) {
+// onOwnNode starts a node that has the working tree's images, with the tag "it", and the given ones.
+func onOwnNode(t *testing.T, images ...node.Image) (*harness.Play, *harness.Terminal) {
 	t.Helper()
 	harness.NeedRoot(t)
-	images := node.Installation{Programs: harness.BuildRelease(t, harness.LastCommit)}.Images()
-	for i := range images {
-		images[i].Name = strings.TrimSuffix(images[i].Name, ":it") + ":released"
-	}
 	images = append(images, node.Installation{Programs: harness.Built(t, harness.BuildStatic)}.Images()...)
 
 	n, err := harness.StartNode()
@@ -43,17 +38,38 @@ func onLastRelease(t *testing.T) (*harness.Play, *harness.Terminal) {
 			t.Errorf("stopping the node: %v", err)
 		}
 	})
-	if err := errors.Join(n.Build(ctx, images...), n.Volumes(ctx, members)); err != nil {
-		t.Fatalf("preparing the images and the members' volumes: %v", err)
+	if err := n.Build(ctx, images...); err != nil {
+		t.Fatalf("preparing the images: %v", err)
+	}
+	return p, p.Terminal()
+}
+
+// onLastRelease is onOwnNode with the last release, which Helm has installed from that release's chart.
+func onLastRelease(t *testing.T) (*harness.Play, *harness.Terminal) {
+	t.Helper()
+	harness.NeedRoot(t)
+	images := node.Installation{Programs: harness.BuildRelease(t, harness.LastCommit)}.Images()
+	for i := range images {
+		images[i].Name = strings.TrimSuffix(images[i].Name, ":it") + ":released"
+	}
+	p, m := onOwnNode(t, images...)
+	if err := p.N.Volumes(p.Ctx, members); err != nil {
+		t.Fatalf("preparing the members' volumes: %v", err)
 	}
 
-	m := p.Terminal()
 	chart := filepath.Join(harness.SourceOf(t, harness.LastCommit), "deploy", "chart")
-	install := strings.NewReplacer("deploy/chart", chart, "example.org", harness.KubeDomain)
+	install := strings.NewReplacer("deploy/chart", chart, "example.org", harness.KubeDomain, useSealSecret, "")
 	m.OK(install.Replace(documented(t, installGuide, "helm install countersign deploy/")) +
 		" --set image.tag=released,members.antiAffinity=preferred")
 	rolled(p, "the installation")
 	return p, m
+}
+
+// upgradeFromLastRelease returns the guide's command for an upgrade to a tag, with the flag of the upgrade notes.
+func upgradeFromLastRelease(t *testing.T, tag string) string {
+	t.Helper()
+	return strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", tag, 1) + " " +
+		inline(t, "reference/upgrade-notes.md", "--set seal.onVolume")
 }
 
 // fetcher is a pod with a CSI volume that fetches one kind of SVID all the time.
@@ -147,7 +163,7 @@ func TestHelmUpgradeKeepsServing(t *testing.T) {
 		t.Errorf("the pods' images are %q, want the agent's image of the last release among them", images)
 	}
 
-	m.OK(strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1))
+	m.OK(upgradeFromLastRelease(t, "it"))
 	rolled(p, "the upgrade")
 	x509.wantNoFailure("in the upgrade")
 	jwt.wantNoFailure("in the upgrade")
@@ -183,7 +199,7 @@ func TestHelmRollbackKeepsServing(t *testing.T) {
 	_, section, _ := strings.Cut(notes, "### The socket's directory")
 	_, values, _ := strings.Cut(section, "```yaml\n")
 	values, _, _ = strings.Cut(values, "```")
-	m.OK(strings.Replace(documented(t, upgradeGuide, "helm upgrade countersign"), "VERSION", "it", 1) +
+	m.OK(upgradeFromLastRelease(t, "it") +
 		" -f " + fileWith(t, values))
 	rolled(p, "the upgrade")
 	before.wantNoFailure("in the upgrade")

@@ -89,6 +89,7 @@ func (p *pool) installDefaults() {
 	p.T.Helper()
 	began := time.Now()
 	p.m.OK(p.line(installGuide, "helm install countersign deploy/", ""))
+	p.m.OK(p.line(installGuide, createSealSecret, ""))
 	if out := p.m.OK(p.line(installGuide, "helm test countersign", "")); !strings.Contains(out,
 		"spiffe://"+harness.KubeDomain+"/ns/countersign/") {
 		p.T.Errorf("helm test shows no SVID: %s", out)

@@ -271,7 +271,7 @@ func TestPlatformsOtherInstallers(t *testing.T) {
 	applyProfile(m, "eks")
 	// Unlike helm install, helm template does not ask the cluster for its APIs.
 	const render = "helm template countersign -n countersign --dry-run=server -a vpcresources.k8s.aws/v1beta1 "
-	const alone = render + "deploy/chart --set trustDomain=example.org"
+	const alone = render + "deploy/chart --set trustDomain=example.org" + useSealSecret
 	m.OK("kubectl create clusterrole installer --verb=get --resource=namespaces,configmaps,services && " +
 		"kubectl create clusterrolebinding installer --clusterrole=installer --user=installer")
 	m.Refuses(alone+" --kube-as-user installer", "set preflight=false")
@@ -283,5 +283,5 @@ func TestPlatformsOtherInstallers(t *testing.T) {
 	parent := t.TempDir()
 	m.OK(fmt.Sprintf("mkdir %s/charts && cp -rL deploy/chart %[1]s/charts/countersign && "+
 		"echo '{apiVersion: v2, name: parent, version: 1.0.0}' > %[1]s/Chart.yaml", parent))
-	m.OK(render + parent + " --set countersign.trustDomain=example.org > /dev/null")
+	m.OK(render + parent + " --set countersign.trustDomain=example.org,countersign.seal.onVolume=true > /dev/null")
 }

@@ -359,7 +359,7 @@ func TestWorkloadIdentityEdited(t *testing.T) {
 
 	// The chart's policy, which the API server takes up in its own time.
 	objects, err := deploy.Render(deploy.Options{Values: map[string]any{"trustDomain": harness.TrustDomain,
-		"resources": true}})
+		"seal": map[string]any{"onVolume": true}, "resources": true}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -137,7 +137,7 @@ spec: {attachRequired: false, podInfoOnMount: true, fsGroupPolicy: None, volumeL
 // helmFindsClass: without spire.className, Helm takes the resources' class, unless they have several.
 func helmFindsClass(p *harness.Play) {
 	const install = "helm install countersign deploy/chart -n countersign --dry-run=server --skip-crds " +
-		"--set trustDomain=example.org,spire.enabled=true"
+		"--set trustDomain=example.org,spire.enabled=true" + useSealSecret
 	m := p.Terminal()
 	m.OK(install + " | grep 'class_name: spire'")
 	p.Apply(strings.Replace(spireResource("ClusterSPIFFEID", "other", `spiffeIDTemplate: "spiffe://DOMAIN/other"`),

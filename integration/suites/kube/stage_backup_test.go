@@ -107,7 +107,7 @@ func TestStageBackup(t *testing.T) {
 	volumes(p, 1)
 	typed(claimAndSecret)
 	// kubectl warns about the objects that the stage installed without it.
-	if _, faults, err := m.Run("countersign install kube --trust-domain " + harness.KubeDomain +
+	if _, faults, err := m.Run("countersign install kube --trust-domain " + harness.KubeDomain + useSealSecret +
 		" -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err !=
 		nil {
 		t.Fatal(faults)

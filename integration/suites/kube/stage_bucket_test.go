@@ -62,7 +62,7 @@ func TestStageBucket(t *testing.T) {
 	m.OK("head -c 32 /dev/urandom > backup.key && kubectl create secret generic countersign-backup -n countersign " +
 		"--from-file=key=backup.key")
 	m.OK(page[0] + " --from-file=ca.pem")
-	if _, faults, err := m.Run("countersign install kube --trust-domain " + harness.KubeDomain +
+	if _, faults, err := m.Run("countersign install kube --trust-domain " + harness.KubeDomain + useSealSecret +
 		" -f bin/image/values.yaml -f backup.yaml --kube-version \"$(kubectl version)\" | kubectl apply -f -"); err !=
 		nil {
 		t.Fatal(faults) // warnings are expected, about objects that the stage installed without kubectl

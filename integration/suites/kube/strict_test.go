@@ -33,7 +33,8 @@ func TestLostWebhookOpensNoStrictNamespace(t *testing.T) {
 		m.OK("for i in $(seq 150); do " + create(namespace, "", "") + " && exit; sleep 0.2; done; false")
 	}
 
-	const upgrade = "helm upgrade --install countersign deploy/chart -n countersign --set trustDomain=example.org"
+	const upgrade = "helm upgrade --install countersign deploy/chart -n countersign --set trustDomain=example.org" +
+		useSealSecret
 	m.OK(upgrade + " --set mesh.enabled=true")
 	m.OK("kubectl delete mutatingwebhookconfiguration countersign-mesh")
 	m.Refuses(create("bank", "", ""), refusal)

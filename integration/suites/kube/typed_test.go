@@ -19,6 +19,9 @@ const (
 	secretsGuide    = "secrets/kubernetes.md"
 )
 
+// useSealSecret is how the guides' commands choose the members' seal key.
+const useSealSecret = " --set seal.keySecret=countersign-seal"
+
 // manualPage returns a page of docs/.
 func manualPage(t *testing.T, page string) string {
 	t.Helper()

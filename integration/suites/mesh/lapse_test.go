@@ -23,7 +23,7 @@ func TestJoinedClusterRecoversFromALapse(t *testing.T) {
 	east, west := eastAndWest(t, "example.org")
 	east.must(errors.Join(east.N.Build(east.Ctx, east.Installed.Images()...), east.N.Volumes(east.Ctx, 1)))
 	east.m.OK("countersign install kube --trust-domain example.org -f bin/image/values.yaml " +
-		"--set expose.members.enabled=true | kubectl --context east apply -f -")
+		"--set seal.onVolume=true --set expose.members.enabled=true | kubectl --context east apply -f -")
 	_, err := east.N.WaitReady(east.Ctx, "countersign", "app.kubernetes.io/name=countersign", 1)
 	east.must(err)
 	const join = "countersign kube join west --members-in east"

@@ -74,7 +74,8 @@ kind: PersistentVolume
 metadata: {name: member}
 spec: {capacity: {storage: 10Gi}, accessModes: [ReadWriteOnce], hostPath: {path: /srv/member}}`))
 	kube.OK("helm install countersign deploy/chart -n countersign --create-namespace --wait --timeout 15m --set " +
-		"trustDomain=example.org,image.registry=countersign.io,image.tag=local,members.replicas=1,mesh.enabled=true")
+		"trustDomain=example.org,image.registry=countersign.io,image.tag=local,members.replicas=1,mesh.enabled=true," +
+		"seal.onVolume=true")
 
 	// The member takes four fifths of the chart's limit of 1 GiB, and not of the machine's memory.
 	address := kube.OK("kubectl get pod -n countersign countersign-0 -o jsonpath={.status.podIP}")

@@ -86,7 +86,7 @@ type Options struct {
 	// d.DiscardRestore. Open does not call it before the key-encryption key has been seen to work.
 	Origin func(ctx context.Context, d *Dir) (Origin, error)
 	// Unattended is for the pods of a StatefulSet, whose folders no operator cleans up. Open then removes the data of
-	// a member that has left, and the remains of an interrupted restore.
+	// a member that has left, the remains of an interrupted restore, and the file kek once another key replaces it.
 	Unattended bool
 	// Waiting, if set, makes Open wait while the service that holds the key-encryption key is unavailable. It is called
 	// with the reason after each such attempt, and with nil when the wait is over.
@@ -146,7 +146,7 @@ func Open(ctx context.Context, c *config.Server, o Options) (_ *Dir, err error) 
 		err = d.loadMember(raw, c)
 	}
 	if err == nil {
-		err = d.waitForKEK(ctx, func() error { return d.openKeyring(ctx, kek, old) })
+		err = d.waitForKEK(ctx, func() error { return d.openKeyring(ctx, c, o.Unattended, kek, old) })
 	}
 	if dryrun.Active(ctx) { // initialize and openKeyring end every dry run with a fault or with dryrun.ErrStopped
 		return nil, dryrun.StoredDataError{Err: err}

@@ -7,13 +7,16 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"strings"
 	"time"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/internal/keys/keyfile"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store/seal"
@@ -90,7 +93,7 @@ func (k absentKEK) Unwrap(ctx context.Context, ciphertext, ad []byte) ([]byte, e
 }
 
 // openKeyring reads the data keys, and wraps them under seal.key at once where an old key opened them.
-func (d *Dir) openKeyring(ctx context.Context, kek seal.KEK, old []seal.KEK) error {
+func (d *Dir) openKeyring(ctx context.Context, c *config.Server, unattended bool, kek seal.KEK, old []seal.KEK) error {
 	ring, by, err := seal.LoadKeyring(ctx, d.File("keyring"), kek, d.TrustDomain, old...)
 	if err != nil {
 		return fmt.Errorf("%w: opening the keyring: %w", identity.ErrPrecondition, err)
@@ -107,7 +110,43 @@ func (d *Dir) openKeyring(ctx context.Context, kek seal.KEK, old []seal.KEK) err
 		return fmt.Errorf("cannot re-encrypt this member's keyring with seal.key (the old key is %s): %w",
 			by.URI(), err)
 	}
+	if !unattended {
+		return nil
+	}
+	if err := d.destroyReplacedKEK(c, by.URI()); err != nil {
+		return fmt.Errorf("the keyring is now encrypted with seal.key, but deleting the old key failed: %w", err)
+	}
 	return nil
+}
+
+// destroyReplacedKEK deletes the key that a pod kept on its volume, once this start has moved the keyring to a key
+// elsewhere. Nobody else can, because the image has no shell. The file is overwritten, since a snapshot of the disk
+// includes free blocks, and those may still hold the earlier keyring. A crash before this step leaves a key that no
+// longer opens the keyring.
+func (d *Dir) destroyReplacedKEK(c *config.Server, replaced string) error {
+	isOwn := func(uri string) bool { return sealkey.InFolder(uri, d.path) }
+	if !isOwn(replaced) || filepath.Base(replaced) != "kek" || isOwn(c.Seal.Key) || isOwn(c.Backup.Key) {
+		return nil
+	}
+
+	path := d.File("kek")
+	f, err := os.OpenFile(path, os.O_WRONLY|durable.NoFollow, 0)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	// The name goes first, so that a crash cannot leave a key file that anybody could guess.
+	if err := os.Remove(path); err != nil {
+		return err
+	}
+	if err := durable.SyncDir(d.path); err != nil {
+		return err
+	}
+	if _, err := f.Write(make([]byte, keyfile.MaxBytes)); err != nil {
+		return err
+	}
+	return f.Sync()
 }
 
 // CheckKeyring opens the keyring's file as the next start will.
