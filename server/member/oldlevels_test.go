@@ -38,6 +38,7 @@ func releasedSamples() map[string]sample {
 		"0.8.0":  zipped(release8Sample, release8Time()),
 		"0.9.0":  zipped(release9Sample, release9Time()),
 		"0.10.0": zipped(release10Sample, release10Time()),
+		"0.11.0": zipped(release11Sample, release11Time()),
 	}
 }
 
