@@ -75,9 +75,6 @@ type acmeData struct {
 
 func (w *Writer) proposeACME(ctx context.Context, typ string, now time.Time,
 	d acmeData) (identity.ACMEAccount, error) {
-	if err := w.needLevel(level4, "an ACME account"); err != nil {
-		return identity.ACMEAccount{}, err
-	}
 	if err := w.needLevel(levelOfACMERules(&d.Rules), laterACMERules); err != nil {
 		return identity.ACMEAccount{}, err
 	}

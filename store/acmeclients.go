@@ -55,11 +55,6 @@ func hasKey(r *identity.ACMEAccount, thumbprint string) bool {
 // JoinACMEAccount adds a client that has shown the binding key with this ID, in place of ACMEAccount.Displaced. It
 // returns ErrDenied if that key is used up or was replaced. A client that has joined already is no error.
 func (w *Writer) JoinACMEAccount(ctx context.Context, name, keyID string, c identity.ACMEClient) error {
-	if len(c.Contact) > 0 {
-		if err := w.needLevel(level6, "an ACME client's contact"); err != nil {
-			return err
-		}
-	}
 	c = identity.ACMEClient{
 		ID: c.ID, PublicKey: c.PublicKey, JoinedAt: c.JoinedAt, Deactivated: c.Deactivated, Contact: c.Contact,
 	}
@@ -132,17 +127,9 @@ func (a *applier) deactivateACMEClient(d *acmeData) (any, error) {
 	return a.saveACMEAccount(r)
 }
 
-// proposeForClient proposes a command of level 5. what names it in the error below that level.
-func (w *Writer) proposeForClient(ctx context.Context, what, typ string, now time.Time, d acmeData) error {
-	if err := w.needLevel(level5, what); err != nil {
-		return err
-	}
-	return w.do(ctx, typ, now, d)
-}
-
 // RemoveACMEClient removes a client, whose certificates then give no access to secrets.
 func (w *Writer) RemoveACMEClient(ctx context.Context, name, client string) error {
-	return w.proposeForClient(ctx, "removing one ACME client", removeACMEClient, time.Time{},
+	return w.do(ctx, removeACMEClient, time.Time{},
 		acmeData{Name: name, Client: identity.ACMEClient{ID: client}})
 }
 
@@ -158,7 +145,7 @@ func (a *applier) removeACMEClient(d *acmeData) (any, error) {
 // ChangeACMEClientKey gives the client c.ID the key c.PublicKey, whose thumbprint is c.ChangedKey. It returns ErrDenied
 // unless the client's present key has the thumbprint oldKey, and ErrExists if a client of the account has the new one.
 func (w *Writer) ChangeACMEClientKey(ctx context.Context, name, oldKey string, c identity.ACMEClient) error {
-	return w.proposeForClient(ctx, "changing an account key", changeACMEClientKey, time.Time{},
+	return w.do(ctx, changeACMEClientKey, time.Time{},
 		acmeData{Name: name, OldKey: oldKey, Client: c})
 }
 
@@ -179,9 +166,6 @@ func (a *applier) changeACMEClientKey(d *acmeData) (any, error) {
 
 // SetACMEContact replaces a client's contact.
 func (w *Writer) SetACMEContact(ctx context.Context, name, client string, contact []string) error {
-	if err := w.needLevel(level6, "an ACME client's contact"); err != nil {
-		return err
-	}
 	return w.do(ctx, setACMEContact, time.Time{},
 		acmeData{Name: name, Client: identity.ACMEClient{ID: client, Contact: contact}})
 }
@@ -197,7 +181,7 @@ func (a *applier) setACMEContact(d *acmeData) (any, error) {
 
 // SeeACMEClient records that a client has got a certificate.
 func (w *Writer) SeeACMEClient(ctx context.Context, name, client string, now time.Time) error {
-	return w.proposeForClient(ctx, "recording that an ACME client renews", seeACMEClient, now,
+	return w.do(ctx, seeACMEClient, now,
 		acmeData{Name: name, Client: identity.ACMEClient{ID: client}})
 }
 

@@ -117,18 +117,11 @@ func (w *Writer) checkAgent(a *identity.Agent) error {
 	if a.Kind == "" {
 		return fmt.Errorf("%w: agent %s has no kind", identity.ErrInvalid, a.ID)
 	}
-	if describesMachine(a) {
-		if err := w.needLevel(level4, machineFeature); err != nil {
-			return err
-		}
-	}
 	if len(a.Key) == 0 && a.Provider == "" {
 		return nil
 	}
-	if _, err := identity.ParseLastingKey(a.Key); err != nil {
-		return err
-	}
-	return w.needLevel(level3, "an agent's persistent key")
+	_, err = identity.ParseLastingKey(a.Key)
+	return err
 }
 
 // PutAgent records an attested agent, new or again. It returns ErrDenied if the agent is banned, and ErrExists for a
@@ -154,9 +147,6 @@ func (w *Writer) EvictAgent(ctx context.Context, id string) error {
 // AdmitAgent spends the join token with that SHA-256 and records the agent in one command, so a refused agent wastes no
 // token. It returns the errors of UseJoinToken and PutAgent, and ErrDenied if the token is for another node.
 func (w *Writer) AdmitAgent(ctx context.Context, now time.Time, hash []byte, a identity.Agent) (identity.Agent, error) {
-	if err := w.needLevel(level2, "admitting an agent in one command"); err != nil {
-		return identity.Agent{}, err
-	}
 	if err := w.checkAgent(&a); err != nil {
 		return identity.Agent{}, err
 	}
@@ -169,14 +159,11 @@ func (w *Writer) PutAgentKey(ctx context.Context, agent string, key []byte) erro
 	if _, err := identity.ParseLastingKey(key); err != nil {
 		return err
 	}
-	return w.doAtLevel(ctx, putAgentKey, time.Time{}, putAgentKeyData{Agent: agent, Key: key})
+	return w.do(ctx, putAgentKey, time.Time{}, putAgentKeyData{Agent: agent, Key: key})
 }
 
 // EndBan evicts an agent even if it is banned. The agent, and those that its ban covered, may attest again.
 func (w *Writer) EndBan(ctx context.Context, id string) error {
-	if err := w.needLevel(level3, evictAgent); err != nil {
-		return err
-	}
 	return w.do(ctx, evictAgent, time.Time{}, evictAgentData{Key: id, Banned: true})
 }
 
@@ -185,7 +172,7 @@ func (w *Writer) EndBan(ctx context.Context, id string) error {
 func (w *Writer) SeeAgents(ctx context.Context, now time.Time, ids []string) error {
 	for first := true; first || len(ids) > 0; first = false {
 		n := min(len(ids), agentBatch)
-		if err := w.doAtLevel(ctx, seeAgents, now, seeAgentsData{ids[:n]}); err != nil {
+		if err := w.do(ctx, seeAgents, now, seeAgentsData{ids[:n]}); err != nil {
 			return err
 		}
 		ids = ids[n:]
@@ -203,9 +190,6 @@ func (w *Writer) ForgetAgents(ctx context.Context, now, before time.Time) (int, 
 func (w *Writer) ForgetListed(ctx context.Context, now, before time.Time, ids []string) (int, error) {
 	total := 0
 	for batch := range slices.Chunk(ids, agentBatch) {
-		if err := w.needLevel(level3, forgetAgents); err != nil {
-			return total, err
-		}
 		res, err := propose[forgetAgentsResult](ctx, w, forgetAgents, now,
 			forgetAgentsData{Agents: batch, Before: before.UTC()})
 		if err != nil {

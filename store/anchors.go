@@ -107,7 +107,7 @@ type auditHeadData struct {
 // RecordAuditHead stores the head of a member's log. after must be the log's last head, and key the name of the
 // member's registered key (ErrPrecondition). With lost, that log ends in an alarm, and the head begins another.
 func (w *Writer) RecordAuditHead(ctx context.Context, member, key string, after, head anchor.Head, lost bool) error {
-	return w.doAtLevel(ctx, recordAuditHead, time.Time{}, auditHeadData{member, key, after.Hash, lost, head})
+	return w.do(ctx, recordAuditHead, time.Time{}, auditHeadData{member, key, after.Hash, lost, head})
 }
 
 func (a *applier) recordAuditHead(d *auditHeadData) (any, error) {
@@ -214,9 +214,6 @@ type auditLossData struct {
 
 // AcknowledgeAuditLoss ends the alarm of one log, and returns that log. Its heads stay.
 func (w *Writer) AcknowledgeAuditLoss(ctx context.Context, log uint64, by, reason string) (anchor.Log, error) {
-	if err := w.needLevel(level5, acknowledgeAuditLoss); err != nil {
-		return anchor.Log{}, err
-	}
 	return propose[anchor.Log](ctx, w, acknowledgeAuditLoss, time.Time{}, auditLossData{log, by, reason})
 }
 

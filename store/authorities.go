@@ -153,7 +153,7 @@ func (w *Writer) CreateAuthority(ctx context.Context, a identity.Authority) (ide
 // or ErrPrecondition if the key is external or ifRevision is neither zero nor current.
 func (w *Writer) ResealAuthority(ctx context.Context, kind identity.AuthorityKind, id string, sealedKey []byte,
 	ifRevision uint64) error {
-	return w.doAtLevel(ctx, resealAuthority, time.Time{},
+	return w.do(ctx, resealAuthority, time.Time{},
 		resealData{Kind: kind, ID: id, SealedKey: sealedKey, IfRevision: ifRevision})
 }
 
@@ -169,9 +169,6 @@ func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time,
 			"expected %q. This is a bug in Countersign",
 			identity.ErrInvalid, a.ID, a.State, identity.AuthorityPrepared)
 	}
-	if err := w.needLevel(level2, prepareAuthority); err != nil {
-		return identity.Authority{}, err
-	}
 	return propose[identity.Authority](ctx, w, prepareAuthority, now, a)
 }
 
@@ -180,7 +177,7 @@ func (w *Writer) PrepareAuthority(ctx context.Context, now time.Time,
 // another state.
 func (w *Writer) ActivateAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string,
 	back bool) error {
-	return w.doAtLevel(ctx, activateAuthority, now, activateData{Kind: kind, ID: id, Back: back})
+	return w.do(ctx, activateAuthority, now, activateData{Kind: kind, ID: id, Back: back})
 }
 
 // TaintAuthority taints a retiring authority, whose SVIDs are then replaced within spread. With compromised it also
@@ -189,20 +186,20 @@ func (w *Writer) ActivateAuthority(ctx context.Context, now time.Time, kind iden
 // revocation. It returns ErrNotFound, or ErrPrecondition for an authority in another state.
 func (w *Writer) TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string,
 	spread time.Duration, compromised bool) error {
-	return w.doAtLevel(ctx, taintAuthority, now,
+	return w.do(ctx, taintAuthority, now,
 		taintData{Kind: kind, ID: id, Spread: spread, Compromised: compromised})
 }
 
 // RevokeAuthority permanently removes a retiring or tainted authority from the bundle. It is idempotent. It returns
 // ErrNotFound, or ErrPrecondition for an active or prepared authority.
 func (w *Writer) RevokeAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error {
-	return w.doAtLevel(ctx, revokeAuthority, now, authorityData{Kind: kind, ID: id})
+	return w.do(ctx, revokeAuthority, now, authorityData{Kind: kind, ID: id})
 }
 
 // DropAuthority removes an authority that is prepared or has expired at now. Otherwise it returns ErrPrecondition or
 // ErrNotFound.
 func (w *Writer) DropAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error {
-	return w.doAtLevel(ctx, dropAuthority, now, authorityData{Kind: kind, ID: id})
+	return w.do(ctx, dropAuthority, now, authorityData{Kind: kind, ID: id})
 }
 
 // MoveAuthorityKey changes the URI of an authority's key. The caller must have checked that it names the same key. It
@@ -216,6 +213,6 @@ func (w *Writer) MoveAuthorityKey(ctx context.Context, kind identity.AuthorityKi
 		return fmt.Errorf("%w: the new KMS or HSM URI of the authority's signing key is too long (%d bytes, the "+
 			"limit is %d)", identity.ErrInvalid, len(uri), maxURIBytes)
 	}
-	return w.doAtLevel(ctx, moveAuthorityKey, time.Time{},
+	return w.do(ctx, moveAuthorityKey, time.Time{},
 		moveAuthorityKeyData{Kind: kind, ID: id, KeyURI: uri, IfRevision: ifRevision})
 }

@@ -140,7 +140,7 @@ func (s *Store) Bundle() *identity.Bundle {
 
 // RaiseSequence raises the bundle's sequence to the given value, if it is lower.
 func (w *Writer) RaiseSequence(ctx context.Context, to uint64) error {
-	return w.doAtLevel(ctx, raiseSequence, time.Time{}, raiseSequenceData{to})
+	return w.do(ctx, raiseSequence, time.Time{}, raiseSequenceData{to})
 }
 
 // raiseSequence raises the bundle's sequence after a recovery. The surviving member may have missed bundles that the

@@ -51,13 +51,13 @@ func (s *Store) History() epoch.History {
 
 // BeginEpoch records a break in the history, and raises the bundle's sequence and the mark together.
 func (w *Writer) BeginEpoch(ctx context.Context, b epoch.Break) error {
-	return w.doAtLevel(ctx, beginEpoch, time.Time{}, b)
+	return w.do(ctx, beginEpoch, time.Time{}, b)
 }
 
 // ReportLoss stores a report with the epoch that has replaced its position. It changes nothing if that epoch has a
 // report, or if the position is not lost.
 func (w *Writer) ReportLoss(ctx context.Context, l epoch.Loss) error {
-	return w.doAtLevel(ctx, reportLoss, time.Time{}, l)
+	return w.do(ctx, reportLoss, time.Time{}, l)
 }
 
 func (a *applier) beginEpoch(b *epoch.Break) (any, error) {

@@ -188,9 +188,6 @@ func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Fe
 		f.Bundle = &b
 		err = errors.Join(err, checkFederatedBundle(f.TrustDomain, f.Bundle, w.store.Level()))
 	}
-	if err == nil {
-		err = w.needLevel(level2, putFederation)
-	}
 	if err != nil {
 		return identity.Federation{}, err
 	}
@@ -201,7 +198,7 @@ func (w *Writer) PutFederation(ctx context.Context, now time.Time, f identity.Fe
 
 // DeleteFederation removes a relationship and its bundle, or returns ErrNotFound.
 func (w *Writer) DeleteFederation(ctx context.Context, trustDomain string) error {
-	return w.doAtLevel(ctx, deleteFederation, time.Time{}, keyData{trustDomain})
+	return w.do(ctx, deleteFederation, time.Time{}, keyData{trustDomain})
 }
 
 // PutFederatedBundle stores a bundle that was fetched under the given revision of a relationship. It returns
@@ -212,7 +209,7 @@ func (w *Writer) PutFederatedBundle(ctx context.Context, now time.Time, trustDom
 	if err := checkFederatedBundle(trustDomain, &b, w.store.Level()); err != nil {
 		return err
 	}
-	return w.doAtLevel(ctx, putFederatedBundle, now,
+	return w.do(ctx, putFederatedBundle, now,
 		putFederatedBundleData{TrustDomain: trustDomain, Of: of, Bundle: b})
 }
 

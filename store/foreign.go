@@ -217,7 +217,7 @@ func (w *Writer) PutForeign(ctx context.Context, f identity.Foreign) error {
 	if err := w.needLevel(levelOfForeign(&f), upstreamHistory); err != nil {
 		return err
 	}
-	return w.doAtLevel(ctx, putForeign, time.Time{}, f)
+	return w.do(ctx, putForeign, time.Time{}, f)
 }
 
 // Foreign returns what other clusters of the trust domain publish, by source.

@@ -160,7 +160,7 @@ func (w *Writer) prepareIntention(now time.Time, r identity.Intention) (identity
 			identity.ErrInvalid, r.ExpiresAt.UTC().Format(time.RFC3339))
 	}
 	r.CreatedAt, r.Revision = time.Time{}, 0
-	return r, w.needLevel(level3, "intentions")
+	return r, nil
 }
 
 // CreateIntention normalizes a rule and stores it under the ID that the caller chose. Repeating the call is no error.
@@ -187,9 +187,6 @@ func (w *Writer) UpdateIntention(ctx context.Context, now time.Time, r identity.
 // DeleteIntention removes a rule and returns it, or returns ErrNotFound.
 func (w *Writer) DeleteIntention(ctx context.Context, id string) (identity.Intention, error) {
 	if err := checkKey("intention ID", id); err != nil {
-		return identity.Intention{}, err
-	}
-	if err := w.needLevel(level3, "intentions"); err != nil {
 		return identity.Intention{}, err
 	}
 	return propose[identity.Intention](ctx, w, deleteIntention, time.Time{}, keyData{id})

@@ -49,7 +49,7 @@ func (w *Writer) ReplaceKubeCluster(ctx context.Context, k identity.KubeCluster)
 	if err := identity.CheckKubeCluster(w.store.td, &k); err != nil {
 		return identity.KubeCluster{}, err
 	}
-	if err := w.needLevel(max(level3, levelOfKube(&k)), "replacing the keys of a Kubernetes cluster"); err != nil {
+	if err := w.needLevel(levelOfKube(&k), whatNeedsLevel(&k)); err != nil {
 		return identity.KubeCluster{}, err
 	}
 	return propose[identity.KubeCluster](ctx, w, putKubeCluster, time.Time{},
@@ -66,9 +66,6 @@ type renewKubeCredentialData struct {
 // still registered at that revision, so that no token gets to the API server of a later registration.
 func (w *Writer) RenewKubeCredential(ctx context.Context, name string, revision uint64,
 	c identity.KubeCredential) error {
-	if err := w.needLevel(level5, renewKubeCredential); err != nil {
-		return err
-	}
 	return w.do(ctx, renewKubeCredential, time.Time{}, renewKubeCredentialData{name, revision, c})
 }
 

@@ -15,8 +15,8 @@ import (
 // owners, and federation. Level 3 adds the lasting keys of members and agents, tracking and forgetting absent agents,
 // several issuers of a kube cluster, entries beside the default ID or with a subject, intentions, and the commands that
 // schema.go lists for it. docs/dev/FORMATS.md lists what levels 4 to 10 add. The level is part of the state and only
-// rises. Apply refuses a feature below its level. The Writer refuses it before proposing, because an older member would
-// stop.
+// rises. Apply refuses a feature below its level. The Writer refuses a command before proposing it, because an older
+// member would stop. For the same reason, the Writer must check for a field that needs more than featurelevel.Oldest.
 const Level = 10
 
 // The levels that additions need.

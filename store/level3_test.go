@@ -23,11 +23,8 @@ func TestBelowLevel3(t *testing.T) {
 	ctx, n := t.Context(), len(l.cmds)
 	withKey := agent("a")
 	withKey.Key = lastingKey(t)
-	_, errAgent := w.PutAgent(ctx, withKey)
 	for name, err := range map[string]error{
 		"admit member":   w.AdmitMember(ctx, identity.Member{ID: "m", Address: "m:1", Key: withKey.Key}, now),
-		"put member":     w.PutMember(ctx, identity.Member{ID: "m", Address: "m:1", Key: withKey.Key}),
-		"put agent":      errAgent,
 		"put agent key":  w.PutAgentKey(ctx, withKey.ID, withKey.Key),
 		"see agents":     w.SeeAgents(ctx, now, nil),
 		"raise sequence": w.RaiseSequence(ctx, 7),
@@ -39,6 +36,12 @@ func TestBelowLevel3(t *testing.T) {
 	if n != len(l.cmds) {
 		t.Errorf("proposed %d commands", len(l.cmds)-n)
 	}
+
+	// These commands are older than their keys, so it is Apply that refuses them.
+	_, err := w.PutAgent(ctx, withKey)
+	wantErr(t, err, identity.ErrPrecondition, "level 3")
+	err = w.PutMember(ctx, identity.Member{ID: "m", Address: "m:1", Key: withKey.Key})
+	wantErr(t, err, identity.ErrPrecondition, "level 3")
 }
 
 // A member's lasting key is on record once: only an admission replaces it.

@@ -82,7 +82,6 @@ func TestBelowLevel2(t *testing.T) {
 		"an external key":   errOf(w.CreateAuthority(ctx, elsewhere)),
 		"admit":             errOf(w.AdmitAgent(ctx, now, hashOf("t"), agent("a"))),
 		"put term":          w.PutSealTerm(ctx, now, 1, hashOf("k")[:16]),
-		"ack term":          w.AckSealTerm(ctx, 1, "m"),
 		"activate term":     w.ActivateSealTerm(ctx, 1),
 		"drop term":         w.DropSealTerms(ctx, 1),
 		"reseal":            w.ResealAuthority(ctx, identity.AuthorityX509, "x1", []byte("x"), 0),

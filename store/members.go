@@ -29,7 +29,7 @@ func (w *Writer) checkMember(m *identity.Member) error {
 	}
 	if len(m.Key) > 0 {
 		_, err := identity.ParseLastingKey(m.Key)
-		errs = append(errs, err, w.needLevel(level3, "a member's persistent key"))
+		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
 }
@@ -54,7 +54,7 @@ func (w *Writer) AdmitMember(ctx context.Context, m identity.Member, now time.Ti
 	if err := w.checkMember(&m); err != nil {
 		return err
 	}
-	return w.doAtLevel(ctx, admitMember, now, m)
+	return w.do(ctx, admitMember, now, m)
 }
 
 func levelOfMember(m *identity.Member) uint32 {

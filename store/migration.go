@@ -34,9 +34,6 @@ func (w *Writer) PutMigration(ctx context.Context, m identity.Migration) error {
 	if err := m.Check(); err != nil {
 		return err
 	}
-	if err := w.needLevel(level4, "a migration from SPIRE"); err != nil {
-		return err
-	}
 	return w.do(ctx, putMigration, time.Time{}, m)
 }
 

@@ -25,11 +25,7 @@ const conditional = "conditional"
 
 // conditionsOf returns a command with the context's preconditions and notes, and without its data.
 func (w *Writer) conditionsOf(ctx context.Context, typ string) conditionalData {
-	d := conditionalData{If: txn.Required(ctx), Type: typ}
-	if notes := orphaned.From(ctx); len(notes) > 0 && w.store.Level() >= level6 {
-		d.Strands = notes
-	}
-	return d
+	return conditionalData{If: txn.Required(ctx), Type: typ, Strands: orphaned.From(ctx)}
 }
 
 // encode encodes a command together with the context's preconditions and notes.
@@ -37,9 +33,6 @@ func (w *Writer) encode(ctx context.Context, typ string, now time.Time, data any
 	d := w.conditionsOf(ctx, typ)
 	if len(d.If) == 0 && len(d.Strands) == 0 {
 		return encodeCommand(typ, now, data)
-	}
-	if err := w.needLevel(level4, "a strict change"); err != nil {
-		return nil, err
 	}
 	raw, err := json.Marshal(data)
 	if err != nil {

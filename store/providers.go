@@ -45,9 +45,6 @@ func (w *Writer) PutProvider(ctx context.Context, p identity.Provider, replace b
 	if err := identity.CheckProvider(&p); err != nil {
 		return identity.Provider{}, err
 	}
-	if err := w.needLevel(level4, "an identity provider"); err != nil {
-		return identity.Provider{}, err
-	}
 	if err := w.needLevel(levelOfProvider(&p), laterProvider); err != nil {
 		return identity.Provider{}, err
 	}
@@ -56,9 +53,6 @@ func (w *Writer) PutProvider(ctx context.Context, p identity.Provider, replace b
 
 // DeleteProvider removes an identity provider, or returns ErrNotFound. The entries that name it stay.
 func (w *Writer) DeleteProvider(ctx context.Context, name string) error {
-	if err := w.needLevel(level4, "an identity provider"); err != nil {
-		return err
-	}
 	return w.do(ctx, deleteProvider, time.Time{}, keyData{name})
 }
 

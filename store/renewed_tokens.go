@@ -67,7 +67,7 @@ func (s *Store) TokenRenewedUntil(id string, t secret.Token) (until int64, err e
 // RenewToken makes the token of a Vault client last until t.Until, unless it already lasts longer. ErrExhausted: the
 // identity has too many renewed tokens.
 func (w *Writer) RenewToken(ctx context.Context, now time.Time, id string, t secret.Token) error {
-	return w.doAtLevel(ctx, renewToken, now, renewedToken{ID: id, Hash: t.Hash, Until: t.Until})
+	return w.do(ctx, renewToken, now, renewedToken{ID: id, Hash: t.Hash, Until: t.Until})
 }
 
 func (a *applier) renewToken(r *renewedToken) (any, error) {

@@ -145,17 +145,11 @@ func (w *Writer) RestoreRevocation(ctx context.Context, r revocation.Record) err
 }
 
 func (w *Writer) checkRevocation(r *revocation.Record) error {
-	if err := w.needLevel(level5, "a revocation"); err != nil {
-		return err
-	}
 	return revocationTable.checkPut(r, w.store.Level())
 }
 
 // DeleteRevocation marks a record as deleted, or returns ErrNotFound.
 func (w *Writer) DeleteRevocation(ctx context.Context, key string) error {
-	if err := w.needLevel(level5, "a revocation"); err != nil {
-		return err
-	}
 	return w.do(ctx, deleteRevocation, time.Time{}, keyData{key})
 }
 

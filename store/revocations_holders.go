@@ -16,13 +16,13 @@ import (
 
 // BanAndRevoke bans the agent r.ID, and stores r for all SVIDs of its machine. It needs level 6.
 func (w *Writer) BanAndRevoke(ctx context.Context, r revocation.Record) error {
-	return w.doAtLevel(ctx, banAndRevoke, time.Time{}, putData[revocation.Record]{Record: r})
+	return w.do(ctx, banAndRevoke, time.Time{}, putData[revocation.Record]{Record: r})
 }
 
 // DeleteKubeClusterAndRevoke is DeleteKubeCluster, and stores r for all SVIDs of the cluster's pods. r has the ID
 // revocation.KubeClusterID. It needs level 6.
 func (w *Writer) DeleteKubeClusterAndRevoke(ctx context.Context, r revocation.Record) error {
-	return w.doAtLevel(ctx, deleteKubeClusterAndRevoke, time.Time{}, putData[revocation.Record]{Record: r})
+	return w.do(ctx, deleteKubeClusterAndRevoke, time.Time{}, putData[revocation.Record]{Record: r})
 }
 
 func (a *applier) banAndRevoke(d *putData[revocation.Record]) (any, error) {

@@ -26,7 +26,7 @@ func (w *Writer) AdoptRevocations(ctx context.Context, records []revocation.Reco
 				size += tagBytes * len(up.Holders)
 			}
 		}
-		if err := w.doAtLevel(ctx, adoptRevocations, time.Time{}, adoptRevocationsData{records[:n]}); err != nil {
+		if err := w.do(ctx, adoptRevocations, time.Time{}, adoptRevocationsData{records[:n]}); err != nil {
 			return err
 		}
 		records = records[n:]

@@ -41,7 +41,7 @@ type revokeTokenData struct {
 // RevokeToken revokes the token of a Vault client. ErrExhausted: this identity has too many revoked tokens, or too
 // many others have some.
 func (w *Writer) RevokeToken(ctx context.Context, now time.Time, id string, t secret.Token) error {
-	return w.doAtLevel(ctx, revokeToken, now, revokeTokenData{id, t})
+	return w.do(ctx, revokeToken, now, revokeTokenData{id, t})
 }
 
 func (a *applier) revokeToken(d *revokeTokenData) (any, error) {

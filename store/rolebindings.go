@@ -41,9 +41,6 @@ func (w *Writer) PutRoleBinding(ctx context.Context, b identity.RoleBinding,
 	if err := identity.CheckRoleBinding(&b); err != nil {
 		return identity.RoleBinding{}, err
 	}
-	if err := w.needLevel(level4, "a role binding"); err != nil {
-		return identity.RoleBinding{}, err
-	}
 	if err := w.needLevel(levelOfRoleBinding(&b), laterRoleBinding); err != nil {
 		return identity.RoleBinding{}, err
 	}
@@ -52,9 +49,6 @@ func (w *Writer) PutRoleBinding(ctx context.Context, b identity.RoleBinding,
 
 // DeleteRoleBinding removes a role binding, or returns ErrNotFound.
 func (w *Writer) DeleteRoleBinding(ctx context.Context, name string) error {
-	if err := w.needLevel(level4, "a role binding"); err != nil {
-		return err
-	}
 	return w.do(ctx, deleteRoleBinding, time.Time{}, keyData{name})
 }
 

@@ -48,9 +48,6 @@ func (w *Writer) PutRotation(ctx context.Context, now time.Time, r identity.Rota
 	if err := r.Check(); err != nil {
 		return identity.Rotation{}, err
 	}
-	if err := w.needLevel(level2, putRotation); err != nil {
-		return identity.Rotation{}, err
-	}
 	return propose[identity.Rotation](ctx, w, putRotation, now, putRotationData{Rotation: r, IfRevision: ifRevision})
 }
 

@@ -37,17 +37,11 @@ func (w *Writer) UpdateScope(ctx context.Context, s identity.Scope, ifRevision u
 }
 
 func (w *Writer) putScope(ctx context.Context, d putData[identity.Scope]) (identity.Scope, error) {
-	if err := w.needLevel(level5, "a scope"); err != nil {
-		return identity.Scope{}, err
-	}
 	return propose[identity.Scope](ctx, w, putScope, time.Time{}, d)
 }
 
 // DeleteScope removes a scope, or returns ErrNotFound. The entries and role bindings that name it stay.
 func (w *Writer) DeleteScope(ctx context.Context, name string) error {
-	if err := w.needLevel(level5, "a scope"); err != nil {
-		return err
-	}
 	return w.do(ctx, deleteScope, time.Time{}, keyData{name})
 }
 

@@ -247,15 +247,12 @@ func (w *Writer) PutSealTerm(ctx context.Context, now time.Time, number uint32, 
 	if err := checkSealTerm(number, keyID); err != nil {
 		return err
 	}
-	return w.doAtLevel(ctx, putSealTerm, now, putSealTermData{Number: number, KeyID: keyID})
+	return w.do(ctx, putSealTerm, now, putSealTermData{Number: number, KeyID: keyID})
 }
 
 // AckSealTerm records that the member holds the term's key. The caller must first compare the key ID with this member's
 // state. It returns ErrNotFound for an unknown term or member, and changes nothing if the term is no longer pending.
 func (w *Writer) AckSealTerm(ctx context.Context, number uint32, member string) error {
-	if err := w.needLevel(level2, ackSealTerm); err != nil {
-		return err
-	}
 	for _, t := range w.store.SealTerms() {
 		if t.Number == number {
 			return w.do(ctx, ackSealTerm, time.Time{}, ackSealTermData{Number: number, KeyID: t.KeyID, Member: member})
@@ -267,14 +264,11 @@ func (w *Writer) AckSealTerm(ctx context.Context, number uint32, member string) 
 // ActivateSealTerm activates a pending term and retires the previous one. It returns ErrPrecondition, with their names,
 // if members have not acknowledged the key.
 func (w *Writer) ActivateSealTerm(ctx context.Context, number uint32) error {
-	return w.doAtLevel(ctx, activateSealTerm, time.Time{}, sealTermData{number})
+	return w.do(ctx, activateSealTerm, time.Time{}, sealTermData{number})
 }
 
 // DropSealTerms drops all of the terms or none. It returns ErrPrecondition if one is active or a value is sealed under
-// it. Below level 3 Apply does not check for values, so the caller may drop only a single pending term.
+// it.
 func (w *Writer) DropSealTerms(ctx context.Context, numbers ...uint32) error {
-	if w.store.Level() < level3 && len(numbers) == 1 {
-		return w.doAtLevel(ctx, dropSealTerm, time.Time{}, sealTermData{numbers[0]})
-	}
-	return w.doAtLevel(ctx, dropSealTerms, time.Time{}, sealTermsData{numbers})
+	return w.do(ctx, dropSealTerms, time.Time{}, sealTermsData{numbers})
 }

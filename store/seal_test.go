@@ -23,6 +23,7 @@ func putMembers(t testing.TB, w *Writer, ids ...string) {
 func TestSealTerms(t *testing.T) {
 	s, w, _ := newStoreAt(t, level2) // TestDropSealTerms has the later command
 	ctx := t.Context()
+	drop := func(number uint32) error { return w.do(ctx, dropSealTerm, time.Time{}, sealTermData{number}) }
 	states := func() (out []identity.SealState) {
 		for _, r := range s.SealTerms() {
 			out = append(out, r.State)
@@ -69,7 +70,7 @@ func TestSealTerms(t *testing.T) {
 		!reflect.DeepEqual(got[0].Holders, []string{"a", "b"}) {
 		t.Fatalf("active: %+v", got)
 	}
-	wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrPrecondition, "active")
+	wantErr(t, drop(1), identity.ErrPrecondition, "active")
 	wantErr(t, w.PutSealTerm(ctx, now, 1, keyID("1")), identity.ErrPrecondition, "was created first")
 
 	ok(w.PutSealTerm(ctx, now, 3, keyID("3")))
@@ -84,11 +85,11 @@ func TestSealTerms(t *testing.T) {
 	}
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrPrecondition, "retired")
 	wantErr(t, w.PutSealTerm(ctx, now, 2, keyID("2")), identity.ErrPrecondition, "key 3")
-	ok(w.DropSealTerms(ctx, 1))
-	wantErr(t, w.DropSealTerms(ctx, 1), identity.ErrNotFound, "1")
+	ok(drop(1))
+	wantErr(t, drop(1), identity.ErrNotFound, "1")
 	wantErr(t, w.ActivateSealTerm(ctx, 1), identity.ErrNotFound, "1")
 	ok(w.PutSealTerm(ctx, now, 4, keyID("4")))
-	ok(w.DropSealTerms(ctx, 4)) // a pending one
+	ok(drop(4)) // a pending one
 	if got := states(); !reflect.DeepEqual(got, []identity.SealState{identity.SealActive}) {
 		t.Fatalf("states %v", got)
 	}

@@ -46,14 +46,10 @@ func (w *Writer) Reseal(ctx context.Context, old identity.SealedValue, ciphertex
 		return w.ResealAuthority(ctx, identity.AuthorityKind(kind), id, ciphertext, old.Revision)
 	}
 	typ := resealPrefix + old.Record
-	h, ok := handlerOf(typ)
-	if !ok {
+	if _, ok := handlerOf(typ); !ok {
 		return fmt.Errorf("%w: cannot re-encrypt a record of kind %q, which has no encrypted fields. This is a bug "+
 			"in the calling program",
 			identity.ErrInvalid, old.Record)
-	}
-	if err := w.needLevel(h.level, typ); err != nil {
-		return err
 	}
 	sum := sha256.Sum256(old.Ciphertext)
 	return w.do(ctx, typ, time.Time{}, resealFieldData{Key: old.Key, Field: old.Field, Old: sum[:], New: ciphertext})

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"time"
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
@@ -64,7 +65,7 @@ func (w *Writer) SetSecretPolicy(ctx context.Context, p secret.Policy, mayGuard 
 	if err != nil {
 		return p, err
 	}
-	return proposeSecrets[secret.Policy](ctx, w, setSecretPolicy, policyData{p, mayGuard})
+	return propose[secret.Policy](ctx, w, setSecretPolicy, time.Time{}, policyData{p, mayGuard})
 }
 
 // DeleteSecretPolicy removes a policy and returns it, or ErrNotFound. A guarded one needs mayGuard (ErrDenied).
@@ -74,7 +75,7 @@ func (w *Writer) DeleteSecretPolicy(ctx context.Context, prefix string, id ident
 	if err != nil {
 		return p, err
 	}
-	return proposeSecrets[secret.Policy](ctx, w, deleteSecretPolicy,
+	return propose[secret.Policy](ctx, w, deleteSecretPolicy, time.Time{},
 		policyData{secret.Policy{Prefix: p.Prefix, ID: p.ID}, mayGuard})
 }
 

@@ -94,29 +94,14 @@ func (s *Store) SecretKeysNotUnder(term uint32, after string) ([]secret.WrappedK
 	})
 }
 
-func proposeSecrets[T any](ctx context.Context, w *Writer, typ string, data any) (out T, _ error) {
-	if err := w.needLevel(level3, "secrets"); err != nil {
-		return out, err
-	}
-	return propose[T](ctx, w, typ, time.Time{}, data)
-}
-
 // PutSecret stores what secret.Envelope.Seal made. Repeating the last put is no error. It returns secret.ErrConflict if
 // another write came first, ErrExhausted at a limit, and ErrPrecondition if the key's term was dropped.
 func (w *Writer) PutSecret(ctx context.Context, p secret.Put) (secret.Written, error) {
 	if err := p.Check(); err != nil {
 		return secret.Written{}, err
 	}
-	if p.Size > secret.MaxValueBytes {
-		if err := w.needLevel(level5, largeSettings); err != nil {
-			return secret.Written{}, err
-		}
-	}
-	return proposeSecrets[secret.Written](ctx, w, putSecret, p)
+	return propose[secret.Written](ctx, w, putSecret, time.Time{}, p)
 }
-
-// largeSettings names the only values that may exceed secret.MaxValueBytes.
-const largeSettings = "a database's CA bundle of more than 60 KiB"
 
 func (a *applier) putSecret(p *secret.Put) (any, error) {
 	if p.Size > secret.MaxValueBytes && a.level < level5 { // refused as by a member of level 4
@@ -140,7 +125,7 @@ func (w *Writer) DestroySecret(ctx context.Context, name string, version uint64,
 	if err := secret.CheckName(name); err != nil {
 		return nil, err
 	}
-	return proposeSecrets[[]secret.Version](ctx, w, destroySecret,
+	return propose[[]secret.Version](ctx, w, destroySecret, time.Time{},
 		secretdb.Destroy{Name: name, Version: version, IfLastID: ifLastID})
 }
 
@@ -159,7 +144,7 @@ type rewrapSecretsData struct {
 
 // RewrapSecrets replaces wrapped keys and returns how many. It skips those that have changed or are gone.
 func (w *Writer) RewrapSecrets(ctx context.Context, batch []secret.Rewrap) (int, error) {
-	return proposeSecrets[int](ctx, w, rewrapSecrets, rewrapSecretsData{batch})
+	return propose[int](ctx, w, rewrapSecrets, time.Time{}, rewrapSecretsData{batch})
 }
 
 func (a *applier) rewrapSecrets(d *rewrapSecretsData) (any, error) {

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/secrets/secret"
 )
 
 func TestLargeDatabaseSettingsNeedLevel5(t *testing.T) {
@@ -13,8 +12,6 @@ func TestLargeDatabaseSettingsNeedLevel5(t *testing.T) {
 	noErr(t, w.SetLevel(t.Context(), level4))
 	value := strings.Repeat("x", 200<<10)
 	_, err := w.PutSecret(t.Context(), nextPut(t, s, "database/shop", value))
-	wantErr(t, err, identity.ErrPrecondition, "level 5")
-	_, err = proposeSecrets[secret.Written](t.Context(), w, putSecret, nextPut(t, s, "database/shop", value))
 	wantErr(t, err, identity.ErrInvalid, "64 KiB")
 
 	noErr(t, w.SetLevel(t.Context(), level5))

@@ -46,9 +46,6 @@ func (tb *table[T]) proposePut(ctx context.Context, w *Writer, r T, replace bool
 
 // proposeDelete removes a record, or returns ErrNotFound.
 func (tb *table[T]) proposeDelete(ctx context.Context, w *Writer, key string) error {
-	if err := w.needLevel(tb.level, deletePrefix+tb.name); err != nil {
-		return err
-	}
 	return w.do(ctx, deletePrefix+tb.name, time.Time{}, keyData{key})
 }
 

@@ -104,9 +104,6 @@ func (w *Writer) CreateJoinToken(ctx context.Context, t identity.JoinToken) erro
 // RevokeJoinToken makes the token with the ID admit nobody. It is idempotent. It returns ErrNotFound, or
 // ErrPrecondition if the token was used.
 func (w *Writer) RevokeJoinToken(ctx context.Context, now time.Time, id string) (identity.JoinToken, error) {
-	if err := w.needLevel(level4, "revoking a join token"); err != nil {
-		return identity.JoinToken{}, err
-	}
 	return propose[identity.JoinToken](ctx, w, revokeJoinToken, now, keyData{id})
 }
 

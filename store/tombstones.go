@@ -7,6 +7,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"slices"
+	"time"
 
 	"go.etcd.io/bbolt"
 
@@ -155,10 +156,7 @@ type destroyCopiesData struct {
 // DestroySecretCopies records the destruction of a name that has no secret, which withdraws the copies from a lost
 // history. It returns secret.ErrConflict if there is such a secret.
 func (w *Writer) DestroySecretCopies(ctx context.Context, name string) error {
-	if err := w.needLevel(level6, "destroying the copies of a lost secret"); err != nil {
-		return err
-	}
-	_, err := proposeSecrets[secretTombstone](ctx, w, destroySecretCopies, destroyCopiesData{name})
+	_, err := propose[secretTombstone](ctx, w, destroySecretCopies, time.Time{}, destroyCopiesData{name})
 	return err
 }
 

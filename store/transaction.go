@@ -42,9 +42,6 @@ func addStep(t *txn.Txn, d conditionalData, now time.Time, data any) error {
 
 // split divides the steps into parts. There is at least one.
 func (w *Writer) split(t *txn.Txn) (parts [][]json.RawMessage, _ error) {
-	if err := w.needLevel(level4, "a change of several records at once"); err != nil {
-		return nil, err
-	}
 	start, size, total := 0, 0, 0
 	for i, s := range t.Steps {
 		if size+len(s) > partBytes {

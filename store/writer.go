@@ -40,6 +40,12 @@ func (s *Store) Writer(log Log) *Writer { return &Writer{store: s, log: log} }
 // propose answers with the command's result, decoded to T.
 func propose[T any](ctx context.Context, w *Writer, typ string, now time.Time, data any) (T, error) {
 	var out T
+	// A member that does not know the command would stop at it, so it must not reach the log.
+	h, _ := handlerOf(typ)
+	if err := w.needLevel(h.level, typ); err != nil {
+		return out, err
+	}
+
 	if t := txn.From(ctx); t != nil {
 		return out, addStep(t, w.conditionsOf(ctx, typ), now, data)
 	}
@@ -86,12 +92,4 @@ func checkName(what, s string) error {
 
 func (w *Writer) needLevel(level uint32, what string) error {
 	return needLevel(w.store.Level(), level, what)
-}
-
-// doAtLevel is do for a command that older members do not know. Below its level it returns ErrPrecondition.
-func (w *Writer) doAtLevel(ctx context.Context, typ string, now time.Time, data any) error {
-	if err := w.needLevel(handlers[typ].level, typ); err != nil {
-		return err
-	}
-	return w.do(ctx, typ, now, data)
 }
