@@ -24,8 +24,8 @@ const (
 	levelWait = 5 * time.Second
 )
 
-// reachOldestLevel runs on every member, because the leader may run the previous release, which obeys a hold at any
-// level. Two members may raise the level at once, which does no harm.
+// reachOldestLevel runs on every member, because the leader may run the previous release, whose oldest level is
+// lower. Two members may raise the level at once, which does no harm.
 func (s *Server) reachOldestLevel(ctx context.Context) {
 	task.Task{
 		Name: "reach the oldest supported feature level",

@@ -218,13 +218,8 @@
         - name: Wait for the member
           command: timeout 2m systemctl start countersign
           changed_when: false
-        # This also runs before an upgrade, and release 0.7.0 has no --wait.
         - name: Wait for a healthy cluster
-          command: countersign cluster status
-          register: status
-          until: status.rc == 0
-          retries: 60
-          delay: 2
+          command: countersign cluster status --wait 2m
           changed_when: false
     - *install
     - *healthy
@@ -265,17 +260,12 @@
     - when: has_key and shared_key == '' and not key_in_cluster and with_data | length > 0
       delegate_to: "{{ ca }}"
       block:
-        - name: Ask for the feature level
-          command: countersign cluster status -o json
-          register: status
-          changed_when: false
         - name: Upload the backup key
           copy: {src: backup.key, dest: /run/backup.key, mode: "0600"}
           diff: false
           changed_when: false
         - name: Set the backup key
           command: countersign backup key set /run/backup.key
-          when: (status.stdout | from_json).level >= 10
       always:
         - name: Delete the uploaded key
           file: {path: /run/backup.key, state: absent}

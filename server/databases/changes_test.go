@@ -68,7 +68,7 @@ func moveTo(address string) change {
 
 func TestClientKeepsItsLoginAfterHarmlessChanges(t *testing.T) {
 	first, second := newCA(t), newCA(t)
-	atBothLevels(t, func(t *testing.T, w *world) {
+	inWorld(t, func(t *testing.T, w *world) {
 		w.mustChange(setCA(first))
 		id := w.connectedClient()
 		for _, c := range []struct {

@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/databases/internal/renewals"
 	"countersign.io/countersign/server/secrets"
-	"countersign.io/countersign/store/featurelevel"
 )
 
 // This file has what is special about Vault clients, many of which can only renew their login and cannot switch to a
@@ -40,8 +39,6 @@ func renewBy(l *secret.Lease, c *settings) time.Time {
 	}
 	return l.RefreshAt()
 }
-
-func (s *Service) storesLeaseDetails() bool { return s.cfg.State.Level() >= featurelevel.LeaseDetails }
 
 // Extend gives a Vault client's lease another TTL, within the database's maximum age and the client's credential. It
 // refuses as Held does. A lease that stands but cannot be extended is returned together with the reason. The login also
@@ -145,15 +142,13 @@ func (s *Service) noteOutcome(ctx context.Context, l *secret.Lease, outcome erro
 	if toStore.Refusal == string(otherTarget) { // the settings show that, and also show when it is undone
 		toStore.Refusal = ""
 	}
-	if s.storesLeaseDetails() {
-		if toStore.RenewOnly == l.RenewOnly && toStore.Refusal == l.Refusal && toStore.Failure == l.Failure {
-			return
-		}
-		ctx, cancel := context.WithTimeout(ctx, noteTime)
-		defer cancel()
-		if _, err := s.cfg.State.PutLease(ctx, toStore); err == nil {
-			return
-		}
+	if toStore.RenewOnly == l.RenewOnly && toStore.Refusal == l.Refusal && toStore.Failure == l.Failure {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, noteTime)
+	defer cancel()
+	if _, err := s.cfg.State.PutLease(ctx, toStore); err == nil {
+		return
 	}
 	if renewals.Reason(&noted) != "" {
 		s.renewals.RecordUnstored(&noted)

@@ -2,7 +2,6 @@ package databases
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -12,15 +11,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/dblogin"
-	"countersign.io/countersign/store"
-	"countersign.io/countersign/store/featurelevel"
 )
-
-func atBothLevels(t *testing.T, test func(*testing.T, *world)) {
-	for _, level := range []uint32{featurelevel.Oldest, store.Level} {
-		t.Run(fmt.Sprint("level ", level), func(t *testing.T) { inWorldAt(t, level, test) })
-	}
-}
 
 // clientLogin reads a login as the port for Vault's clients does.
 func (w *world) clientLogin() *secretv1.Secret {
@@ -64,7 +55,7 @@ func (w *world) renewAsSpring(s *secretv1.Secret, until time.Time, isDown func()
 
 func TestClientSurvivesAnOutageOfAThirdOfItsTerm(t *testing.T) {
 	for begin := time.Duration(0); begin <= 80*time.Minute; begin += 13 * time.Minute {
-		atBothLevels(t, func(t *testing.T, w *world) {
+		inWorld(t, func(t *testing.T, w *world) {
 			w.must(w.setMaxTTL(24 * time.Hour))
 			s, from := w.clientLogin(), time.Now().Add(begin)
 			isDown := func() bool { return time.Since(from) >= 0 && time.Since(from) <= 20*time.Minute }
@@ -120,7 +111,7 @@ func (w *world) loseLoginInOutage() string {
 }
 
 func TestLossIsReportedWhateverOthersGet(t *testing.T) {
-	atBothLevels(t, func(t *testing.T, w *world) {
+	inWorld(t, func(t *testing.T, w *world) {
 		id := w.loseLoginInOutage()
 		for range 3 { // the limit for one identity, towards which the lost login must not count
 			w.clientLogin()
@@ -129,7 +120,7 @@ func TestLossIsReportedWhateverOthersGet(t *testing.T) {
 		w.wantFinding(true, "connection refused")
 		w.wantFinding(false, "cannot be dropped")
 		w.wantFailing(1)
-		w.wantAfterRestart(w.storesLeaseDetails(), lossWarning)
+		w.wantAfterRestart(true, lossWarning)
 		w.set(func() {
 			if _, exists := w.servers["a:1"].logins[id]; exists {
 				t.Error("the lost login still exists in the database, want it dropped")
@@ -221,10 +212,15 @@ func TestRefusalSurvivesARestart(t *testing.T) {
 
 func TestExistingLeaseGainsItsDetailsAtTheNextRenewal(t *testing.T) {
 	for _, age := range []time.Duration{time.Second, 40 * time.Minute} { // too early for an extension, and due
-		inWorldAt(t, featurelevel.Oldest, func(t *testing.T, w *world) {
+		inWorld(t, func(t *testing.T, w *world) {
 			w.must(w.setMaxTTL(24 * time.Hour))
 			id := w.clientLogin().Id
-			w.must(w.state.SetLevel(t.Context(), store.Level))
+			stored, _ := w.state.Lease("shop", id)
+			earlier := *stored
+			earlier.RenewOnly = false // as below feature level 10
+			_, err := w.state.PutLease(t.Context(), earlier)
+			w.must(err)
+
 			w.pass(age)
 			w.must(w.clientRenews(id)())
 			if l, _ := w.state.Lease("shop", id); !l.RenewOnly {
@@ -266,7 +262,7 @@ func TestOutageIsNotBlamedForALimit(t *testing.T) {
 		"the maximum age": {0, 24 * time.Hour}, "the token": {24 * time.Hour, time.Hour},
 	} {
 		t.Run(name, func(t *testing.T) {
-			atBothLevels(t, func(t *testing.T, w *world) {
+			inWorld(t, func(t *testing.T, w *world) {
 				w.must(w.setMaxTTL(c.maxTTL))
 				w.lead()
 				id, holder := w.clientLogin().Id, Unverified{ID: web, PodUID: "p", Limit: time.Now().Add(c.tokenLife)}

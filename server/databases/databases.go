@@ -62,7 +62,6 @@ type State interface {
 	DeleteDatabase(ctx context.Context, name string) error
 	DeleteLease(ctx context.Context, key string) error
 	History() epoch.History
-	Level() uint32
 	Revocations() *revocation.Set
 }
 
@@ -180,11 +179,9 @@ type settings struct {
 	PerIdentity int           `json:"max_logins_per_identity"`
 	// ActAsGroup needs level 7: see dblogin.Session.ActAsGroup.
 	ActAsGroup bool `json:"act_as_group,omitempty"`
-	// Changed says that leases without a stamp may have been made with other settings: see outdates. A 0.5.0 member
-	// ignores it, and drops it when it writes the settings.
+	// Changed says that leases without a stamp may have been made with other settings: see outdates.
 	Changed bool `json:"changed,omitempty"`
-	// Harmless lists the changes after which Vault clients keep their logins. A 0.10.0 member ignores it, and drops it
-	// when it writes the settings. Those logins are then out of date, as they would be under that release.
+	// Harmless lists the changes after which Vault clients keep their logins.
 	Harmless []harmlessChange `json:"harmless,omitempty"`
 
 	version string // of the secret

@@ -227,7 +227,7 @@ func (s *Service) extend(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 		return nil, failed(l.Database, err)
 	}
 	// 4. Commit the lease. That fails if the leader has marked it meanwhile.
-	next.RenewOnly = holder == vaultClient && s.storesLeaseDetails()
+	next.RenewOnly = holder == vaultClient
 	next.Refusal, next.Failure = "", ""
 	if next, err = s.cfg.State.PutLease(ctx, next); err != nil {
 		return nil, failed(l.Database, fmt.Errorf("extending the lease: %w", err))
@@ -252,7 +252,7 @@ func (s *Service) checkAccount(ctx context.Context, session Session, l *secret.L
 		return nil, refuseOutdated(dblogin.Recreated)
 	case isRecreated(l, account): // the dump may have had the password, and the client has no other login
 		return []string{warnRecreated}, nil
-	case l.RoleOID == "" && s.storesLeaseDetails():
+	case l.RoleOID == "":
 		l.RoleOID = account.OID
 	}
 	return nil, nil

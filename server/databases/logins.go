@@ -129,7 +129,7 @@ func (s *Service) issue(ctx context.Context, g secrets.Grant, old *secret.Lease)
 	l := &secret.Lease{
 		Database: name, Identity: g.ID, Selectors: identity.WithoutFacts(g.Selectors),
 		Basis: g.Basis, Serial: g.Serial, Mark: g.Mark,
-		RenewOnly: g.Capped && s.storesLeaseDetails(), // only the port for Vault's clients sets Capped
+		RenewOnly: g.Capped, // only the port for Vault's clients sets Capped
 	}
 	if len(g.Selectors) > 0 {
 		l.Mark = uint64(s.cfg.State.Revocations().MarkAt(g.Revision))
@@ -236,10 +236,8 @@ func (s *Service) create(ctx context.Context, g secrets.Grant, l *secret.Lease, 
 	if err == nil {
 		made := stored
 		made.Made = true
-		if s.storesLeaseDetails() {
-			accounts, _ := session.Accounts(ctx, []string{l.ID}) // after an error, the first extension asks again
-			made.RoleOID = accounts[l.ID].OID
-		}
+		accounts, _ := session.Accounts(ctx, []string{l.ID}) // after an error, the first extension asks again
+		made.RoleOID = accounts[l.ID].OID
 		if *l, err = s.cfg.State.PutLease(ctx, made); err == nil {
 			return c, nil
 		}

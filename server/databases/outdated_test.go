@@ -123,7 +123,7 @@ func TestRefusedRenewalIsReportedAtOnce(t *testing.T) {
 			w.replaceShop("b:1", nil)
 		},
 	} {
-		atBothLevels(t, func(t *testing.T, w *world) {
+		inWorld(t, func(t *testing.T, w *world) {
 			w.lead()
 			id := w.connectedClient()
 			change(w)
@@ -176,7 +176,7 @@ func TestRefusalIsReportedUntilItsCauseEnds(t *testing.T) {
 		}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			atBothLevels(t, func(_ *testing.T, w *world) {
+			inWorld(t, func(_ *testing.T, w *world) {
 				id := w.connectedClient()
 				w.setDifference(dblogin.OtherRights)
 				w.refused(w.clientRenews(id)(), identity.ErrPrecondition, "out of date")

@@ -35,7 +35,6 @@ func (s *Service) ResumeDatabase(ctx context.Context, req *adminv1.DatabaseReque
 			return nil, fmt.Errorf("%w. The database was resumed, but its unknown logins may still work. To revoke "+
 				"them, run the command again", err)
 		}
-		// The command of 0.10.0 needs this warning, even for 0, or it reports that the member is too old.
 		out := s.describe(name)
 		out.Warnings = append(out.Warnings, fmt.Sprintf("%s being dropped",
 			prose.Count(len(unknown), "login without a lease is", "logins without a lease are")))

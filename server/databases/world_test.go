@@ -95,12 +95,10 @@ func (w *world) lock() func() { w.mu.Lock(); return w.mu.Unlock }
 
 func (w *world) set(edit func()) { defer w.lock()(); edit() }
 
-func inWorld(t *testing.T, test func(*testing.T, *world)) { inWorldAt(t, store.Level, test) }
-
-func inWorldAt(t *testing.T, level uint32, test func(*testing.T, *world)) {
+func inWorld(t *testing.T, test func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{
-			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), level),
+			t: t, state: storetest.New(t, spiffeid.RequireTrustDomainFromString("example.org"), store.Level),
 			values: map[string]stored{}, servers: map[string]*server{}, ids: []string{web}, began: time.Now(),
 		}
 		w.Service = New(Config{

@@ -11,20 +11,36 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/featurelevel"
 )
 
-const levelBefore = store.Level - 1
+// A hold has an effect only from featurelevel.Oldest on, so these tests pretend that this release adds a level to that.
+const (
+	levelBefore = featurelevel.Oldest
+	newLevel    = levelBefore + 1
+)
+
+// anyLevel is a state whose level can rise above the highest that the store knows.
+type anyLevel struct {
+	State
+	level uint32
+}
+
+func (s *anyLevel) Level() uint32 { return s.level }
+
+func (s *anyLevel) SetLevel(_ context.Context, level uint32) error {
+	s.level = level
+	return nil
+}
 
 // upgrading returns the leader m1 of a cluster at the level. The other members report the infos; nil is silent.
 func upgrading(t *testing.T, level uint32, others ...*peers.MemberInfo) (*rotor, []peers.MemberHealth) {
 	r := newRotor(t)
-	r.State.ForceLevel(level)
-	r.srv.cfg.Level = store.Level
+	r.srv.cfg.State = &anyLevel{r.srv.cfg.State, level}
+	r.srv.cfg.Level = newLevel
 	var all []peers.MemberHealth
 	var members []peers.MemberStatus
-	for i, info := range append([]*peers.MemberInfo{{Level: store.Level}}, others...) {
+	for i, info := range append([]*peers.MemberInfo{{Level: newLevel}}, others...) {
 		h := peers.MemberHealth{MemberStatus: peers.MemberStatus{ID: fmt.Sprint("m", i+1)}, Reachable: info != nil}
 		h.Voter = true
 		if info != nil {
@@ -41,35 +57,36 @@ func upgrading(t *testing.T, level uint32, others ...*peers.MemberInfo) (*rotor,
 }
 
 func TestHoldAndFinish(t *testing.T) {
-	upgraded, old := &peers.MemberInfo{Level: store.Level}, &peers.MemberInfo{Level: levelBefore}
-	holding := &peers.MemberInfo{Level: store.Level, HoldsLevelSince: time.Unix(1e9, 0)}
-	future := &peers.MemberInfo{Level: store.Level + 1}
+	upgraded, old := &peers.MemberInfo{Level: newLevel}, &peers.MemberInfo{Level: levelBefore}
+	holding := &peers.MemberInfo{Level: newLevel, HoldsLevelSince: time.Unix(1e9, 0)}
+	future := &peers.MemberInfo{Level: newLevel + 1}
 	for name, c := range map[string]struct {
 		from      uint32
 		m2, m3    *peers.MemberInfo
 		automatic uint32
 		refusal   string
 	}{
-		"no hold":                 {levelBefore, upgraded, upgraded, store.Level, ""},
+		"no hold":                 {levelBefore, upgraded, upgraded, newLevel, ""},
 		"only a follower holds":   {levelBefore, holding, upgraded, levelBefore, ""},
-		"a new cluster":           {1, holding, holding, store.Level, ""},
+		"a new cluster":           {1, holding, holding, newLevel, ""},
 		"a member is down":        {levelBefore, upgraded, nil, levelBefore, "no answer from m3"},
 		"a member is old":         {levelBefore, holding, old, levelBefore, "older release runs on m3"},
-		"the asked member is old": {store.Level, future, future, store.Level, "older release runs on m1"},
+		"the asked member is old": {newLevel, future, future, newLevel, "older release runs on m1"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, _ := upgrading(t, c.from, c.m2, c.m3)
-			if err := r.srv.RaiseLevel(t.Context()); err != nil || r.State.Level() != c.automatic {
-				t.Fatalf("the leader goes to level %d (%v), want %d", r.State.Level(), err, c.automatic)
+			state := r.srv.cfg.State
+			if err := r.srv.RaiseLevel(t.Context()); err != nil || state.Level() != c.automatic {
+				t.Fatalf("the leader goes to level %d (%v), want %d", state.Level(), err, c.automatic)
 			}
 			res, err := r.srv.FinishUpgrade(t.Context(), nil)
 			if c.refusal != "" {
 				refused := errors.Is(err, identity.ErrPrecondition) && strings.Contains(err.Error(), c.refusal)
-				if !refused || r.State.Level() != c.from {
-					t.Errorf("FinishUpgrade = %v at level %d, want %q and no change", err, r.State.Level(), c.refusal)
+				if !refused || state.Level() != c.from {
+					t.Errorf("FinishUpgrade = %v at level %d, want %q and no change", err, state.Level(), c.refusal)
 				}
-			} else if err != nil || res.PreviousLevel != c.automatic || r.State.Level() != store.Level {
-				t.Errorf("FinishUpgrade = %v, %v at level %d, want the newest level", res, err, r.State.Level())
+			} else if err != nil || res.PreviousLevel != c.automatic || state.Level() != newLevel {
+				t.Errorf("FinishUpgrade = %v, %v at level %d, want the newest level", res, err, state.Level())
 			}
 		})
 	}
@@ -79,23 +96,23 @@ func TestNothingButAnOlderMemberKeepsTheLevelBelowTheOldest(t *testing.T) {
 	const low, oldest = featurelevel.Oldest - 4, featurelevel.Oldest
 	since := time.Unix(1e9, 0)
 	previous, ancient := &peers.MemberInfo{Level: oldest, HoldsLevelSince: since}, &peers.MemberInfo{Level: low}
-	upgraded := &peers.MemberInfo{Level: store.Level}
-	holding := &peers.MemberInfo{Level: store.Level, HoldsLevelSince: since}
+	upgraded := &peers.MemberInfo{Level: newLevel}
+	holding := &peers.MemberInfo{Level: newLevel, HoldsLevelSince: since}
 	for name, c := range map[string]struct {
 		m2, m3 *peers.MemberInfo
 		want   uint32
 	}{
 		"the previous release holds": {previous, previous, oldest},
 		"this release holds":         {holding, upgraded, oldest},
-		"nobody holds":               {upgraded, upgraded, store.Level},
+		"nobody holds":               {upgraded, upgraded, newLevel},
 		"a member is down":           {upgraded, nil, oldest},
 		"a majority is silent":       {nil, nil, low},
 		"a member is too old":        {upgraded, ancient, low},
 		"the one that is up is old":  {ancient, nil, low},
 	} {
 		r, _ := upgrading(t, low, c.m2, c.m3)
-		if err := r.srv.RaiseLevel(t.Context()); err != nil || r.State.Level() != c.want {
-			t.Errorf("%s: the cluster goes to level %d (%v), want %d", name, r.State.Level(), err, c.want)
+		if err := r.srv.RaiseLevel(t.Context()); err != nil || r.srv.cfg.State.Level() != c.want {
+			t.Errorf("%s: the cluster goes to level %d (%v), want %d", name, r.srv.cfg.State.Level(), err, c.want)
 		}
 	}
 }
@@ -108,10 +125,10 @@ func TestLevelWaitsForAMemberThatSaysNothing(t *testing.T) {
 		},
 		"it joined after the poll": func(all []peers.MemberHealth) []peers.MemberHealth { return all[:1] },
 	} {
-		r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: store.Level})
+		r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: newLevel})
 		r.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) { return edit(all), nil }
-		if err := r.srv.RaiseLevel(t.Context()); err != nil || r.State.Level() != levelBefore {
-			t.Errorf("%s: the cluster goes to level %d (%v), want %d", name, r.State.Level(), err, levelBefore)
+		if err := r.srv.RaiseLevel(t.Context()); err != nil || r.srv.cfg.State.Level() != levelBefore {
+			t.Errorf("%s: the cluster goes to level %d (%v), want %d", name, r.srv.cfg.State.Level(), err, levelBefore)
 		}
 	}
 }
@@ -119,8 +136,8 @@ func TestLevelWaitsForAMemberThatSaysNothing(t *testing.T) {
 func TestCheckRemindsOfAHold(t *testing.T) {
 	since := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
 	r, all := upgrading(t, levelBefore,
-		&peers.MemberInfo{Level: store.Level, HoldsLevelSince: since.Add(48 * time.Hour)},
-		&peers.MemberInfo{Level: store.Level, HoldsLevelSince: since})
+		&peers.MemberInfo{Level: newLevel, HoldsLevelSince: since.Add(48 * time.Hour)},
+		&peers.MemberInfo{Level: newLevel, HoldsLevelSince: since})
 	examine := func(days int) *checks.Report {
 		x := &checks.Report{Now: since.AddDate(0, 0, days), Healths: all, Infos: peers.InfosOf(all)}
 		r.srv.ExamineVersions(t.Context(), x)
@@ -145,8 +162,8 @@ func TestCheckGivesTheLeaderTimeToRaiseTheLevel(t *testing.T) {
 		after time.Duration
 		want  string
 	}{
-		"just upgraded": {store.Level, time.Second, checks.Notice},
-		"never raised":  {store.Level, raiseTime, checks.Warning},
+		"just upgraded": {newLevel, time.Second, checks.Notice},
+		"never raised":  {newLevel, raiseTime, checks.Warning},
 		"not upgraded":  {levelBefore, time.Second, checks.Warning},
 	} {
 		r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: c.level, StartedAt: started})

@@ -10,7 +10,12 @@ import (
 )
 
 func TestDryRunOfFinishUpgradeKeepsTheLevel(t *testing.T) {
-	r, _ := upgrading(t, levelBefore, &peers.MemberInfo{Level: store.Level})
+	const levelBefore = store.Level - 1
+	r, all := upgrading(t, levelBefore, &peers.MemberInfo{Level: store.Level})
+	all[0].Info = all[1].Info
+	r.srv.cfg.State, r.srv.cfg.Level = r.State, store.Level // only the real store knows of dry runs
+	r.State.ForceLevel(levelBefore)
+
 	_, err := r.srv.FinishUpgrade(txn.Trial(t.Context()), nil)
 	if !errors.Is(err, txn.ErrTried) || r.State.Level() != levelBefore {
 		t.Errorf("the dry run returns %v at level %d, want ErrTried at %d", err, r.State.Level(), levelBefore)

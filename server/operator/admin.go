@@ -57,7 +57,6 @@ type entryWriter interface {
 }
 
 type kubeStore interface {
-	Level() uint32
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	KubeClusters() []identity.KubeCluster
 	PutKubeCluster(ctx context.Context, k identity.KubeCluster, replace bool) (identity.KubeCluster, error)

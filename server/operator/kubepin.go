@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/store/featurelevel"
 )
 
 func withSelector(e *identity.Entry, s identity.Selector) *identity.Entry {
@@ -37,7 +36,7 @@ func (s *Service) sharedEntries() (shared []*identity.Entry) {
 //
 // Such entries were written for the first cluster, so that one excludes none.
 func (s *Service) excludeEarlierEntries(k *identity.KubeCluster) {
-	if len(s.cfg.State.KubeClusters()) == 0 || s.cfg.State.Level() < featurelevel.EntriesAfter {
+	if len(s.cfg.State.KubeClusters()) == 0 {
 		return
 	}
 

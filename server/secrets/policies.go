@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/store/featurelevel"
 	"countersign.io/countersign/store/txn"
 )
 
@@ -71,7 +70,7 @@ func (s *Service) setPolicy(ctx context.Context, asked secret.Policy) (secret.Po
 			return asked, nil, err
 		}
 		next := successor(old, asked, callmeta.Accepted(ctx))
-		if deniesMore(old, next) && s.cfg.State.Level() >= featurelevel.DenyLeavesOwner {
+		if deniesMore(old, next) {
 			// An owner may shorten or prune its own deny, so its next apply would lift this one without being asked to.
 			next.ManagedBy = ""
 		}

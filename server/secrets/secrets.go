@@ -112,7 +112,6 @@ type State interface {
 	policyReader
 	writer
 	Bundle() *identity.Bundle
-	Level() uint32
 	Revision() uint64
 	Revocations() *revocation.Set
 	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)

@@ -4,13 +4,13 @@
 // and it never falls. Code that would stop an older member, or that such a member would silently ignore, first compares
 // the cluster's level with a constant of this table:
 //
-//	if state.Level() < featurelevel.BackupKey {
+//	if state.Level() < featurelevel.Epochs {
 //		return nil
 //	}
 //
-// Levels 1 to 9 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
+// Levels 1 to 10 are released and frozen. Never change the value of a constant, and never add behaviour to one of those
 // levels, because a released member that supports the level would lack that behaviour. New replicated behaviour needs
-// level 10. docs/dev/EXTENDING.md has the steps.
+// level 11. docs/dev/EXTENDING.md has the steps.
 //
 // store.Level is the highest level that this version supports. The store declares the level of each command, record and
 // field in its own schema, and docs/dev/FORMATS.md lists them.
@@ -18,7 +18,7 @@ package featurelevel
 
 // Oldest is the lowest level at which a member serves. A member that finds its cluster below this level raises it, even
 // in spite of a hold. So the services take everything up to this level for granted.
-const Oldest = 9
+const Oldest = 10
 
 // These lower levels still matter while a member takes over an older state.
 const (
@@ -34,13 +34,4 @@ const (
 const (
 	// BackupKey adds the cluster's backup key to the state, and its fingerprint to the join tokens of members.
 	BackupKey = 10
-	// LeaseDetails adds to a lease whether a Vault client holds it, why it is not extended, and its role's OID.
-	LeaseDetails = 10
-	// AuditVersions adds both versions of a changed record to its audit record. An older member would show them to a
-	// reader in whose scope they are not.
-	AuditVersions = 10
-	// EntriesAfter keeps the earlier entries that name no Kubernetes cluster out of the members' own cluster.
-	EntriesAfter = 10
-	// DenyLeavesOwner lets a secret policy lose its owner when somebody denies more with it by hand.
-	DenyLeavesOwner = 10
 )

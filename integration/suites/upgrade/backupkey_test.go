@@ -37,9 +37,8 @@ func TestConvertTheBackupKeyAndRestore(t *testing.T) {
 	roots := w.MustAdmin("bundle", "show", "--format", "pem")
 	w.Members[2].Env = append(w.Members[2].Env, "COUNTERSIGN_HOLD_LEVEL=true")
 
-	t.Log("Under the hold, the key stays in its file, and a member that joins needs it.")
+	t.Log("The key stays in its file, and a member that joins needs it.")
 	w.restartAll(harness.Bin)
-	w.fails("needs feature level 10", "backup", "key", "set", w.saved, "--socket", w.Members[0].Socket)
 	w.fails("requires --backup-key-file", w.initOf(w.newMachine("ca-4"), "join", "--token-file", w.token())...)
 	w.savesWithTheKey("held")
 

@@ -23,11 +23,11 @@ import (
 	"countersign.io/countersign/store/storetest"
 )
 
-// lowLevel is the last level without epochs, so its clusters have the furthest to go.
-const lowLevel = featurelevel.Epochs - 1
+// lowLevel is a level at which the last release serves, and this one does not.
+const lowLevel = featurelevel.Oldest - 1
 
-// TestUpgradeFromAHeldLowLevel upgrades three members of the last release that have held an early level all along. The
-// first upgraded member raises the level, although the leader obeys the hold.
+// TestUpgradeFromAHeldLowLevel upgrades three members of the last release that have held a level below this release's
+// oldest. The first upgraded member raises the level, although the leader obeys the hold.
 func TestUpgradeFromAHeldLowLevel(t *testing.T) {
 	t.Parallel()
 	last := harness.BuildRelease(t, harness.LastCommit)

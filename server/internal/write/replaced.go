@@ -7,7 +7,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/manifest"
-	"countersign.io/countersign/store/featurelevel"
 )
 
 // Describe returns the details that the audit record of an authorized change has beyond those of its call.
@@ -16,9 +15,6 @@ func (p *Path) Describe(c *Change) audit.Details { return p.describe(c, c.New) }
 // describe takes the new record as it was stored. A kind that export does not print has no versions.
 func (p *Path) describe(c *Change, stored any) audit.Details {
 	details := c.replaced()
-	if p.state.Level() < featurelevel.AuditVersions {
-		return details
-	}
 	if before := manifest.Version(c.Old); before != "" {
 		details = append(details, audit.Detail{Key: audit.BeforeKey, Value: before})
 	}

@@ -103,7 +103,6 @@ type State interface {
 }
 
 type transactions interface {
-	Level() uint32
 	Revision() uint64
 	TryTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)
 	CommitTxn(ctx context.Context, t *txn.Txn) (txn.Result, error)

@@ -26,8 +26,7 @@ import (
 // a client without a pod has recovered, so the report must end by itself, but not before somebody has seen it.
 const LossTime = 24 * time.Hour
 
-// RecordUnstored keeps a lease whose Refusal or Failure could not be stored, because the cluster has no leader or is
-// held at feature level 9.
+// RecordUnstored keeps a lease whose Refusal or Failure could not be stored, because the cluster has no leader.
 func (t *Tracker) RecordUnstored(l *secret.Lease) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
