@@ -160,7 +160,7 @@ func (a *Agent) send(s *syncStream) error {
 			continue
 		}
 		ack := &nodev1.Ack{
-			Revision: revision, BundleSequence: a.bundles.Load().Own.Sequence, Tells: true, TakesTurns: true,
+			Revision: revision, BundleSequence: a.bundles.Load().Own.Sequence, Tells: true,
 			SecondsSinceMissingHeader: a.secondsSinceMissingHeader(),
 		}
 		var since time.Time

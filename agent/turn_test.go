@@ -28,7 +28,7 @@ func TestTaintIsReplacedInTurn(t *testing.T) {
 				next := agenttest.NewCA()
 				c.rotate(next, true, spread)
 				synctest.Wait()
-				if u, ack := c.said(c.ca.ID()); u.GetSvids() != 2 || !ack.TakesTurns {
+				if u, ack := c.said(c.ca.ID()); u.GetSvids() != 2 {
 					t.Fatalf("before its turn the agent reports %v", ack)
 				}
 				if tt.turn {

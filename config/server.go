@@ -133,7 +133,7 @@ type Cluster struct {
 	HoldLevel bool `yaml:"hold_level"`
 }
 
-// holdVariable turns on cluster.hold_level. Release 0.4.0 ignores the variable, whereas it refuses the setting.
+// holdVariable turns on cluster.hold_level.
 const holdVariable = "COUNTERSIGN_HOLD_LEVEL"
 
 func holdFromEnvironment() (bool, error) {

@@ -24,7 +24,7 @@ const (
 	TrafficOutside TrafficKind = "outside"
 	// TrafficFailed counts calls that failed although nothing denied them. To is the proxy that saw the failure, From
 	// is the other end, and Reason begins with one of the Failed constants. Members keep it only in memory, for
-	// countersign check. Release 0.10.0 rejects a report that has this kind, so it never shares one with other kinds.
+	// countersign check.
 	TrafficFailed TrafficKind = "failed"
 	// TrafficReread counts how often an agent gave To a secret that it held already. No proxy may report it.
 	TrafficReread TrafficKind = "reread"

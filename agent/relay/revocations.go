@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"countersign.io/countersign/api/delta"
-	meshv1 "countersign.io/countersign/api/mesh/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/durable"
@@ -118,7 +117,6 @@ func (k *Link) ackRevocations() {
 	k.post(slot{kind: "revocations"}, &nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
 		RevocationsAck: &nodev1.RevocationsAck{
 			Revision: *k.enforces, Proxies: v.proxies, OldProxies: old[:min(len(old), delta.MaxOldProxies)],
-			Egress: &meshv1.EgressSupport{}, // without it, a member of 0.10.0 takes this agent for an old one
 		},
 	}})
 }

@@ -108,9 +108,6 @@ func TestMembersHearOfProxies(t *testing.T) {
 		if ack.GetRevision() != 8 || ack.Proxies != 1 || !slices.Equal(ack.OldProxies, []string{web}) {
 			t.Errorf("the first: %v", ack)
 		}
-		if ack.Egress == nil {
-			t.Error("the acknowledgement lacks Egress, so a member of 0.10.0 takes the agent for an old one")
-		}
 		gone()
 		if ack := r.sent().GetRevocationsAck(); ack.GetRevision() != 8 || len(ack.OldProxies) > 0 {
 			t.Errorf("after the old proxy has gone: %v", ack)

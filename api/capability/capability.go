@@ -1,8 +1,7 @@
 // Package capability sets and checks the flags by which members, agents and proxies tell each other what they support.
 //
 // This release works with the previous one, which supports all of it, so no code chooses a behavior by these flags.
-// They must still be sent. Release 0.10.0 takes a peer without them for an old one, and then, for example, sends it no
-// revocations and waits for none.
+// They must still be sent. The previous release rejects a peer without them.
 //
 // A peer that lacks a flag is rejected, because it could not enforce all revocations or would miss other updates. A
 // flag may be demanded only if the previous release sends it always. That is not so for Ack.tells, which an agent
@@ -20,16 +19,13 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// OldestRelease is the oldest release whose programs work with this one's.
-const OldestRelease = "0.10.0"
-
 // egressHeader is the gRPC metadata with which a proxy says that it obeys the label countersign.io/egress.
 const egressHeader = "countersign-egress-label"
 
 // errOldProxy is a denial, because an old proxy then drops its intentions and lets no more callers in. After any other
 // error it would keep them until its SVID expires, without hearing of a new deny or a revocation.
-var errOldProxy = fmt.Errorf("%w: this proxy or SDK program is too old for the agent, which needs release %s or "+
-	"later. Upgrade the program, or replace the pod to upgrade its proxy", identity.ErrDenied, OldestRelease)
+var errOldProxy = fmt.Errorf("%w: this proxy or SDK program is too old for the agent. Upgrade the program, or "+
+	"replace the pod to upgrade its proxy", identity.ErrDenied)
 
 // OfAgent sets the flags of an agent or a sidecar, and returns hello.
 func OfAgent(hello *nodev1.Hello) *nodev1.Hello {
@@ -43,9 +39,8 @@ func CheckAgent(hello *nodev1.Hello) error {
 	if hello.GetTakesRevocations() && hello.GetReadsStamps() && hello.GetTakesCurrent() {
 		return nil
 	}
-	return fmt.Errorf("%w: this agent or sidecar (version %q) is too old for the member, which needs release %s or "+
-		"later. Upgrade the agent, or replace the pod to upgrade its sidecar",
-		identity.ErrPrecondition, hello.GetVersion(), OldestRelease)
+	return fmt.Errorf("%w: this agent or sidecar (version %q) is too old for the member. Upgrade the agent, or "+
+		"replace the pod to upgrade its sidecar", identity.ErrPrecondition, hello.GetVersion())
 }
 
 // OfMember sets the flags of a member, and returns state.
@@ -61,14 +56,13 @@ func CheckMember(first *nodev1.SyncResponse) error {
 	if state.GetSendsRevocations() && state.GetGivesTurns() && state.GetTakesRereads() && first.Current != nil {
 		return nil
 	}
-	return fmt.Errorf("%w: the member is too old for this agent, which needs release %s or later. Upgrade the members",
-		identity.ErrUnavailable, OldestRelease)
+	return fmt.Errorf("%w: the member is too old for this agent. Upgrade the members", identity.ErrUnavailable)
 }
 
 // CheckProxy rejects a proxy or an SDK program that is too old for the intentions and revocations that it asks for.
 //
-// Two callers of release 0.10.0 do not set takes_revocations, so that flag is not demanded. One follows the intentions
-// for an Envoy. The other is an admin's command, which reads only the revoked authorities and sets no flag at all.
+// Two callers do not set takes_revocations, so that flag is not demanded. One follows the intentions for an Envoy.
+// The other is an admin's command, which reads only the revoked authorities and sets no flag at all.
 func CheckProxy(req *meshv1.WatchRulesRequest) error {
 	onlyAuthorities := req.GetOnlyRevoked() && !req.GetTakesRevocations()
 	if req.GetReadsStamps() || onlyAuthorities {

@@ -76,7 +76,7 @@ func TestEveryCallerOfTheLastReleaseMayWatchRules(t *testing.T) {
 func TestMeshProxyNeedsTheHeaderOfTheLastRelease(t *testing.T) {
 	sent, _ := metadata.FromOutgoingContext(OfMeshProxy(t.Context()))
 	if got := sent.Get("countersign-egress-label"); len(got) != 1 {
-		t.Errorf("got the metadata %v, want the header that an agent of 0.10.0 reads", sent)
+		t.Errorf("got the metadata %v, want the header that the agent demands", sent)
 	}
 
 	wantVerdict(t, "with the header", CheckMeshProxy(metadata.NewIncomingContext(t.Context(), sent)), nil)

@@ -22,6 +22,6 @@ func (r *Record) KubeCluster() (name string, ok bool) {
 }
 
 // PodsThatRemain tells an operator which SVIDs such a record misses: those with neither a stamp nor one of its tags.
-const PodsThatRemain = "proxies may still accept pod SVIDs that were issued before the upgrade from 0.4.0 finished, " +
+const PodsThatRemain = "proxies may still accept pod SVIDs that were issued below feature level 6, " +
 	"unless they came through one of the Kubernetes cluster's current agents. Such SVIDs expire within a day. To " +
 	"stop them sooner, revoke the SPIFFE IDs of those pods"

@@ -60,7 +60,7 @@ func (r Receipt) Expired(now time.Time) bool {
 }
 
 // Have is the field "have" of ReadForSyncRequest, which has no other place for a receipt. Without a
-// receipt it is only the ID. A member of 0.4.0 takes the longer form for an unknown ID, and sends the value.
+// receipt it is only the ID.
 type Have struct {
 	ID      string `json:"id,omitempty"`      // of the version whose value is not needed
 	Receipt string `json:"receipt,omitempty"` // of the copy in the Secret

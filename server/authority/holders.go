@@ -184,7 +184,7 @@ func countAgents(all []holders.Status, named int) (out []holders.Status) {
 	for _, h := range groups {
 		n := counts[h]
 		h.Group, h.Agents = true, n
-		h.Name = fmt.Sprintf("(%d of them)", n) // the commands of 0.10.0 parse this
+		h.Name = fmt.Sprintf("(%d of them)", n)
 		out = append(out, h)
 	}
 	return out

@@ -9,7 +9,6 @@ import (
 	"google.golang.org/grpc"
 
 	memberv1 "countersign.io/countersign/api/member/v1"
-	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/usage"
@@ -93,29 +92,27 @@ func countEnforcers(agents map[string]*memberv1.DeliveriesResponse_Agent) (out u
 		}
 		for _, proxy := range a.GetOldProxies() {
 			behind(usage.Laggard{Kind: "proxy", Name: proxy, Agent: id,
-				Why: "it is an Envoy with RBAC or without include_peer_certificate, or a proxy that needs an upgrade"})
+				Why: "it is an Envoy with RBAC or without include_peer_certificate"})
 		}
 	}
 	return out
 }
 
-// sendEnforcement describes this member's agents. Without KnowsEgressLabel and Egress, a member of 0.10.0 would tell
-// "mesh status" that they are too old for the label countersign.io/egress.
+// sendEnforcement describes this member's agents.
 func (s *Service) sendEnforcement(ctx context.Context, revision uint64,
 	send func(*memberv1.DeliveriesResponse) error) error {
 	ctx, cancel := peers.WithinDeadline(ctx, enforceTime)
 	defer cancel()
-	part, named := &memberv1.DeliveriesResponse{KnowsEgressLabel: true}, 0
+	part, named := &memberv1.DeliveriesResponse{}, 0
 	for _, e := range s.cfg.Enforcement(ctx, revision) {
 		if len(part.Agents) >= agentChunk || named >= namedChunk {
 			if err := send(part); err != nil {
 				return err
 			}
-			part, named = &memberv1.DeliveriesResponse{KnowsEgressLabel: true}, 0
+			part, named = &memberv1.DeliveriesResponse{}, 0
 		}
 		part.Agents = append(part.Agents, &memberv1.DeliveriesResponse_Agent{
 			Id: e.Agent, Has: e.Has, Connected: true, Proxies: e.Proxies, OldProxies: e.OldProxies,
-			Egress: &meshv1.EgressSupport{},
 		})
 		named += len(e.OldProxies)
 	}

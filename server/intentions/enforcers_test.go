@@ -31,18 +31,15 @@ func TestCountEnforcers(t *testing.T) {
 	}
 }
 
-func TestAgentsAreDescribedAsKnowingTheEgressLabel(t *testing.T) {
+func TestManyAgentsAreDescribedInParts(t *testing.T) {
 	s := &Service{}
 	s.cfg.Enforcement = func(context.Context, uint64) []usage.Enforcement {
 		return make([]usage.Enforcement, agentChunk+1)
 	}
 
 	parts := 0
-	err := s.sendEnforcement(t.Context(), anyRevision, func(part *memberv1.DeliveriesResponse) error {
+	err := s.sendEnforcement(t.Context(), anyRevision, func(*memberv1.DeliveriesResponse) error {
 		parts++
-		if !part.KnowsEgressLabel || part.Agents[0].Egress == nil {
-			t.Errorf("part %d lacks a flag that a member of 0.10.0 reads", parts)
-		}
 		return nil
 	})
 	if err != nil || parts != 2 {

@@ -6,7 +6,7 @@ import (
 )
 
 // sharedLifetimes returns the lifetimes that the check "settings" compares between members. Unlike other settings, they
-// are reported with their default values too, because a member of release 0.10.0 does not compare a missing one.
+// are reported with their default values too, because the previous release does so and would see a difference.
 func sharedLifetimes(c *config.Server) map[string]string {
 	all := map[string]string{
 		"x509_ttl": typed.Format(c.X509TTL), "jwt_ttl": typed.Format(c.JWTTTL), "ca.ttl": typed.Format(c.CA.TTL),

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"countersign.io/countersign/api/capability"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/typed"
 	"countersign.io/countersign/internal/text/prose"
@@ -19,6 +18,7 @@ import (
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/store/featurelevel"
 )
 
 const (
@@ -189,17 +189,16 @@ func (s *Service) ExamineVersions(_ context.Context, x *checks.Report) {
 	s.examineLevel(x)
 }
 
-// examineUnsupported names the members that are too old to run beside this release. The feature level does not keep
-// them out, because several releases share a level.
+// examineUnsupported names the members that are too old to run beside this release. They keep the cluster below
+// the level from which this release serves.
 func examineUnsupported(x *checks.Report) {
 	for _, id := range slices.Sorted(maps.Keys(x.Infos)) {
-		if !x.Infos[id].IssuerRenamed {
+		if x.Infos[id].Level < featurelevel.Oldest {
 			x.Put(finding.Finding{
 				Severity: checks.Error,
 				Subject:  place.Member(id),
-				Problem: "the member is too old to run beside this release, which needs " + capability.OldestRelease +
-					" or later on every member",
-				Remedy: "upgrade this member now, before you change or rotate anything",
+				Problem:  "the member is too old to run beside this release, which works only with the one before it",
+				Remedy:   "upgrade this member now, before you change or rotate anything",
 			})
 		}
 	}

@@ -47,7 +47,7 @@ type MemberInfo struct {
 	// SealKeyInData says whether its key-encryption key is a file in its data_dir; nil: its version does not say.
 	SealKeyInData *bool `json:"seal_key_in_data,omitempty"`
 	// Settings holds those that all members should share, by their names in server.yaml, unless they have their default
-	// value; nil: its version does not say. Since release 0.10.0 it always has the lifetimes, such as x509_ttl.
+	// value; nil: its version does not say. It always has the lifetimes, such as x509_ttl.
 	Settings map[string]string `json:"settings,omitzero"`
 	// Keys are the lasting keys of all members, by name. A member that was away while others joined needs them.
 	Keys map[string][]byte `json:"keys,omitempty"`
@@ -60,8 +60,8 @@ type MemberInfo struct {
 	// Disputed says from which members its state differs, while no state has a majority.
 	Disputed    string      `json:"disputed,omitempty"`
 	SavedCopies []SavedCopy `json:"saved_copies,omitempty"`
-	// IssuerRenamed says that its issuer's common name cannot be read as a host name. Every member since release 0.10.0
-	// sets it. Without it, a leader of that release holds back a chain with DNS constraints.
+	// IssuerRenamed says that its issuer's common name cannot be read as a host name. Every member sets it, because
+	// the previous release reports a member without it as too old.
 	IssuerRenamed bool `json:"issuer_renamed,omitempty"`
 }
 

@@ -56,7 +56,7 @@ type subscription struct {
 	dirty    bool // the agent is owed a set or a confirmation
 	active   bool // it is in the queue, with a sender, or resting
 
-	proxyRunning bool // or has crashed, as the agent last said; one of release 0.10.0 never does
+	proxyRunning bool // or has crashed, as the agent last said
 
 	transfer *transfer // owned by the sender that has the subscription; nil between sets
 }

@@ -107,7 +107,7 @@ func (p *podScene) expect(when, want string) {
 	m := p.session.takeMail()
 	for _, notice := range m.notices() {
 		switch {
-		case !slices.Equal(notice.Handles, []uint64{1}): // all that release 0.10.0 reads of a loss
+		case !slices.Equal(notice.Handles, []uint64{1}): // a loss is a strict notice too
 			p.t.Errorf("%s: the notice {%v} does not name the pod's handle", when, notice)
 		case len(notice.Harmless) > 0:
 			got = harmless

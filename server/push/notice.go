@@ -23,9 +23,8 @@ func (s *Session) notifyChanged(verdicts map[uint64]verdict) {
 
 // notices returns the messages about the changed workloads.
 //
-// A loss is a strict notice with an addition, so an agent of release 0.10.0 withdraws as soon as a newer one. The agent
-// also falls back on the strict notice if programs chose an ended SVID by its hint. A member cannot know that, because
-// the entry is gone and its digest does not show the hint.
+// A loss is a strict notice with an addition, because the agent falls back on the strict notice if programs chose an
+// ended SVID by its hint. A member cannot know that, because the entry is gone and its digest does not show the hint.
 func (m *mail) notices() (all []*nodev1.Changed) {
 	var c *nodev1.Changed
 	room := 0

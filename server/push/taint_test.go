@@ -161,7 +161,7 @@ func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 				defer p.hangUp()
 				getsTurn := func() (turn bool) {
 					p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
-						Tells: true, TakesTurns: true, Uses: []*nodev1.Ack_Use{{Authority: first.ID, Svids: 1}},
+						Tells: true, Uses: []*nodev1.Ack_Use{{Authority: first.ID, Svids: 1}},
 					}}}
 					for m := p.next(); m != nil; m = p.next() {
 						turn = turn || m.GetState().GetYourTurn()
@@ -204,7 +204,7 @@ func TestWhoGetsATurn(t *testing.T) {
 				p := r.connect("agent")
 				defer p.hangUp()
 				p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
-					Tells: true, TakesTurns: true, Uses: []*nodev1.Ack_Use{{Authority: tt.under, Svids: 1}},
+					Tells: true, Uses: []*nodev1.Ack_Use{{Authority: tt.under, Svids: 1}},
 				}}}
 				if m := p.next(); m.GetState().GetYourTurn() != tt.want {
 					t.Errorf("the member sends %v", m)
@@ -222,7 +222,7 @@ func TestTurnBringsATaintThatWasNotAnnouncedYet(t *testing.T) {
 		// The agent reports after the state has changed, but before the hub has been told of the change.
 		r.State = endingState{r.State, []identity.Ending{{ID: "old", Tainted: true}}}
 		p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
-			BundleSequence: r.Bundle().Sequence, Tells: true, TakesTurns: true,
+			BundleSequence: r.Bundle().Sequence, Tells: true,
 			Uses: []*nodev1.Ack_Use{{Authority: "old", Svids: 1}},
 		}}}
 

@@ -14,8 +14,8 @@ import (
 
 // Revocations holds the revoked tokens for all members. id is the SPIFFE ID of a token's login.
 type Revocations interface {
-	// Revoke must return nil only once the revocation is durable. It must wrap identity.ErrPrecondition if the cluster
-	// cannot store revocations yet, because a member runs an older release, and ErrExhausted if it has no room.
+	// Revoke must return nil only once the revocation is durable. It must wrap identity.ErrExhausted if the cluster
+	// has no room.
 	Revoke(ctx context.Context, c Caller, id string, t secret.Token) error
 	// Revoked is asked at every request, and must not block.
 	Revoked(id string, t secret.Token) bool
@@ -79,19 +79,16 @@ func (h *Handler) revoke(r *request) (any, error) {
 	if c.sum == [sha256.Size]byte{} {
 		return warn("nothing was revoked, because the request used an SVID instead of a login token. The SVID")
 	}
-	why := "not every member is upgraded"
 	if h.cfg.Revocations != nil {
 		r.explain = true
 		err := h.cfg.Revocations.Revoke(r.Context(), r.caller, c.ID, c.token())
-		if errors.Is(err, identity.ErrExhausted) {
-			why = "the cluster holds too many revoked tokens"
-		} else if !errors.Is(err, identity.ErrPrecondition) {
+		if !errors.Is(err, identity.ErrExhausted) {
 			return noContent{}, err
 		}
 	}
 	if !h.revoked.add(c, h.cfg.Now()) {
 		return warn("nothing was revoked, because this member already tracks too many revoked tokens. The token")
 	}
-	return warn("the token is revoked at this member only, until the member restarts, because " + why + ". On other " +
-		"members, the token")
+	return warn("the token is revoked at this member only, until the member restarts, because the cluster holds " +
+		"too many revoked tokens. On other members, the token")
 }

@@ -251,11 +251,9 @@ func TestRevocationHoldsAtOtherMembers(t *testing.T) {
 	token = w.login("jwt", w.goodJWT())
 	w.expect(200, "s3cret", read, token)
 
-	for why, fault := range map[string]error{"is upgraded": identity.ErrPrecondition, "many": identity.ErrExhausted} {
-		shared.fault, token = fault, w.login("jwt", w.goodJWT())
-		w.expect(200, why, revoke, token)
-		w.expect(403, "invalid token", read, token)
-	}
+	shared.fault, token = identity.ErrExhausted, w.login("jwt", w.goodJWT())
+	w.expect(200, "too many", revoke, token)
+	w.expect(403, "invalid token", read, token)
 }
 
 func TestUnreadyMember(t *testing.T) {

@@ -22,20 +22,10 @@ type grant struct {
 	recorded bool     // a member has recorded a delivery of the secret that is still to be made
 }
 
-// readersOf returns the ID that an answer names for the audit log, and all that it is known to allow. A member of
-// release 0.10.0 lists none.
-func readersOf(c caller, a *secretv1.ReadSecretResponse) (reader string, all []string) {
-	reader = cmp.Or(a.Reader, c.ids[0])
-	if len(a.Readers) == 0 {
-		return reader, []string{reader}
-	}
-	return reader, a.Readers
-}
-
 // renewGrant notes a read that a member has allowed. Call it before the entry takes the answer's secret.
 func (e *entry) renewGrant(c caller, a *secretv1.ReadSecretResponse) {
 	g := &e.grant
-	g.reader, g.readers = readersOf(c, a)
+	g.reader, g.readers = cmp.Or(a.Reader, c.ids[0]), a.Readers
 	g.lost = false
 
 	sameLogin := a.Unchanged && c.has(g.owner)
@@ -84,8 +74,7 @@ func (e *entry) predatesLoss(err error) bool {
 }
 
 // overtaken reports whether an answer allows the read only for IDs that the workload has lost since the read began.
-func (e *entry) overtaken(c caller, a answer) bool {
-	_, readers := readersOf(c, a.ReadSecretResponse)
+func (e *entry) overtaken(a answer) bool {
 	remains := func(id string) bool { return !slices.Contains(e.reads.lostIDs, id) }
-	return a.refused == nil && !slices.ContainsFunc(readers, remains)
+	return a.refused == nil && !slices.ContainsFunc(a.Readers, remains)
 }

@@ -52,8 +52,7 @@ func (r *rig) followWithThreeIDs(name string) (w *watcher, keep func(ids ...stri
 func TestSecretStaysWhileAReaderDoes(t *testing.T) {
 	away := status.Error(codes.Unavailable, "away")
 	for name, c := range map[string]struct {
-		readers []string // none: a member of release 0.10.0, which names only reader
-		reader  string
+		readers []string
 		down    error
 		refused bool
 		reads   int
@@ -66,12 +65,10 @@ func TestSecretStaysWhileAReaderDoes(t *testing.T) {
 		"the last goes and is refused": {readers: []string{secondID}, refused: true, reads: 1, err: identity.ErrDenied},
 		"the last goes in an outage":   {readers: []string{secondID}, down: away, reads: 1, err: identity.ErrDenied},
 		"the last goes and is allowed": {readers: []string{secondID}, reads: 1, value: "one"},
-		"an old member's reader stays": {reader: thirdID, down: away, value: "one"},
-		"an old member's reader goes":  {reader: secondID, down: away, reads: 1, err: identity.ErrDenied},
 	} {
 		t.Run(name, func(t *testing.T) {
 			bubble(t, func(r *rig) {
-				r.reader, r.readers = c.reader, c.readers
+				r.readers = c.readers
 				r.put("a", "one", 0)
 				w, keep := r.followWithThreeIDs("a")
 				w.want("one", nil)

@@ -134,7 +134,7 @@ func (s *Store) read(ctx context.Context, c caller, e *entry) error {
 	if err == nil && checkedSince && a.Revision < e.revision {
 		err = errRefusedSince
 	}
-	if err == nil && e.overtaken(c, a) {
+	if err == nil && e.overtaken(a) {
 		err = errOvertaken
 	}
 	troubled := false

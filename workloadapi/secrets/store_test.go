@@ -39,7 +39,8 @@ type rig struct {
 	svidEnd                           time.Time
 	spent                             []string // of the last read of a login
 	reader                            string
-	readers                           []string
+	readers                           []string // nil: all that were identified
+	identified                        []string
 }
 
 func bubble(t *testing.T, f func(*rig)) {
@@ -63,6 +64,7 @@ func (r *rig) Identify(ctx context.Context, attest attestor.Func) (string, *iden
 		return "", nil, err
 	}
 	id := spiffeid.RequireFromString("spiffe://example.org/" + w.Key)
+	r.with(func() { r.identified = append(r.identified, id.String()) })
 	return w.Key, &identity.Update{SVIDs: []identity.X509SVID{{ID: id, NotAfter: r.svidEnd}}}, nil
 }
 
@@ -124,6 +126,9 @@ func (r *rig) Invoke(_ context.Context, _ string, in, out any, _ ...grpc.CallOpt
 	}
 	resp.Revision, resp.Secret = r.revision, proto.CloneOf(s)
 	resp.Reader, resp.Readers = r.reader, r.readers
+	if resp.Readers == nil {
+		resp.Readers = append([]string{firstID}, r.identified...)
+	}
 	if s == nil {
 		resp.Refused = &workloadv1.Error{Code: uint32(codes.PermissionDenied), Message: "refused"}
 	} else if s.Id == req.Have {

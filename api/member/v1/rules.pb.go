@@ -81,12 +81,11 @@ func (x *DeliveriesRequest) GetRevocation() uint64 {
 
 // DeliveriesResponse lists some of the agents that one rule concerns.
 type DeliveriesResponse struct {
-	state            protoimpl.MessageState      `protogen:"open.v1"`
-	Id               string                      `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Agents           []*DeliveriesResponse_Agent `protobuf:"bytes,2,rep,name=agents,proto3" json:"agents,omitempty"`
-	KnowsEgressLabel bool                        `protobuf:"varint,3,opt,name=knows_egress_label,json=knowsEgressLabel,proto3" json:"knows_egress_label,omitempty"` // always set for a revocation, because release 0.10.0 reads it
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state         protoimpl.MessageState      `protogen:"open.v1"`
+	Id            string                      `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Agents        []*DeliveriesResponse_Agent `protobuf:"bytes,2,rep,name=agents,proto3" json:"agents,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeliveriesResponse) Reset() {
@@ -131,13 +130,6 @@ func (x *DeliveriesResponse) GetAgents() []*DeliveriesResponse_Agent {
 		return x.Agents
 	}
 	return nil
-}
-
-func (x *DeliveriesResponse) GetKnowsEgressLabel() bool {
-	if x != nil {
-		return x.KnowsEgressLabel
-	}
-	return false
 }
 
 type SeenTrafficRequest struct {
@@ -327,9 +319,8 @@ type DeliveriesResponse_Agent struct {
 	Has       bool                   `protobuf:"varint,2,opt,name=has,proto3" json:"has,omitempty"`
 	Connected bool                   `protobuf:"varint,3,opt,name=connected,proto3" json:"connected,omitempty"`
 	// Only for a revocation: see usage.Enforcement.
-	Proxies       uint32            `protobuf:"varint,5,opt,name=proxies,proto3" json:"proxies,omitempty"`
-	OldProxies    []string          `protobuf:"bytes,6,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
-	Egress        *v1.EgressSupport `protobuf:"bytes,9,opt,name=egress,proto3" json:"egress,omitempty"` // always set, like knows_egress_label
+	Proxies       uint32   `protobuf:"varint,5,opt,name=proxies,proto3" json:"proxies,omitempty"`
+	OldProxies    []string `protobuf:"bytes,6,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -399,13 +390,6 @@ func (x *DeliveriesResponse_Agent) GetOldProxies() []string {
 	return nil
 }
 
-func (x *DeliveriesResponse_Agent) GetEgress() *v1.EgressSupport {
-	if x != nil {
-		return x.Egress
-	}
-	return nil
-}
-
 var File_api_member_v1_rules_proto protoreflect.FileDescriptor
 
 const file_api_member_v1_rules_proto_rawDesc = "" +
@@ -418,19 +402,18 @@ const file_api_member_v1_rules_proto_rawDesc = "" +
 	"revocation\x1a<\n" +
 	"\x0eRevisionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x95\x03\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xd3\x02\n" +
 	"\x12DeliveriesResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12G\n" +
-	"\x06agents\x18\x02 \x03(\v2/.countersign.member.v1.DeliveriesResponse.AgentR\x06agents\x12,\n" +
-	"\x12knows_egress_label\x18\x03 \x01(\bR\x10knowsEgressLabel\x1a\xf7\x01\n" +
+	"\x06agents\x18\x02 \x03(\v2/.countersign.member.v1.DeliveriesResponse.AgentR\x06agents\x1a\xc9\x01\n" +
 	"\x05Agent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03has\x18\x02 \x01(\bR\x03has\x12\x1c\n" +
 	"\tconnected\x18\x03 \x01(\bR\tconnected\x12\x18\n" +
 	"\aproxies\x18\x05 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x06 \x03(\tR\n" +
-	"oldProxies\x12:\n" +
-	"\x06egress\x18\t \x01(\v2\".countersign.mesh.v1.EgressSupportR\x06egressJ\x04\b\x04\x10\x05J\x04\b\a\x10\bJ\x04\b\b\x10\tR\atoo_oldR\tstamplessR\x11stampless_proxies\"\xa3\x01\n" +
+	"oldProxiesJ\x04\b\x04\x10\x05J\x04\b\a\x10\bJ\x04\b\b\x10\tJ\x04\b\t\x10\n" +
+	"R\atoo_oldR\tstamplessR\x11stampless_proxiesR\x06egressJ\x04\b\x03\x10\x04R\x12knows_egress_label\"\xa3\x01\n" +
 	"\x12SeenTrafficRequest\x12/\n" +
 	"\x05since\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x05since\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\tR\x04from\x12\x0e\n" +
@@ -472,26 +455,24 @@ var file_api_member_v1_rules_proto_goTypes = []any{
 	(*durationpb.Duration)(nil),      // 7: google.protobuf.Duration
 	(*v1.Traffic)(nil),               // 8: countersign.mesh.v1.Traffic
 	(*timestamppb.Timestamp)(nil),    // 9: google.protobuf.Timestamp
-	(*v1.EgressSupport)(nil),         // 10: countersign.mesh.v1.EgressSupport
 }
 var file_api_member_v1_rules_proto_depIdxs = []int32{
-	5,  // 0: countersign.member.v1.DeliveriesRequest.revisions:type_name -> countersign.member.v1.DeliveriesRequest.RevisionsEntry
-	6,  // 1: countersign.member.v1.DeliveriesResponse.agents:type_name -> countersign.member.v1.DeliveriesResponse.Agent
-	7,  // 2: countersign.member.v1.SeenTrafficRequest.since:type_name -> google.protobuf.Duration
-	4,  // 3: countersign.member.v1.SeenTrafficRequest.after:type_name -> countersign.member.v1.LogPosition
-	8,  // 4: countersign.member.v1.SeenTrafficResponse.traffic:type_name -> countersign.mesh.v1.Traffic
-	4,  // 5: countersign.member.v1.SeenTrafficResponse.more:type_name -> countersign.member.v1.LogPosition
-	9,  // 6: countersign.member.v1.LogPosition.time:type_name -> google.protobuf.Timestamp
-	10, // 7: countersign.member.v1.DeliveriesResponse.Agent.egress:type_name -> countersign.mesh.v1.EgressSupport
-	0,  // 8: countersign.member.v1.Rules.Deliveries:input_type -> countersign.member.v1.DeliveriesRequest
-	2,  // 9: countersign.member.v1.Rules.SeenTraffic:input_type -> countersign.member.v1.SeenTrafficRequest
-	1,  // 10: countersign.member.v1.Rules.Deliveries:output_type -> countersign.member.v1.DeliveriesResponse
-	3,  // 11: countersign.member.v1.Rules.SeenTraffic:output_type -> countersign.member.v1.SeenTrafficResponse
-	10, // [10:12] is the sub-list for method output_type
-	8,  // [8:10] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	5, // 0: countersign.member.v1.DeliveriesRequest.revisions:type_name -> countersign.member.v1.DeliveriesRequest.RevisionsEntry
+	6, // 1: countersign.member.v1.DeliveriesResponse.agents:type_name -> countersign.member.v1.DeliveriesResponse.Agent
+	7, // 2: countersign.member.v1.SeenTrafficRequest.since:type_name -> google.protobuf.Duration
+	4, // 3: countersign.member.v1.SeenTrafficRequest.after:type_name -> countersign.member.v1.LogPosition
+	8, // 4: countersign.member.v1.SeenTrafficResponse.traffic:type_name -> countersign.mesh.v1.Traffic
+	4, // 5: countersign.member.v1.SeenTrafficResponse.more:type_name -> countersign.member.v1.LogPosition
+	9, // 6: countersign.member.v1.LogPosition.time:type_name -> google.protobuf.Timestamp
+	0, // 7: countersign.member.v1.Rules.Deliveries:input_type -> countersign.member.v1.DeliveriesRequest
+	2, // 8: countersign.member.v1.Rules.SeenTraffic:input_type -> countersign.member.v1.SeenTrafficRequest
+	1, // 9: countersign.member.v1.Rules.Deliveries:output_type -> countersign.member.v1.DeliveriesResponse
+	3, // 10: countersign.member.v1.Rules.SeenTraffic:output_type -> countersign.member.v1.SeenTrafficResponse
+	9, // [9:11] is the sub-list for method output_type
+	7, // [7:9] is the sub-list for method input_type
+	7, // [7:7] is the sub-list for extension type_name
+	7, // [7:7] is the sub-list for extension extendee
+	0, // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_api_member_v1_rules_proto_init() }

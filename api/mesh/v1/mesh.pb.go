@@ -551,43 +551,6 @@ func (x *Revoked) GetBundleSequence() uint64 {
 	return 0
 }
 
-// EgressSupport tells a member of release 0.10.0 that an agent knows the label countersign.io/egress.
-type EgressSupport struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *EgressSupport) Reset() {
-	*x = EgressSupport{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *EgressSupport) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*EgressSupport) ProtoMessage() {}
-
-func (x *EgressSupport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use EgressSupport.ProtoReflect.Descriptor instead.
-func (*EgressSupport) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
-}
-
 type ReportRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// reporter is random for each proxy process, and sequence counts its reports from 1. A report that got no answer
@@ -602,7 +565,7 @@ type ReportRequest struct {
 
 func (x *ReportRequest) Reset() {
 	*x = ReportRequest{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -614,7 +577,7 @@ func (x *ReportRequest) String() string {
 func (*ReportRequest) ProtoMessage() {}
 
 func (x *ReportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -627,7 +590,7 @@ func (x *ReportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
 func (*ReportRequest) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{8}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReportRequest) GetReporter() string {
@@ -666,7 +629,7 @@ type ReportResponse struct {
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -678,7 +641,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -691,7 +654,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{9}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{8}
 }
 
 // Intention is identity.Intention.
@@ -715,7 +678,7 @@ type Intention struct {
 
 func (x *Intention) Reset() {
 	*x = Intention{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -727,7 +690,7 @@ func (x *Intention) String() string {
 func (*Intention) ProtoMessage() {}
 
 func (x *Intention) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -740,7 +703,7 @@ func (x *Intention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Intention.ProtoReflect.Descriptor instead.
 func (*Intention) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{10}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Intention) GetId() string {
@@ -838,7 +801,7 @@ type HTTPMatch struct {
 
 func (x *HTTPMatch) Reset() {
 	*x = HTTPMatch{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -850,7 +813,7 @@ func (x *HTTPMatch) String() string {
 func (*HTTPMatch) ProtoMessage() {}
 
 func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -863,7 +826,7 @@ func (x *HTTPMatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HTTPMatch.ProtoReflect.Descriptor instead.
 func (*HTTPMatch) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{11}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *HTTPMatch) GetMethod() string {
@@ -897,7 +860,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -909,7 +872,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -922,7 +885,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{12}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Header) GetName() string {
@@ -971,7 +934,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[13]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -983,7 +946,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[13]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +959,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{13}
+	return file_api_mesh_v1_mesh_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Traffic) GetKind() string {
@@ -1158,7 +1121,7 @@ type Revocation_Upstream struct {
 
 func (x *Revocation_Upstream) Reset() {
 	*x = Revocation_Upstream{}
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[14]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1170,7 +1133,7 @@ func (x *Revocation_Upstream) String() string {
 func (*Revocation_Upstream) ProtoMessage() {}
 
 func (x *Revocation_Upstream) ProtoReflect() protoreflect.Message {
-	mi := &file_api_mesh_v1_mesh_proto_msgTypes[14]
+	mi := &file_api_mesh_v1_mesh_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,8 +1231,7 @@ const file_api_mesh_v1_mesh_proto_rawDesc = "" +
 	"\x06spares\x18\x04 \x01(\x06R\x06spares\"D\n" +
 	"\aRevoked\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\tR\x03ids\x12'\n" +
-	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"\x1f\n" +
-	"\rEgressSupportJ\x04\b\x01\x10\x02R\bold_pods\"\x93\x01\n" +
+	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\"\x93\x01\n" +
 	"\rReportRequest\x12\x1a\n" +
 	"\breporter\x18\x01 \x01(\tR\breporter\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x126\n" +
@@ -1343,7 +1305,7 @@ func file_api_mesh_v1_mesh_proto_rawDescGZIP() []byte {
 	return file_api_mesh_v1_mesh_proto_rawDescData
 }
 
-var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_api_mesh_v1_mesh_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_api_mesh_v1_mesh_proto_goTypes = []any{
 	(*CheckPeersRequest)(nil),     // 0: countersign.mesh.v1.CheckPeersRequest
 	(*CheckPeersResponse)(nil),    // 1: countersign.mesh.v1.CheckPeersResponse
@@ -1352,40 +1314,39 @@ var file_api_mesh_v1_mesh_proto_goTypes = []any{
 	(*Revocations)(nil),           // 4: countersign.mesh.v1.Revocations
 	(*Revocation)(nil),            // 5: countersign.mesh.v1.Revocation
 	(*Revoked)(nil),               // 6: countersign.mesh.v1.Revoked
-	(*EgressSupport)(nil),         // 7: countersign.mesh.v1.EgressSupport
-	(*ReportRequest)(nil),         // 8: countersign.mesh.v1.ReportRequest
-	(*ReportResponse)(nil),        // 9: countersign.mesh.v1.ReportResponse
-	(*Intention)(nil),             // 10: countersign.mesh.v1.Intention
-	(*HTTPMatch)(nil),             // 11: countersign.mesh.v1.HTTPMatch
-	(*Header)(nil),                // 12: countersign.mesh.v1.Header
-	(*Traffic)(nil),               // 13: countersign.mesh.v1.Traffic
-	(*Revocation_Upstream)(nil),   // 14: countersign.mesh.v1.Revocation.Upstream
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
+	(*ReportRequest)(nil),         // 7: countersign.mesh.v1.ReportRequest
+	(*ReportResponse)(nil),        // 8: countersign.mesh.v1.ReportResponse
+	(*Intention)(nil),             // 9: countersign.mesh.v1.Intention
+	(*HTTPMatch)(nil),             // 10: countersign.mesh.v1.HTTPMatch
+	(*Header)(nil),                // 11: countersign.mesh.v1.Header
+	(*Traffic)(nil),               // 12: countersign.mesh.v1.Traffic
+	(*Revocation_Upstream)(nil),   // 13: countersign.mesh.v1.Revocation.Upstream
+	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
 }
 var file_api_mesh_v1_mesh_proto_depIdxs = []int32{
-	10, // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
-	15, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
+	9,  // 0: countersign.mesh.v1.RuleSet.rules:type_name -> countersign.mesh.v1.Intention
+	14, // 1: countersign.mesh.v1.RuleSet.valid_until:type_name -> google.protobuf.Timestamp
 	6,  // 2: countersign.mesh.v1.RuleSet.revoked:type_name -> countersign.mesh.v1.Revoked
 	4,  // 3: countersign.mesh.v1.RuleSet.revocations:type_name -> countersign.mesh.v1.Revocations
 	5,  // 4: countersign.mesh.v1.Revocations.records:type_name -> countersign.mesh.v1.Revocation
-	15, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
-	15, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
-	15, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
-	15, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
-	15, // 9: countersign.mesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
-	14, // 10: countersign.mesh.v1.Revocation.upstream:type_name -> countersign.mesh.v1.Revocation.Upstream
-	13, // 11: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
-	11, // 12: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
-	15, // 13: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
-	15, // 14: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
-	12, // 15: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
-	15, // 16: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
-	15, // 17: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
+	14, // 5: countersign.mesh.v1.Revocations.time:type_name -> google.protobuf.Timestamp
+	14, // 6: countersign.mesh.v1.Revocation.before:type_name -> google.protobuf.Timestamp
+	14, // 7: countersign.mesh.v1.Revocation.block_until:type_name -> google.protobuf.Timestamp
+	14, // 8: countersign.mesh.v1.Revocation.expires_at:type_name -> google.protobuf.Timestamp
+	14, // 9: countersign.mesh.v1.Revocation.at:type_name -> google.protobuf.Timestamp
+	13, // 10: countersign.mesh.v1.Revocation.upstream:type_name -> countersign.mesh.v1.Revocation.Upstream
+	12, // 11: countersign.mesh.v1.ReportRequest.traffic:type_name -> countersign.mesh.v1.Traffic
+	10, // 12: countersign.mesh.v1.Intention.http:type_name -> countersign.mesh.v1.HTTPMatch
+	14, // 13: countersign.mesh.v1.Intention.expires_at:type_name -> google.protobuf.Timestamp
+	14, // 14: countersign.mesh.v1.Intention.created_at:type_name -> google.protobuf.Timestamp
+	11, // 15: countersign.mesh.v1.HTTPMatch.headers:type_name -> countersign.mesh.v1.Header
+	14, // 16: countersign.mesh.v1.Traffic.first:type_name -> google.protobuf.Timestamp
+	14, // 17: countersign.mesh.v1.Traffic.last:type_name -> google.protobuf.Timestamp
 	2,  // 18: countersign.mesh.v1.Mesh.WatchRules:input_type -> countersign.mesh.v1.WatchRulesRequest
-	8,  // 19: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
+	7,  // 19: countersign.mesh.v1.Mesh.Report:input_type -> countersign.mesh.v1.ReportRequest
 	0,  // 20: countersign.mesh.v1.Mesh.CheckPeers:input_type -> countersign.mesh.v1.CheckPeersRequest
 	3,  // 21: countersign.mesh.v1.Mesh.WatchRules:output_type -> countersign.mesh.v1.RuleSet
-	9,  // 22: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
+	8,  // 22: countersign.mesh.v1.Mesh.Report:output_type -> countersign.mesh.v1.ReportResponse
 	1,  // 23: countersign.mesh.v1.Mesh.CheckPeers:output_type -> countersign.mesh.v1.CheckPeersResponse
 	21, // [21:24] is the sub-list for method output_type
 	18, // [18:21] is the sub-list for method input_type
@@ -1405,7 +1366,7 @@ func file_api_mesh_v1_mesh_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_mesh_v1_mesh_proto_rawDesc), len(file_api_mesh_v1_mesh_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1077,9 +1077,8 @@ type Ack struct {
 	// comes or goes.
 	Uses []*Ack_Use `protobuf:"bytes,3,rep,name=uses,proto3" json:"uses,omitempty"`
 	// The agent does not know what it handed out before this; absent: it knows all. Without since and uses, it does not tell.
-	Since      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=since,proto3" json:"since,omitempty"`
-	Tells      bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"`                             // uses and since are told; false if the agent uses too many authorities to list them
-	TakesTurns bool                   `protobuf:"varint,6,opt,name=takes_turns,json=takesTurns,proto3" json:"takes_turns,omitempty"` // it acts on State.your_turn; always set, because release 0.10.0 reads it
+	Since *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=since,proto3" json:"since,omitempty"`
+	Tells bool                   `protobuf:"varint,5,opt,name=tells,proto3" json:"tells,omitempty"` // uses and since are told; false if the agent uses too many authorities to list them
 	// How many seconds ago the agent rejected an SDS call that lacked the security header, to within a minute; absent: it
 	// never has. It serves "countersign check".
 	SecondsSinceMissingHeader *uint32 `protobuf:"varint,30,opt,name=seconds_since_missing_header,json=secondsSinceMissingHeader,proto3,oneof" json:"seconds_since_missing_header,omitempty"`
@@ -1155,13 +1154,6 @@ func (x *Ack) GetSince() *timestamppb.Timestamp {
 func (x *Ack) GetTells() bool {
 	if x != nil {
 		return x.Tells
-	}
-	return false
-}
-
-func (x *Ack) GetTakesTurns() bool {
-	if x != nil {
-		return x.TakesTurns
 	}
 	return false
 }
@@ -1854,7 +1846,6 @@ type RevocationsAck struct {
 	Revision      uint64                 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	Proxies       uint32                 `protobuf:"varint,2,opt,name=proxies,proto3" json:"proxies,omitempty"`                        // that take revocations
 	OldProxies    []string               `protobuf:"bytes,3,rep,name=old_proxies,json=oldProxies,proto3" json:"old_proxies,omitempty"` // the SPIFFE IDs of those that do not; at the most 64
-	Egress        *v11.EgressSupport     `protobuf:"bytes,21,opt,name=egress,proto3" json:"egress,omitempty"`                          // always set
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1906,13 +1897,6 @@ func (x *RevocationsAck) GetProxies() uint32 {
 func (x *RevocationsAck) GetOldProxies() []string {
 	if x != nil {
 		return x.OldProxies
-	}
-	return nil
-}
-
-func (x *RevocationsAck) GetEgress() *v11.EgressSupport {
-	if x != nil {
-		return x.Egress
 	}
 	return nil
 }
@@ -2896,7 +2880,7 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\vPLACE_WATCH\x10\x00\x12\x15\n" +
 	"\x11PLACE_ENVIRONMENT\x10\x01\x12\x0e\n" +
 	"\n" +
-	"PLACE_FILE\x10\x02\"\xda\x03\n" +
+	"PLACE_FILE\x10\x02\"\xcc\x03\n" +
 	"\x03Ack\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x02 \x01(\x04R\x0ebundleSequence\x12\x1f\n" +
@@ -2904,15 +2888,13 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"nodeFaults\x120\n" +
 	"\x04uses\x18\x03 \x03(\v2\x1c.countersign.node.v1.Ack.UseR\x04uses\x120\n" +
 	"\x05since\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
-	"\x05tells\x18\x05 \x01(\bR\x05tells\x12\x1f\n" +
-	"\vtakes_turns\x18\x06 \x01(\bR\n" +
-	"takesTurns\x12D\n" +
+	"\x05tells\x18\x05 \x01(\bR\x05tells\x12D\n" +
 	"\x1cseconds_since_missing_header\x18\x1e \x01(\rH\x00R\x19secondsSinceMissingHeader\x88\x01\x01\x1ak\n" +
 	"\x03Use\x12\x1c\n" +
 	"\tauthority\x18\x01 \x01(\tR\tauthority\x12\x14\n" +
 	"\x05svids\x18\x02 \x01(\rR\x05svids\x120\n" +
 	"\x05until\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05untilB\x1f\n" +
-	"\x1d_seconds_since_missing_header\"\x81\x04\n" +
+	"\x1d_seconds_since_missing_headerJ\x04\b\x06\x10\aR\vtakes_turns\"\x81\x04\n" +
 	"\fSyncResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12'\n" +
 	"\x0fbundle_sequence\x18\x1e \x01(\x04R\x0ebundleSequence\x12\x1d\n" +
@@ -2981,13 +2963,12 @@ const file_api_node_v1_node_proto_rawDesc = "" +
 	"\bRulesAck\x12\x1b\n" +
 	"\tspiffe_id\x18\x01 \x01(\tR\bspiffeId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12#\n" +
-	"\rproxy_running\x18\x03 \x01(\bR\fproxyRunning\"\xbc\x01\n" +
+	"\rproxy_running\x18\x03 \x01(\bR\fproxyRunning\"\x8e\x01\n" +
 	"\x0eRevocationsAck\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x18\n" +
 	"\aproxies\x18\x02 \x01(\rR\aproxies\x12\x1f\n" +
 	"\vold_proxies\x18\x03 \x03(\tR\n" +
-	"oldProxies\x12:\n" +
-	"\x06egress\x18\x15 \x01(\v2\".countersign.mesh.v1.EgressSupportR\x06egressJ\x04\b\x14\x10\x15R\x11stampless_proxies\"\x84\x01\n" +
+	"oldProxiesJ\x04\b\x14\x10\x15J\x04\b\x15\x10\x16R\x11stampless_proxiesR\x06egress\"\x84\x01\n" +
 	"\x06Report\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
 	"\x06proofs\x18\x02 \x03(\v2\x1a.countersign.node.v1.ProofR\x06proofs\x126\n" +
@@ -3053,8 +3034,7 @@ var file_api_node_v1_node_proto_goTypes = []any{
 	(*v1.Bundle)(nil),              // 33: countersign.workload.v1.Bundle
 	(*timestamppb.Timestamp)(nil),  // 34: google.protobuf.Timestamp
 	(*v11.Revocations)(nil),        // 35: countersign.mesh.v1.Revocations
-	(*v11.EgressSupport)(nil),      // 36: countersign.mesh.v1.EgressSupport
-	(*v11.Traffic)(nil),            // 37: countersign.mesh.v1.Traffic
+	(*v11.Traffic)(nil),            // 36: countersign.mesh.v1.Traffic
 }
 var file_api_node_v1_node_proto_depIdxs = []int32{
 	23, // 0: countersign.node.v1.AttestRequest.begin:type_name -> countersign.node.v1.AttestRequest.Begin
@@ -3085,29 +3065,28 @@ var file_api_node_v1_node_proto_depIdxs = []int32{
 	32, // 25: countersign.node.v1.Changed.losses:type_name -> countersign.node.v1.Changed.Loss
 	16, // 26: countersign.node.v1.Subscribe.proofs:type_name -> countersign.node.v1.Proof
 	34, // 27: countersign.node.v1.Rules.valid_until:type_name -> google.protobuf.Timestamp
-	36, // 28: countersign.node.v1.RevocationsAck.egress:type_name -> countersign.mesh.v1.EgressSupport
-	16, // 29: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
-	37, // 30: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
-	25, // 31: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
-	26, // 32: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
-	24, // 33: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
-	28, // 34: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
-	34, // 35: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
-	33, // 36: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
-	33, // 37: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
-	1,  // 38: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
-	3,  // 39: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
-	5,  // 40: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
-	5,  // 41: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
-	2,  // 42: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
-	4,  // 43: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
-	13, // 44: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
-	13, // 45: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
-	42, // [42:46] is the sub-list for method output_type
-	38, // [38:42] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	16, // 28: countersign.node.v1.Report.proofs:type_name -> countersign.node.v1.Proof
+	36, // 29: countersign.node.v1.Report.traffic:type_name -> countersign.mesh.v1.Traffic
+	25, // 30: countersign.node.v1.AttestRequest.Begin.x509pop:type_name -> countersign.node.v1.AttestRequest.X509Pop
+	26, // 31: countersign.node.v1.AttestRequest.Begin.lasting:type_name -> countersign.node.v1.AttestRequest.Lasting
+	24, // 32: countersign.node.v1.AttestRequest.Begin.other:type_name -> countersign.node.v1.AttestRequest.Evidence
+	28, // 33: countersign.node.v1.Watch.Workload.entries:type_name -> countersign.node.v1.Watch.EntryRef
+	34, // 34: countersign.node.v1.Ack.Use.until:type_name -> google.protobuf.Timestamp
+	33, // 35: countersign.node.v1.State.Bundles.own:type_name -> countersign.workload.v1.Bundle
+	33, // 36: countersign.node.v1.State.Bundles.federated:type_name -> countersign.workload.v1.Bundle
+	1,  // 37: countersign.node.v1.Node.Attest:input_type -> countersign.node.v1.AttestRequest
+	3,  // 38: countersign.node.v1.Node.Renew:input_type -> countersign.node.v1.RenewRequest
+	5,  // 39: countersign.node.v1.Node.Sync:input_type -> countersign.node.v1.SyncRequest
+	5,  // 40: countersign.node.v1.Node.Follow:input_type -> countersign.node.v1.SyncRequest
+	2,  // 41: countersign.node.v1.Node.Attest:output_type -> countersign.node.v1.AttestResponse
+	4,  // 42: countersign.node.v1.Node.Renew:output_type -> countersign.node.v1.AgentSVID
+	13, // 43: countersign.node.v1.Node.Sync:output_type -> countersign.node.v1.SyncResponse
+	13, // 44: countersign.node.v1.Node.Follow:output_type -> countersign.node.v1.SyncResponse
+	41, // [41:45] is the sub-list for method output_type
+	37, // [37:41] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_api_node_v1_node_proto_init() }

@@ -138,7 +138,7 @@ func whyNotRotated(name string, res *adminv1.ListSecretUsesResponse) error {
 }
 
 func noSuchSecret(name string) string {
-	return fmt.Sprintf("secret %q does not exist, or the member is too old to know its holders", name)
+	return fmt.Sprintf("secret %q does not exist", name)
 }
 
 func countHolders(res *adminv1.ListSecretUsesResponse, state string) (n int) {
@@ -154,9 +154,8 @@ func (a *admin) printUses(cmd *cobra.Command, res *adminv1.ListSecretUsesRespons
 	warn(cmd, res.Gaps...)
 	warn(cmd, res.Silent...)
 	if res.UnheardAgents {
-		warn(cmd, "some agents are disconnected or too old to report their holders. If their workloads read the "+
-			"secret before the period of --since, they are not listed. To see the agents, run: "+
-			"`countersign agent list`")
+		warn(cmd, "some agents are disconnected. If their workloads read the secret before the period of --since, "+
+			"they are not listed. To see the agents, run: `countersign agent list`")
 	}
 
 	out := cmd.OutOrStdout()

@@ -3,10 +3,10 @@
 package upgrade
 
 import (
+	"bytes"
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
@@ -31,39 +31,42 @@ func TestBackupsAcrossARollback(t *testing.T) {
 		w.Bin = bin
 		w.Must(w.RestartMember(w.Ctx, m))
 	}
-	// awaitOne waits until the files of a kind are those that must stay, and a single other one, which it returns.
-	awaitOne := func(what, pattern string, staying ...string) (file string) {
+	// awaitOne waits until there is a single file of a kind, which is new, and returns it.
+	awaitOne := func(what, pattern string) (file string) {
 		w.Eventually(what, func() error {
 			all, err := filepath.Glob(filepath.Join(dir, pattern))
-			others := slices.DeleteFunc(slices.Clone(all), func(f string) bool { return slices.Contains(staying, f) })
-			if err != nil || len(others) != 1 || len(all) != len(staying)+1 || strings.Contains(others[0], "-2020") {
-				return fmt.Errorf("the directory has %v (%v), want a new backup and %v", all, err, staying)
+			if err != nil || len(all) != 1 || strings.Contains(all[0], "-2020") {
+				return fmt.Errorf("the directory has %v (%v), want only a new backup", all, err)
 			}
-			file = others[0]
+			file = all[0]
 			return nil
 		})
 		return file
 	}
-	// The next backup is due at once if the newest is from 2020.
+	// The next backup is due at once if the newest is from 2020. The member deletes only the names in its list.
 	age := func(file string) func() {
 		return func() {
-			w.Must(os.Rename(file, filepath.Join(dir, "countersign-"+m.Name+"-20200101T000000Z.backup")))
+			aged := "countersign-" + m.Name + "-20200101T000000Z.backup"
+			w.Must(os.Rename(file, filepath.Join(dir, aged)))
+			harness.Change(t, filepath.Join(m.Dir, "data", "own-backups.json"), func(list []byte) []byte {
+				return bytes.Replace(list, []byte(filepath.Base(file)), []byte(aged), 1)
+			})
 		}
 	}
 
 	first := awaitOne("the last release makes a backup", "*Z.backup")
 	restart(harness.Bin, age(first))
-	upgraded := awaitOne("the upgraded member replaces the adopted backup", "*Z.backup")
-	w.MustAdmin("transit", "create", "orders")
-	triggered := awaitOne("the transit key triggers a backup", "*-keys.backup")
+	upgraded := awaitOne("the upgraded member replaces the last release's backup", "*Z.backup")
+	_, err := m.Admin(w.Ctx, last, "backup", "rehearse", upgraded, "-c", conf)
+	w.Must(err)
 
 	restart(last, age(upgraded))
 	rolledBack := awaitOne("the last release replaces the upgraded member's backup", "*Z.backup")
-	_, err := m.Admin(w.Ctx, last, "backup", "rehearse", triggered, "-c", conf)
-	w.Must(err)
 
-	restart(harness.Bin, func() {})
-	awaitOne("the second upgrade adopts nothing", "*Z.backup", rolledBack)
+	restart(harness.Bin, age(rolledBack))
+	awaitOne("the second upgrade replaces the last release's backup", "*Z.backup")
+	w.MustAdmin("transit", "create", "orders")
+	awaitOne("the transit key triggers a backup", "*-keys.backup")
 
 	restart(harness.Bin, func() {
 		w.Must(os.RemoveAll(filepath.Join(m.Dir, "data")))

@@ -20,8 +20,7 @@ func TestSkewKeyExchange(t *testing.T) {
 	released := harness.BuildRelease(t, harness.LastCommit)
 	current, off := end{harness.Bin, "", ""}, end{harness.Bin, "", "false"}
 	fips, fipsOff := end{harness.Bin, "fips140=only", ""}, end{harness.Bin, "fips140=only", "false"}
-	const asReleased = "tlsdemote256ecc=0" // the release was built with Go 1.26, which prefers X25519 to P-384
-	old, oldFIPS := end{released, asReleased, ""}, end{released, asReleased + ",fips140=only", ""}
+	old, oldFIPS := end{released, "", ""}, end{released, "fips140=only", ""}
 	hybrid, classical := tlstap.Handshake{Group: tls.X25519MLKEM768}, tlstap.Handshake{Group: tls.X25519}
 
 	w := harness.NewAccessWorld(t, 1, "")
@@ -41,7 +40,7 @@ func TestSkewKeyExchange(t *testing.T) {
 		{current, current, hybrid},
 		{current, old, hybrid},
 		{old, current, hybrid},
-		{end{released, asReleased, "false"}, current, classical},
+		{end{released, "", "false"}, current, classical},
 		{off, current, classical},
 		{current, off, classical},
 		{fips, fips, hybrid},

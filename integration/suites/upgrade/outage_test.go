@@ -177,8 +177,7 @@ func (w *reviewedWorld) notify(change func()) {
 }
 
 // TestChangesInAnOutageBetweenReleases makes changes that no member can confirm. A workload keeps its SVID through
-// each change after which it would still get it. The loss of a second identity takes the first too if either program
-// is of the last release, and it ends that second one at once in every case.
+// each change after which it would still get it. The loss of a second identity ends only that one, and at once.
 func TestChangesInAnOutageBetweenReleases(t *testing.T) {
 	t.Parallel()
 	old := harness.BuildRelease(t, harness.LastCommit)
@@ -205,7 +204,7 @@ func changesInAnOutage(t *testing.T, member, agent string) {
 	w.createEntry("expired", "/one")
 	expired := w.createEntry("expired", "/brief", "--x509-ttl", "5s")
 	w.createEntry("second", "/one")
-	second, bothNew := w.createEntry("second", "/lost"), member == agent
+	second := w.createEntry("second", "/lost")
 	remove := func(entry string) func() { return func() { w.MustAdmin("entry", "delete", entry) } }
 	steps := []struct {
 		account string
@@ -218,7 +217,7 @@ func changesInAnOutage(t *testing.T, member, agent string) {
 		{"replaced", remove(replaced), true, "/replaced"},
 		{"deleted", remove(deleted), false, "/ns/shop"},
 		{"expired", remove(expired), true, "/one"},
-		{"second", remove(second), bothNew, "/one"},
+		{"second", remove(second), true, "/one"},
 	}
 	w.createEntry("replaced", "/replaced")
 	for _, step := range steps {

@@ -26,20 +26,12 @@ const (
 	Contains   Match = "contain"
 	BeginsWith Match = "begin with"
 	Equals     Match = "be exactly"
-	Lacks      Match = "not contain"
 )
 
 // JoinLapsed is matched where an agent ends a proxy's stream, because no code travels with that error.
 var JoinLapsed = Text{
 	"the join has lapsed", Contains, "proxies, also of this release",
 	"they make calls wait for an answer that cannot come",
-}
-
-// OwnerWithScope must not be followed by OWNER@SCOPE and a closing quote in an error of Apply. That is how members
-// without scopes refuse the option, and they send no code.
-var OwnerWithScope = Text{
-	`owner "`, Lacks, "countersign apply and countersign diff with --scope, up to 0.10.0",
-	"they replace the error with the claim that the member is too old for --scope",
 }
 
 // Managed is the warning about a change to a record whose manager is "shop". The command line builds the same text, and
@@ -95,8 +87,6 @@ func (x Text) Check(t testing.TB, message string) {
 	switch x.Match {
 	case Contains:
 		kept = strings.Contains(message, x.Words)
-	case Lacks:
-		kept = !strings.Contains(message, x.Words)
 	case BeginsWith:
 		kept = strings.HasPrefix(message, x.Words)
 	}

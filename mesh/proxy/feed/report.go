@@ -104,23 +104,17 @@ func (r *Reporter) newReport() *meshv1.ReportRequest {
 	return req
 }
 
-// takeBatch moves the proxy's counts into new reports, the denials first. Failures get reports of their own, because an
-// agent that does not know their kind would reject the other counts with them.
+// takeBatch moves the proxy's counts into new reports, the denials first.
 func (r *Reporter) takeBatch() {
-	var denied, allowed, failed []identity.Traffic
+	var denied, others []identity.Traffic
 	for _, t := range r.source.TakeTraffic() {
-		switch {
-		case t.Kind == identity.TrafficFailed:
-			failed = append(failed, t)
-		case t.Denied:
+		if t.Denied {
 			denied = append(denied, t)
-		default:
-			allowed = append(allowed, t)
+		} else {
+			others = append(others, t)
 		}
 	}
-
-	r.enqueue(append(denied, allowed...))
-	r.enqueue(failed)
+	r.enqueue(append(denied, others...))
 }
 
 func (r *Reporter) enqueue(batch []identity.Traffic) {
@@ -170,9 +164,6 @@ func (r *Reporter) send(ctx context.Context, req *meshv1.ReportRequest) bool {
 				return nil
 			case code == codes.Unavailable, code == codes.DeadlineExceeded, code == codes.Canceled:
 				return err
-			}
-			if occurrences(req) == 0 { // only failures, which must not hold up the counts behind them
-				return nil
 			}
 			// A refusal is not a failure of the task, which would log every refused report.
 			refusals++

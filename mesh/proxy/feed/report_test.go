@@ -181,23 +181,3 @@ func TestBadCountSpoilsNoReport(t *testing.T) {
 		}
 	})
 }
-
-func TestRejectedFailuresCostNoOtherCounts(t *testing.T) {
-	withReporter(t, func(t *testing.T, r *reportRig) {
-		failed := identity.Flow{Kind: identity.TrafficFailed, From: webID, To: dbID, Port: 1}
-		allowed := identity.Flow{Kind: identity.TrafficConnection, From: webID, To: dbID, Port: 1}
-		r.batches <- []identity.Traffic{{Count: 1, Flow: failed}, {Count: 1, Flow: allowed}}
-		r.wake.Notify()
-
-		first, second := r.answer(codes.OK), r.answer(codes.InvalidArgument) // as an agent of 0.10.0 does
-		if len(first.Traffic) != 1 || len(second.Traffic) != 1 || second.Traffic[0].Kind != "failed" {
-			t.Errorf("the reports are %v and %v, want the failure alone in the second", first, second)
-		}
-
-		r.count(1)
-		if next := r.answer(codes.OK); next.Sequence != 3 || r.reporter.Lost.Load() != 0 {
-			t.Errorf("the next report is %v, and %d counts are lost, want a new one and none", next,
-				r.reporter.Lost.Load())
-		}
-	})
-}

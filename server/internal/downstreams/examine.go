@@ -99,8 +99,7 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 			Subject:  place.General("upstream cluster"),
 			Problem:  "this cluster does not receive the upstream's revocations" + unless,
 			Remedy: "look for the reason in the log of this cluster's leader. Until the problem is fixed, repeat " +
-				"the upstream's revocations here. If the upstream is still being upgraded from 0.4.0, finish that " +
-				"upgrade",
+				"the upstream's revocations here.",
 		})
 	}
 	hasRevocations := false // without any, a site has nothing to miss
@@ -121,8 +120,7 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 				Severity: severity,
 				Subject:  place.Downstream(id),
 				Problem:  "the downstream cluster does not receive this cluster's revocations" + unless,
-				Remedy: "reconnect the downstream cluster, or finish its upgrade from 0.4.0. If it no longer " +
-					"exists, delete its entries",
+				Remedy:   "reconnect the downstream cluster. If it no longer exists, delete its entries",
 			})
 		}
 	}

@@ -23,8 +23,7 @@ import (
 
 const (
 	retryFirst = 100 * time.Millisecond
-	// retryAway is the longest pause while the upstream is away, and retryRefused while it refuses the call, as one of
-	// 0.4.0 does.
+	// retryAway is the longest pause while the upstream is away, and retryRefused while it refuses the call.
 	retryAway, retryRefused = time.Second, 30 * time.Second
 	// adoptBatch is how many records are recorded and stored at a time.
 	adoptBatch = 256

@@ -193,9 +193,9 @@ func (a *assessment) askCluster(ctx context.Context, s *Service) (in installatio
 		a.add(finding.Finding{
 			Severity: checks.Notice,
 			Subject:  a.subject(),
-			Problem: "the members cannot read the cluster's ConfigMap countersign-joined. It is missing, as after a " +
-				"join with 0.4.0, or they lack the permission to get it. They cannot check the cluster's CA pin or " +
-				"mesh, and may not notice deleted service accounts",
+			Problem: "the members cannot read the cluster's ConfigMap countersign-joined. It is missing, or they " +
+				"lack the permission to get it. They cannot check the cluster's CA pin or mesh, and may not notice " +
+				"deleted service accounts",
 			Remedy: "upgrade the chart in that cluster, or " + a.again,
 		})
 		return in, need, nil

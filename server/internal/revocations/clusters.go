@@ -17,9 +17,8 @@ import (
 // judgeDownstreams says for each downstream cluster whether it enforces the revocation.
 func (s *Service) judgeDownstreams(ctx context.Context, r *revocation.Record) []holders.Status {
 	ids, _ := s.cfg.Holders.Downstreams(s.cfg.Now())
-	passesOn := s.cfg.State.ClusterName() != 0
 	var answers map[string]*downstreamv1.Enforcement
-	if len(ids) > 0 && passesOn {
+	if len(ids) > 0 {
 		answers = s.cfg.Sites(ctx, r.LogIndex())
 	}
 	var all []holders.Status
@@ -28,12 +27,9 @@ func (s *Service) judgeDownstreams(ctx context.Context, r *revocation.Record) []
 			Holder: holders.Holder{Kind: holders.Downstream, Name: id}, State: holders.NotYet, Todo: byHand(r),
 		}
 		switch e, connected := answers[id]; {
-		case !passesOn:
-			site.Why = "this cluster does not forward revocations until its upgrade from 0.4.0 is finished"
 		case !connected:
 			site.State = holders.CannotKnow
-			site.Why = "it is disconnected, or has not finished its upgrade from 0.4.0. It gets the revocation " +
-				"afterwards"
+			site.Why = "it is disconnected, and gets the revocation when it reconnects"
 		case e == nil:
 			site.Why, site.Todo = "it is connected, but has not confirmed the revocation yet",
 				"check this report again in a moment"
@@ -88,11 +84,11 @@ func (s *Service) limits(r *revocation.Record) (warnings []string) {
 	case kind == ofKubeCluster && !allStamped:
 		add("%s", revocation.PodsThatRemain)
 	case kind == ofBan && !allStamped:
-		add("if this machine was evicted in the last day, proxies may accept SVIDs that it got before the upgrade " +
-			"from 0.4.0 finished. Revoke their IDs")
+		add("if this machine was evicted in the last day, proxies may accept SVIDs that it got below feature " +
+			"level 6. Revoke their IDs")
 	case kind == ofID && r.Cluster == 0 && s.hasOtherIssuers():
 		add("this revocation may miss SVIDs that other clusters issued. Revoke their serial numbers, or repeat the " +
-			"revocation when the upgrade from 0.4.0 is finished")
+			"revocation")
 	case kind == ofID && !s.cfg.Now().Before(r.BlockUntil):
 		if first := s.cfg.State.Revocations().Repeated(r, idOf(r)); first != nil {
 			add("the upstream's revocation of this ID arrived at %s. SVIDs that other clusters issued since then "+
@@ -114,6 +110,5 @@ func (s *Service) hasUpstreamCluster() bool {
 
 // hasUnreachedIssuers is hasOtherIssuers without the downstream clusters, which the report judges one by one.
 func (s *Service) hasUnreachedIssuers() bool {
-	return s.cfg.State.Migration().Active() || s.hasUpstreamCluster() ||
-		(s.cfg.State.ClusterName() == 0 && s.hasOtherIssuers())
+	return s.cfg.State.Migration().Active() || s.hasUpstreamCluster()
 }

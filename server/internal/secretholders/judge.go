@@ -31,7 +31,7 @@ const (
 	// noIdentity names a holder that had lost its identity before its agent started.
 	noIdentity = "(no identity)"
 
-	whyAbsent = "is not connected or too old to report its holders. If its machine is gone, evict the agent"
+	whyAbsent = "is not connected, or has not reported its holders yet. If its machine is gone, evict the agent"
 )
 
 var (

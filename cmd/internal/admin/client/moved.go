@@ -9,9 +9,8 @@ import (
 	"countersign.io/countersign/config"
 )
 
-// The admin socket has moved since release 0.10.0, and no link is left in its place, because containers mount that
-// directory. So the command line looks in both places: runbooks name the former path, and a member of 0.10.0 listens
-// there until it is restarted.
+// The admin socket has a former default path, and no link is left there, because containers mount that directory. So
+// the command line looks in both places: runbooks name the former path, and so may a member's setting admin_socket.
 
 // defaultSocket returns the socket of a member on this machine that has no setting admin_socket.
 func defaultSocket() string { return orListening(config.DefaultAdminSocket, config.FormerAdminSocket) }

@@ -78,10 +78,6 @@ func (p *provider) transit(ctx context.Context, operation, key string,
 	if err != nil {
 		return nil, secrets.Explain(err)
 	}
-	if len(res.KeyFingerprint) == 0 { // such a member has not marked the key either
-		return nil, fmt.Errorf("%w: the member is too old to support KMS providers. Upgrade all members",
-			identity.ErrPrecondition)
-	}
 	if key == p.key {
 		p.noteUsed(&secretv1.UsedKeyVersion{
 			Version: res.KeyVersion, Fingerprint: res.KeyFingerprint, CreatedAt: res.KeyCreatedAt,

@@ -13,8 +13,7 @@ import (
 	"unicode"
 )
 
-// UsersVariable names further users who may call through the outbound listeners. Release 0.10.0 would reject the flag
-// --allow-user but ignores the variable, so the variable can be set before an upgrade and stay after a rollback.
+// UsersVariable names further users who may call through the outbound listeners. It does what --allow-user does.
 const UsersVariable = "COUNTERSIGN_ALLOW_USERS"
 
 // surroundings is what the proxy can see of the place where it runs.

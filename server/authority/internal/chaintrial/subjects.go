@@ -85,7 +85,7 @@ func (c change) remedy(cert *x509.Certificate, r nameconstraint.Rejection) strin
 		return changeConstraints
 	case r.CommonNameOf == c.next.authority:
 		return "replace this authority, so that the cluster requests a common name with a space. The upstream CA " +
-			"must allow that name, and an upstream Countersign cluster needs a later release than 0.9.0"
+			"must allow that name"
 	case cert == nil:
 		return "have that CA's certificate issued with a common name that has a space and no dot, so that it is no " +
 			"host name"

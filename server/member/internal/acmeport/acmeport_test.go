@@ -3,9 +3,7 @@ package acmeport
 import (
 	"context"
 	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/x509"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
@@ -261,38 +259,4 @@ func FuzzStranger(f *testing.F) {
 			t.Errorf("%d: %s", w.Code, w.Body)
 		}
 	})
-}
-
-// belowLevel5 is a cluster in which a member still runs an earlier release.
-type belowLevel5 struct{ silent }
-
-func (belowLevel5) Revoke(context.Context, string, string, *x509.Certificate, string) error {
-	return fmt.Errorf("%w: a revocation needs level 5", identity.ErrPrecondition)
-}
-
-func TestRevocationBelowLevel5(t *testing.T) {
-	const url = "https://ca.test" + revokePath
-	public, key, _ := ed25519.GenerateKey(nil)
-	der, err := x509.CreateCertificate(rand.Reader, new(x509.Certificate), new(x509.Certificate), public, key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	p := newPort(t, Network{})
-	p.cfg.Issuer = belowLevel5{}
-	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.EdDSA, Key: key},
-		(&jose.SignerOptions{EmbedJWK: true}).WithHeader("url", url).WithHeader("nonce", p.nonces.make()))
-	if err != nil {
-		t.Fatal(err)
-	}
-	jws, err := signer.Sign(fmt.Appendf(nil, `{"certificate": %q}`, base64.RawURLEncoding.EncodeToString(der)))
-	if err != nil {
-		t.Fatal(err)
-	}
-	req := httptest.NewRequest(http.MethodPost, url, strings.NewReader(jws.FullSerialize()))
-	res := httptest.NewRecorder()
-	req.Header.Set("Content-Type", "application/jose+json")
-	p.ServeHTTP(res, req)
-	if res.Code != http.StatusForbidden || !strings.Contains(res.Body.String(), "needs level 5") {
-		t.Errorf("got %d %s", res.Code, res.Body)
-	}
 }

@@ -90,8 +90,6 @@ func (r *request) changeKey(w http.ResponseWriter, req *http.Request) error {
 	switch err := r.cfg.Accounts.ChangeKey(ctx, r.account, r.thumbprint, next); {
 	case errors.Is(err, identity.ErrExists):
 		return errKeyInUse()
-	case errors.Is(err, identity.ErrPrecondition): // a member runs an earlier release
-		return problem(acme.ErrorUnauthorizedType, http.StatusForbidden, "%v", err)
 	case err != nil:
 		return r.problemOf(err, acme.ErrorMalformedType)
 	}

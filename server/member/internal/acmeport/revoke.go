@@ -67,8 +67,6 @@ func (r *request) revoke(_ http.ResponseWriter, req *http.Request) error {
 		return nil
 	case errors.Is(err, identity.ErrExists):
 		return problem(acme.ErrorAlreadyRevokedType, 0, "the certificate is revoked already")
-	case errors.Is(err, identity.ErrPrecondition): // a member runs an earlier release
-		return problem(acme.ErrorUnauthorizedType, http.StatusForbidden, "%v", err)
 	default:
 		return r.problemOf(err, acme.ErrorMalformedType)
 	}

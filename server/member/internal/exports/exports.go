@@ -125,9 +125,8 @@ func Fetch(ctx context.Context, client *federation.Client, own *tls.Certificate,
 			return nil, nil
 		}
 	case http.StatusNotFound:
-		return nil, imports.Faultf("upgrade that trust domain's members, or "+byHand,
-			"the federated trust domain does not publish a list of exported services. Only Countersign releases "+
-				"after 0.3.0 publish that list")
+		return nil, imports.Faultf(byHand,
+			"the federated trust domain does not publish a list of exported services, as only Countersign does")
 	case http.StatusForbidden:
 		return nil, imports.Faultf("make sure that the other trust domain federates with this one too, and that no "+
 			"proxy terminates TLS in front of its bundle endpoint",

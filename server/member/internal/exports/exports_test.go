@@ -165,9 +165,9 @@ func TestOtherClientsAreNotAskedForACertificate(t *testing.T) {
 
 func TestWhatAnotherServerAnswers(t *testing.T) {
 	for want, h := range map[string]http.Handler{
-		"releases after 0.3.0": http.NotFoundHandler(),
-		"status 302":           http.RedirectHandler("/elsewhere", http.StatusFound),
-		"status 204":           http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(204) }),
+		"does not publish": http.NotFoundHandler(),
+		"status 302":       http.RedirectHandler("/elsewhere", http.StatusFound),
+		"status 204":       http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(204) }),
 		"larger than": http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Write(make([]byte, 2*imports.MaxBytes))
 		}),

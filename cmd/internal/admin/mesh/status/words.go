@@ -48,8 +48,8 @@ func (f plainCaller) obstacle() Obstacle {
 	o := Obstacle{What: fmt.Sprintf("%s calls %s on port %s in plaintext", f.From, f.To, portText(f.Port))}
 	switch f.cause {
 	case callerHidden:
-		o.Do = "the caller's namespace was deleted or is outside your scope, or the member needs an upgrade. If the " +
-			"namespace exists, ask its admin to follow \"countersign mesh status\" for it, or " + openPort +
+		o.Do = "the caller's namespace was deleted or is outside your scope. If the namespace exists, " +
+			"ask its admin to follow \"countersign mesh status\" for it, or " + openPort +
 			". Once the plaintext calls have ended, exclude them with a shorter --since"
 	case callerUnlabelled:
 		o.Do = openPort + ". Or create intentions for the calls from and to the caller's namespace, turn the mesh " +
