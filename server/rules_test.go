@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -18,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	memberv1 "countersign.io/countersign/api/member/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
@@ -58,6 +60,47 @@ func try(t *testing.T, conn *grpc.ClientConn, r servedRPC) error {
 		return err
 	}
 	return s.RecvMsg(&emptypb.Empty{})
+}
+
+// afterRemoval is a state whose list of members has only m2 once removed is set.
+type afterRemoval struct {
+	State
+	removed *atomic.Bool
+}
+
+func (s afterRemoval) Members() []identity.Member {
+	if s.removed.Load() {
+		return []identity.Member{{ID: "m2", Address: "m2:1"}}
+	}
+	return s.State.Members()
+}
+
+// The handlers of the calls between members rely on this, and do not look at the list of members themselves. The test
+// takes the calls from the API, so it does not depend on their rows.
+func TestOnlyListedMembersMakeMembersCalls(t *testing.T) {
+	var removed atomic.Bool
+	w := newWorld(t, func(c *Config) { c.State = afterRemoval{c.State, &removed} }).start(t)
+	_, agentCert := w.agent(t, "a1", "")
+	member := w.dial(t, w.certificate(t, "/countersign/member/m1"))
+	others := []*grpc.ClientConn{w.dial(t, nil), w.dial(t, agentCert), w.dial(t, w.certificate(t, "/ns/prod/sa/web"))}
+	removed.Store(true)
+
+	tried := 0
+	for _, r := range rpcsOf(w.srv.rpc.Agents) {
+		if !strings.HasPrefix(r.method, "/countersign.member.") || r.method == memberv1.Member_Join_FullMethodName {
+			continue
+		}
+		tried++
+		t.Run(path.Base(r.method), func(t *testing.T) {
+			servertest.WantCode(t, try(t, member, r), codes.PermissionDenied, "not on the list")
+			for _, conn := range others {
+				servertest.WantCode(t, try(t, conn, r), codes.PermissionDenied, "cannot be called by")
+			}
+		})
+	}
+	if tried < 20 {
+		t.Errorf("tried %d calls between members, want at least 20", tried)
+	}
 }
 
 // TestEveryRPCHasARule calls each registered RPC as everybody, and finds the table's answer and no other.

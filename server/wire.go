@@ -90,7 +90,6 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		return err
 	}
 	demand(m, s.access.CredentialsConfig())
-	admitted := admittedMembers{s.access}
 	s.scopes = scopes.New(demand(m, scopes.Config{
 		TrustDomain: c.TrustDomain, State: c.State, Writes: writes, Now: c.Now, Checks: s.declaredChecks,
 	}))
@@ -114,7 +113,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		State: c.State, Until: c.IssuedUntil, Keep: c.KeepIssued, X509TTL: c.X509TTL, JWTTTL: c.JWTTTL, Now: c.Now,
 	}))
 	s.partners, err = federations.New(demand(m, federations.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit, Access: admitted,
+		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: c.Audit,
 		Federation: c.Federation, Writes: writes, Probes: c.Probes.Monitor,
 	}))
 	if err != nil {
@@ -219,17 +218,17 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 	}))
 	logs := &logsearch.Logs{TrustDomain: c.TrustDomain, Now: c.Now, HasLogins: s.people.HasLogins}
 	s.rules = intentions.New(demand(m, intentions.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, CurrentMember: admitted.CurrentMember,
+		Self: c.Self, State: c.State, Cluster: cluster,
 		Planner: s.planner, Writes: writes, Delivery: s.push.RuleDelivery, QueryAudit: c.Audit.Query,
 		Enforcement: s.push.Enforcement, ActiveAgents: s.access.ActiveAgents, Logs: logs,
 	}))
 	s.copies = copies.New(demand(m, copies.Config{Self: c.Self, State: c.State, Cluster: cluster}))
 	s.holdings = secretholders.New(demand(m, secretholders.Config{
 		Self: c.Self, State: c.State, Cluster: cluster, Reports: s.push.HeldSecrets,
-		CurrentMember: admitted.CurrentMember, FirstReady: s.firstReady.Load,
+		FirstReady: s.firstReady.Load,
 	}))
 	s.secrets = secrets.New(demand(m, secrets.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: admitted,
+		Self: c.Self, State: c.State, Cluster: cluster, RPC: s.rpc, Audit: tracked, Access: s.access,
 		Issuer: s.issuance, Clock: s.clock, Ready: s.Ready, ScanLog: s.rules.ScanLog, Planner: s.planner,
 		Envelope: secret.Envelope{TrustDomain: c.TrustDomain, Wrap: c.Sealing.Seal, Unwrap: c.Sealing.Open},
 		Writes:   writes, Copies: s.copies, MaxTTL: c.MaxSecretTTL, Logs: logs,
@@ -259,7 +258,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		ReadBarrier: cluster.ReadBarrier,
 	}))
 	s.export = export.New(demand(m, export.Config{
-		Self: c.Self, Audit: c.Audit, Cluster: cluster, CurrentMember: admitted.CurrentMember, Backup: c.Backup,
+		Self: c.Self, Audit: c.Audit, Cluster: cluster, Backup: c.Backup,
 		State: c.State, Logs: logs,
 	}))
 	logs.Query, logs.KnownGaps = s.export.QueryCluster, s.export.KnownGaps
@@ -284,14 +283,14 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		return err
 	}
 	s.membership, err = membership.New(demand(m, membership.Config{
-		Self: c.Self, State: c.State, Cluster: &c.Cluster, RPC: s.rpc, Access: admitted, Clock: s.clock,
+		Self: c.Self, State: c.State, Cluster: &c.Cluster, RPC: s.rpc, Access: s.access, Clock: s.clock,
 		Ledger: s.ledger, Home: s.home, Sealing: c.Sealing, Ready: s.Ready,
 	}))
 	if err != nil {
 		return err
 	}
 	s.census, err = presence.New(demand(m, presence.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: admitted, Clock: s.clock,
+		Self: c.Self, State: c.State, Cluster: cluster, CA: c.CA, RPC: s.rpc, Access: s.access, Clock: s.clock,
 		Ledger: s.ledger, Push: s.push, Open: c.Authority.Open, ForgetAfter: c.ForgetAgentsAfter,
 		Downstreams:  func(id string) []usage.Party { return s.authority.Downstreams(id) },
 		BeforeForget: s.databases.ForgetAgents,
@@ -300,7 +299,7 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		return err
 	}
 	s.insight = insight.New(demand(m, insight.Config{
-		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: admitted, Census: s.census.Take,
+		Self: c.Self, State: c.State, Cluster: cluster, Audit: c.Audit, Access: s.access, Census: s.census.Take,
 		Inventories: s.directory.Inventories, Agents: s.push, Issuer: s.issuance, ACME: s.accounts.Certificates,
 		CheckSecret: s.secrets.CheckSecretAccess,
 		Logs:        logs, Credentials: s.access.Credentials(),
@@ -325,14 +324,6 @@ func (s *Server) makeServices(m *missingParts) (err error) {
 		Probes: c.Probes.Monitor, Names: c.Authority.Names, Health: cluster.Health,
 	}))
 	return err
-}
-
-// admittedMembers spares members' calls a second round trip to the leader. The interceptor has checked the list of
-// members, and the services ask again so that they do not depend on the rows of their calls.
-type admittedMembers struct{ *access.Service }
-
-func (a admittedMembers) CurrentMember(_ context.Context, c rpc.Caller) (string, error) {
-	return a.ListedMember(c)
 }
 
 // nodeVerifiers adds the clouds to the configured kinds of node attestation. Providers decide whom those admit.

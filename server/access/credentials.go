@@ -71,21 +71,10 @@ func (s *Service) checkEvidence(sel ...identity.Selector) error {
 	return err
 }
 
-// CurrentMember returns the caller's name if it is on the member list, as the leader confirms it.
-func (s *Service) CurrentMember(ctx context.Context, c rpc.Caller) (string, error) {
-	_, err := s.Admit(ctx, c, authn.Member)
-	return memberName(c, err)
-}
-
-// ListedMember is CurrentMember by this member's own state, for calls that must work without a leader.
+// ListedMember returns the caller's name if it is on the member list in this member's own state.
 func (s *Service) ListedMember(c rpc.Caller) (string, error) {
-	_, err := s.check(c, authn.MemberAlone)
-	return memberName(c, err)
-}
-
-func memberName(c rpc.Caller, refusal error) (string, error) {
-	if refusal != nil {
-		return "", refusal
+	if _, err := s.check(c, authn.MemberAlone); err != nil {
+		return "", err
 	}
 	return authn.MemberName(c.ID), nil
 }

@@ -145,19 +145,15 @@ func (v *view) unwatchedSource(s *service) string {
 	return ""
 }
 
-// ImportStates tells another member about the imports of the clusters that this one watches.
+// ImportStates describes the imports of the clusters that this member watches.
 func (s *Service) ImportStates(_ *memberv1.ImportStatesRequest,
 	stream grpc.ServerStreamingServer[memberv1.ImportState]) error {
-	return s.sendImportStates(stream.Send)
-}
-
-func (s *Service) sendImportStates(send func(*memberv1.ImportState) error) error {
 	s.mu.Lock()
 	views := slices.Collect(maps.Values(s.views))
 	s.mu.Unlock()
 	for _, l := range views {
 		for _, state := range l.importStates() {
-			if err := send(state); err != nil {
+			if err := stream.Send(state); err != nil {
 				return err
 			}
 		}
@@ -246,16 +242,9 @@ func (s *Service) importHealths(ctx context.Context) map[importName]*importHealt
 		}
 		all[name].add(member, state)
 	}
-	ctx, cancel := peers.WithinDeadline(ctx, statesTime)
-	defer cancel()
-	peers.Question[memberv1.ImportState]{
-		Own: func(_ *memberv1.ImportState, send func(*memberv1.ImportState) error) error {
-			return s.sendImportStates(send)
-		},
-		Other: func(c *grpc.ClientConn, _ *memberv1.ImportState) (memberv1.Imports_ImportStatesClient, error) {
-			return memberv1.NewImportsClient(c).ImportStates(ctx, &memberv1.ImportStatesRequest{})
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Members, take)
+	peers.Question[memberv1.ImportStatesRequest, memberv1.ImportState]{
+		Method: memberv1.Imports_ImportStates_FullMethodName, Handler: s.ImportStates, Limit: statesTime,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Members, &memberv1.ImportStatesRequest{}, take)
 	return all
 }
 

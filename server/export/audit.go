@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
-	"countersign.io/countersign/server/rpc"
 )
 
 const (
@@ -85,9 +84,6 @@ func (s *Service) QueryAudit(req *adminv1.AuditQuery, stream grpc.ServerStreamin
 // ReadLog streams this member's records to another member.
 func (s *Service) ReadLog(req *memberv1.ReadLogRequest, stream grpc.ServerStreamingServer[logPart]) error {
 	ctx := stream.Context()
-	if _, err := s.cfg.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
 	q, err := s.parseQuery(req.Query)
 	if err != nil {
 		return err

@@ -43,9 +43,10 @@ type cluster struct {
 
 type member struct {
 	*Service
-	log  *audit.Log
-	dir  string
-	stop func() // ends its connections
+	log    *audit.Log
+	dir    string
+	stop   func() // ends its connections
+	denial error  // with which the interceptor answers every call, if set
 }
 
 func newCluster(t *testing.T, ids ...string) *cluster {
@@ -69,7 +70,7 @@ func (c *cluster) add(id string) *member {
 	m.Service = New(Config{
 		Self:  peers.Self{MemberID: id, Now: time.Now, Log: slog.New(slog.DiscardHandler)},
 		State: stateWithLogs{},
-		Audit: m.log, Cluster: c, CurrentMember: func(context.Context, rpc.Caller) (string, error) { return "a", nil },
+		Audit: m.log, Cluster: c,
 	})
 	c.members[id] = m
 	c.start(id)
@@ -79,6 +80,9 @@ func (c *cluster) add(id string) *member {
 // start serves a member. Its connections end as those of package rpc do.
 func (c *cluster) start(id string) {
 	withCode := func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		if denial := c.members[id].denial; denial != nil {
+			return denial
+		}
 		err := handle(srv, stream)
 		if errors.Is(err, identity.ErrPrecondition) { // as package rpc does
 			return api.ToStatus(err)
@@ -236,9 +240,7 @@ func TestQueryNamesMissingMembers(t *testing.T) {
 			}
 			return slow.log.Query(ctx, q, each)
 		})
-		c.members["wary"].cfg.CurrentMember = func(context.Context, rpc.Caller) (string, error) {
-			return "", errors.New("a is not on the list")
-		}
+		c.members["wary"].denial = errors.New("a is not on the list")
 		c.query(&adminv1.AuditQuery{}).want(t, "s1 a1 b1 bX b3",
 			"member broken: its audit log is damaged",
 			"member down: its records are missing: it did not answer",

@@ -14,7 +14,6 @@ import (
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 )
 
 // Config is what a Service needs.
@@ -23,8 +22,6 @@ type Config struct {
 	State   State
 	Audit   Audit
 	Cluster peers.Asked
-	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
-	CurrentMember func(context.Context, rpc.Caller) (string, error)
 	// Backup writes a backup of the current state, and must return when ctx ends; nil: this member makes none.
 	Backup func(ctx context.Context, w io.Writer) error `part:"optional"`
 	// Logs gives the other names of people.

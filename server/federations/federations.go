@@ -24,7 +24,6 @@ type Config struct {
 	Cluster    Cluster
 	RPC        *rpc.Server
 	Audit      rpc.Audit
-	Access     Access
 	Federation Settings
 	Writes     *write.Path
 	// Probes has the state of this member's outside dependencies.
@@ -64,12 +63,6 @@ type federationStore interface {
 	// relationship, or if its sequence goes back.
 	PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64,
 		b identity.FederatedBundle) error
-}
-
-// Access decides which callers are served. *access.Service implements it.
-type Access interface {
-	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
-	CurrentMember(ctx context.Context, c rpc.Caller) (string, error)
 }
 
 // Service serves the Federation and Refreshing APIs.

@@ -12,16 +12,12 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 )
 
 // statesWait is how long a listing waits for the leader's refresh status before it omits that.
 const statesWait = 2 * time.Second
 
-func (s *Service) checkLeaderCall(ctx context.Context) error {
-	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
+func (s *Service) checkLeaderCall() error {
 	if !s.cfg.Federation.enabled() {
 		return errNoFederation
 	}
@@ -32,8 +28,8 @@ func (s *Service) checkLeaderCall(ctx context.Context) error {
 }
 
 // State returns the refresh status of all relationships to another member.
-func (s *Service) State(ctx context.Context, _ *memberv1.RefreshStateRequest) (*memberv1.RefreshStateResponse, error) {
-	if err := s.checkLeaderCall(ctx); err != nil {
+func (s *Service) State(_ context.Context, _ *memberv1.RefreshStateRequest) (*memberv1.RefreshStateResponse, error) {
+	if err := s.checkLeaderCall(); err != nil {
 		return nil, err
 	}
 	resp := &memberv1.RefreshStateResponse{}
@@ -53,7 +49,7 @@ func (s *Service) State(ctx context.Context, _ *memberv1.RefreshStateRequest) (*
 
 // Refresh asks one partner now.
 func (s *Service) Refresh(ctx context.Context, req *memberv1.RefreshRequest) (*memberv1.RefreshStateResponse, error) {
-	if err := s.checkLeaderCall(ctx); err != nil {
+	if err := s.checkLeaderCall(); err != nil {
 		return nil, err
 	}
 	f := &s.cfg.Federation

@@ -104,18 +104,6 @@ func parsePageToken(token string) (positions, error) {
 	return p, nil
 }
 
-// unfinished narrows a cluster to the members that have more to read.
-type unfinished struct {
-	peers.Asked
-	from positions
-}
-
-func (u unfinished) Members() []peers.MemberStatus {
-	return slices.DeleteFunc(slices.Clone(u.Asked.Members()), func(m peers.MemberStatus) bool {
-		return u.from != nil && u.from[m.ID] == 0
-	})
-}
-
 // collectEvents takes a valid query. A member that does not answer is a gap, and is missing from the later pages too.
 func (s *Service) collectEvents(ctx context.Context, req *adminv1.ListEventsRequest,
 	from positions) *adminv1.ListEventsResponse {
@@ -123,40 +111,24 @@ func (s *Service) collectEvents(ctx context.Context, req *adminv1.ListEventsRequ
 	lookup, endLookup := peers.WithinDeadline(ctx, askTime/2)
 	defer endLookup()
 	people := s.cfg.Logs.Aliases(lookup, q.Who, q.Subject)
-	people.AddTo(&q.Filter)
-	ctx, cancel := peers.WithinDeadline(ctx, askTime)
-	defer cancel()
+	ask := &memberv1.SeenEventsRequest{Query: req, Before: from, WhoAlso: people.Who, SubjectAlso: people.Subject}
 	answers := map[string]*seenEvents{}
-	silent := peers.Question[seenEvents]{
-		Own: func(_ *seenEvents, send func(*seenEvents) error) error {
-			if q.Before = from[s.cfg.MemberID]; from != nil && q.Before == 0 {
-				return nil
-			}
-			return send(s.ownEvents(ctx, q))
-		},
-		Other: func(c *grpc.ClientConn, _ *seenEvents) (memberv1.Events_SeenEventsClient, error) {
-			return memberv1.NewEventsClient(c).SeenEvents(ctx, &memberv1.SeenEventsRequest{
-				Query: req, Before: from, WhoAlso: people.Who, SubjectAlso: people.Subject,
-			})
-		},
-	}.AskAll(ctx, s.cfg.Self, unfinished{s.cfg.Cluster, from}, func(member string, part *seenEvents) {
-		answers[member] = part
-	})
+	silent := peers.Question[memberv1.SeenEventsRequest, seenEvents]{
+		Method: memberv1.Events_SeenEvents_FullMethodName, Handler: s.SeenEvents, Limit: askTime,
+		Skip: func(member string) bool { return from != nil && from[member] == 0 },
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, ask, func(member string, part *seenEvents) { answers[member] = part })
 	resp := merge(answers, q.Limit)
 	since := q.Since
 	if resp.NextPageToken != "" { // the later pages say what they lack themselves
 		since = resp.SearchedTo.AsTime()
 	}
-	resp.Gaps = slices.Concat(resp.Gaps, people.Gaps, s.cfg.Logs.Missing(since))
+	resp.Gaps = slices.Concat(resp.Gaps, people.Gaps, s.cfg.Logs.Missing(since), silent.Gaps("its records are missing"))
 	names := nodenames.New(s.cfg.State)
 	_, limited := scope.From(ctx) // it may not see agents
 	for _, e := range resp.Events {
 		if e.TrustDomain = s.cfg.TrustDomain.Name(); !limited {
 			e.NodeNames = names.In(append([]string{e.Who}, e.Subjects...)...)
 		}
-	}
-	for _, member := range silent {
-		resp.Gaps = append(resp.Gaps, "member "+member+": its records are missing")
 	}
 	return resp
 }
@@ -184,7 +156,7 @@ func merge(answers map[string]*seenEvents, limit int) *adminv1.ListEventsRespons
 	for _, member := range resp.Members {
 		a := answers[member]
 		if a.Gap != "" {
-			resp.Gaps = append(resp.Gaps, "member "+member+": "+rpc.ShortText(a.Gap))
+			resp.Gaps = append(resp.Gaps, peers.Gap(member, rpc.ShortText(a.Gap)))
 		}
 		if len(a.Events) > 0 {
 			a.Next, a.Reached = a.Events[0].Seq+1, a.Events[0].Time
@@ -200,19 +172,15 @@ func merge(answers map[string]*seenEvents, limit int) *adminv1.ListEventsRespons
 	return resp
 }
 
-// SeenEvents tells another member this member's newest matching records.
+// SeenEvents sends this member's newest matching records.
 func (s *Service) SeenEvents(req *memberv1.SeenEventsRequest, stream grpc.ServerStreamingServer[seenEvents]) error {
-	ctx := stream.Context()
-	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
 	q, err := parseEventQuery(req.Query)
 	if err != nil {
 		return err
 	}
 	logsearch.Aliases{Who: req.WhoAlso, Subject: req.SubjectAlso}.AddTo(&q.Filter)
 	q.Before = req.Before[s.cfg.MemberID]
-	return stream.Send(s.ownEvents(ctx, q))
+	return stream.Send(s.ownEvents(stream.Context(), q))
 }
 
 func (s *Service) ownEvents(ctx context.Context, q audit.Back) *seenEvents {

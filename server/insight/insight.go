@@ -23,7 +23,6 @@ import (
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/presence"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -101,8 +100,6 @@ type Audit interface {
 // Access decides which callers are served. *access.Service implements it.
 type Access interface {
 	ActiveAgents() []identity.Agent
-	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
-	CurrentMember(ctx context.Context, c rpc.Caller) (string, error)
 }
 
 // Service serves the admins' Insight and Live APIs, and the members' Events and Served APIs.

@@ -13,7 +13,6 @@ import (
 
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn"
@@ -75,10 +74,6 @@ func (w *world) ActiveAgents() []identity.Agent { return w.agents }
 
 func (w *world) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
 	return nil, identity.ErrUnavailable
-}
-
-func (w *world) CurrentMember(context.Context, rpc.Caller) (string, error) {
-	return "", identity.ErrDenied
 }
 
 func (w *world) entry(id, spiffeID string, sel ...identity.Selector) {
@@ -343,7 +338,7 @@ func TestWatchChanges(t *testing.T) {
 	}
 }
 
-func TestStreamsAreGuarded(t *testing.T) {
+func TestWatchersAreLimited(t *testing.T) {
 	w := newWorld(t)
 	s := stream[adminv1.Changes]{ctx: t.Context(), sent: make(chan *adminv1.Changes)}
 	for range maxWatchers {
@@ -352,13 +347,6 @@ func TestStreamsAreGuarded(t *testing.T) {
 	}
 	if err := w.WatchChanges(nil, s); !errors.Is(err, identity.ErrExhausted) {
 		t.Errorf("one watcher too many: %v", err)
-	}
-	for _, err := range []error{
-		w.WatchOwn(nil, s), w.SeenEvents(&memberv1.SeenEventsRequest{}, stream[seenEvents]{ctx: t.Context()}),
-	} {
-		if !errors.Is(err, identity.ErrDenied) {
-			t.Errorf("a former member: %v", err)
-		}
 	}
 }
 

@@ -17,7 +17,6 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -203,18 +202,10 @@ func (s *Service) askShares(ctx context.Context, req *memberv1.ShareRequest,
 	if err := checkShareRequest(req); err != nil {
 		return nil, err
 	}
-	ctx, cancel := peers.WithinDeadline(ctx, askTime)
-	defer cancel()
-	silent := peers.Question[share]{
-		Own: func(_ *share, send func(*share) error) error { return s.sendShare(ctx, req, send) },
-		Other: func(c *grpc.ClientConn, _ *share) (memberv1.Served_OwnShareClient, error) {
-			return memberv1.NewServedClient(c).OwnShare(ctx, req)
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, part *share) { take(part) })
-	for _, member := range silent {
-		gaps = append(gaps, "member "+member+": its agents and workloads are not shown")
-	}
-	return gaps, nil
+	silent := peers.Question[memberv1.ShareRequest, share]{
+		Method: memberv1.Served_OwnShare_FullMethodName, Handler: s.OwnShare, Limit: askTime,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, func(_ string, part *share) { take(part) })
+	return silent.Gaps("its agents and workloads are not shown"), nil
 }
 
 func checkShareRequest(req *memberv1.ShareRequest) error {
@@ -234,20 +225,13 @@ func checkShareRequest(req *memberv1.ShareRequest) error {
 	return err
 }
 
-// OwnShare tells another member about this member's agents.
+// OwnShare describes this member's agents.
 func (s *Service) OwnShare(req *memberv1.ShareRequest, stream grpc.ServerStreamingServer[share]) error {
 	ctx := stream.Context()
-	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
 	if err := checkShareRequest(req); err != nil {
 		return err
 	}
-	return s.sendShare(ctx, req, stream.Send)
-}
 
-// sendShare takes a valid request.
-func (s *Service) sendShare(ctx context.Context, req *memberv1.ShareRequest, send func(*share) error) error {
 	out := &share{}
 	switch {
 	case req.Activity != nil:
@@ -277,7 +261,7 @@ func (s *Service) sendShare(ctx context.Context, req *memberv1.ShareRequest, sen
 	default:
 		return fmt.Errorf("%w: this member does not support that query", identity.ErrInvalid)
 	}
-	return send(out)
+	return stream.Send(out)
 }
 
 func (s *Service) ownIdentities(ctx context.Context,

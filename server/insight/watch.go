@@ -160,10 +160,6 @@ func (s *Service) WatchChanges(_ *adminv1.WatchChangesRequest,
 
 // WatchOwn tells another member what changed here. The stream ends with its connection, after about a minute.
 func (s *Service) WatchOwn(_ *adminv1.WatchChangesRequest, stream grpc.ServerStreamingServer[adminv1.Changes]) error {
-	ctx := stream.Context()
-	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
 	return s.serveWatcher(stream, s.watchers.members, 0)
 }
 

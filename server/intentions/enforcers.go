@@ -6,8 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/grpc"
-
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/peers"
@@ -50,16 +48,8 @@ func (s *Service) askEnforcers(ctx context.Context,
 		agents[a.ID] = nil
 	}
 
-	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
-	defer cancel()
-	silent := peers.Question[memberv1.DeliveriesResponse]{
-		Own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
-			return s.sendEnforcement(ctx, revision, send)
-		},
-		Other: func(c *grpc.ClientConn, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
-			return memberv1.NewRulesClient(c).Deliveries(ctx, &memberv1.DeliveriesRequest{Revocation: revision})
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, part *memberv1.DeliveriesResponse) {
+	req := &memberv1.DeliveriesRequest{Revocation: revision}
+	silent := s.askDeliveries(ctx, req, func(_ string, part *memberv1.DeliveriesResponse) {
 		for _, a := range part.Agents {
 			if !agents[a.Id].GetHas() { // an agent that has just moved is known to two members
 				agents[a.Id] = a

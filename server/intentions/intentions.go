@@ -12,7 +12,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
@@ -46,12 +45,10 @@ const (
 type Config struct {
 	peers.Self
 	State   State
-	Cluster Cluster
+	Cluster peers.Asked
 	Planner *effects.Planner
 	Writes  *write.Path
 	Logs    *logsearch.Logs
-	// CurrentMember refuses a caller that is not a member now. After it, State has every acknowledged write.
-	CurrentMember func(context.Context, rpc.Caller) (string, error)
 	// Delivery lists this member's agents that serve a proxy under the pattern.
 	Delivery func(to identity.Pattern, revision uint64) []usage.Delivery
 	// Enforcement and ActiveAgents are those of push.Service and access.Service. Only revocations need them.
@@ -85,12 +82,6 @@ type Writes interface {
 	UpdateIntention(ctx context.Context, now time.Time, r identity.Intention,
 		ifRevision uint64) (identity.Intention, error)
 	DeleteIntention(ctx context.Context, id string) (identity.Intention, error)
-}
-
-// Cluster reaches the other members. peers.View implements it.
-type Cluster interface {
-	Members() []peers.MemberStatus
-	Dial(context.Context, identity.Member) (*grpc.ClientConn, error)
 }
 
 // Service serves the Intentions API for admins and the Rules API for members.

@@ -23,7 +23,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/oldtext"
 	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -47,10 +46,10 @@ func TestStatusMergesMembers(t *testing.T) {
 		serves(w.Service, usage.Delivery{Agent: "moved"}, usage.Delivery{Agent: "gone"}, usage.Delivery{Agent: "slow"})
 		serves(w.member("m2"), many...)
 		w.addSilent()
-		w.member("hung").cfg.CurrentMember = func(ctx context.Context, _ rpc.Caller) (string, error) {
+		w.intercept("hung", func(ctx context.Context) error {
 			<-ctx.Done()
-			return "", ctx.Err()
-		}
+			return ctx.Err()
+		})
 		res, err := w.IntentionStatus(t.Context(),
 			&adminv1.IntentionStatusRequest{Ids: []string{"a", "unknown", "d", "a"}})
 		if err != nil || len(res.Statuses) != 2 || res.Statuses[1].Agents != 0 {

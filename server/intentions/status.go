@@ -13,7 +13,6 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 )
 
 const (
@@ -102,19 +101,17 @@ func (s *Service) IntentionStatus(ctx context.Context,
 	if len(resp.Statuses) == 0 {
 		return resp, nil
 	}
-	ctx, cancel := peers.WithinDeadline(ctx, statusTime)
-	defer cancel()
 	all := deliveries{numbers: map[string]int{}, rules: map[string][]progress{}}
-	resp.SilentMembers = peers.Question[memberv1.DeliveriesResponse]{
-		Own: func(_ *memberv1.DeliveriesResponse, send func(*memberv1.DeliveriesResponse) error) error {
-			return s.sendDeliveries(ask, send)
-		},
-		Other: func(c *grpc.ClientConn, _ *memberv1.DeliveriesResponse) (memberv1.Rules_DeliveriesClient, error) {
-			return memberv1.NewRulesClient(c).Deliveries(ctx, ask)
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, all.add)
+	resp.SilentMembers = s.askDeliveries(ctx, ask, all.add)
 	all.count(resp.Statuses)
 	return resp, nil
+}
+
+func (s *Service) askDeliveries(ctx context.Context, req *memberv1.DeliveriesRequest,
+	take func(member string, part *memberv1.DeliveriesResponse)) peers.Silent {
+	return peers.Question[memberv1.DeliveriesRequest, memberv1.DeliveriesResponse]{
+		Method: memberv1.Rules_Deliveries_FullMethodName, Handler: s.Deliveries, Limit: statusTime,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, take)
 }
 
 func checkStatusCount(n int) error {
@@ -125,23 +122,16 @@ func checkStatusCount(n int) error {
 	return nil
 }
 
-// Deliveries tells another member which of this member's agents have the rules, or a revocation.
+// Deliveries says which of this member's agents have the rules, or a revocation.
 func (s *Service) Deliveries(req *memberv1.DeliveriesRequest,
 	stream grpc.ServerStreamingServer[memberv1.DeliveriesResponse]) error {
-	ctx := stream.Context()
-	if _, err := s.cfg.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
 	if req.Revocation != 0 {
-		return s.sendEnforcement(ctx, req.Revocation, stream.Send)
+		return s.sendEnforcement(stream.Context(), req.Revocation, stream.Send)
 	}
 	if err := checkStatusCount(len(req.Revisions)); err != nil {
 		return err
 	}
-	return s.sendDeliveries(req, stream.Send)
-}
 
-func (s *Service) sendDeliveries(req *memberv1.DeliveriesRequest, send func(*memberv1.DeliveriesResponse) error) error {
 	for id, revision := range req.Revisions {
 		r, ok := s.cfg.State.Intention(id)
 		if !ok {
@@ -153,7 +143,7 @@ func (s *Service) sendDeliveries(req *memberv1.DeliveriesRequest, send func(*mem
 				part.Agents = append(part.Agents,
 					&memberv1.DeliveriesResponse_Agent{Id: d.Agent, Has: d.Has, Connected: d.Connected})
 			}
-			if err := send(part); err != nil {
+			if err := stream.Send(part); err != nil {
 				return err
 			}
 		}

@@ -64,31 +64,24 @@ func (s *Service) ListTraffic(req *adminv1.ListTrafficRequest,
 }
 
 func (s *Service) collectTraffic(ctx context.Context, ask *memberv1.SeenTrafficRequest) (all *tally, gaps []string) {
-	ctx, cancel := peers.WithinDeadline(ctx, trafficTime)
-	defer cancel()
 	all = &tally{}
-	next := func(last *trafficPart) *memberv1.SeenTrafficRequest {
-		return &memberv1.SeenTrafficRequest{Since: ask.Since, From: ask.From, To: ask.To, After: last.GetMore()}
-	}
-	silent := peers.Question[trafficPart]{
-		Own: func(last *trafficPart, send func(*trafficPart) error) error {
-			return s.sendTraffic(ctx, next(last), send)
+	silent := peers.Question[memberv1.SeenTrafficRequest, trafficPart]{
+		Method: memberv1.Rules_SeenTraffic_FullMethodName, Handler: s.SeenTraffic, Limit: trafficTime,
+		Next: func(last *trafficPart) *memberv1.SeenTrafficRequest {
+			if last.GetMore() == nil {
+				return nil
+			}
+			return &memberv1.SeenTrafficRequest{Since: ask.Since, From: ask.From, To: ask.To, After: last.More}
 		},
-		Other: func(c *grpc.ClientConn, last *trafficPart) (memberv1.Rules_SeenTrafficClient, error) {
-			return memberv1.NewRulesClient(c).SeenTraffic(ctx, next(last))
-		},
-		Unfinished: func(last *trafficPart) bool { return last.GetMore() != nil },
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, part *trafficPart) {
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, ask, func(member string, part *trafficPart) {
 		for _, t := range part.Traffic {
 			all.add(api.TrafficFromWire(t))
 		}
 		for _, gap := range part.Gaps {
-			gaps = append(gaps, "member "+member+": "+rpc.ShortText(gap))
+			gaps = append(gaps, peers.Gap(member, rpc.ShortText(gap)))
 		}
 	})
-	for _, member := range silent {
-		gaps = append(gaps, "member "+member+": its agents' traffic reports are missing")
-	}
+	gaps = append(gaps, silent.Gaps("its agents' traffic reports are missing")...)
 	gaps = append(gaps, s.cfg.Logs.Missing(s.cfg.Now().Add(-ask.Since.AsDuration()))...)
 	slices.Sort(gaps)
 	return all, slices.Compact(gaps)
@@ -102,35 +95,25 @@ func parseTrafficRequest(req *memberv1.SeenTrafficRequest) (filter, error) {
 	return parseFilter(req.From, req.To)
 }
 
-// SeenTraffic tells another member the sums of this member's connect records.
-func (s *Service) SeenTraffic(req *memberv1.SeenTrafficRequest,
-	stream grpc.ServerStreamingServer[trafficPart]) error {
-	ctx := stream.Context()
-	if _, err := s.cfg.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
-	return s.sendTraffic(ctx, req, stream.Send)
-}
-
-// sendTraffic sends as much as it can read in one turn. It then says what is missing, or where to go on.
-func (s *Service) sendTraffic(ctx context.Context, req *memberv1.SeenTrafficRequest,
-	send func(*trafficPart) error) error {
+// SeenTraffic sends the sums of as many of this member's connect records as it can read in one turn. It then says what
+// is missing, or where to go on.
+func (s *Service) SeenTraffic(req *memberv1.SeenTrafficRequest, stream grpc.ServerStreamingServer[trafficPart]) error {
 	names, err := parseTrafficRequest(req)
 	if err != nil {
 		return err
 	}
 	r, end := &reading{names: names, repeats: newRepeats()}, &trafficPart{}
-	end.Gaps, end.More = s.ScanLog(ctx, Scan{
+	end.Gaps, end.More = s.ScanLog(stream.Context(), Scan{
 		Filter: audit.Filter{Since: s.cfg.Now().Add(-req.Since.AsDuration()), Actions: []audit.Action{audit.Connect}},
 		After:  req.After, What: "traffic", Each: r.add,
 	})
 	err = r.sums.send(nil, func(part []*meshv1.Traffic, gaps []string) error {
-		return send(&trafficPart{Traffic: part, Gaps: gaps})
+		return stream.Send(&trafficPart{Traffic: part, Gaps: gaps})
 	})
 	if err != nil {
 		return err
 	}
-	return send(end)
+	return stream.Send(end)
 }
 
 // reading is one turn of reading the audit log.

@@ -55,8 +55,7 @@ func (w *world) member(id string) *Service {
 			TrustDomain: w.td, MemberID: id, Now: func() time.Time { return w.now }, Log: slog.New(slog.DiscardHandler),
 		},
 		State: w.state, Cluster: w, QueryAudit: new(audit.Log).Query,
-		CurrentMember: func(context.Context, rpc.Caller) (string, error) { return "m1", nil },
-		Delivery:      func(identity.Pattern, uint64) []usage.Delivery { return nil },
+		Delivery: func(identity.Pattern, uint64) []usage.Delivery { return nil },
 	})
 	s.cfg.Planner = effects.New(effects.Config{Self: s.cfg.Self, State: w.state, Leases: w.state.Leases})
 	s.cfg.Writes = write.New(w.state, write.Config{
@@ -83,9 +82,14 @@ func (w *world) addSilent() {
 	w.serve("down", grpc.NewServer())
 	w.ports["down"].Close()
 	w.serve("old", grpc.NewServer())
-	w.member("wary").cfg.CurrentMember = func(context.Context, rpc.Caller) (string, error) {
-		return "", identity.ErrDenied
-	}
+	w.intercept("wary", func(context.Context) error { return identity.ErrDenied })
+}
+
+// intercept adds a member at which every call ends before it reaches a handler.
+func (w *world) intercept(id string, end func(context.Context) error) {
+	w.serve(id, grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		return end(stream.Context())
+	})))
 }
 
 func (w *world) Members() (out []peers.MemberStatus) {

@@ -89,8 +89,8 @@ type Clock interface {
 
 // Access decides which callers are served. *access.Service implements it.
 type Access interface {
-	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
-	CurrentMember(ctx context.Context, c rpc.Caller) (string, error)
+	// ListedMember returns the caller's name. It must refuse a caller that is not on this member's list of members.
+	ListedMember(c rpc.Caller) (string, error)
 }
 
 // Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.

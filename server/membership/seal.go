@@ -95,9 +95,10 @@ func concernsSeal(c identity.Change) bool {
 }
 
 // Keyring returns all of this member's data keys to another member, which needs them during a rotation or after missing
-// one. A member's SVID is not enough: the caller must be on the current member list.
+// one. A member's SVID is not enough: the caller must be on the current member list. The interceptor has
+// confirmed that with the leader. The handler looks again, so that a wrong row for this call cannot leak the keys.
 func (s *Service) Keyring(ctx context.Context, _ *memberv1.KeyringRequest) (*memberv1.KeyringResponse, error) {
-	name, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller)
+	name, err := s.cfg.Access.ListedMember(rpc.CallOf(ctx).Caller)
 	if err != nil {
 		return nil, err
 	}

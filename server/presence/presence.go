@@ -104,8 +104,6 @@ type Clock interface {
 // Access decides which callers are served. *access.Service implements it.
 type Access interface {
 	ActiveAgents() []identity.Agent
-	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
-	CurrentMember(ctx context.Context, c rpc.Caller) (string, error)
 }
 
 // Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.
@@ -200,10 +198,6 @@ func (s *Service) CheckKeyOpens(a *identity.Authority) error {
 // Report sends this member's report to another member.
 func (s *Service) Report(req *memberv1.ReportRequest,
 	stream grpc.ServerStreamingServer[memberv1.ReportResponse]) error {
-	ctx := stream.Context()
-	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
 	kind := identity.AuthorityKind(req.Kind)
 	if kind != identity.AuthorityX509 && kind != identity.AuthorityJWT || len(req.Authority) > rpc.MaxKeyID {
 		return fmt.Errorf("%w: another member sent a malformed request for a usage report (authority kind %q). The "+

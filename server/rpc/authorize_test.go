@@ -4,7 +4,13 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"testing/synctest"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+
+	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/authn/scope"
@@ -89,5 +95,42 @@ func TestWhoCountsAsAStranger(t *testing.T) {
 				t.Errorf("%s, call %d: got the error %v, want the rate limit: %t", name, i+1, err, want)
 			}
 		}
+	}
+}
+
+// lateRequest is a member's stream whose request arrives after a call of meanwhile.
+type lateRequest struct {
+	grpc.ServerStream
+	meanwhile func()
+}
+
+func (lateRequest) SetTrailer(metadata.MD) {}
+
+func (lateRequest) Context() context.Context {
+	return peer.NewContext(context.Background(), &peer.Peer{AuthInfo: Caller{Kind: Member}})
+}
+
+func (l lateRequest) RecvMsg(any) error {
+	l.meanwhile()
+	return nil
+}
+
+func TestMemberMustStillBeListedWhenItsRequestArrives(t *testing.T) {
+	for _, want := range []error{nil, identity.ErrDenied} {
+		synctest.Test(t, func(t *testing.T) { // the periodic check of the stream never comes
+			s, policy := newWorld(t).srv, &fixedVerdict{}
+			s.cfg.Policy = policy
+
+			var got error
+			stream := lateRequest{meanwhile: func() { policy.err = want }}
+			info := &grpc.StreamServerInfo{FullMethod: memberv1.Member_Report_FullMethodName}
+			err := s.stream(nil, stream, info, func(_ any, admitted grpc.ServerStream) error {
+				got = admitted.RecvMsg(nil)
+				return nil
+			})
+			if err != nil || !errors.Is(got, want) {
+				t.Errorf("opening the stream: %v, receiving the request: %v, want no error and %v", err, got, want)
+			}
+		})
 	}
 }

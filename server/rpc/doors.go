@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/authn/scope"
@@ -92,5 +94,21 @@ func (s *Server) whileAdmitted(ctx context.Context, row *Row, who *Caller, metho
 	if cause := context.Cause(ctx); err != nil && cause != nil && !errors.Is(cause, ctx.Err()) {
 		return cause
 	}
+	return err
+}
+
+// memberStream is a stream that another member has opened. A stream is admitted before its request arrives, and the
+// caller decides when that is. So the list of members is checked again then, or a member could open a stream, wait
+// until it is removed, and still get an answer. The handlers of members' calls therefore need no check of their own.
+type memberStream struct {
+	grpc.ServerStream
+	server *Server
+}
+
+func (m memberStream) RecvMsg(req any) error {
+	if err := m.ServerStream.RecvMsg(req); err != nil {
+		return err
+	}
+	_, err := m.server.Admit(m.Context(), authn.MemberAlone)
 	return err
 }

@@ -64,6 +64,9 @@ func (s *Server) serveUnary(ctx context.Context, set scope.Set, method string, r
 // serveStream is serveUnary for a stream. A stream lasts, so its rule asks for the scopes again at each message.
 func (s *Server) serveStream(ss *callStream, set scope.Set, row *Row, method string,
 	next func(grpc.ServerStream) error) error {
+	if row.By == Member {
+		return next(memberStream{ss, s})
+	}
 	if set == nil {
 		return next(ss)
 	}

@@ -148,7 +148,6 @@ type Access interface {
 	LiveAgent(rpc.Caller) (*identity.Agent, error)
 	CheckPod(id string) error
 	RoleOf(rpc.Caller) identity.AdminRole
-	CurrentMember(context.Context, rpc.Caller) (string, error)
 	// CheckGuard must refuse to guard IDs that an operator could still take. It returns the entries that give them.
 	CheckGuard(identity.Pattern) (entries []string, err error)
 }

@@ -166,28 +166,24 @@ func (s *Service) listReads(ctx context.Context,
 			"another member",
 			identity.ErrUnavailable, maxCollections)
 	}
-	ctx, cancel := peers.WithinDeadline(ctx, usesTime)
-	defer cancel()
 	all := newCollection()
 	var gaps []string
-	silent := peers.Question[readsPart]{
-		Own: func(last *readsPart, send func(*readsPart) error) error {
-			return s.sendReads(ctx, req, last.GetMore(), send)
+	ask := &memberv1.SeenReadsRequest{Of: req}
+	silent := peers.Question[memberv1.SeenReadsRequest, readsPart]{
+		Method: memberv1.SecretReads_SeenReads_FullMethodName, Handler: s.SeenReads, Limit: usesTime,
+		Next: func(last *readsPart) *memberv1.SeenReadsRequest {
+			if last.GetMore() == nil {
+				return nil
+			}
+			return &memberv1.SeenReadsRequest{Of: req, After: last.More}
 		},
-		Other: func(c *grpc.ClientConn, last *readsPart) (memberv1.SecretReads_SeenReadsClient, error) {
-			ask := &memberv1.SeenReadsRequest{Of: req, After: last.GetMore()}
-			return memberv1.NewSecretReadsClient(c).SeenReads(ctx, ask)
-		},
-		Unfinished: func(last *readsPart) bool { return last.GetMore() != nil },
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, part *readsPart) {
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, ask, func(member string, part *readsPart) {
 		all.add(part)
 		for _, gap := range part.Gaps {
-			gaps = append(gaps, "member "+member+": "+rpc.ShortText(gap))
+			gaps = append(gaps, peers.Gap(member, rpc.ShortText(gap)))
 		}
 	})
-	for _, member := range silent {
-		gaps = append(gaps, "member "+member+": the reads that it served are missing")
-	}
+	gaps = append(gaps, silent.Gaps("the reads that it served are missing")...)
 	gaps = append(gaps, s.cfg.Logs.Missing(s.cfg.Now().Add(-req.Since.AsDuration()))...)
 	slices.Sort(gaps)
 	uses, omitted := all.result()
@@ -198,55 +194,41 @@ func (s *Service) listReads(ctx context.Context,
 	return resp, nil
 }
 
-// SeenReads tells another member the sums of this member's records.
+// SeenReads reads this member's log for one turn, and sends the sums. Rereads leave one by one, because only the asking
+// member can see that two members have recorded the same report.
 func (s *Service) SeenReads(req *memberv1.SeenReadsRequest, stream grpc.ServerStreamingServer[readsPart]) error {
-	ctx := stream.Context()
-	if _, err := s.cfg.Access.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
+	of := req.Of
+	if err := checkUses(of); err != nil {
 		return err
 	}
-	if err := checkUses(req.Of); err != nil {
-		return err
-	}
-	return s.sendReads(ctx, req.Of, req.After, stream.Send)
-}
 
-// sendReads reads the log for one turn. Rereads leave one by one, because only the asking member can see that two
-// members have recorded the same report.
-func (s *Service) sendReads(ctx context.Context, of *adminv1.ListSecretUsesRequest, after *memberv1.LogPosition,
-	send func(*readsPart) error) (err error) {
 	var own tally
-	rereads := &readsPart{}
-	flush := func() {
-		if err == nil && len(rereads.Uses) > 0 {
-			err = send(rereads)
-		}
-		rereads = &readsPart{}
-	}
-	gaps, more := s.cfg.ScanLog(ctx, intentions.Scan{
+	rereads := peers.NewBatch(stream.Send, rereadsPerPart)
+	gaps, more := s.cfg.ScanLog(stream.Context(), intentions.Scan{
 		Filter: audit.Filter{
 			Since: s.cfg.Now().Add(-of.Since.AsDuration()), Outcome: audit.OK, Subject: of.Name,
 			Actions: []audit.Action{audit.ReadSecret, audit.RereadSecret, audit.UseTransit},
 		},
-		After: after, What: "reads",
+		After: req.After, What: "reads",
 		Each: func(r *audit.Record) {
 			switch {
 			case len(r.Subjects) == 0 || r.Subjects[0] != of.Name:
 			case r.Action != audit.RereadSecret:
 				own.add(useOf(&r.Event))
 			default:
-				rereads.Uses = append(rereads.Uses, useOf(&r.Event))
-				rereads.Reports = append(rereads.Reports, r.Who.ID+" "+r.Details.Get(audit.ReportKey))
-				if len(rereads.Uses) == rereadsPerPart {
-					flush()
-				}
+				rereads.MakeRoom(1)
+				rereads.Part.Uses = append(rereads.Part.Uses, useOf(&r.Event))
+				rereads.Part.Reports = append(rereads.Part.Reports, r.Who.ID+" "+r.Details.Get(audit.ReportKey))
 			}
 		},
 	})
-	if flush(); err != nil {
-		return err
+	if len(rereads.Part.Uses) > 0 {
+		if err := rereads.Flush(); err != nil {
+			return err
+		}
 	}
 	uses, omitted := own.result()
-	return send(&readsPart{Uses: uses, Gaps: append(gaps, omitted...), More: more})
+	return stream.Send(&readsPart{Uses: uses, Gaps: append(gaps, omitted...), More: more})
 }
 
 func useOf(e *audit.Event) *adminv1.SecretUse {

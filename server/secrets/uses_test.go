@@ -101,8 +101,9 @@ func TestRereadsCountOnceAcrossMembers(t *testing.T) {
 				return nil, nil
 			},
 		})
-		err := s.sendReads(t.Context(), &adminv1.ListSecretUsesRequest{Name: "a"}, nil,
-			func(part *readsPart) error { all.add(part); return nil })
+		of := &adminv1.ListSecretUsesRequest{Name: "a", Since: durationpb.New(time.Hour)}
+		err := s.SeenReads(&memberv1.SeenReadsRequest{Of: of},
+			peers.LocalStream(t.Context(), func(part *readsPart) error { all.add(part); return nil }))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -30,30 +30,20 @@ const (
 	holdingChunk = 1000
 )
 
-// Holdings sends this member's holdings to another member.
+// Holdings sends this member's holdings.
 func (s *Service) Holdings(req *memberv1.HoldingsRequest,
 	stream grpc.ServerStreamingServer[memberv1.HoldingsResponse]) error {
-	return s.sendHoldings(req.Account, stream.Send)
-}
-
-func (s *Service) sendHoldings(account string, send func(*memberv1.HoldingsResponse) error) error {
-	msg := &memberv1.HoldingsResponse{
-		RunningMs: max(1, time.Since(s.started).Milliseconds()), Since: api.TimeToWire(s.journal.since),
-	}
-	for _, h := range s.cfg.Ledger.Holdings(account) {
-		msg.Holdings = append(msg.Holdings, &memberv1.HoldingsResponse_Holding{
+	out := peers.NewBatch(stream.Send, holdingChunk)
+	out.Part.RunningMs, out.Part.Since = max(1, time.Since(s.started).Milliseconds()), api.TimeToWire(s.journal.since)
+	for _, h := range s.cfg.Ledger.Holdings(req.Account) {
+		out.MakeRoom(1)
+		out.Part.Holdings = append(out.Part.Holdings, &memberv1.HoldingsResponse_Holding{
 			Account: h.Account, Client: h.Client, Names: h.Names[:], FirstName: h.FirstName, Authority: h.Authority,
 			IssuedAt: api.TimeToWire(h.IssuedAt), NotAfter: api.TimeToWire(h.NotAfter),
 			Fetched: api.TimeToWire(h.Fetched), FetchedUntil: api.TimeToWire(h.FetchedUntil),
 		})
-		if len(msg.Holdings) == holdingChunk {
-			if err := send(msg); err != nil {
-				return err
-			}
-			msg = &memberv1.HoldingsResponse{}
-		}
 	}
-	return send(msg)
+	return out.Flush()
 }
 
 // survey is what all members know of the certificates that present clients have not replaced.
@@ -68,20 +58,13 @@ type survey struct {
 }
 
 func (s *Service) survey(ctx context.Context, account string) survey {
-	ctx, cancel := peers.WithinDeadline(ctx, surveyLimit)
-	defer cancel()
 	out := survey{now: s.cfg.Now(), byAccount: map[string][]usage.Holding{}, started: map[string]time.Time{}}
 	out.store = s.cfg.Store
 	var all []usage.Holding
-	out.silent = peers.Question[memberv1.HoldingsResponse]{
-		Own: func(_ *memberv1.HoldingsResponse, send func(*memberv1.HoldingsResponse) error) error {
-			return s.sendHoldings(account, send)
-		},
-		Other: func(c *grpc.ClientConn,
-			_ *memberv1.HoldingsResponse) (grpc.ServerStreamingClient[memberv1.HoldingsResponse], error) {
-			return memberv1.NewACMEPeersClient(c).Holdings(ctx, &memberv1.HoldingsRequest{Account: account})
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, part *memberv1.HoldingsResponse) {
+	req := &memberv1.HoldingsRequest{Account: account}
+	out.silent = peers.Question[memberv1.HoldingsRequest, memberv1.HoldingsResponse]{
+		Method: memberv1.ACMEPeers_Holdings_FullMethodName, Handler: s.Holdings, Limit: surveyLimit,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, func(member string, part *memberv1.HoldingsResponse) {
 		if part.RunningMs != 0 {
 			out.started[member] = s.cfg.Now().Add(-time.Duration(part.RunningMs) * time.Millisecond)
 			if since := cmp.Or(api.TimeFromWire(part.Since), out.started[member]); since.After(out.since) {

@@ -81,18 +81,14 @@ func (s *Service) Apply(changes []identity.Change) {
 	}
 }
 
-// ListCopyReports tells another member the current reports.
+// ListCopyReports sends this member's current reports.
 func (s *Service) ListCopyReports(_ *memberv1.ListCopyReportsRequest,
 	stream grpc.ServerStreamingServer[memberv1.CopyReport]) error {
-	return s.sendReports(nil, stream.Send)
-}
-
-func (s *Service) sendReports(_ *memberv1.CopyReport, send func(*memberv1.CopyReport) error) error {
 	for _, r := range s.reports.Values() {
 		if s.cfg.Now().Sub(r.at).Abs() > reportTime {
 			continue
 		}
-		if err := send(r.CopyReport); err != nil {
+		if err := stream.Send(r.CopyReport); err != nil {
 			return err
 		}
 	}
@@ -102,15 +98,11 @@ func (s *Service) sendReports(_ *memberv1.CopyReport, send func(*memberv1.CopyRe
 // collect returns the reports of all members, by name. Other checks name the members that are away or older, and the
 // holders leave those that are away.
 func (s *Service) collect(ctx context.Context) map[string][]*memberv1.CopyReport {
-	ctx, cancel := peers.WithinDeadline(ctx, collectTime)
-	defer cancel()
 	byName, seen := map[string][]*memberv1.CopyReport{}, map[reportKey]bool{}
-	peers.Question[memberv1.CopyReport]{
-		Own: s.sendReports,
-		Other: func(c *grpc.ClientConn, _ *memberv1.CopyReport) (memberv1.Copies_ListCopyReportsClient, error) {
-			return memberv1.NewCopiesClient(c).ListCopyReports(ctx, &memberv1.ListCopyReportsRequest{})
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, r *memberv1.CopyReport) {
+	req := &memberv1.ListCopyReportsRequest{}
+	peers.Question[memberv1.ListCopyReportsRequest, memberv1.CopyReport]{
+		Method: memberv1.Copies_ListCopyReports_FullMethodName, Handler: s.ListCopyReports, Limit: collectTime,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, func(_ string, r *memberv1.CopyReport) {
 		if key := (reportKey{r.Name, r.Holder}); !seen[key] {
 			seen[key] = true
 			byName[r.Name] = append(byName[r.Name], r)

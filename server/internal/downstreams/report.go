@@ -5,8 +5,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/server/peers"
@@ -28,17 +26,11 @@ func (s *Service) Enforcement(ctx context.Context, index uint64) map[string]*dow
 
 func (s *Service) askMembers(ctx context.Context,
 	index uint64) (all map[string]*downstreamv1.Enforcement, silent []string) {
-	ctx, cancel := peers.WithinDeadline(ctx, membersTime)
-	defer cancel()
 	all = map[string]*downstreamv1.Enforcement{}
-	silent = peers.Question[memberv1.SiteAnswer]{
-		Own: func(_ *memberv1.SiteAnswer, send func(*memberv1.SiteAnswer) error) error {
-			return s.askSites(ctx, index, send)
-		},
-		Other: func(c *grpc.ClientConn, _ *memberv1.SiteAnswer) (memberv1.Sites_AskSitesClient, error) {
-			return memberv1.NewSitesClient(c).AskSites(ctx, &memberv1.AskSitesRequest{Revision: index})
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, a *memberv1.SiteAnswer) {
+	req := &memberv1.AskSitesRequest{Revision: index}
+	silent = peers.Question[memberv1.AskSitesRequest, memberv1.SiteAnswer]{
+		Method: memberv1.Sites_AskSites_FullMethodName, Handler: s.AskSites, Limit: membersTime,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, func(_ string, a *memberv1.SiteAnswer) {
 		// A site whose leader has changed may have two streams. The worse answer counts.
 		if old := all[a.Id]; old == nil || a.Enforcement.GetBehind() > old.Behind {
 			all[a.Id] = a.Enforcement
@@ -47,18 +39,14 @@ func (s *Service) askMembers(ctx context.Context,
 	return all, silent
 }
 
-// AskSites serves another member's Enforcement.
+// AskSites is this member's answer to Enforcement.
 func (s *Service) AskSites(req *memberv1.AskSitesRequest, stream memberv1.Sites_AskSitesServer) error {
-	return s.askSites(stream.Context(), req.Revision, stream.Send)
-}
-
-func (s *Service) askSites(ctx context.Context, index uint64, send func(*memberv1.SiteAnswer) error) error {
-	if index == onlyStreams {
-		return s.listStreams(send)
+	if req.Revision == onlyStreams {
+		return s.listStreams(stream.Send)
 	}
-	ctx, cancel := peers.WithinDeadline(ctx, sitesTime)
+	ctx, cancel := peers.WithinDeadline(stream.Context(), sitesTime)
 	defer cancel()
-	if err := s.await(ctx, func() bool { return s.cfg.State.Revision() >= index }); err != nil {
+	if err := s.await(ctx, func() bool { return s.cfg.State.Revision() >= req.Revision }); err != nil {
 		return err
 	}
 	var answers []*memberv1.SiteAnswer
@@ -74,7 +62,7 @@ func (s *Service) askSites(ctx context.Context, index uint64, send func(*memberv
 	s.mu.Unlock()
 	asking.Wait()
 	for _, a := range answers {
-		if err := send(a); err != nil {
+		if err := stream.Send(a); err != nil {
 			return err
 		}
 	}

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"countersign.io/countersign/api"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
@@ -38,20 +39,12 @@ func (c Counts) Gap() string {
 
 // Count counts running workloads at all members.
 func (s *Service) Count(ctx context.Context, q Query) Counts {
-	ctx, cancel := peers.WithinDeadline(ctx, askTime)
-	defer cancel()
-	req := &memberv1.OwnCountsRequest{Entry: q.Entry, Agent: q.Agent}
-	for _, sel := range q.Selectors {
-		req.Selectors = append(req.Selectors, string(sel))
-	}
+	req := &memberv1.OwnCountsRequest{Entry: q.Entry, Agent: q.Agent, Selectors: api.SelectorsToWire(q.Selectors)}
 	type part = memberv1.WorkloadCounts
 	var sum Counts
-	sum.Silent = peers.Question[part]{
-		Own: func(_ *part, send func(*part) error) error { return send(s.countOwn(q)) },
-		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
-			return memberv1.NewGatherClient(c).OwnCounts(ctx, req)
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, p *part) {
+	sum.Silent = peers.Question[memberv1.OwnCountsRequest, part]{
+		Method: memberv1.Gather_OwnCounts_FullMethodName, Handler: s.OwnCounts, Limit: askTime,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, func(member string, p *part) {
 		sum.Holders += int(p.Holders)
 		sum.Matches += int(p.Matches)
 		if p.Connected {
@@ -63,17 +56,14 @@ func (s *Service) Count(ctx context.Context, q Query) Counts {
 	return sum
 }
 
-// OwnCounts answers another member's Count.
+// OwnCounts is this member's answer to Count.
 func (s *Service) OwnCounts(req *memberv1.OwnCountsRequest,
 	stream grpc.ServerStreamingServer[memberv1.WorkloadCounts]) error {
 	q := Query{Entry: req.Entry, Agent: req.Agent}
 	for _, sel := range req.Selectors {
 		q.Selectors = append(q.Selectors, identity.Selector(sel))
 	}
-	return stream.Send(s.countOwn(q))
-}
 
-func (s *Service) countOwn(q Query) *memberv1.WorkloadCounts {
 	out := &memberv1.WorkloadCounts{}
 	if q.Entry != "" {
 		out.Holders = uint32(s.cfg.Workloads.CountHolders(q.Entry))
@@ -85,5 +75,5 @@ func (s *Service) countOwn(q Query) *memberv1.WorkloadCounts {
 		st := s.cfg.Workloads.AgentStatus(q.Agent)
 		out.Connected, out.Served = st.Connected, uint32(st.Workloads)
 	}
-	return out
+	return stream.Send(out)
 }

@@ -36,17 +36,13 @@ func (s *Service) AskOthers(ctx context.Context) Findings {
 	if _, limited := scope.From(ctx); limited {
 		return Findings{Dependencies: <-own}
 	}
-	ctx, cancel := peers.WithinDeadline(skipmembers.Ensure(ctx), askTime)
-	defer cancel()
 	type part = memberv1.CheckFindings
 	out := Findings{byMember: map[string][]*part{}, silent: map[string]error{}, level: s.cfg.Level}
-	peers.Question[part]{
-		Own: func(*part, func(*part) error) error { return nil }, // the caller runs all checks here
-		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
-			return memberv1.NewGatherClient(c).OwnFindings(ctx, &memberv1.OwnFindingsRequest{})
-		},
-		Failed: func(member string) { out.silent[member] = skipmembers.Cause(ctx, member) },
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(member string, p *part) {
+	peers.Question[memberv1.OwnFindingsRequest, part]{
+		Method: memberv1.Gather_OwnFindings_FullMethodName, Handler: s.OwnFindings, Limit: askTime,
+		Skip:   func(member string) bool { return member == s.cfg.MemberID }, // the caller runs all checks here
+		Failed: func(member string, cause error) { out.silent[member] = cause },
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, &memberv1.OwnFindingsRequest{}, func(member string, p *part) {
 		if len(p.Dependencies) == 0 {
 			out.byMember[member] = append(out.byMember[member], p)
 		}

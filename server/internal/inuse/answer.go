@@ -15,6 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/worked"
+	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store/overlap"
 )
 
@@ -25,18 +26,15 @@ const (
 	maxAnswerBytes = 16 << 20
 )
 
-// OwnUses answers another member. That member applies the scopes of its caller.
+// OwnUses answers for this member. The asking member applies the scopes of its caller.
 func (s *Service) OwnUses(req *memberv1.OwnUsesRequest, stream grpc.ServerStreamingServer[usesPart]) error {
-	return s.sendUses(stream.Context(), req, stream.Send)
-}
-
-func (s *Service) sendUses(ctx context.Context, req *memberv1.OwnUsesRequest, send func(*usesPart) error) error {
-	out := &answer{part: &usesPart{}, send: send}
+	ctx := stream.Context()
+	out := &answer{Batch: peers.NewBatch(stream.Send, messageBytes)}
 	if len(req.Workloads) > 0 {
 		s.addWorkloads(ctx, out, req.Workloads)
 	}
 	if len(req.Calls)+len(req.Secrets) > 0 {
-		out.part.Gaps = append(out.part.Gaps, s.recall(ctx)...)
+		out.Part.Gaps = append(out.Part.Gaps, s.recall(ctx)...)
 	}
 	if len(req.Calls) > 0 {
 		s.addCalls(ctx, out, newSelection(req.Calls))
@@ -48,7 +46,7 @@ func (s *Service) sendUses(ctx context.Context, req *memberv1.OwnUsesRequest, se
 	if out.err != nil {
 		return out.err
 	}
-	return send(out.part)
+	return out.Flush()
 }
 
 // recall completes the memory if it can do so quickly, and says why uses may be missing from it.
@@ -76,7 +74,7 @@ func (s *Service) addWorkloads(ctx context.Context, out *answer, wanted []*membe
 		if !out.makeRoom(ctx, workload) {
 			return
 		}
-		out.part.Workloads = append(out.part.Workloads, workload)
+		out.Part.Workloads = append(out.Part.Workloads, workload)
 	}
 }
 
@@ -91,7 +89,7 @@ func (s *Service) addCalls(ctx context.Context, out *answer, wanted selection) {
 			if !out.makeRoom(ctx, call) {
 				return
 			}
-			out.part.Calls = append(out.part.Calls, call)
+			out.Part.Calls = append(out.Part.Calls, call)
 		}
 	}
 }
@@ -135,7 +133,7 @@ func (s *Service) addSecrets(ctx context.Context, out *answer, wanted selection)
 		if !out.makeRoom(ctx, use) {
 			return
 		}
-		out.part.Secrets = append(out.part.Secrets, use)
+		out.Part.Secrets = append(out.Part.Secrets, use)
 	}
 }
 
@@ -163,19 +161,16 @@ func (s selection) has(by, of string) bool {
 	return len(found) > 0 || !complete
 }
 
-// answer divides a member's answer into messages.
+// answer limits the size of a member's whole answer.
 type answer struct {
-	send            func(*usesPart) error
-	part            *usesPart
-	partSize, total int
-	err             error
+	*peers.Batch[usesPart]
+	total int
+	err   error // of the context, if that has cut the answer short
 }
 
 // makeRoom reports whether an item may be added to the current part. It sends the part first if that is full.
 func (a *answer) makeRoom(ctx context.Context, item proto.Message) bool {
-	if a.err == nil {
-		a.err = ctx.Err()
-	}
+	a.err = ctx.Err()
 	if a.err != nil || a.total > maxAnswerBytes {
 		return false
 	}
@@ -183,14 +178,10 @@ func (a *answer) makeRoom(ctx context.Context, item proto.Message) bool {
 	size := proto.Size(item)
 	a.total += size
 	if a.total > maxAnswerBytes {
-		a.part.Gaps = append(a.part.Gaps, fmt.Sprintf("they take more than %d MiB. Preview the change in smaller "+
+		a.Part.Gaps = append(a.Part.Gaps, fmt.Sprintf("they take more than %d MiB. Preview the change in smaller "+
 			"parts", maxAnswerBytes>>20))
 		return false
 	}
-	if a.partSize+size > messageBytes {
-		a.err = a.send(a.part)
-		a.part, a.partSize = &usesPart{}, 0
-	}
-	a.partSize += size
-	return a.err == nil
+	a.MakeRoom(size)
+	return true
 }

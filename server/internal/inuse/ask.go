@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
@@ -28,16 +27,9 @@ type (
 
 // ask calls take with one part of a member's answer at a time, and notes what is missing.
 func (a *assessment) ask(ctx context.Context, req *memberv1.OwnUsesRequest, take func(*usesPart)) {
-	ctx, cancel := peers.WithinDeadline(ctx, askTime)
-	defer cancel()
-	req = fitted(req)
-
-	silent := peers.Question[usesPart]{
-		Own: func(_ *usesPart, send func(*usesPart) error) error { return a.sendUses(ctx, req, send) },
-		Other: func(c *grpc.ClientConn, _ *usesPart) (memberv1.InUse_OwnUsesClient, error) {
-			return memberv1.NewInUseClient(c).OwnUses(ctx, req)
-		},
-	}.AskAll(ctx, a.cfg.Self, a.cfg.Cluster, func(member string, part *usesPart) {
+	silent := peers.Question[memberv1.OwnUsesRequest, usesPart]{
+		Method: memberv1.InUse_OwnUses_FullMethodName, Handler: a.OwnUses, Limit: askTime,
+	}.AskAll(ctx, a.cfg.Self, a.cfg.Cluster, fitted(req), func(member string, part *usesPart) {
 		take(part)
 		for _, gap := range part.Gaps {
 			a.report.addGap("some uses at member " + member + ", because " + rpc.ShortText(gap))

@@ -239,10 +239,10 @@ func TestWorkFollowsTheChange(t *testing.T) {
 	}
 	reached, sent := reachOf(v, w.Now), 0
 	req := &memberv1.OwnUsesRequest{Calls: reached.calls, Secrets: reached.secrets}
-	err := w.sendUses(t.Context(), req, func(part *usesPart) error {
+	err := w.OwnUses(req, peers.LocalStream(t.Context(), func(part *usesPart) error {
 		sent += len(part.Calls) + len(part.Secrets)
 		return nil
-	})
+	}))
 	if err != nil || sent != 2 {
 		t.Errorf("the member sent %d uses (%v), want the worker's 2", sent, err)
 	}
@@ -253,18 +253,18 @@ func TestLargeQuestionsAndAnswersFitMessages(t *testing.T) {
 	long := strings.Repeat("x", 2000)
 	req := &memberv1.OwnUsesRequest{Calls: slices.Repeat([]*names{{By: long}}, 1000)}
 	var parts []*usesPart
-	keep := func(part *usesPart) error {
+	keep := peers.LocalStream(t.Context(), func(part *usesPart) error {
 		parts = append(parts, part)
 		return nil
-	}
-	if err := w.sendUses(t.Context(), fitted(req), keep); err != nil || len(parts[0].Calls) != 1 {
+	})
+	if err := w.OwnUses(fitted(req), keep); err != nil || len(parts[0].Calls) != 1 {
 		t.Fatalf("a question that is too large gets %v (%v), want all calls", parts, err)
 	}
 
 	parts = nil
 	w.running = slices.Repeat([][]identity.Selector{{identity.Selector(long)}}, maxAnswerBytes/len(long)+1)
 	req = &memberv1.OwnUsesRequest{Workloads: []*memberv1.SelectorList{{}}}
-	w.State.Must(w.sendUses(t.Context(), req, keep))
+	w.State.Must(w.OwnUses(req, keep))
 	for i, part := range parts {
 		size, isLast := proto.Size(part), i == len(parts)-1
 		if size > 2*messageBytes || (len(part.Gaps) > 0) != isLast {

@@ -33,14 +33,10 @@ const (
 
 type answerPart = memberv1.OwnOutcomesResponse
 
-// OwnOutcomes answers another member.
+// OwnOutcomes sends this member's failures, or its successes of the uses that the request names.
 func (f *Failing) OwnOutcomes(req *memberv1.OwnOutcomesRequest, stream grpc.ServerStreamingServer[answerPart]) error {
-	return f.answer(stream.Context(), req, stream.Send)
-}
-
-func (f *Failing) answer(ctx context.Context, req *memberv1.OwnOutcomesRequest, send func(*answerPart) error) error {
 	if len(req.Uses) > 0 {
-		return send(f.ownSuccesses(ctx, req.Uses))
+		return stream.Send(f.ownSuccesses(stream.Context(), req.Uses))
 	}
 
 	for batch := range slices.Chunk(f.ownRuns(), batchSize) {
@@ -52,7 +48,7 @@ func (f *Failing) answer(ctx context.Context, req *memberv1.OwnOutcomesRequest, 
 			}
 			part.Outcomes = append(part.Outcomes, o)
 		}
-		if err := send(part); err != nil {
+		if err := stream.Send(part); err != nil {
 			return err
 		}
 	}
@@ -151,16 +147,10 @@ func (f *Failing) gather(ctx context.Context) *evidence {
 }
 
 func (f *Failing) askAll(ctx context.Context, e *evidence, uses []*memberv1.Use, take func(*memberv1.Outcome)) {
-	ctx, cancel := peers.WithinDeadline(ctx, askTime)
-	defer cancel()
-
 	req := &memberv1.OwnOutcomesRequest{Uses: uses}
-	silent := peers.Question[answerPart]{
-		Own: func(_ *answerPart, send func(*answerPart) error) error { return f.answer(ctx, req, send) },
-		Other: func(c *grpc.ClientConn, _ *answerPart) (grpc.ServerStreamingClient[answerPart], error) {
-			return memberv1.NewOutcomesClient(c).OwnOutcomes(ctx, req)
-		},
-	}.AskAll(ctx, f.cfg.Self, f.cfg.Cluster, func(_ string, part *answerPart) {
+	silent := peers.Question[memberv1.OwnOutcomesRequest, answerPart]{
+		Method: memberv1.Outcomes_OwnOutcomes_FullMethodName, Handler: f.OwnOutcomes, Limit: askTime,
+	}.AskAll(ctx, f.cfg.Self, f.cfg.Cluster, req, func(_ string, part *answerPart) {
 		e.gaps = append(e.gaps, part.Gaps...)
 		for _, o := range part.Outcomes {
 			take(o)

@@ -21,7 +21,6 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 )
 
 const (
@@ -42,8 +41,6 @@ type Config struct {
 	Reports func(name string, since time.Time) (_ []*memberv1.AgentHoldings, forgottenUntil time.Time)
 	// FirstReady returns when this member first became ready. It is nil before that.
 	FirstReady func() *time.Time
-	// CurrentMember must refuse a caller that is not on the member list as the leader confirms it.
-	CurrentMember func(context.Context, rpc.Caller) (string, error)
 }
 
 // State is the replicated state; package store documents the methods.
@@ -104,16 +101,10 @@ func (s *Service) isCurrent(ctx context.Context) bool {
 // collect returns the reports of all members, by agent, and sentences about those that may be missing.
 func (s *Service) collect(ctx context.Context,
 	req *memberv1.ListAgentHoldingsRequest) (reports map[string][]*memberv1.AgentHoldings, silent []string) {
-	ctx, cancel := peers.WithinDeadline(ctx, askTime)
-	defer cancel()
-
 	reports = map[string][]*memberv1.AgentHoldings{}
-	unanswered := peers.Question[part]{
-		Own: func(_ *part, send func(*part) error) error { return s.sendReports(req, send) },
-		Other: func(c *grpc.ClientConn, _ *part) (grpc.ServerStreamingClient[part], error) {
-			return memberv1.NewSecretHoldersClient(c).ListAgentHoldings(ctx, req)
-		},
-	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, func(_ string, p *part) {
+	unanswered := peers.Question[memberv1.ListAgentHoldingsRequest, part]{
+		Method: memberv1.SecretHolders_ListAgentHoldings_FullMethodName, Handler: s.ListAgentHoldings, Limit: askTime,
+	}.AskAll(ctx, s.cfg.Self, s.cfg.Cluster, req, func(_ string, p *part) {
 		silent = append(silent, p.Silent...)
 		for _, r := range p.Reports {
 			reports[r.Agent] = append(reports[r.Agent], r)
@@ -121,51 +112,33 @@ func (s *Service) collect(ctx context.Context,
 	})
 
 	slices.Sort(silent)
-	for _, member := range unanswered {
-		silent = append(silent, "member "+member+": the holders that its agents report are missing")
-	}
-	return reports, silent
+	return reports, append(silent, unanswered.Gaps("the holders that its agents report are missing")...)
 }
 
-// ListAgentHoldings tells another member what this member's agents have reported.
+// ListAgentHoldings sends what this member's agents have reported.
 func (s *Service) ListAgentHoldings(req *memberv1.ListAgentHoldingsRequest,
 	stream grpc.ServerStreamingServer[part]) error {
-	ctx := stream.Context()
-	if _, err := s.cfg.CurrentMember(ctx, rpc.CallOf(ctx).Caller); err != nil {
-		return err
-	}
 	if err := secret.CheckName(req.Name); err != nil {
 		return err
 	}
-	return s.sendReports(req, stream.Send)
-}
-
-func (s *Service) sendReports(req *memberv1.ListAgentHoldingsRequest, send func(*part) error) error {
 	since := api.TimeFromWire(req.Since)
 	reports, forgottenUntil := s.cfg.Reports(req.Name, since)
 
-	out, size := &part{}, 0
+	out := peers.NewBatch(stream.Send, partBytes)
 	if s.awaitsHolders(req.Name) {
-		out.Silent = append(out.Silent, "member "+s.cfg.MemberID+" has just started, so some agents and sidecars may "+
-			"not have reconnected yet")
+		out.Part.Silent = append(out.Part.Silent, "member "+s.cfg.MemberID+" has just started, so some agents and "+
+			"sidecars may not have reconnected yet")
 	}
 	if forgottenUntil.After(since) {
-		out.Silent = append(out.Silent, "member "+s.cfg.MemberID+" has no room for the reports of all sidecars that "+
-			"have disconnected. "+shorterPeriod(req.Name, s.cfg.Now().Sub(forgottenUntil)))
+		out.Part.Silent = append(out.Part.Silent, "member "+s.cfg.MemberID+" has no room for the reports of all "+
+			"sidecars that have disconnected. "+shorterPeriod(req.Name, s.cfg.Now().Sub(forgottenUntil)))
 	}
 
 	for _, r := range reports {
-		out.Reports = append(out.Reports, r)
-		size += proto.Size(r)
-		if size < partBytes {
-			continue
-		}
-		if err := send(out); err != nil {
-			return err
-		}
-		out, size = &part{}, 0
+		out.MakeRoom(proto.Size(r))
+		out.Part.Reports = append(out.Part.Reports, r)
 	}
-	return send(out)
+	return out.Flush()
 }
 
 // awaitsHolders reports whether this member may have forgotten holders by its restart that have yet to come back.
