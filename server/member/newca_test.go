@@ -52,7 +52,7 @@ func (s firstMachine) move(from, to string) {
 func (s firstMachine) configure(more string) {
 	s.put("server.yaml", fmt.Sprintf("version: 1\ntrust_domain: example.org\nname: ca-1\ndata_dir: %s/data\n"+
 		"admin_socket: %[1]s/admin.sock\nseal: {key: 'file:%[1]s/kek'}\n"+
-		"backup: {dir: %[1]s/backups}\naudit: {file: {dir: %[1]s/audit}}\n%s\n",
+		"backup: {dir: %[1]s/backups, key: 'file:%[1]s/kek'}\naudit: {file: {dir: %[1]s/audit}}\n%s\n",
 		s.dir, more))
 }
 
@@ -386,6 +386,7 @@ func TestPodCreatesNoSecondCA(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			home := &fakeFormHome{}
 			d, f, _ := newTestFormer(t, "countersign-0", home)
+			f.c.Backup.Key = f.c.Seal.Key // a new CA with a schedule needs a backup key
 			prepare(t, f, home)
 			_, err := f.formOnce(t.Context(), d)
 			if !errors.Is(err, errNoNewCA) || !strings.Contains(err.Error(), name) ||

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
@@ -21,6 +22,7 @@ import (
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
 	"countersign.io/countersign/server/backup/bucket"
+	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store/seal"
 )
@@ -81,6 +83,13 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	}
 	if filepath.IsAbs(c.Backup.Dir) {
 		doubt("backup.dir", writable(c.Backup.Dir))
+	}
+	if !hasData(c.DataDir) && c.JoinTokenFile == "" && c.Backup.Restore == "" {
+		report := doubt // without a grant, the member may yet get its data by a mount or a restore
+		if grant, _ := firststart.Read(c.DataDir); grant.Objection(time.Now()) == "" {
+			report = note
+		}
+		report("a new CA", sealkey.CheckNewSchedule(c))
 	}
 	doubt("ca.key", preflightKeyScheme(c.CA.Key))
 	for _, uri := range c.CA.OldKeys {
