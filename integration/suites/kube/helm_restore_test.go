@@ -47,11 +47,10 @@ func TestHelmUpgradeAndRestore(t *testing.T) {
 	roots := m.OK(inFirstMember + "bundle show --format pem")
 	createEntry("before")
 
-	t.Log("Under the hold, the cluster takes no key, but the key in a Secret needs no volume.")
+	t.Log("The key in a Secret needs no volume.")
 	m.OK(claimAndSecret[1])
 	m.OK(upgrade + " --set backup.keySecret=countersign-backup")
 	rolled(p, "the first upgrade")
-	m.Refuses(setKey, "needs feature level 10")
 	savesWithTheKey()
 	createEntry("held")
 

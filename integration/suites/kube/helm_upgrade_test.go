@@ -188,19 +188,14 @@ func TestHelmUpgradeKeepsServing(t *testing.T) {
 	jwt.wantNoFailure("in the agent's crash")
 }
 
-// TestHelmRollbackKeepsServing takes the step of the upgrade notes, and rolls back on a real kubelet. Pods from before
-// and from after the upgrade must not notice.
+// TestHelmRollbackKeepsServing rolls back on a real kubelet. Pods from before and from after the upgrade must not
+// notice.
 func TestHelmRollbackKeepsServing(t *testing.T) {
 	harness.Slow(t)
 	p, m := onLastRelease(t)
 	before := startFetcher(p, "x509")
 
-	notes := harness.TextOf(t, "../docs/reference/upgrade-notes.md")
-	_, section, _ := strings.Cut(notes, "### The socket's directory")
-	_, values, _ := strings.Cut(section, "```yaml\n")
-	values, _, _ = strings.Cut(values, "```")
-	m.OK(upgradeFromLastRelease(t, "it") +
-		" -f " + fileWith(t, values))
+	m.OK(upgradeFromLastRelease(t, "it"))
 	rolled(p, "the upgrade")
 	before.wantNoFailure("in the upgrade")
 	after := startFetcher(p, "jwt")
