@@ -180,7 +180,7 @@ func TestExamine(t *testing.T) {
 			[]string{"warning versions cluster: members run different versions: older on m3; test on m1, m2"},
 		},
 		"a member from before the last release": {
-			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Version, i.IssuerRenamed = "older", false }),
+			threeSay(func(_ *peers.MemberHealth, i *peers.MemberInfo) { i.Version, i.Level = "older", 9 }),
 			[]string{
 				"warning versions cluster: members run different versions",
 				"error versions member m3: the member is too old to run beside this release",

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -39,7 +40,8 @@ func TestMemberServesOnlyFromTheOldestLevel(t *testing.T) {
 
 	servertest.Eventually(t, "the member says that the level is too low", func() bool {
 		err := w.srv.Ready()
-		return errors.Is(err, identity.ErrUnavailable) && strings.Contains(err.Error(), "feature level 8")
+		return errors.Is(err, identity.ErrUnavailable) &&
+			strings.Contains(err.Error(), fmt.Sprint("at feature level ", low))
 	})
 	admin, revision := w.admin(t), w.state.Revision()
 	_, err := admin.CreateToken(t.Context(), &adminv1.CreateTokenRequest{Purpose: "agent"})

@@ -38,7 +38,7 @@ func TestReportOfARemovedKubeCluster(t *testing.T) {
 	w.ok(w.admin(t).DeleteKubeCluster(t.Context(), &adminv1.NameRequest{Name: name}))
 	r, err := adminv1.NewRevocationsClient(w.root).GetRevocation(t.Context(), &adminv1.RevocationRequest{Name: name})
 	w.ok(r, err)
-	if r.Kind != "kube-cluster" || !strings.Contains(strings.Join(r.Warnings, "\n"), "upgrade from 0.4.0") {
+	if r.Kind != "kube-cluster" || !strings.Contains(strings.Join(r.Warnings, "\n"), "below feature level 6") {
 		t.Errorf("kind %q, warnings %q: want a kube cluster's, and which SVIDs remain", r.Kind, r.Warnings)
 	}
 	if h := r.Report.TrustHolders; len(h) != 1 || h[0].Name != secretsTD+"/below" || h[0].State != "cannot know" {
@@ -48,7 +48,7 @@ func TestReportOfARemovedKubeCluster(t *testing.T) {
 	w.ok(nil, w.state.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: time.Now().AddDate(0, 0, -2)}))
 	r, err = adminv1.NewRevocationsClient(w.root).GetRevocation(t.Context(), &adminv1.RevocationRequest{Name: name})
 	w.ok(r, err)
-	if strings.Contains(strings.Join(r.Warnings, "\n"), "upgrade from 0.4.0") {
+	if strings.Contains(strings.Join(r.Warnings, "\n"), "below feature level 6") {
 		t.Errorf("warnings = %q, want none about an upgrade that was two days ago", r.Warnings)
 	}
 }

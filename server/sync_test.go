@@ -424,7 +424,7 @@ func TestMemberSendsEveryCapability(t *testing.T) {
 	w.state.Must(err)
 	s := first.GetState()
 	if !s.GetSendsRevocations() || !s.GivesTurns || !s.TakesRereads || !s.TakesPods || first.Current == nil {
-		t.Errorf("the first message is %v, want every flag that an agent of 0.10.0 reads", first)
+		t.Errorf("the first message is %v, want every flag that an agent demands", first)
 	}
 	for m := first; m.GetRevocations() == nil; { // an agent's proxies wait for these
 		m, err = stream.Recv()

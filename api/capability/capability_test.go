@@ -12,10 +12,10 @@ import (
 	"countersign.io/countersign/identity"
 )
 
-// wantVerdict checks that err is nil, or else that it wraps want and names the release to upgrade to.
+// wantVerdict checks that err is nil, or else that it wraps want and says that the peer is too old.
 func wantVerdict(t *testing.T, peer string, err, want error) {
 	t.Helper()
-	if !errors.Is(err, want) || (err != nil && !strings.Contains(err.Error(), OldestRelease)) {
+	if !errors.Is(err, want) || (err != nil && !strings.Contains(err.Error(), "too old")) {
 		t.Errorf("%s: got the error %v, want %v", peer, err, want)
 	}
 }

@@ -52,9 +52,9 @@ func (m *member) checkBackupKeySurvives() error {
 			"backup.keySecret (docs/operate/backup-kubernetes.md#without-a-schedule)"
 	}
 	return fmt.Errorf("%w: the cluster has no backup key, and a backup that only the seal key of member %s decrypts "+
-		"would be useless after the loss of that member. To save a backup now, %s. If the cluster has a quorum and "+
-		"feature level %d, give it a backup key instead: `countersign backup key set FILE`",
-		identity.ErrPrecondition, m.c.Name, cure, featurelevel.BackupKey)
+		"would be useless after the loss of that member. To save a backup now, %s. If the cluster has a quorum, "+
+		"give it a backup key instead: `countersign backup key set FILE`",
+		identity.ErrPrecondition, m.c.Name, cure)
 }
 
 // checkLacksBackupKey refuses an admin's own key wherever a backup can be saved without it. A backup holds the data
@@ -122,13 +122,10 @@ func (m *member) firstBackupKey(ctx context.Context) (key []byte, err error) {
 // backupKeyFingerprint identifies the key that a joining member will get from the cluster, or is empty.
 //
 // A first member is ready a moment before it has stored the key from init. A script may create a join token in
-// that moment, so that key counts already, unless a hold keeps the cluster from storing it.
+// that moment, so that key counts already.
 func (m *member) backupKeyFingerprint() string {
 	if stored, ok := m.store.BackupKey(); ok {
 		return stored.Fingerprint
-	}
-	if m.c.Cluster.HoldLevel && m.store.Level() < featurelevel.BackupKey {
-		return ""
 	}
 	fingerprint, _ := sealkey.BackupKeyFingerprint(m.firstKeyFile) // empty without a file that is intact
 	return fingerprint

@@ -17,12 +17,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/keyfile"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/store/featurelevel"
 )
 
 // State is the part of the replicated state that the service uses.
 type State interface {
-	Level() uint32
 	BackupKey() (*identity.BackupKey, bool)
 	// PutBackupKey MUST fail unless k.Revision is that of the stored key, or zero while there is none.
 	PutBackupKey(ctx context.Context, k identity.BackupKey) error
@@ -62,11 +60,6 @@ func (s Service) SetBackupKey(ctx context.Context,
 	defer clear(req.Key)
 	if err := checkLength(req.Key); err != nil {
 		return nil, err
-	}
-	if level := s.State.Level(); level < featurelevel.BackupKey {
-		return nil, fmt.Errorf("%w: a backup key in the cluster needs feature level %d, but the cluster is at level "+
-			"%d. Until you have finished the upgrade, use the setting backup.key. To see what the upgrade lacks, run: "+
-			"`countersign cluster status`", identity.ErrPrecondition, featurelevel.BackupKey, level)
 	}
 
 	next := identity.BackupKey{Fingerprint: keyfile.Fingerprint(req.Key)}

@@ -123,7 +123,7 @@ func TestJoinGetsTheKeyFromTheCluster(t *testing.T) {
 	}
 }
 
-// Below feature level 10, no cluster has a key, and the member must be able to return to release 0.10.0.
+// A cluster that began with an earlier release may have no key, and its members then read theirs from a file.
 func TestJoinToAClusterWithoutAKey(t *testing.T) {
 	s := newSite(t)
 	s.Role, s.Production = RoleJoin, false
