@@ -28,7 +28,7 @@ func TestProgramsFile(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 	if err := a.Restore(bytes.Replace(data, []byte(`"version":1`), []byte(`"version":2,"new":1`), 1)); err == nil ||
-		!strings.Contains(err.Error(), "Run the newer agent") {
+		!strings.Contains(err.Error(), "Use the newer release") {
 		t.Errorf("a newer one: %v", err)
 	}
 }
