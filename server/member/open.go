@@ -145,6 +145,21 @@ type replicatedState struct {
 	*store.Writer
 }
 
+// openRaft opens the log in the data folder, with the store as its state machine. The caller's settings say how the
+// node deals with other members.
+func (m *member) openRaft(c raft.Config) (err error) {
+	c.ID, c.Address, c.Dir, c.Log = m.c.Name, m.c.Advertise, m.data.File("raft"), m.log
+	c.Machine, c.Check = m.store, store.Check
+	c.Listener = m.port.Raft()
+	c.Peer = func(conn net.Conn) string { return mtls.PeerMember(m.td, conn) }
+
+	if m.node, err = raft.Open(c); err != nil {
+		return err
+	}
+	m.closers = append(m.closers, m.node)
+	return nil
+}
+
 // replicate starts raft, and makes what writes through it.
 func (m *member) replicate(ctx context.Context) error {
 	c := m.c
@@ -158,12 +173,9 @@ func (m *member) replicate(ctx context.Context) error {
 		m.log.Warn("cannot record when cluster.hold_level took effect; the reminder to finish the upgrade may come "+
 			"at the wrong time", "error", err)
 	}
-	m.node, err = raft.Open(raft.Config{
-		ID: c.Name, Address: c.Advertise, Dir: m.data.File("raft"), Machine: m.store, Listener: m.port.Raft(),
-		Dial: m.dial,
-		Peer: func(c net.Conn) string { return mtls.PeerMember(m.td, c) }, Info: m.info, Check: store.Check,
+	err = m.openRaft(raft.Config{
+		Dial: m.dial, Info: m.info,
 		Peers: c.Cluster.Peers, RemoveDeadAfter: max(0, c.Cluster.RemoveDeadAfter), Bootstrap: m.data.Bootstrapped(),
-		Log:         m.log,
 		DivergedDir: m.data.File(divergedDir), SaveWithCopy: m.completeCopy, Rebuilt: m.afterRebuild,
 		SnapshotThreshold: m.hooks.snapshotThreshold, SnapshotInterval: m.hooks.snapshotInterval,
 		TrailingLogs: m.hooks.trailingLogs, Proposed: m.timings.proposed, Applied: m.timings.applied,
@@ -175,7 +187,6 @@ func (m *member) replicate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	m.closers = append(m.closers, m.node)
 	if err := m.data.MarkStarted(); err != nil {
 		return err
 	}

@@ -23,8 +23,6 @@ import (
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/server/member/sealkey"
-	"countersign.io/countersign/server/mtls"
-	"countersign.io/countersign/store"
 )
 
 const (
@@ -52,6 +50,7 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 	if err := checkMemory("/sys/fs/cgroup"); err != nil {
 		return nil, err
 	}
+
 	at, name, err := backups.LocateFile(c.Backup, path)
 	if err != nil {
 		return nil, err
@@ -60,6 +59,7 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
+
 	dir, release, err := makeRehearsalDir(c, rehearsalRoom*uint64(max(h.Size, 0)))
 	if err != nil {
 		return nil, err
@@ -70,31 +70,15 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 		return nil, err
 	}
 	defer ignoreClosed(tcp).Close()
-	own := &config.Server{
-		Version: c.Version, TrustDomain: c.TrustDomain, Name: c.Name, DataDir: filepath.Join(dir, "data"),
-		Advertise: tcp.Addr().String(),
-		X509TTL:   c.X509TTL, JWTTTL: c.JWTTTL,
-		CA: config.CA{Key: c.CA.Key, OldKeys: c.CA.OldKeys, NameConstraint: c.CA.NameConstraint}, Seal: c.Seal,
-		Backup: c.Backup,
-		Audit: config.Audit{File: &config.AuditFile{Dir: filepath.Join(dir, "audit"), MaxSize: 1 << 20,
-			Keep: time.Hour}, Deadline: c.Audit.Deadline},
-	}
-	own.Seal.OldKeys = nil
-	if sealkey.InFolder(c.Seal.Key, c.DataDir) { // the key would be lost with the folder, so a real restore has another
-		own.Seal.Key = "file:" + filepath.Join(own.DataDir, "kek")
-	}
-	d, err := datadir.At(own)
+
+	m, res, err := restoreForRehearsal(ctx, c, dir, tcp, path, p)
 	if err != nil {
 		return nil, err
 	}
-	d.KeysOf = c
-	res, err := d.Restore(ctx, own, path, began, p)
-	if err != nil {
-		return nil, err
-	}
+
 	ctx, cancel := context.WithTimeout(ctx, rehearsalTimeout)
 	defer cancel()
-	if err := newMember(own, slog.New(slog.DiscardHandler)).signAlone(ctx, tcp); err != nil {
+	if err := errors.Join(m.signAlone(ctx), m.close()); err != nil {
 		return nil, fmt.Errorf("the backup %s is intact, but a test member restored from it cannot issue "+
 			"certificates: %w", path, err)
 	}
@@ -104,6 +88,48 @@ func Rehearse(ctx context.Context, c *config.Server, path string, p backups.Prog
 	return &Rehearsal{
 		Backup: res.Backup, Age: began.Sub(res.Backup.Header.CreatedAt).Seconds(), Seconds: time.Since(began).Seconds(),
 	}, nil
+}
+
+// restoreForRehearsal restores a backup into dir, and returns a member for it that has opened nothing yet.
+func restoreForRehearsal(ctx context.Context, c *config.Server, dir string, tcp net.Listener, path string,
+	p backups.Progress) (*member, *datadir.Restored, error) {
+	own := rehearsalSettings(c, dir, tcp.Addr().String())
+	d, err := datadir.At(own)
+	if err != nil {
+		return nil, nil, err
+	}
+	d.KeysOf = c
+	res, err := d.Restore(ctx, own, path, time.Now(), p)
+	if err != nil {
+		return nil, nil, err
+	}
+
+	m := newMember(own, slog.New(slog.DiscardHandler))
+	m.tcp = tcp
+	return m, res, nil
+}
+
+// rehearsalSettings copies only the settings that are needed to open the keys and to sign. It must stay an allow-list.
+// With a copy of all of c, each new setting would reach the rehearsal, which could then write to the real audit log,
+// or present itself to the real cluster's peers and services.
+func rehearsalSettings(c *config.Server, dir, address string) *config.Server {
+	own := &config.Server{
+		Version: c.Version, TrustDomain: c.TrustDomain, Name: c.Name,
+		DataDir: filepath.Join(dir, "data"), Advertise: address,
+		X509TTL: c.X509TTL, JWTTTL: c.JWTTTL,
+		CA:     config.CA{Key: c.CA.Key, OldKeys: c.CA.OldKeys, NameConstraint: c.CA.NameConstraint},
+		Seal:   c.Seal,
+		Backup: c.Backup,
+		Audit: config.Audit{
+			File:     &config.AuditFile{Dir: filepath.Join(dir, "audit"), MaxSize: 1 << 20, Keep: time.Hour},
+			Deadline: c.Audit.Deadline,
+		},
+	}
+	own.Seal.OldKeys = nil
+	if sealkey.InFolder(c.Seal.Key, c.DataDir) { // the key would be lost with the folder, so a real restore has another
+		own.Seal.Key = "file:" + filepath.Join(own.DataDir, "kek")
+	}
+	return own
 }
 
 // checkMemory refuses a container whose memory use cannot double: the kernel would kill the member along with the
@@ -165,23 +191,20 @@ func makeRehearsalDir(c *config.Server, room uint64) (dir string, release func()
 	return "", nil, fmt.Errorf("creating a directory to restore into: %w", errors.Join(errs...))
 }
 
-// signAlone starts a member's state and authorities, and returns once it has signed by them.
-func (m *member) signAlone(ctx context.Context, tcp net.Listener) (err error) {
-	defer func() { err = errors.Join(err, m.close()) }()
-	m.tcp = tcp
+// signAlone runs a member's state and authorities until it has signed by them. It makes no server, which is where the
+// leader's tasks, the watches of Kubernetes and the connections to databases live. The caller closes the member.
+func (m *member) signAlone(ctx context.Context) error {
 	if err := m.open(ctx); err != nil {
 		return err
 	}
-	m.node, err = raft.Open(raft.Config{
-		ID: m.c.Name, Address: m.c.Advertise, Dir: m.data.File("raft"), Machine: m.store, Listener: m.port.Raft(),
+	err := m.openRaft(raft.Config{
 		Dial: func(context.Context, string, string) (net.Conn, error) { return nil, errAlone },
-		Peer: func(c net.Conn) string { return mtls.PeerMember(m.td, c) }, Info: func() []byte { return nil },
-		Check: store.Check, Log: m.log,
+		Info: func() []byte { return nil },
 	})
 	if err != nil {
 		return err
 	}
-	m.closers = append(m.closers, m.node)
+
 	ctx, stop := context.WithCancel(ctx)
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return m.store.Run(ctx) })
@@ -194,11 +217,11 @@ func (m *member) signAlone(ctx context.Context, tcp net.Listener) (err error) {
 }
 
 var errAlone = fmt.Errorf("%w: connections to other members are disabled during a test restore of a backup. This is "+
-	"expected",
-	identity.ErrUnavailable)
+	"expected", identity.ErrUnavailable)
 
+// checkSigning waits until the member leads itself, and has its CA issue a member's certificate.
 func (m *member) checkSigning(ctx context.Context) error {
-	for { // until it leads itself
+	for {
 		err := m.node.ReadBarrier(ctx)
 		if err == nil {
 			break
@@ -207,19 +230,20 @@ func (m *member) checkSigning(ctx context.Context) error {
 			return fmt.Errorf("the temporary member of the test restore did not become the leader: %w", err)
 		}
 	}
-	all := m.store.Authorities()
-	if err := m.ca.SetAuthorities(all, m.openKey); err != nil {
+
+	if err := m.ca.SetAuthorities(m.store.Authorities(), m.openKey); err != nil {
 		return err
 	}
 	if err := m.ca.Ready(); err != nil {
 		return err
 	}
+
 	c, err := m.ca.MemberCertificate()
 	if err != nil {
 		return err
 	}
-	if id, err := identity.MemberID(m.td, m.c.Name); err != nil || len(c.Leaf.URIs) != 1 ||
-		c.Leaf.URIs[0].String() != id.String() {
+	id, err := identity.MemberID(m.td, m.c.Name)
+	if err != nil || len(c.Leaf.URIs) != 1 || c.Leaf.URIs[0].String() != id.String() {
 		return fmt.Errorf("%w: the restore rehearsal failed, because the restored CA issued a certificate without "+
 			"the expected SPIFFE ID %s. This is probably a bug in Countersign",
 			identity.ErrUnavailable, id)

@@ -1,16 +1,20 @@
 package member
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/backup"
 	"countersign.io/countersign/server/backup/bucket/standin"
 	"countersign.io/countersign/server/member/backups"
@@ -74,6 +78,78 @@ func TestRehearse(t *testing.T) {
 	}
 	if _, err := Rehearse(t.Context(), c, newest, nil); !errors.As(err, &damage) {
 		t.Errorf("with one byte changed: %v", err)
+	}
+}
+
+// The backup and the settings name the real cluster's peers, databases and API servers. A rehearsal that ran the
+// leader's tasks would, for example, drop the database logins that the real cluster has made since the backup.
+func TestRehearsalIsAlone(t *testing.T) {
+	must := func(doing string, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatalf("%s: %v", doing, err)
+		}
+	}
+	listen := func() net.Listener {
+		l, err := net.Listen("tcp", "127.0.0.1:0")
+		must("listening", err)
+		t.Cleanup(func() { l.Close() })
+		return l
+	}
+	outside := listen() // stands for the peer and the API server
+	kubeconfig := filepath.Join(t.TempDir(), "kubeconfig")
+	must("writing a kubeconfig", os.WriteFile(kubeconfig, fmt.Appendf(nil, "{current-context: a, "+
+		"clusters: [{name: a, cluster: {server: 'https://%s'}}], users: [{name: a, user: {token: a}}], "+
+		"contexts: [{name: a, context: {cluster: a, user: a}}]}", outside.Addr()), 0o600))
+
+	// A real member with this state calls the API server. Its own attempts do not reach the listener.
+	c, called := testConfig(t), make(chan struct{})
+	noteCall := sync.OnceFunc(func() { close(called) })
+	source, w, stop := startMember(t, c, func(m *member) {
+		m.dialKube = func(context.Context, string, string) (net.Conn, error) {
+			noteCall()
+			return nil, net.ErrClosed
+		}
+	})
+	_, err := w.PutKubeCluster(t.Context(), identity.KubeCluster{
+		Name: "east", Issuer: "https://east.example.org", Audience: "ca", Kubeconfig: kubeconfig, TokenReview: true,
+	}, false)
+	must("registering a Kubernetes cluster", err)
+	_, err = w.PutDatabase(t.Context(), secret.Database{Name: "shop"})
+	must("adding a database", err)
+	<-called
+	path := filepath.Join(source.testDir(), "a.backup")
+	source.saveTo(t, path)
+	stop()
+
+	c.Cluster.Peers, c.Kubernetes.Kubeconfig = []string{outside.Addr().String()}, kubeconfig
+	m, restored, err := restoreForRehearsal(t.Context(), c, t.TempDir(), listen(), path, nil)
+	must("restoring", err)
+	defer func() { must("closing", m.close()) }()
+	must("signing", m.signAlone(t.Context()))
+
+	if len(m.store.KubeClusters()) != 1 || len(m.store.Databases()) != 1 {
+		t.Errorf("the restored state has %+v, want the Kubernetes cluster and the database", m.store.Counts())
+	}
+	if m.server != nil {
+		t.Error("the rehearsal made a server, which runs the leader's tasks and connects to databases")
+	}
+	if got, want := m.store.Revision(), restored.State.Revision; got != want {
+		t.Errorf("the revision is %d, want %d, because nothing may write during a rehearsal", got, want)
+	}
+	if len(m.c.Cluster.Peers) > 0 || m.home != nil {
+		t.Errorf("the rehearsal has the peers %q and the home cluster %v, want neither", m.c.Cluster.Peers, m.home)
+	}
+
+	// Connections are accepted in order, so one from the rehearsal would come before this one.
+	own, err := net.Dial("tcp", outside.Addr().String())
+	must("connecting", err)
+	defer own.Close()
+	first, err := outside.Accept()
+	must("accepting", err)
+	defer first.Close()
+	if first.RemoteAddr().String() != own.LocalAddr().String() {
+		t.Errorf("the rehearsal connected to the peer or the API server, from %s", first.RemoteAddr())
 	}
 }
 
