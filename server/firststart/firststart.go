@@ -7,7 +7,6 @@ package firststart
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -86,11 +85,10 @@ func Read(dataDir string) (Note, error) {
 	}
 
 	var n Note
-	if err := json.Unmarshal(raw, &n); err != nil {
-		return Note{}, fmt.Errorf("%s is damaged: %w", path, err)
+	if err := durable.DecodeJSON(raw, &n, 1); err != nil {
+		return Note{}, fmt.Errorf("%s is damaged, or was written by a newer release: %w", path, err)
 	}
-	known := n.State == Granted || n.State == Forced || n.State == Refused
-	if n.Version != 1 || !known {
+	if n.State != Granted && n.State != Forced && n.State != Refused {
 		return Note{}, fmt.Errorf("%s is damaged, or was written by a newer release", path)
 	}
 	return n, nil
@@ -99,11 +97,7 @@ func Read(dataDir string) (Note, error) {
 // Write replaces the note in a data directory. Everybody may read the file, because root writes it for the member.
 func Write(dataDir string, n Note) error {
 	n.Version, n.At = 1, n.At.UTC().Truncate(time.Second)
-	raw, err := json.Marshal(n)
-	if err != nil {
-		return fmt.Errorf("encoding %s: %w", FileName, err)
-	}
-	return durable.WriteFile(filepath.Join(dataDir, FileName), append(raw, '\n'), 0o644)
+	return durable.WriteJSONLine(filepath.Join(dataDir, FileName), n, 0o644)
 }
 
 // Cancel replaces the grant in a data directory, if there is one, with a sign of an earlier CA. Otherwise the member

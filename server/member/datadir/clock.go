@@ -1,8 +1,6 @@
 package datadir
 
 import (
-	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -19,11 +17,7 @@ type clockFile struct {
 }
 
 func (d *Dir) SaveTime(t time.Time) error {
-	raw, err := json.Marshal(clockFile{Version: 1, Seen: t})
-	if err != nil {
-		return fmt.Errorf("encoding the time: %w", err)
-	}
-	if err := durable.WriteFile(d.File("clock.json"), raw, 0o600); err != nil {
+	if err := durable.WriteJSON(d.File("clock.json"), clockFile{Version: 1, Seen: t}, 0o600); err != nil {
 		return fmt.Errorf("saving the time: %w", err)
 	}
 	return nil
@@ -33,12 +27,9 @@ func (d *Dir) SaveTime(t time.Time) error {
 // the first start.
 func (d *Dir) LastSeen(log *slog.Logger) time.Time {
 	var f clockFile
-	raw, err := durable.ReadPrivateFile(d.File("clock.json"), maxStateFile)
+	err := durable.ReadJSON(d.File("clock.json"), maxStateFile, &f, 1, durable.OrOlder)
 	if errors.Is(err, fs.ErrNotExist) {
 		return time.Time{}
-	}
-	if err == nil {
-		err = cmp.Or(durable.Newer(raw, 1), json.Unmarshal(raw, &f))
 	}
 	if err != nil {
 		log.Warn("cannot read when this member last ran, so it cannot detect whether its clock was changed meanwhile",

@@ -2,9 +2,7 @@
 package datadir
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -167,17 +165,9 @@ func (d *Dir) File(name string) string { return filepath.Join(d.path, name) }
 
 // loadMember parses member.json and refuses a folder that belongs to another member.
 func (d *Dir) loadMember(raw []byte, c *config.Server) error {
-	if err := durable.Newer(raw, 1); err != nil {
+	err := durable.DecodeJSON(raw, &d.member, 1, durable.Strict)
+	if errors.Is(err, durable.ErrNewer) {
 		return fmt.Errorf("%w: %s: %w", identity.ErrInvalid, d.File("member.json"), err)
-	}
-	dec := json.NewDecoder(bytes.NewReader(raw))
-	dec.DisallowUnknownFields()
-	err := dec.Decode(&d.member)
-	if _, more := dec.Token(); err == nil && !errors.Is(more, io.EOF) {
-		err = errors.New("unexpected data after the JSON object")
-	}
-	if err == nil && d.member.Version != 1 {
-		err = fmt.Errorf("unknown format version %d", d.member.Version)
 	}
 	if err != nil {
 		return fmt.Errorf("%w: %s is damaged (%v). Restore the file from a copy of this data directory",
@@ -307,11 +297,7 @@ func (d *Dir) initialize(ctx context.Context, c *config.Server, o Options, kek s
 }
 
 func (d *Dir) saveMember(f memberFile) error {
-	raw, err := json.Marshal(f)
-	if err != nil {
-		return fmt.Errorf("encoding member.json: %w", err)
-	}
-	if err := durable.WriteFile(d.File("member.json"), raw, 0o600); err != nil {
+	if err := durable.WriteJSON(d.File("member.json"), f, 0o600); err != nil {
 		return fmt.Errorf("saving member.json: %w", err)
 	}
 	return nil

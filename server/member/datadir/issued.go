@@ -2,9 +2,7 @@ package datadir
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
-	"hash/crc32"
 	"log/slog"
 	"time"
 
@@ -24,13 +22,8 @@ func (d *Dir) SaveIssued(until map[string]time.Time) error {
 	if err != nil {
 		return fmt.Errorf("cannot encode the contents of issued.json (%w). This is a bug in Countersign", err)
 	}
-	raw, err := json.Marshal(issuedFile{
-		Version: 1, Until: list, CRC32C: crc32.Checksum(list, crc32.MakeTable(crc32.Castagnoli)),
-	})
-	if err != nil {
-		return fmt.Errorf("cannot encode the contents of issued.json (%w). This is a bug in Countersign", err)
-	}
-	if err := durable.WriteFile(d.File("issued.json"), raw, 0o600); err != nil {
+	f := issuedFile{Version: 1, Until: list, CRC32C: *castagnoli(list)}
+	if err := durable.WriteJSON(d.File("issued.json"), f, 0o600); err != nil {
 		return fmt.Errorf("cannot save the expiry times of issued SVIDs: %w", err)
 	}
 	return nil
@@ -38,27 +31,17 @@ func (d *Dir) SaveIssued(until map[string]time.Time) error {
 
 // loadIssued returns nil and the reason if the expiries are unknown, as after a restore.
 func (d *Dir) loadIssued() (map[string]time.Time, error) {
-	raw, err := durable.ReadPrivateFile(d.File("issued.json"), maxStateFile)
-	if err != nil {
+	var f issuedFile
+	path := d.File("issued.json")
+	if err := durable.ReadJSON(path, maxStateFile, &f, 1); err != nil {
 		return nil, err
 	}
-	if err := durable.Newer(raw, 1); err != nil {
-		return nil, fmt.Errorf("%s: %w", d.File("issued.json"), err)
+	if f.CRC32C != *castagnoli(f.Until) {
+		return nil, fmt.Errorf("%s is damaged: the checksum does not match", path)
 	}
-	var f issuedFile
 	until := map[string]time.Time{}
-	err = json.Unmarshal(raw, &f)
-	switch {
-	case err != nil:
-	case f.Version != 1:
-		err = fmt.Errorf("unknown format version %d", f.Version)
-	case f.CRC32C != crc32.Checksum(f.Until, crc32.MakeTable(crc32.Castagnoli)):
-		err = errors.New("the checksum does not match")
-	default:
-		err = json.Unmarshal(f.Until, &until)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("%s is damaged: %w", d.File("issued.json"), err)
+	if err := json.Unmarshal(f.Until, &until); err != nil {
+		return nil, fmt.Errorf("%s is damaged: %w", path, err)
 	}
 	return until, nil
 }

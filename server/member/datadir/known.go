@@ -52,14 +52,11 @@ func (d *Dir) SaveKnown(k store.Known) error {
 	if err != nil {
 		return fmt.Errorf("encoding authorities.json: %w", err)
 	}
-	raw, err := json.Marshal(authoritiesFile{
+	f := authoritiesFile{
 		Version: 1, Authorities: authorities, CRC32C: castagnoli(authorities), Known: rest,
 		KnownCRC32C: castagnoli(rest),
-	})
-	if err != nil {
-		return fmt.Errorf("encoding the authorities: %w", err)
 	}
-	if err := durable.WriteFile(d.File("authorities.json"), raw, 0o600); err != nil {
+	if err := durable.WriteJSON(d.File("authorities.json"), f, 0o600); err != nil {
 		return fmt.Errorf("saving the authorities: %w", err)
 	}
 	return nil
@@ -77,10 +74,10 @@ func (d *Dir) LoadKnown(warn func(msg string, args ...any)) (store.Known, error)
 	if err != nil {
 		return store.Known{}, fmt.Errorf("reading the authorities: %w", err)
 	}
-	if err := durable.Newer(raw, 1); err != nil {
+	k, err := parseKnown(raw)
+	if errors.Is(err, durable.ErrNewer) {
 		return store.Known{}, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, path, err)
 	}
-	k, err := parseKnown(raw)
 	if err != nil {
 		aside := d.File(damagedAuthorities)
 		warn("authorities.json cannot be read; continuing without it", "moved_to", aside, "error", err)
@@ -93,11 +90,8 @@ func (d *Dir) LoadKnown(warn func(msg string, args ...any)) (store.Known, error)
 
 func parseKnown(raw []byte) (store.Known, error) {
 	var f authoritiesFile
-	if err := json.Unmarshal(raw, &f); err != nil {
+	if err := durable.DecodeJSON(raw, &f, 1); err != nil {
 		return store.Known{}, err
-	}
-	if f.Version != 1 {
-		return store.Known{}, fmt.Errorf("unknown format version %d", f.Version)
 	}
 	if f.CRC32C == nil || *f.CRC32C != *castagnoli(f.Authorities) ||
 		f.KnownCRC32C != nil && *f.KnownCRC32C != *castagnoli(f.Known) {

@@ -100,12 +100,12 @@ func (d *Dir) readMemberKey() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := durable.Newer(raw, 1); err != nil {
-		return nil, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, d.File(memberKeyName), err)
-	}
 	var f memberKeyFile
-	if err := json.Unmarshal(raw, &f); err != nil || f.Version != 1 {
-		return nil, fmt.Errorf("%w: version %d, %v", errDamagedKey, f.Version, err)
+	switch err := durable.DecodeJSON(raw, &f, 1); {
+	case errors.Is(err, durable.ErrNewer):
+		return nil, fmt.Errorf("%w: %s: %w", identity.ErrInvalid, d.File(memberKeyName), err)
+	case err != nil:
+		return nil, fmt.Errorf("%w: %v", errDamagedKey, err)
 	}
 	scalar, err := d.Keyring.Open(f.Sealed, d.memberKeyAD())
 	if err == nil {
@@ -127,11 +127,8 @@ func (d *Dir) saveMemberKey(keyring *seal.Keyring) error {
 	if err != nil {
 		return fmt.Errorf("sealing this member's persistent key: %w", err)
 	}
-	raw, err := json.Marshal(memberKeyFile{Version: 1, Sealed: sealed})
-	if err != nil {
-		return fmt.Errorf("encoding this member's persistent key: %w", err)
-	}
-	if err := durable.WriteFile(d.File(memberKeyName), append(raw, '\n'), 0o600); err != nil {
+	f := memberKeyFile{Version: 1, Sealed: sealed}
+	if err := durable.WriteJSONLine(d.File(memberKeyName), f, 0o600); err != nil {
 		return fmt.Errorf("saving this member's persistent key: %w", err)
 	}
 	return nil

@@ -1,9 +1,7 @@
 package datadir
 
 import (
-	"encoding/json"
 	"errors"
-	"fmt"
 	"io/fs"
 
 	"countersign.io/countersign/internal/durable"
@@ -25,31 +23,19 @@ type ownBackups struct {
 
 // SaveOwnBackups records which backups the member may delete.
 func (d *Dir) SaveOwnBackups(o backups.Owned) error {
-	raw, err := json.Marshal(ownBackups{Version: 1, Names: o.Names, Adopting: o.Adopting})
-	if err != nil {
-		return fmt.Errorf("encoding %s: %w", ownBackupsFile, err)
-	}
-	return durable.WriteFile(d.File(ownBackupsFile), raw, 0o600)
+	f := ownBackups{Version: 1, Names: o.Names, Adopting: o.Adopting}
+	return durable.WriteJSON(d.File(ownBackupsFile), f, 0o600)
 }
 
 // OwnBackups returns the value given to SaveOwnBackups. With an error it returns an empty list, which is safe to use.
 func (d *Dir) OwnBackups() (backups.Owned, error) {
-	path := d.File(ownBackupsFile)
-	raw, err := durable.ReadPrivateFile(path, maxOwnBackupsFile)
+	var f ownBackups
+	err := durable.ReadJSON(d.File(ownBackupsFile), maxOwnBackupsFile, &f, 1)
 	if errors.Is(err, fs.ErrNotExist) {
 		return backups.Owned{Adopting: true}, nil
 	}
 	if err != nil {
 		return backups.Owned{}, err
-	}
-
-	var f ownBackups
-	if err := json.Unmarshal(raw, &f); err != nil {
-		return backups.Owned{}, fmt.Errorf("%s is damaged: %w", path, err)
-	}
-	if f.Version != 1 {
-		return backups.Owned{}, fmt.Errorf("%s has format version %d, but this release reads version 1",
-			path, f.Version)
 	}
 	return backups.Owned{Names: f.Names, Adopting: f.Adopting}, nil
 }

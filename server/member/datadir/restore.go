@@ -3,7 +3,6 @@ package datadir
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -200,11 +199,7 @@ func (d *Dir) writeRestored(
 	}
 	// Without authorities.json the member has no certificate until it has its state; it needs none before, being alone.
 	// And it is no bootstrap: should raft/ be lost, it must not begin another cluster under this one's name.
-	raw, err := json.Marshal(memberFile{Version: 1, TrustDomain: c.TrustDomain, Name: c.Name})
-	if err != nil {
-		return store.Summary{}, err
-	}
-	if err := durable.WriteFile(d.File("member.json"), raw, 0o600); err != nil {
+	if err := d.saveMember(memberFile{Version: 1, TrustDomain: c.TrustDomain, Name: c.Name}); err != nil {
 		return store.Summary{}, err
 	}
 	return out, errors.Join(os.Remove(d.File(restoringFile)), firststart.Spend(d.path))

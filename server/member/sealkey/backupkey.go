@@ -150,12 +150,13 @@ func readBackupKeyFile(path string) (backupKeyFile, error) {
 	if err != nil {
 		return backupKeyFile{}, fmt.Errorf("reading the backup key: %w", err)
 	}
-	if err := durable.Newer(raw, backupKeyFormat); err != nil {
-		return backupKeyFile{}, fmt.Errorf("%s: %w", path, err)
-	}
 
 	var f backupKeyFile
-	if err := json.Unmarshal(raw, &f); err != nil || !keyfile.IsFingerprint(f.Fingerprint) {
+	err = durable.DecodeJSON(raw, &f, backupKeyFormat, durable.OrOlder)
+	if errors.Is(err, durable.ErrNewer) {
+		return backupKeyFile{}, fmt.Errorf("%s: %w", path, err)
+	}
+	if err != nil || !keyfile.IsFingerprint(f.Fingerprint) {
 		return backupKeyFile{}, fmt.Errorf("the backup key in %s is damaged: %w", path, seal.ErrOpen)
 	}
 	return f, nil
