@@ -12,6 +12,9 @@ func TestSettingsOnDiskAreChecked(t *testing.T) {
 	c := testConfig(t)
 	dir := filepath.Dir(c.DataDir)
 	file := filepath.Join(dir, "server.yaml")
+	if err := openClose(t, c); err != nil { // a first start would stop, because the file is missing
+		t.Fatal(err)
+	}
 	m, _, _ := startMember(t, c, func(m *member) { m.configPath = file })
 	if got := m.findings(t, "next-start"); !strings.Contains(got, "no such file") {
 		t.Errorf("without the file, check reports %q, want a warning", got)

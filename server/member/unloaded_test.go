@@ -38,6 +38,9 @@ func TestUnloadedSettingsAreNamed(t *testing.T) {
 	if err := os.WriteFile(shared, []byte("jwt_ttl: 3m\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+	if err := openClose(t, c); err != nil { // a first start would stop, because the file is missing
+		t.Fatal(err)
+	}
 	m, _, _ := startMember(t, c, func(m *member) { m.configPath = file })
 
 	common := fmt.Sprintf("version: 1\ntrust_domain: example.org\nname: ca-1\nlisten: %s\nhealth: %s\n"+
