@@ -115,7 +115,7 @@ The output has the key for external account binding, and the whole set-up for co
 once, and works until --clients clients have joined. Anyone who has the key can get certificates for the SPIFFE ID.`,
 		Example: `  countersign acme account create shop --id spiffe://example.org/edge/shop --dns '*.shop.example.org'
   countersign acme account create printer --id spiffe://example.org/printer --dns printer.example.org --challenge none -o json`,
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Created ACME account NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Created ACME account NAME"})
 	cmd.Flags().StringVar(&x.SpiffeId, "id", "", "the SPIFFE ID in the account's certificates")
 	cli.ReadFlags(cmd.Flags(), cli.AsID, "id")
 	setRules := acmeRuleFlags(cmd)
@@ -146,7 +146,7 @@ func (a *admin) acmeUpdate() *cobra.Command {
 An empty value, as in --ip '', removes the DNS names, the addresses or the common name.`,
 		Example: "  countersign acme account update shop --dns '*.shop.example.org' --dns shop.example.org",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: a.completeACME,
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Updated ACME account NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Updated ACME account NAME"})
 	setRules := acmeRuleFlags(cmd)
 	cli.AllowClearing(cmd, "dns", "ip", "common-name")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -199,7 +199,7 @@ use "countersign acme client delete NAME".`,
 				return a.printBinding(cmd, res)
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Replaced the binding key of ACME account NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Replaced the binding key of ACME account NAME"})
 	cmd.Flags().BoolVar(&req.KeepClients, "keep-clients", false, "keep the existing clients, and create a key for "+
 		"additional clients")
 	return cmd
@@ -263,7 +263,7 @@ accept those certificates until they expire, unless an intention denies the ID. 
 				return err
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted ACME account NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Deleted ACME account NAME"})
 }
 
 func acmeClients(x *adminv1.ACMEAccount) string {

@@ -156,7 +156,7 @@ If the binding key still works and the host may have it, first run:
 					if _, err := c.GetACMEAccount(ctx, &adminv1.GetACMEAccountRequest{Name: account}); err != nil {
 						return err
 					}
-					if err := warnFirst(cmd, mayJoinAgain(ctx, c, account)...); err != nil {
+					if err := warnWithPreview(cmd, mayJoinAgain(ctx, c, account)...); err != nil {
 						return err
 					}
 				}
@@ -165,5 +165,5 @@ If the binding key still works and the host may have it, first run:
 				return err
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted ACME client NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Deleted ACME client NAME"})
 }

@@ -82,23 +82,18 @@ Using a new join token admits the machine again. To lift the ban, run:
 		Example: "  countersign agent ban spiffe://example.org/countersign/agent/kube/prod/node-7",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				req := &adminv1.NameRequest{Name: args[0]}
-				if isDryRun(cmd) {
-					out, err := previewed(adminv1.NewPreviewClient(conn).BanAgent(ctx, req))
-					if err == nil {
-						*out.warnings = append(*out.warnings, laterAgents(ctx, conn.ClientConnInterface, req.Name)...)
-					}
-					return out, err
-				}
-				out, err := nothingReturned(adminv1.NewAdminClient(conn).BanAgent(ctx, req))
+				c := adminv1.NewAdminClient(conn)
+				out, err := nothingReturned(c.BanAgent(ctx, &adminv1.NameRequest{Name: args[0]}))
 				if err == nil {
-					*out.warnings = append(awaitBan(ctx, adminv1.NewAdminClient(conn.ClientConnInterface)),
-						laterAgents(ctx, conn.ClientConnInterface, req.Name)...)
+					*out.warnings = append(awaitBan(ctx, c), laterAgents(ctx, conn, args[0])...)
 				}
 				return out, err
 			})
 		},
-	}, behaviour{argument: cli.AsID, agentName: true, dryRun: ownPreview, strict: byCommand, done: "Banned agent NAME"})
+	}, behaviour{
+		argument: cli.AsID, agentName: true, dryRun: true, addToPreview: a.addLaterAgents, strict: true,
+		done: "Banned agent NAME",
+	})
 	evict := a.declare(&cobra.Command{
 		Use: "evict SPIFFE-ID...", Short: "Evict agents: each must attest again, or get a new join token",
 		Args:        cobra.MinimumNArgs(1),
@@ -119,13 +114,10 @@ eviction, the workloads keep running.`,
 			}
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				req := &adminv1.NameRequest{Name: args[0], Banned: banned}
-				if isDryRun(cmd) {
-					return previewed(adminv1.NewPreviewClient(conn).EvictAgent(ctx, req))
-				}
 				return nothingReturned(adminv1.NewAdminClient(conn).EvictAgent(ctx, req))
 			})
 		},
-	}, behaviour{agentName: true, dryRun: ownPreview, strict: byCommand, done: "Evicted agent NAME"})
+	}, behaviour{agentName: true, dryRun: true, strict: true, done: "Evicted agent NAME"})
 	evict.Flags().BoolVar(&banned, "banned", false,
 		"evict a banned agent too, which lifts the ban for all agents of its machine")
 	show.ValidArgsFunction, ban.ValidArgsFunction = a.completeAgents, a.completeAgents

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	"countersign.io/countersign/api"
@@ -81,4 +82,12 @@ func laterAgents(ctx context.Context, conn grpc.ClientConnInterface, id string) 
 		}
 	}
 	return warnings
+}
+
+// addLaterAgents adds the warnings of laterAgents to the dry run of a ban.
+func (a *admin) addLaterAgents(cmd *cobra.Command, args []string, preview *adminv1.PreviewResponse) {
+	_ = a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error { // the preview stands without them
+		preview.Warnings = append(preview.Warnings, laterAgents(ctx, conn, args[0])...)
+		return nil
+	})
 }

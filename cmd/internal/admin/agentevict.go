@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -29,17 +30,17 @@ func (a *admin) evictSeveral(cmd *cobra.Command, ids []string, banned bool) erro
 	if err != nil {
 		return fmt.Errorf("no agent was evicted: %w", err)
 	}
+	refusal := refuseIfStrict(cmd, blocking(preview))
 	if isDryRun(cmd) {
-		out, err := previewed(preview, nil)
-		return a.printChange(cmd, out, preview, err)
+		return cmp.Or(a.printPreview(cmd, preview), refusal)
 	}
-	if n := blocking(preview); n > 0 && callsStrictly(cmd) {
-		return a.printChange(cmd, outcome{}, preview, refusedByStrict(n))
+	if refusal != nil {
+		return a.printChange(cmd, outcome{}, preview, refusal)
 	}
 
 	effects, evicted := &adminv1.PreviewResponse{}, 0
 	err = a.connectForMany(cmd, func(ctx context.Context, plain *grpc.ClientConn) error {
-		conn := client.AskEffects(plain, callsStrictly(cmd))
+		conn := client.AskEffects(plain)
 		for _, req := range requests {
 			if _, err := client.Call(ctx, a.oneCall, adminv1.NewAdminClient(conn).EvictAgent, req); err != nil {
 				return err

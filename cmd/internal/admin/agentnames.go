@@ -68,8 +68,8 @@ func searchAgents(ctx context.Context, cmd *cobra.Command, conn *grpc.ClientConn
 		}
 		warn(cmd, fmt.Sprintf("the %s of some agents are unknown, because %s did not answer. "+advice,
 			unknown, strings.Join(silent, " and "), given))
-		if callsStrictly(cmd) && len(ids) > 0 { // it may be the wrong one
-			return nil, nil, refusedByStrict(1)
+		if refusal := refuseIfStrict(cmd, 1); refusal != nil && len(ids) > 0 { // it may be the wrong one
+			return nil, nil, refusal
 		}
 	}
 	return ids, earlier, err

@@ -22,7 +22,7 @@ follow "Return to an earlier root" in docs/operate/upstream-changes.md.`,
 			"sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08",
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req.Pin, req.DryRun = args[0], isDryRun(cmd)
+			req.Pin = args[0]
 			const warning = `proxies may still reject this root. Before it signs, follow "Return to an earlier ` +
 				`root" in docs/operate/upstream-changes.md`
 			if err := warnFirst(cmd, warning); err != nil {
@@ -41,5 +41,5 @@ follow "Return to an earlier root" in docs/operate/upstream-changes.md.`,
 				return cli.Table{Rows: [][]string{{"CA pin:", res.Pin}}}
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{dryRun: true, strict: true})
 }

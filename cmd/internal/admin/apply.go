@@ -78,7 +78,7 @@ output is YAML, or JSON with -o json.`,
 }
 
 func diffCommand(a *admin) *cobra.Command {
-	return a.manifestCommand(true, &cobra.Command{
+	return a.manifestCommand(true, a.declare(&cobra.Command{
 		Use: "diff -f PATH", Short: "Show what apply would change, and who would gain or lose access",
 		Long: `Show what apply would change, and who would gain or lose access. The role reader is enough, and the output names the
 role that a change needs if you could not apply it. The exit code is 0 if nothing would change, and 7 if something would.
@@ -90,7 +90,7 @@ With -o markdown, the output suits a comment on a pull request. docs/admin/apply
 ` + manifestHelp,
 		Example: `  countersign diff -f conf/ --owner git --prune
   countersign diff -f conf/ --owner git --prune --strict --unlisted -o markdown > comment.md`,
-	})
+	}, behaviour{strict: true, accept: true}))
 }
 
 func applyCommand(a *admin) *cobra.Command {
@@ -104,7 +104,7 @@ to --owner and you give --prune.
 		Example: `  countersign apply -f conf/ --owner git --prune
   countersign apply -f conf/ --dry-run
   countersign apply -f - < all.yaml`,
-	}, behaviour{dryRun: ownPreview}))
+	}, behaviour{dryRun: true, strict: true, accept: true}))
 }
 
 // manifestCommand completes diff or apply.
@@ -121,14 +121,12 @@ func (a *admin) manifestCommand(diff bool, cmd *cobra.Command) *cobra.Command {
 	f.StringVar(&o.TakeFrom, "take-from", "", "transfer records from this owner to --owner")
 	f.BoolVar(&o.AllowMassDelete, "allow-mass-delete", false,
 		"let --prune delete more than 100 records, or more than 3 and more than half of the owner's")
-	f.BoolVar(&o.Strict, "strict", false, strictUsage)
-	addAcceptFlag(cmd)
 	f.BoolVar(&o.Unlisted, "unlisted", false, "also report the stored records that are not in the files")
 	f.BoolVar(&o.Untried, "untried", false,
 		"register Kubernetes clusters even if their API servers cannot be reached yet")
 	cmd.Args = cobra.NoArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		o.AsApply = isDryRun(cmd)
+		o.AsApply, o.Strict = isDryRun(cmd), callsStrictly(cmd)
 		dry := diff || o.AsApply
 		if err := limitToScope(o, scope); err != nil {
 			return err

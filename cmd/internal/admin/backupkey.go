@@ -54,7 +54,7 @@ If the cluster has this key already, the command changes nothing. If it has anot
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return backupKeyTable(res.Fingerprint) })
 			})
 		},
-	}, behaviour{dryRun: memberTries})
+	}, behaviour{dryRun: true})
 	set.Flags().BoolVar(&replace, "replace", false, "replace the cluster's key if it is a different one")
 	return set
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/cmd/internal/admin/client"
 	"countersign.io/countersign/cmd/internal/cli"
 )
 
@@ -27,13 +28,14 @@ type behaviour struct {
 	// prompt adds --confirm. Without that flag, the caller must type the argument again.
 	prompt *namePrompt
 
-	// dryRun adds --dry-run.
-	dryRun previewer
-	// addToPreview completes the answer to a dry run that the member has tried.
+	// dryRun adds --dry-run, with which the command runs in a client.Trial.
+	dryRun bool
+	// addToPreview completes the member's preview. What it adds does not stop --strict.
 	addToPreview func(cmd *cobra.Command, args []string, preview *adminv1.PreviewResponse)
 
-	// strict adds --strict.
-	strict judge
+	// strict adds --strict, with which the member refuses a change that has a warning. A command that finds warnings
+	// itself passes them to warnFirst.
+	strict bool
 	// accept adds --accept, for a change that the members may refuse for a side effect.
 	accept bool
 
@@ -69,11 +71,11 @@ func (a *admin) declare(cmd *cobra.Command, b behaviour) *cobra.Command {
 	if b.prompt != nil {
 		b.prompt.addFlag(cmd)
 	}
-	if b.dryRun != 0 {
+	if b.dryRun {
 		cmd.Flags().Bool("dry-run", false, "show what the command would do, and change nothing")
 	}
-	if b.strict != 0 {
-		cmd.Flags().Bool("strict", false, strictUsage)
+	if b.strict {
+		cmd.Flags().Bool("strict", false, "if the change causes a warning, change nothing and exit with 1")
 	}
 	if b.accept {
 		addAcceptFlag(cmd)
@@ -125,13 +127,10 @@ func (a *admin) carryOut(cmd *cobra.Command, args []string, b behaviour, own run
 		}
 	}
 
-	if isDryRun(cmd) {
-		askInUse(cmd)
+	if b.strict && callsStrictly(cmd) {
+		cmd.SetContext(client.Strictly(cmd.Context()))
 	}
 	call := func() error {
-		if callsStrictly(cmd) {
-			a.judge = b.strict
-		}
 		if b.filters != nil {
 			if err := b.filters.apply(cmd, &a.out); err != nil {
 				return err
@@ -139,7 +138,7 @@ func (a *admin) carryOut(cmd *cobra.Command, args []string, b behaviour, own run
 		}
 		return b.files.asOwner(cmd, func() error { return own(cmd, args) })
 	}
-	if b.dryRun == memberTries && isDryRun(cmd) {
+	if isDryRun(cmd) {
 		return a.try(cmd, args, b, call)
 	}
 	if err := call(); err != nil {

@@ -307,7 +307,7 @@ replaced, and the stored JWT keys are kept.`,
 				}
 				res, err := c.UpdateFederation(ctx, &adminv1.PutFederationRequest{
 					TrustDomain: td.Name(), Url: old.Url, Profile: old.Profile, EndpointId: old.EndpointId,
-					Revision: old.Revision, Bundle: b, DryRun: isDryRun(cmd),
+					Revision: old.Revision, Bundle: b,
 				})
 				if err != nil {
 					return err
@@ -316,7 +316,7 @@ replaced, and the stored JWT keys are kept.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return bundleTable(b, "") })
 			})
 		},
-	}, behaviour{argument: cli.AsTrustDomain, dryRun: ownPreview, strict: byCommand})
+	}, behaviour{argument: cli.AsTrustDomain, dryRun: true, strict: true})
 	cmd.Flags().StringVar(&file, "file", "", "the file with the new bundle; - is standard input")
 	cmd.Flags().StringVar(&format, "format", "spiffe", "the file's format: spiffe or pem")
 	cli.ReadFlags(cmd.Flags(), cli.AsWord, "format")

@@ -25,7 +25,6 @@ type admin struct {
 	out     cli.Output
 
 	behaviours   map[*cobra.Command]behaviour
-	judge        judge  // of the running command, if it got --strict
 	confirmation string // see confirm
 }
 
@@ -67,9 +66,6 @@ func (a *admin) connectFor(cmd *cobra.Command, timeout time.Duration,
 		return err
 	}
 	defer l.Close()
-	if a.judge == byMember {
-		ctx = client.Strictly(ctx)
-	}
 	return l.Explain(f(accepting(a.allowStale(ctx), cmd), l.Conn))
 }
 

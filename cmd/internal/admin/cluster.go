@@ -53,16 +53,13 @@ Anyone with the removed member's disk and key encryption key can still decrypt t
 see docs/operate/cluster.md.`,
 		Example: "  countersign cluster remove ca-3 --dry-run\n  countersign cluster remove ca-3",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if isDryRun(cmd) {
-				return askPreview(a, cmd, adminv1.PreviewClient.RemoveMember, &adminv1.NameRequest{Name: args[0]})
-			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				_, err := c.RemoveMember(ctx, &adminv1.NameRequest{Name: args[0]})
 				return err
 			})
 		},
 	}, behaviour{
-		dryRun: ownPreview, done: "Removed member NAME from the cluster. Stop that member, and empty its data_dir",
+		dryRun: true, done: "Removed member NAME from the cluster. Stop that member, and empty its data_dir",
 	})
 	transfer := &cobra.Command{
 		Use: "transfer-leader [NAME]", Short: "Transfer leadership to another member", Args: cobra.MaximumNArgs(1),
@@ -148,7 +145,7 @@ too.`,
 				return a.printIfJSON(cmd, res)
 			})
 		},
-	}, behaviour{dryRun: memberTries})
+	}, behaviour{dryRun: true})
 }
 
 func confirmTimeCommand(a *admin) *cobra.Command {

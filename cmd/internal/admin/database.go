@@ -184,7 +184,7 @@ func (a *admin) databaseDelete() *cobra.Command {
 			})
 		},
 	}, behaviour{
-		prompt: &namePrompt{kind: "database", before: warnOfLoss}, dryRun: memberTries,
+		prompt: &namePrompt{kind: "database", before: warnOfLoss}, dryRun: true,
 		done: "Started deleting database NAME. It stays listed until all its logins are revoked",
 	})
 	cmd.Flags().BoolVar(&abandon, "abandon", false, "delete the settings at once without revoking the logins, for a "+

@@ -91,7 +91,7 @@ password with one that nobody knows, and set a policy on database/NAME to choose
 				return added, err
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Saved the settings of database NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Saved the settings of database NAME"})
 	f := cmd.Flags()
 	f.StringVar(&d.Engine, "engine", dblogin.PostgreSQL, "postgresql, mariadb or mysql")
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
@@ -200,7 +200,7 @@ server that it was given for. If it has been rotated, set a new one in the datab
 				return c.AddDatabase(ctx, req)
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Updated database NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Updated database NAME"})
 	f := cmd.Flags()
 	f.StringVar(&d.Address, "address", "", "the server's `HOST:PORT`, for members and workloads")
 	f.StringVar(&d.Database, "database", "", "the database's `name` on the server")

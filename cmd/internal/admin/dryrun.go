@@ -2,11 +2,9 @@ package admin
 
 import (
 	"cmp"
-	"context"
 	"slices"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/client"
@@ -14,28 +12,62 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 )
 
-// previewCall is a method of the Preview service.
-type previewCall[Req any] = func(adminv1.PreviewClient, context.Context, Req,
-	...grpc.CallOption) (*adminv1.PreviewResponse, error)
+// nothingChanged is the last line of a dry run.
+const nothingChanged = "Nothing was changed (--dry-run)"
 
-// askPreview asks what a change would do, and prints it.
-func askPreview[Req any](a *admin, cmd *cobra.Command, call previewCall[Req], req Req) error {
-	return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-		res, err := call(adminv1.NewPreviewClient(conn), ctx, req)
-		return a.printPreview(cmd, res, err)
-	})
+// isDryRun is for a command's wording, and for a command that takes several steps or acts outside the members. A
+// command that makes one change need not ask, because try keeps the change from being made.
+func isDryRun(cmd *cobra.Command) bool {
+	dry, _ := cmd.Flags().GetBool("dry-run") // false without the flag
+	return dry
 }
 
-func (a *admin) printPreview(cmd *cobra.Command, res *adminv1.PreviewResponse, err error) error {
-	if err != nil {
-		return err
+// try runs a command in a trial. If that stops it at a change, try prints what the change would do.
+func (a *admin) try(cmd *cobra.Command, args []string, b behaviour, run func() error) error {
+	askInUse(cmd)
+	var trial client.Trial
+	ctx := cmd.Context()
+	cmd.SetContext(trial.Begin(ctx))
+	err := run()
+	cmd.SetContext(ctx)
+	if trial.Preview == nil {
+		refusal := warnFirst(cmd, trial.Warnings...) // a real run would have stopped there
+		return cmp.Or(refusal, err)
 	}
+
+	addWarnings(trial.Preview, trial.Warnings)
+	refusal := refuseIfStrict(cmd, blocking(trial.Preview))
+	if b.addToPreview != nil {
+		b.addToPreview(cmd, args, trial.Preview)
+	}
+	return cmp.Or(a.printPreview(cmd, trial.Preview), refusal)
+}
+
+// warnWithPreview is warnFirst, except that it leaves the warnings of a dry run to the preview, so that -o json has
+// them too.
+func warnWithPreview(cmd *cobra.Command, warnings ...string) error {
+	if !isDryRun(cmd) {
+		return warnFirst(cmd, warnings...)
+	}
+	trial := client.TrialFrom(cmd.Context())
+	trial.Warnings = append(trial.Warnings, warnings...)
+	return nil
+}
+
+// addWarnings adds a command's own warnings to a preview, so that they stop --strict.
+func addWarnings(preview *adminv1.PreviewResponse, warnings []string) {
+	preview.Warnings = append(preview.Warnings, warnings...)
+	if len(preview.NamedWarnings) == 0 {
+		return // warningsOf then counts every text
+	}
+	for _, text := range warnings {
+		preview.NamedWarnings = append(preview.NamedWarnings, &adminv1.Warning{Text: text, Blocks: true})
+	}
+}
+
+func (a *admin) printPreview(cmd *cobra.Command, res *adminv1.PreviewResponse) error {
 	warn(cmd, res.Warnings...)
-	err = a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return previewTable(res) })
-	if n := blocking(res); err == nil && n > 0 && callsStrictly(cmd) {
-		return refusedByStrict(n)
-	}
-	return err
+	return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return previewTable(res) })
 }
 
 func previewTable(res *adminv1.PreviewResponse) cli.Table {
@@ -52,52 +84,4 @@ func previewTable(res *adminv1.PreviewResponse) cli.Table {
 	}
 	t.Rows = append(t.Rows, endOfDryRun(res.InUse)...)
 	return t
-}
-
-// nothingChanged is the last line of a dry run.
-const nothingChanged = "Nothing was changed (--dry-run)"
-
-// previewer says who makes a command's dry run.
-type previewer int
-
-const (
-	// memberTries is for a command that makes its change with one call, which is sent to Preview.Try instead.
-	memberTries previewer = iota + 1
-	// ownPreview is for a command that asks isDryRun.
-	ownPreview
-)
-
-func isDryRun(cmd *cobra.Command) bool {
-	dry, _ := cmd.Flags().GetBool("dry-run") // false without the flag
-	return dry
-}
-
-// try runs a command up to its first change, and prints what the member says that the change would do.
-func (a *admin) try(cmd *cobra.Command, args []string, b behaviour, run func() error) error {
-	var trial client.Trial
-	ctx := cmd.Context()
-	cmd.SetContext(trial.Begin(ctx))
-	err := run()
-	cmd.SetContext(ctx)
-	if trial.Preview == nil {
-		refusal := warnFirst(cmd, trial.Warnings...) // a real run would have stopped there
-		return cmp.Or(refusal, err)
-	}
-
-	addWarnings(trial.Preview, trial.Warnings)
-	if b.addToPreview != nil {
-		b.addToPreview(cmd, args, trial.Preview)
-	}
-	return a.printPreview(cmd, trial.Preview, nil)
-}
-
-// addWarnings adds a command's own warnings to a preview, so that they stop --strict.
-func addWarnings(preview *adminv1.PreviewResponse, warnings []string) {
-	preview.Warnings = append(preview.Warnings, warnings...)
-	if len(preview.NamedWarnings) == 0 {
-		return // warningsOf then counts every text
-	}
-	for _, text := range warnings {
-		preview.NamedWarnings = append(preview.NamedWarnings, &adminv1.Warning{Text: text, Blocks: true})
-	}
 }

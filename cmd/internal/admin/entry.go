@@ -123,16 +123,12 @@ func entryCreate(a *admin) *cobra.Command {
 			f.complete()
 			f.e.AdminRole = scopedRole(cmd, "admin-scope", f.e.AdminRole)
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				c := adminv1.NewAdminClient(conn)
-				if isDryRun(cmd) {
-					return previewed(adminv1.NewPreviewClient(conn).CreateEntry(ctx, f.e))
-				}
-				e, err := c.CreateEntry(ctx, f.e)
+				e, err := adminv1.NewAdminClient(conn).CreateEntry(ctx, f.e)
 				a.confirm("Created entry %s (%s)", e.GetId(), e.GetSpiffeId())
 				return entryOutcome(e, err)
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true})
 	f.add(a, cmd)
 	return cmd
 }
@@ -182,16 +178,13 @@ An empty value, as in --dns '', removes the field. That works for --dns, --commo
 				if len(remove) > 0 {
 					ctx = callmeta.AskFor(ctx, string(warning.SelectorsWidened))
 				}
-				if isDryRun(cmd) {
-					return previewed(adminv1.NewPreviewClient(conn).UpdateEntry(ctx, e))
-				}
 				a.confirm("Updated entry %s (%s)", e.Id, e.SpiffeId)
 				// The request carries e.Revision, so that the update fails instead of overwriting a concurrent change.
 				return entryOutcome(c.UpdateEntry(ctx, e))
 			})
 		},
 	}, behaviour{
-		argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand, accept: true,
+		argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: true, strict: true, accept: true,
 	})
 	f.add(a, cmd)
 	cmd.Flags().StringSliceVar(&add, "add-selector", nil, "a selector to add (repeatable)")
@@ -309,9 +302,6 @@ func entryDelete(a *admin) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
 				req := &adminv1.NameRequest{Name: args[0]}
-				if isDryRun(cmd) {
-					return previewed(adminv1.NewPreviewClient(conn).DeleteEntry(ctx, req))
-				}
 				c := adminv1.NewAdminClient(conn)
 				if a.confirms(cmd) {
 					a.confirm("Deleted entry %s", nameEntry(ctx, c, args[0]))
@@ -319,7 +309,7 @@ func entryDelete(a *admin) *cobra.Command {
 				return nothingReturned(c.DeleteEntry(ctx, req))
 			})
 		},
-	}, behaviour{argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: ownPreview, strict: byCommand})
+	}, behaviour{argument: cli.AsID, shortNames: entryNamesToChange(), dryRun: true, strict: true})
 }
 
 // nameEntry adds the SPIFFE ID to an entry's ID if the member tells it promptly. The change that follows must not

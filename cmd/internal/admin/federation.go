@@ -125,7 +125,7 @@ If TOKEN is "-", it is read from standard input.`,
 			}
 			req := &adminv1.PutFederationRequest{
 				TrustDomain: i.TrustDomain, Url: i.URL, Profile: i.Profile, EndpointId: i.EndpointID,
-				Bundle: api.BundleToWire(i.Bundle), DryRun: isDryRun(cmd),
+				Bundle: api.BundleToWire(i.Bundle),
 			}
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
 				var token string
@@ -147,7 +147,7 @@ If TOKEN is "-", it is read from standard input.`,
 				}
 				a.confirm("Accepted the invite. This cluster now trusts %s (bundle sequence %d)",
 					res.TrustDomain, res.Sequence)
-				if token == "" || req.DryRun {
+				if token == "" || isDryRun(cmd) {
 					return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeFederation(res) })
 				}
 				a.confirm("%s. For mutual trust, send the new token to its admin, who runs: "+
@@ -163,7 +163,7 @@ If TOKEN is "-", it is read from standard input.`,
 		"if the federation already exists, replace its settings and bundle with those of the invite")
 	cmd.Flags().BoolVar(&quiet, "no-token", false, "do not print an invite to send back")
 	profileFlag(cmd, &profile, "bundle endpoint profile in the invite to send back: https_spiffe or https_web")
-	return a.declare(cli.BareValue(cmd), behaviour{dryRun: ownPreview})
+	return a.declare(cli.BareValue(cmd), behaviour{dryRun: true})
 }
 
 func readInvite(stdin io.Reader, arg string) (*federation.Invite, error) {
@@ -217,7 +217,7 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 		"the partner's current bundle, in SPIFFE format (JWKS); - is standard input")
 	cli.ReadFlags(f, cli.AsWholeID, "endpoint-id")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		req.TrustDomain, req.DryRun = args[0], isDryRun(cmd)
+		req.TrustDomain = args[0]
 		if bundleFile != "" {
 			raw, err := input.Read(bundleFile)
 			if err != nil {
@@ -251,7 +251,7 @@ has a lower sequence number. Use them when the partner has recreated its trust d
 			return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeFederation(res) })
 		})
 	}
-	return a.declare(cmd, behaviour{dryRun: ownPreview, strict: byCommand, done: done})
+	return a.declare(cmd, behaviour{dryRun: true, strict: true, done: done})
 }
 
 // mergeFederation fills the unset fields of an update from the stored relationship. It keeps the revision, so that the
@@ -299,8 +299,7 @@ func federationDelete(a *admin, group string) *cobra.Command {
 		ValidArgsFunction: a.completeFederations,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callFederation(cmd, func(ctx context.Context, c adminv1.FederationClient) error {
-				res, err := c.DeleteFederation(ctx,
-					&adminv1.DeleteFederationRequest{TrustDomain: args[0], DryRun: isDryRun(cmd)})
+				res, err := c.DeleteFederation(ctx, &adminv1.DeleteFederationRequest{TrustDomain: args[0]})
 				if err != nil {
 					return err
 				}
@@ -316,7 +315,7 @@ func federationDelete(a *admin, group string) *cobra.Command {
 				return a.printIfJSON(cmd, res)
 			})
 		},
-	}, behaviour{argument: cli.AsTrustDomain, dryRun: ownPreview})
+	}, behaviour{argument: cli.AsTrustDomain, dryRun: true})
 }
 
 func federationList(a *admin) *cobra.Command {

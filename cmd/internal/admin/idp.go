@@ -83,10 +83,6 @@ See docs/admin/login.md.`,
 				}
 			}
 			return a.callProviders(cmd, func(ctx context.Context, c adminv1.ProvidersClient) error {
-				if isDryRun(cmd) {
-					res, err := c.PreviewAddProvider(ctx, req)
-					return a.printPreview(cmd, res, err)
-				}
 				res, err := c.AddProvider(ctx, req)
 				if err != nil {
 					return err
@@ -95,7 +91,7 @@ See docs/admin/login.md.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeProvider(res) })
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Registered identity provider NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Registered identity provider NAME"})
 	f := cmd.Flags()
 	f.StringVar(&p.Preset, "preset", "",
 		"github, gitlab, nomad, aws, gcp or azure (preview): sets the issuer and the claims")
@@ -212,16 +208,12 @@ until they expire. The entries that name the provider stay.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return a.callProviders(cmd, func(ctx context.Context, c adminv1.ProvidersClient) error {
 				req := &adminv1.ProviderRequest{Name: args[0]}
-				if isDryRun(cmd) {
-					res, err := c.PreviewDeleteProvider(ctx, req)
-					return a.printPreview(cmd, res, err)
-				}
 				res, err := c.DeleteProvider(ctx, req)
 				warn(cmd, res.GetWarnings()...)
 				return err
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Deleted identity provider NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Deleted identity provider NAME"})
 }
 
 func describeProvider(p *adminv1.Provider) cli.Table {

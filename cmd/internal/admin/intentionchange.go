@@ -191,12 +191,12 @@ All changes of a file take effect at once, or none does, so the command is safe 
 				return err
 			}
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				res, err := rulefile.Put(ctx, adminv1.NewIntentionsClient(conn), &r, isDryRun(cmd))
+				res, err := rulefile.Put(ctx, adminv1.NewIntentionsClient(conn), &r)
 				a.confirm("Created intention %s (%s from %s to %s)", res.ID, r.Action, r.From, r.To)
 				return intentionOutcome(cmd, &res, conn), err
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true})
 	f.add(a, cmd)
 	file = ruleFileFlag(cmd)
 	return cmd
@@ -241,12 +241,12 @@ func intentionUpdate(a *admin) *cobra.Command {
 							"Create a separate intention instead",
 						identity.ErrInvalid, r.ID, old.ManagedBy)
 				}
-				res, err := rulefile.Put(ctx, c, &r, isDryRun(cmd))
+				res, err := rulefile.Put(ctx, c, &r)
 				return intentionOutcome(cmd, &res, conn), err
 			})
 		},
 	}, behaviour{
-		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, accept: true,
+		shortNames: intentionNamesToChange(), dryRun: true, strict: true, accept: true,
 		done: "Updated intention NAME",
 	})
 	f.add(a, cmd)
@@ -271,7 +271,7 @@ func intentionDelete(a *admin) *cobra.Command {
 			})
 		},
 	}, behaviour{
-		shortNames: intentionNamesToChange(), dryRun: ownPreview, strict: byCommand, done: "Deleted intention NAME",
+		shortNames: intentionNamesToChange(), dryRun: true, strict: true, done: "Deleted intention NAME",
 	})
 	return cmd
 }

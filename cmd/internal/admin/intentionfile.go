@@ -172,7 +172,7 @@ func (a *admin) createFromFile(cmd *cobra.Command, path string) (err error) {
 // refuseRuleFile ends a strict command whose warnings have been printed.
 func (a *admin) refuseRuleFile(cmd *cobra.Command, warnings []string) error {
 	return errors.Join(a.printIfJSON(cmd, map[string]any{"changes": []string{}, "warnings": warnings}),
-		refusedByStrict(len(warnings)))
+		refuseIfStrict(cmd, len(warnings)))
 }
 
 // applyRulePlan makes or previews the steps in one transaction, which fails if somebody has changed one of their rules.
@@ -208,7 +208,7 @@ func (a *admin) applyRulePlan(ctx context.Context, cmd *cobra.Command, conn *grp
 
 	r := newReport(answer, dry)
 	warn(cmd, slices.Concat(r.refusing, r.blocking)...)
-	if len(r.blocking) > 0 && len(r.refusing) == 0 { // without a side effect, only --strict refuses for a warning
+	if options.Strict && len(r.blocking) > 0 && len(r.refusing) == 0 {
 		return nil, a.refuseRuleFile(cmd, r.blocking)
 	}
 	return nil, explainUnknownOutcome(err, dry)

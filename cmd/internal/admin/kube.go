@@ -63,12 +63,8 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 					return err
 				}
 			}
+			k.PinEntriesTo, _ = cmd.Flags().GetString(pinFlag)
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
-				if isDryRun(cmd) || cmd.Flags().Changed(pinFlag) {
-					if preview, err := previewPinning(ctx, cmd, conn, &k); err != nil || isDryRun(cmd) {
-						return a.printPreview(cmd, preview, err)
-					}
-				}
 				res, err := adminv1.NewAdminClient(conn).AddKubeCluster(ctx, &k)
 				if err != nil {
 					return err
@@ -79,7 +75,7 @@ If the cluster changes its issuer, its pods keep their identities. Members that 
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return describeKubeCluster(nil, res) })
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Registered Kubernetes cluster NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Registered Kubernetes cluster NAME"})
 	a.addPinFlag(add)
 	f := add.Flags()
 	f.StringArrayVar(&issuers, "issuer", nil,
@@ -126,14 +122,11 @@ revoked. To see where the revocation is enforced, run:
 		ValidArgsFunction: a.completeKube,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &adminv1.NameRequest{Name: args[0]}
-			if isDryRun(cmd) {
-				return askPreview(a, cmd, adminv1.PreviewClient.DeleteKubeCluster, req)
-			}
 			return a.connect(cmd, func(ctx context.Context, conn *grpc.ClientConn) error {
 				return deleteKubeCluster(ctx, cmd, conn, req)
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Unregistered Kubernetes cluster NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Unregistered Kubernetes cluster NAME"})
 	cmd.AddCommand(kubeJoin(a, version), kubeLeave(a), add, kubeUpdate(a), list, del, kubeRelay(a),
 		a.showFromList(list,
 			recordKind{noun: "Kubernetes cluster", example: "kube show prod", complete: a.completeKube}))
@@ -143,7 +136,7 @@ revoked. To see where the revocation is enforced, run:
 // deleteKubeCluster warns of the SVIDs that remain valid.
 func deleteKubeCluster(ctx context.Context, cmd *cobra.Command, plain *grpc.ClientConn,
 	req *adminv1.NameRequest) error {
-	conn := client.AskEffects(plain, false)
+	conn := client.AskEffects(plain)
 	if _, err := adminv1.NewAdminClient(conn).DeleteKubeCluster(ctx, req); err != nil {
 		return err
 	}

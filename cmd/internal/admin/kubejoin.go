@@ -129,7 +129,7 @@ that you do not give again. That includes an image or its tag, so give the new o
 					return b.join(ctx, a, cmd, conn, o, old, wait)
 				})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Joined Kubernetes cluster NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Joined Kubernetes cluster NAME"})
 	a.addPinFlag(cmd)
 	b.add(cmd)
 	f := cmd.Flags()
@@ -180,7 +180,8 @@ func (b *bothSides) join(ctx context.Context, a *admin, cmd *cobra.Command, conn
 	}
 	one, cancel := a.oneCall(ctx)
 	defer cancel()
-	preview, err := previewPinning(one, cmd, conn, plan.Registration)
+	plan.Registration.PinEntriesTo, _ = cmd.Flags().GetString(pinFlag)
+	preview, err := adminv1.NewPreviewClient(conn).AddKubeCluster(one, plan.Registration)
 	if err != nil {
 		return err
 	}
@@ -254,12 +255,13 @@ func (b *bothSides) stopAtPreview(a *admin, cmd *cobra.Command, preview *adminv1
 		preview.Warnings = append(preview.Warnings, text)
 		preview.NamedWarnings = append(preview.NamedWarnings, &adminv1.Warning{Text: text, Blocks: true})
 	}
+	refusal := refuseIfStrict(cmd, blocking(preview))
 	if isDryRun(cmd) {
-		return true, a.printPreview(cmd, preview, nil)
+		return true, cmp.Or(a.printPreview(cmd, preview), refusal)
 	}
-	if n := blocking(preview); n > 0 && callsStrictly(cmd) {
+	if refusal != nil {
 		warn(cmd, preview.Warnings...)
-		return true, refusedByStrict(n)
+		return true, refusal
 	}
 	warn(cmd, own...)
 	return false, nil

@@ -38,7 +38,7 @@ command names them and changes nothing. Delete them first, or add --force. To st
 					return b.leave(ctx, a, cmd, conn, old, force)
 				})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byMember, done: "Unregistered Kubernetes cluster NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Unregistered Kubernetes cluster NAME"})
 	b.add(cmd)
 	cmd.Flags().BoolVar(&force, "force", false,
 		"leave even if pods still mount the CSI volume, or if you lack the permission to remove the agents")

@@ -1,13 +1,6 @@
 package admin
 
-import (
-	"context"
-
-	"github.com/spf13/cobra"
-	"google.golang.org/grpc"
-
-	adminv1 "countersign.io/countersign/api/admin/v1"
-)
+import "github.com/spf13/cobra"
 
 const pinFlag = "pin-entries-to"
 
@@ -19,11 +12,4 @@ func (a *admin) addPinFlag(cmd *cobra.Command) {
 		func(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
 			return a.completeKube(cmd, nil, "")
 		})
-}
-
-// previewPinning passes --pin-entries-to on in k, and previews the registration.
-func previewPinning(ctx context.Context, cmd *cobra.Command, conn grpc.ClientConnInterface,
-	k *adminv1.KubeCluster) (*adminv1.PreviewResponse, error) {
-	k.PinEntriesTo, _ = cmd.Flags().GetString(pinFlag)
-	return adminv1.NewPreviewClient(conn).AddKubeCluster(ctx, k)
 }

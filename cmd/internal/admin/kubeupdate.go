@@ -29,7 +29,7 @@ If someone else changes or deletes the registration at the same moment, this com
 		Example: `  countersign kube update prod --agent-account old/agent --agent-account new/agent
   countersign kube update edge --no-default-id --dry-run`,
 		Args: cobra.ExactArgs(1), ValidArgsFunction: a.completeKube,
-	}, behaviour{dryRun: ownPreview, strict: byMember, accept: true, done: "Updated Kubernetes cluster NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Updated Kubernetes cluster NAME"})
 	f := cmd.Flags()
 	accounts := f.StringSlice("agent-account", nil,
 		"NAMESPACE/SERVICEACCOUNT whose pods may be node agents (repeatable)")
@@ -81,10 +81,6 @@ func (a *admin) replaceKubeCluster(ctx context.Context, cmd *cobra.Command, conn
 	k.Replace = true
 	if err := warnFirst(cmd, rulefile.ManagedWarning(k.ManagedBy)...); err != nil {
 		return err
-	}
-	if isDryRun(cmd) {
-		res, err := adminv1.NewPreviewClient(conn).AddKubeCluster(ctx, k)
-		return a.printPreview(cmd, res, err)
 	}
 	res, err := adminv1.NewAdminClient(conn).AddKubeCluster(callmeta.IfUnchanged(ctx), k)
 	if err != nil {

@@ -38,13 +38,13 @@ one. docs/migrate/from-spire.md has the steps.`,
 			`Drop SPIRE's keys from the bundle. This step fails while SPIRE has agents or downstream entries, until its last SVID has expired,
 and while SPIRE cannot be asked.`,
 			"finish although workloads on SPIRE may fail, or SPIRE is gone", adminv1.MigrationsClient.FinishMigration),
-			behaviour{dryRun: ownPreview, done: "Finished the migration from SPIRE"}),
+			behaviour{dryRun: true, done: "Finished the migration from SPIRE"}),
 		a.declare(migrateEnd(a, "abort", "Stop trusting SPIRE, after all nodes have gone back to it",
 			`Drop SPIRE's keys from the bundle, and stop giving it this cluster's. This step fails while this cluster has agents, and while
 sidecars, ACME clients or others may hold its SVIDs. SPIRE cannot remove the keys that it already has: they stay in its bundle until
 they expire.`,
 			"abort although this cluster's workloads may fail", adminv1.MigrationsClient.AbortMigration),
-			behaviour{dryRun: ownPreview, done: "Aborted the migration from SPIRE"}))
+			behaviour{dryRun: true, done: "Aborted the migration from SPIRE"}))
 	cmd := &cobra.Command{Use: "migrate", Short: "Migrate from SPIRE without downtime"}
 	a.flags(cmd)
 	cmd.AddCommand(spire)
@@ -79,12 +79,12 @@ Repeat the command to change a setting, or to repair the link.`,
 			if err := readMinted(dir, &req); err != nil {
 				return err
 			}
-			return a.migration(cmd, wait && !req.DryRun, func(ctx context.Context,
+			return a.migration(cmd, wait && !isDryRun(cmd), func(ctx context.Context,
 				c adminv1.MigrationsClient) (*adminv1.Migration, error) {
 				return c.StartMigration(ctx, &req)
 			})
 		},
-	}, behaviour{done: "Started exchanging keys with SPIRE"})
+	}, behaviour{dryRun: true, done: "Started exchanging keys with SPIRE"})
 	f := cmd.Flags()
 	f.StringVar(&req.Address, "address", "", "HOST:PORT of SPIRE's server, which every member must reach")
 	f.StringVar(&dir, "spire-svid", "", "directory with svid.pem, key.pem and bundle.pem from spire-server x509 mint")
@@ -95,7 +95,7 @@ Repeat the command to change a setting, or to repair the link.`,
 	f.StringSliceVar(&req.AdminIds, "admin-id", nil,
 		"an ID in SPIRE's admin_ids, for which this cluster must not sign (repeatable)")
 	f.BoolVar(&wait, "wait", false, "return only when nodes can move")
-	f.BoolVar(&req.DryRun, "dry-run", false, "change nothing: ask SPIRE, and show which keys would be exchanged")
+	cmd.Flag("dry-run").Usage = "change nothing: ask SPIRE, and show which keys would be exchanged"
 	return cmd
 }
 
@@ -146,7 +146,6 @@ func migrateEnd(a *admin, name, short, long, force string, end func(adminv1.Migr
 	cmd := &cobra.Command{
 		Use: name, Short: short, Long: long, Args: cobra.NoArgs, Example: "  countersign migrate spire " + name,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req.DryRun = isDryRun(cmd)
 			return a.migration(cmd, false, func(ctx context.Context,
 				c adminv1.MigrationsClient) (*adminv1.Migration, error) {
 				return end(c, ctx, &req)

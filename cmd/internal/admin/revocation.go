@@ -107,7 +107,7 @@ with --block the role operator. The SVIDs of admins, people and downstream clust
 			res.Effects, res.Losses = append(res.Effects, loss), append(res.Losses, loss)
 		}
 	}
-	return a.declare(cmd, behaviour{dryRun: memberTries, addToPreview: addEarlier, strict: byMember})
+	return a.declare(cmd, behaviour{dryRun: true, addToPreview: addEarlier, strict: true})
 }
 
 // createRevocation repeats a request that a member could not complete, as when the leader failed in the middle of it.
@@ -330,5 +330,5 @@ You do not need to clean up revocations. Each is deleted automatically when ever
 				})
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted the revocation of NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Deleted the revocation of NAME"})
 }

@@ -70,7 +70,7 @@ For a provider without groups, such as Google, give --domain or --email instead 
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return cli.Describe(res.Name, res, nil) })
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Saved role binding NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Saved role binding NAME"})
 	f := cmd.Flags()
 	f.StringVar(&b.Provider, "idp", "", "the name of the identity provider")
 	f.StringVar(&b.Group, "group", "", "the group, exactly as the provider's ID tokens have it")
@@ -125,7 +125,7 @@ func (a *admin) roleUnbind() *cobra.Command {
 				return err
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted role binding NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Deleted role binding NAME"})
 }
 
 func bindingTable(all ...*adminv1.RoleBinding) cli.Table {

@@ -127,7 +127,7 @@ func (a *admin) scopeCreate() *cobra.Command {
 		ValidArgsFunction: cobra.NoFileCompletions,
 		Example: `  countersign scope create shop --id 'spiffe://example.org/ns/shop/*' --selector k8s:ns:shop --secrets shop/ --dns '*.shop.example.org'
   countersign scope create edge --id 'spiffe://example.org/edge/*' --selector k8s:cluster:edge`,
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Created scope NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Created scope NAME"})
 	merge := addScopeLists(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.callScopes(cmd, func(ctx context.Context, c adminv1.ScopesClient) error {
@@ -146,7 +146,7 @@ func (a *admin) scopeUpdate() *cobra.Command {
 		Long: `Replace the named lists of a scope. An empty value, as in --dns '', empties a list. The scope's admins gain and lose
 rights at once. Records that they created are kept.`,
 		Example: "  countersign scope update shop --secrets shop/,transit/shop", ValidArgsFunction: a.completeScopes,
-	}, behaviour{dryRun: memberTries, strict: byMember, accept: true, done: "Updated scope NAME"})
+	}, behaviour{dryRun: true, strict: true, accept: true, done: "Updated scope NAME"})
 	merge := addScopeLists(cmd)
 	cli.AllowClearing(cmd, "id", "selector", "secrets", "dns")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -226,5 +226,5 @@ same name. Records that its admins created are kept.`,
 				return err
 			})
 		},
-	}, behaviour{dryRun: memberTries, strict: byMember, done: "Deleted scope NAME"})
+	}, behaviour{dryRun: true, strict: true, done: "Deleted scope NAME"})
 }

@@ -57,16 +57,13 @@ Old data keys are kept so that older data can still be decrypted. countersign se
 		Example: "  countersign seal rotate --dry-run\n  countersign seal rotate\n" +
 			"  countersign seal rotate --timeout 10m -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if isDryRun(cmd) {
-				return askPreview(a, cmd, adminv1.PreviewClient.RotateSeal, &adminv1.Empty{})
-			}
 			return sealProgress(cmd, a, func(
 				ctx context.Context, c adminv1.AdminClient,
 			) (grpc.ServerStreamingClient[adminv1.SealProgress], error) {
 				return c.RotateSeal(ctx, &adminv1.Empty{})
 			})
 		},
-	}, behaviour{dryRun: ownPreview, done: "Rotated the data key"})
+	}, behaviour{dryRun: true, done: "Rotated the data key"})
 	rewrap := a.declare(&cobra.Command{
 		Use: "rewrap", Short: "Rewrap this member's data keys, and re-encrypt data that uses an old one",
 		Args: cobra.NoArgs,
@@ -99,9 +96,6 @@ A copy of the state in diverged/ under a member's data_dir keeps its own data ke
 countersign check lists such copies.`,
 		Example: "  countersign seal drop --dry-run\n  countersign seal drop",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if isDryRun(cmd) {
-				return askPreview(a, cmd, adminv1.PreviewClient.DropSeal, &adminv1.Empty{})
-			}
 			return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {
 				res, err := c.DropSeal(ctx, &adminv1.Empty{})
 				if err != nil {
@@ -112,13 +106,13 @@ countersign check lists such copies.`,
 				})
 			})
 		},
-	}, behaviour{dryRun: ownPreview})
+	}, behaviour{dryRun: true})
 }
 
 // sealProgress prints a change's steps as they come: lines, or one JSON or YAML document for each.
 func sealProgress(cmd *cobra.Command, a *admin,
 	start func(context.Context, adminv1.AdminClient) (grpc.ServerStreamingClient[adminv1.SealProgress], error)) error {
-	if f := cmd.Flag("timeout"); f != nil && !f.Changed {
+	if f := cmd.Flag("timeout"); f != nil && !f.Changed && !isDryRun(cmd) {
 		a.timeout = 5 * time.Minute // a member may have to come back first
 	}
 	return a.call(cmd, func(ctx context.Context, c adminv1.AdminClient) error {

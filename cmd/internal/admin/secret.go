@@ -198,7 +198,7 @@ The command asks for the secret's name, unless --confirm gives it.`,
 			})
 		},
 	}), behaviour{
-		prompt: &namePrompt{kind: "secret", before: warnOfLoss}, dryRun: memberTries, addToPreview: a.addReaders,
+		prompt: &namePrompt{kind: "secret", before: warnOfLoss}, dryRun: true, addToPreview: a.addReaders,
 	})
 	cmd.Flags().Uint64Var(&version, "version", 0, "destroy only this version")
 	return cmd

@@ -66,8 +66,8 @@ func checkFields(ctx context.Context, cmd *cobra.Command, c adminv1.SecretsClien
 	} else if slices.ContainsFunc(lost, fields.Has) {
 		lacks = "has text that is not UTF-8, which counts as missing. It lacks"
 	}
-	return warnFirst(cmd, fmt.Sprintf("the new value %s %s of version %d. A program that selects a missing field "+
-		"cannot start. Each version replaces the whole value, so include every field that is still in use",
+	return warnWithPreview(cmd, fmt.Sprintf("the new value %s %s of version %d. A program that selects a missing "+
+		"field cannot start. Each version replaces the whole value, so include every field that is still in use",
 		lacks, nameFields(lost), version))
 }
 
@@ -81,7 +81,7 @@ func notCompared(ctx context.Context, cmd *cobra.Command, err error) error {
 		// The put fails for the same reason, and is then in the audit log under its own name.
 		return nil
 	default:
-		return warnFirst(cmd, "cannot check whether the new value lacks a field of the previous version: "+
+		return warnWithPreview(cmd, "cannot check whether the new value lacks a field of the previous version: "+
 			status.Convert(err).Message())
 	}
 }

@@ -72,8 +72,8 @@ a new version keeps the previous version's lifetime. With --ttl 0, it does not e
 						warn(cmd, keptWarning)
 						n++
 					}
-					if n > 0 {
-						return refusedByStrict(n)
+					if refusal := refuseIfStrict(cmd, n); refusal != nil {
+						return refusal
 					}
 				}
 				if err == nil && isDryRun(cmd) {
@@ -93,7 +93,7 @@ a new version keeps the previous version's lifetime. With --ttl 0, it does not e
 				return a.printImport(cmd, steps, file, isDryRun(cmd))
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true})
 	f := cmd.Flags()
 	f.StringArrayVarP(&files, "file", "f", nil, "the file to import, 64 MiB at most; - is standard input")
 	f.StringVar(&opts.Prefix, "prefix", "", "put all names below this prefix, such as prod/")

@@ -65,15 +65,12 @@ only the role security can mint or register the identities that the policy names
 				return err
 			}
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				if isDryRun(cmd) {
-					return previewed(adminv1.NewPreviewClient(conn).SetSecretPolicy(ctx, &p))
-				}
 				res, err := adminv1.NewSecretsClient(conn).SetSecretPolicy(ctx, &p)
 				a.confirm("Saved the policy on %s for %s", p.Prefix, p.Id)
 				return policyOutcome(res, func() cli.Table { return describePolicy(res.Policy) }, err)
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
 	cmd.Flags().StringSliceVar(&p.Can, "can", nil,
 		"read, write, list; of transit keys: encrypt, decrypt, sign, verify, hmac")
@@ -161,15 +158,12 @@ func (a *admin) policyDelete() *cobra.Command {
 				return err
 			}
 			return a.change(cmd, func(ctx context.Context, conn *client.Reporting) (outcome, error) {
-				if isDryRun(cmd) {
-					return previewed(adminv1.NewPreviewClient(conn).DeleteSecretPolicy(ctx, &p))
-				}
 				res, err := adminv1.NewSecretsClient(conn).DeleteSecretPolicy(ctx, &p)
 				a.confirm("Deleted the policy on %s for %s", p.Prefix, p.Id)
 				return policyOutcome(res, nil, err)
 			})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand, accept: true})
+	}, behaviour{dryRun: true, strict: true, accept: true})
 	cmd.Flags().StringArrayVar(&ids, "id", nil, idUsage)
 	cli.ReadFlags(cmd.Flags(), cli.AsWholeID, "id")
 	return cmd

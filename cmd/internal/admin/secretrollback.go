@@ -47,7 +47,7 @@ cannot be restored. If somebody stores another version meanwhile, the command fa
 			})
 			return cli.AdviseMissingSecret(err, "countersign")
 		},
-	}), behaviour{dryRun: memberTries, strict: byCommand})
+	}), behaviour{dryRun: true, strict: true})
 	cmd.Flags().Uint64Var(&version, "version", 0, "the version whose value to restore")
 	_ = cmd.MarkFlagRequired("version") // fails only for an undefined flag
 	cmd.Flags().DurationVar(&ttl, "ttl", 0,
@@ -84,7 +84,8 @@ func rollBackSecret(ctx context.Context, cmd *cobra.Command, conn grpc.ClientCon
 			return nil, err
 		}
 		if left := time.Duration(req.TtlSeconds) * time.Second; secretexpiry.LosesAlert(left) {
-			if err := warnFirst(cmd, lostAlertWarning(to.Name, left)+" To choose a lifetime, add --ttl"); err != nil {
+			text := lostAlertWarning(to.Name, left) + " To choose a lifetime, add --ttl"
+			if err := warnWithPreview(cmd, text); err != nil {
 				return nil, err
 			}
 		}

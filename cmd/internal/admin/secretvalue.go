@@ -51,7 +51,7 @@ that read is audited.`,
 			}
 			invisible := cli.InvisibleBytes(value)
 			if callsStrictly(cmd) || isDryRun(cmd) {
-				if err := warnFirst(cmd, invisible...); err != nil {
+				if err := warnWithPreview(cmd, invisible...); err != nil {
 					return err
 				}
 			}
@@ -74,7 +74,7 @@ that read is audited.`,
 				return a.reportPut(cmd, args[0], res, text)
 			})
 		},
-	}), behaviour{dryRun: memberTries, strict: byCommand})
+	}), behaviour{dryRun: true, strict: true})
 	// The usual messages quote what was typed, which may be the value.
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		if len(args) > 1 {

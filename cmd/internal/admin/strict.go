@@ -1,18 +1,14 @@
 package admin
 
 import (
+	"fmt"
+	"slices"
+
 	"github.com/spf13/cobra"
 
-	"countersign.io/countersign/cmd/internal/admin/client"
-)
-
-// judge says who decides whether a change has warnings.
-type judge int
-
-const (
-	byMember judge = iota + 1
-	// byCommand is for a command that looks ahead itself and calls warnFirst, or that calls change.
-	byCommand
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/internal/text/prose"
 )
 
 func callsStrictly(cmd *cobra.Command) bool {
@@ -20,18 +16,39 @@ func callsStrictly(cmd *cobra.Command) bool {
 	return strict
 }
 
-// warnFirst prints the warnings of a change that is still to be made. With --strict, it returns the refusal. In a
-// dry run that the member tries, it leaves both to the preview, so that -o json has the warnings too.
+// refuseIfStrict returns the error of a strict command whose change has that many warnings, and otherwise nil.
+func refuseIfStrict(cmd *cobra.Command, warnings int) error {
+	if warnings == 0 || !callsStrictly(cmd) {
+		return nil
+	}
+	return fmt.Errorf("%w: nothing was changed, because --strict is set and the change causes %s. To make the change "+
+		"anyway, omit --strict", identity.ErrPrecondition, prose.Count(warnings, "warning", "warnings"))
+}
+
+// warnFirst prints the warnings of a change that is still to be made. With --strict, it returns the refusal.
 func warnFirst(cmd *cobra.Command, warnings ...string) error {
-	if isDryRun(cmd) {
-		if trial := client.TrialFrom(cmd.Context()); trial != nil {
-			trial.Warnings = append(trial.Warnings, warnings...)
-			return nil
+	warn(cmd, warnings...)
+	return refuseIfStrict(cmd, len(warnings))
+}
+
+// warned is an answer, or a part of one, that has warnings.
+type warned interface {
+	GetWarnings() []string
+	GetNamedWarnings() []*adminv1.Warning
+}
+
+// warningsOf also returns those of an answer that names none, such as one that a command has made. They stop --strict.
+func warningsOf(answer warned) []*adminv1.Warning {
+	all := slices.Clone(answer.GetNamedWarnings())
+	for _, text := range answer.GetWarnings() {
+		if len(answer.GetNamedWarnings()) == 0 {
+			all = append(all, &adminv1.Warning{Text: text, Blocks: true})
 		}
 	}
-	warn(cmd, warnings...)
-	if len(warnings) > 0 && callsStrictly(cmd) {
-		return refusedByStrict(len(warnings))
-	}
-	return nil
+	return all
+}
+
+// blocking counts the warnings that stop --strict.
+func blocking(answer warned) int {
+	return len(slices.DeleteFunc(warningsOf(answer), func(w *adminv1.Warning) bool { return !w.Blocks }))
 }

@@ -105,7 +105,7 @@ A token never replaces an agent. If an agent already has the --name, a note says
 				})
 			})
 		},
-	}, behaviour{dryRun: memberTries})
+	}, behaviour{dryRun: true})
 	create.Flags().BoolVar(&server, "server", false, "the token admits a member of the CA cluster")
 	create.Flags().BoolVar(&agent, "agent", false, "the token admits a node agent")
 	create.Flags().StringVar(&node, "kube-node", "",
@@ -205,7 +205,7 @@ used, the command fails and names the agent that it admitted.`,
 				return a.out.Print(cmd.OutOrStdout(), res, func() cli.Table { return tokenTable(res) })
 			})
 		},
-	}, behaviour{argument: cli.AsID, dryRun: memberTries, done: "Revoked join token NAME"})
+	}, behaviour{argument: cli.AsID, dryRun: true, done: "Revoked join token NAME"})
 }
 
 func tokenTable(tokens ...*adminv1.JoinToken) cli.Table {

@@ -86,7 +86,7 @@ and all of them make HMACs. A private key can never be exported. A policy on tra
 			return printKey(a, cmd, &adminv1.CreateTransitKeyRequest{Name: args[0], Type: typ}, describeKey,
 				adminv1.TransitClient.CreateTransitKey)
 		},
-	}, behaviour{dryRun: memberTries, done: "Created transit key NAME"})
+	}, behaviour{dryRun: true, done: "Created transit key NAME"})
 	cmd.Flags().StringVar(&typ, "type", transit.AES256GCM, "one of "+strings.Join(transit.Types(), ", "))
 	cli.ReadFlags(cmd.Flags(), cli.AsWord, "type")
 	_ = cmd.RegisterFlagCompletionFunc("type",
@@ -191,7 +191,7 @@ is rejected unless that version is below the minimum.`,
 			return printKey(a, cmd, &adminv1.TransitKeyRequest{Name: args[0], KubernetesRewritten: rewritten},
 				describeRotatedKey, adminv1.TransitClient.RotateTransitKey)
 		},
-	}), behaviour{dryRun: memberTries, done: "Rotated transit key NAME"})
+	}), behaviour{dryRun: true, done: "Rotated transit key NAME"})
 	rewrittenFlag(cmd, &rewritten)
 	return cmd
 }
@@ -211,7 +211,7 @@ kept, so lowering the minimum undoes it.`,
 			req := &adminv1.UpdateTransitKeyRequest{Name: args[0], MinVersion: minimum, KubernetesRewritten: rewritten}
 			return printKey(a, cmd, req, describeKey, adminv1.TransitClient.UpdateTransitKey)
 		},
-	}), behaviour{dryRun: memberTries, done: "Updated transit key NAME"})
+	}), behaviour{dryRun: true, done: "Updated transit key NAME"})
 	cmd.Flags().Uint32Var(&minimum, "min-version", 0, "the oldest version that decrypts and verifies")
 	rewrittenFlag(cmd, &rewritten)
 	return cmd
@@ -241,7 +241,7 @@ them. The command asks for the key's name, unless --confirm gives it.`,
 			})
 		},
 	}), behaviour{
-		prompt: &namePrompt{kind: "key", before: warnOfLoss}, dryRun: memberTries,
+		prompt: &namePrompt{kind: "key", before: warnOfLoss}, dryRun: true,
 		done: "Deleted transit key NAME. " + lost,
 	})
 	rewrittenFlag(cmd, &rewritten)

@@ -90,7 +90,7 @@ give --use-deadline.`,
 				durationIfSet(cmd, "ack-deadline", ack), durationIfSet(cmd, "use-deadline", use)
 			return a.rotate(cmd, &req, watch)
 		},
-	}, behaviour{ignore: &req.Ignore, dryRun: ownPreview, strict: byCommand})
+	}, behaviour{ignore: &req.Ignore, dryRun: true, strict: true})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().DurationVar(&ack, "ack-deadline", 24*time.Hour,
 		"how long to wait for agents to acknowledge the new authority before continuing without them (0: no limit)")
@@ -104,7 +104,6 @@ give --use-deadline.`,
 
 // rotate starts a rotation and optionally watches it.
 func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch bool) error {
-	req.DryRun = isDryRun(cmd)
 	var res *adminv1.Rotation
 	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 		if err := refuseRotation(ctx, cmd, c, req); err != nil {
@@ -116,7 +115,7 @@ func (a *admin) rotate(cmd *cobra.Command, req *adminv1.RotateRequest, watch boo
 		return err
 	}
 	started := fmt.Sprintf("Started the rotation of %s authority %s", res.Kind, res.OldAuthority)
-	if watch && !req.DryRun {
+	if watch && !isDryRun(cmd) {
 		cli.Linef(cmd.ErrOrStderr(), "%s", started)
 		if req.Compromised != "" {
 			printReason(cmd.ErrOrStderr(), res)
@@ -218,7 +217,7 @@ func rotationChangeCommand(a *admin) *cobra.Command {
 			a.confirm("Updated the rotation of %s authority %s", res.Kind, res.OldAuthority)
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
-	}, behaviour{ignore: &req.Ignore, strict: byCommand})
+	}, behaviour{ignore: &req.Ignore, strict: true})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().DurationVar(&ack, "ack-deadline", 0,
 		"how long to wait for acknowledgements, from the start of the activate phase (0: no limit)")
@@ -235,7 +234,6 @@ func rollbackCommand(a *admin) *cobra.Command {
 again, and the new one is revoked once no valid SVID depends on it. A revoked authority cannot be brought back.`,
 		Example: "  countersign bundle rollback\n  countersign bundle rollback --kind jwt --dry-run",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			req.DryRun = isDryRun(cmd)
 			var res *adminv1.Rotation
 			if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 				if err := warnOfRollback(ctx, cmd, c, &req); err != nil {
@@ -253,7 +251,7 @@ again, and the new one is revoked once no valid SVID depends on it. A revoked au
 			}
 			return a.printRotations(cmd, &adminv1.RotationList{Rotations: []*adminv1.Rotation{res}})
 		},
-	}, behaviour{dryRun: ownPreview, strict: byCommand})
+	}, behaviour{dryRun: true, strict: true})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&req.Force, "force", false, "roll back even if the old authority is tainted")
 	return cmd
@@ -291,7 +289,7 @@ authority qualifies.`,
 			}
 			return a.step(cmd, &req, done, do)
 		},
-	}, behaviour{ignore: ignore, dryRun: ownPreview, strict: byCommand})
+	}, behaviour{ignore: ignore, dryRun: true, strict: true})
 	if arg != "" {
 		cmd.ValidArgsFunction = a.completeAuthorities
 		cmd.Flags().BoolVar(&req.Force, "force", false,
@@ -302,7 +300,6 @@ authority qualifies.`,
 }
 
 func (a *admin) step(cmd *cobra.Command, req *adminv1.AuthorityRequest, done string, do step) error {
-	req.DryRun = isDryRun(cmd)
 	var res *adminv1.AuthorityResponse
 	if err := a.callTrust(cmd, func(ctx context.Context, c adminv1.TrustClient) (err error) {
 		if err := refuseStep(ctx, cmd, c, do, req); err != nil {
@@ -380,7 +377,7 @@ docs/fix/stolen-authority.md says what to do afterwards.`,
 				UseDeadline: durationIfSet(cmd, "use-deadline", use),
 			}, watch)
 		},
-	}, behaviour{argument: cli.AsID, ignore: &req.Ignore, dryRun: ownPreview, strict: byCommand})
+	}, behaviour{argument: cli.AsID, ignore: &req.Ignore, dryRun: true, strict: true})
 	kindFlag(cmd, &req.Kind, "x509")
 	cmd.Flags().BoolVar(&now, "now", false,
 		"the authority is compromised: revoke it and all earlier ones, and replace it if it is active")

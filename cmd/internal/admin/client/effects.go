@@ -16,15 +16,11 @@ type Reporting struct {
 	grpc.ClientConnInterface
 	// Effects is the last report. It is nil if there was none.
 	Effects *adminv1.PreviewResponse
-	mode    string
 }
 
-// AskEffects wraps a connection. With strict, the member refuses a change that has a warning.
-func AskEffects(conn grpc.ClientConnInterface, strict bool) *Reporting {
-	if strict {
-		return &Reporting{ClientConnInterface: conn, mode: api.EffectsStrict}
-	}
-	return &Reporting{ClientConnInterface: conn, mode: api.EffectsReport}
+// AskEffects wraps a connection.
+func AskEffects(conn grpc.ClientConnInterface) *Reporting {
+	return &Reporting{ClientConnInterface: conn}
 }
 
 // Strictly returns a context in which the member refuses any change that has a warning.
@@ -34,8 +30,12 @@ func Strictly(ctx context.Context) context.Context {
 
 // Invoke makes a call, and keeps its report.
 func (r *Reporting) Invoke(ctx context.Context, method string, req, reply any, options ...grpc.CallOption) error {
+	// A strict call gets the report anyway.
+	if asked, _ := metadata.FromOutgoingContext(ctx); len(asked.Get(api.EffectsKey)) == 0 {
+		ctx = metadata.AppendToOutgoingContext(ctx, api.EffectsKey, api.EffectsReport)
+	}
+
 	var trailer metadata.MD
-	ctx = metadata.AppendToOutgoingContext(ctx, api.EffectsKey, r.mode)
 	err := r.ClientConnInterface.Invoke(ctx, method, req, reply, append(options, grpc.Trailer(&trailer))...)
 	effects := &adminv1.PreviewResponse{}
 	if raw := trailer.Get(api.EffectsTrailer); len(raw) == 1 && proto.Unmarshal([]byte(raw[0]), effects) == nil {

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/api/adminconn"
@@ -37,25 +36,23 @@ func (r *requestID) dial(target string, creds credentials.TransportCredentials,
 // options returns what every connection to a member needs.
 func (r *requestID) options() []grpc.DialOption {
 	return []grpc.DialOption{
-		grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn,
-			next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if t := trialOf(ctx, method); t != nil {
-				return t.try(ctx, cc, method, req.(proto.Message))
-			}
-			var trailer metadata.MD
-			err := next(ctx, method, req, reply, cc, append(opts, grpc.Trailer(&trailer))...)
-			r.note(trailer, err)
-			return err
-		}),
-		grpc.WithStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
-			next grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-			if trialOf(ctx, method) != nil {
-				return nil, errTried
-			}
-			s, err := next(ctx, desc, cc, method, opts...)
-			return notedStream{s, r}, err
-		}),
+		grpc.WithChainUnaryInterceptor(tryCalls, r.noteCalls),
+		grpc.WithChainStreamInterceptor(tryStreams, r.noteStreams),
 	}
+}
+
+func (r *requestID) noteCalls(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
+	next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	var trailer metadata.MD
+	err := next(ctx, method, req, reply, conn, append(opts, grpc.Trailer(&trailer))...)
+	r.note(trailer, err)
+	return err
+}
+
+func (r *requestID) noteStreams(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string,
+	next grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	s, err := next(ctx, desc, conn, method, opts...)
+	return notedStream{s, r}, err
 }
 
 func (r *requestID) note(trailer metadata.MD, err error) {

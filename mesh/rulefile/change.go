@@ -19,14 +19,10 @@ type Result struct {
 }
 
 // Put creates a rule or, if it has a revision, replaces that revision. A concurrent change makes it fail.
-func Put(ctx context.Context, c adminv1.IntentionsClient, r *identity.Intention,
-	dry bool) (Result, error) {
+func Put(ctx context.Context, c adminv1.IntentionsClient, r *identity.Intention) (Result, error) {
 	put, warnings := c.CreateIntention, []string(nil)
 	if r.Revision != 0 {
 		put, warnings = c.UpdateIntention, ManagedWarning(r.ManagedBy)
-	}
-	if dry {
-		put = c.PreviewIntention
 	}
 	res, err := put(ctx, &adminv1.PutIntentionRequest{Intention: api.IntentionToWire(r)})
 	if err != nil {
