@@ -236,7 +236,7 @@ func TestUnreadableBackupsDelayTheGrant(t *testing.T) {
 				time.Sleep(10 * newCARetry)
 				created := hasData(s.path("data"))
 				if why := m.ready(); created != (row.waits == "") || !strings.Contains(why.Error(), row.waits) {
-					t.Errorf("created a CA: %t, and the member says %q, want it to wait for %q", created, why, row.waits)
+					t.Errorf("created a CA: %t, with the state %q, want a wait for %q", created, why, row.waits)
 				}
 			})
 		})

@@ -58,7 +58,8 @@ func TestNewSettingsReplaceOnlyAnExpiredGrant(t *testing.T) {
 	for expired, want := range map[bool]firststart.State{false: firststart.Refused, true: firststart.Granted} {
 		s := newPlainSite(t)
 		s.succeeds()
-		if err := firststart.Write(s.DataDir, firststart.Note{State: firststart.Refused, Expired: expired}); err != nil {
+		refused := firststart.Note{State: firststart.Refused, Expired: expired}
+		if err := firststart.Write(s.DataDir, refused); err != nil {
 			t.Fatal(err)
 		}
 
