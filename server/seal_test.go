@@ -9,6 +9,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -63,6 +64,34 @@ func sealed(t *testing.T, state **storetest.State) func(*Config) {
 				{MemberStatus: peers.MemberStatus{ID: "m9"}, Problem: "gone"},
 			}, err
 		}
+	}
+}
+
+// A follower that lags may still see a finished rotation as pending, and would report that rotation's key as new.
+func TestSealRotationAsksTheLeaderFirst(t *testing.T) {
+	var state *storetest.State
+	var cutOff atomic.Bool
+	w := newWorld(t, sealed(t, &state), func(c *Config) {
+		c.Cluster.ReadBarrier = func(context.Context) error {
+			if cutOff.Load() {
+				return identity.ErrUnavailable
+			}
+			return nil
+		}
+	}).start(t)
+	servertest.Eventually(t, "the first key is on record", func() bool { return len(state.SealTerms()) == 1 })
+
+	cutOff.Store(true)
+	stream, err := w.admin(t).RotateSeal(servertest.Context(t), &adminv1.Empty{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	progress, err := stream.Recv()
+	if err == nil || !strings.Contains(err.Error(), "cannot confirm with the leader") {
+		t.Errorf("the rotation answered %v, %v; want an error about the leader", progress, err)
+	}
+	if terms := state.SealTerms(); len(terms) != 1 {
+		t.Errorf("the data keys are %v, want only the first", terms)
 	}
 }
 

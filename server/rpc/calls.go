@@ -201,7 +201,7 @@ var calls = map[string]Row{
 		Action: "admin.seal_status", Mode: AuditBestEffort,
 	},
 	adminv1.Admin_RotateSeal_FullMethodName: {
-		By: Local | Remote, Role: identity.AdminSecurity,
+		By: Local | Remote, Role: identity.AdminSecurity, Leader: confirmAlways,
 		Action: "admin.rotate_seal", Mode: AuditChange, Of: "seal",
 	},
 	adminv1.Admin_RewrapSeal_FullMethodName: {
