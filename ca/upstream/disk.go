@@ -304,7 +304,7 @@ func watchFiles(ctx context.Context, watcher *fsnotify.Watcher, wake retry.Signa
 func readFile(path string, secret bool) ([]byte, error) {
 	st, err := os.Stat(path)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
+		return nil, fmt.Errorf("%w: %w", identity.ErrUnavailable, err)
 	}
 	if !st.Mode().IsRegular() {
 		return nil, fmt.Errorf("%w: %s is not a regular file", identity.ErrInvalid, path)
@@ -316,7 +316,7 @@ func readFile(path string, secret bool) ([]byte, error) {
 	}
 	f, err := os.Open(path)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %v", identity.ErrUnavailable, err)
+		return nil, fmt.Errorf("%w: %w", identity.ErrUnavailable, err)
 	}
 	defer f.Close()
 	raw, err := io.ReadAll(io.LimitReader(f, maxPEM+1))

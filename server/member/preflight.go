@@ -59,10 +59,6 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 	}
 
 	// The member uses the remaining settings only after it has started.
-	m := newMember(c, slog.New(slog.DiscardHandler))
-	if c.CA.Upstream.Disk != nil {
-		doubts = append(doubts, m.preflightUpstream(ctx))
-	}
 	if v := c.CA.Upstream.Vault; v != nil {
 		doubt("ca.upstream.vault", sealkey.VaultConfig(&v.Vault).CheckCredentialFile())
 	}
@@ -99,12 +95,17 @@ func Preflight(ctx context.Context, c *config.Server, writable func(dir string) 
 		note("ca.key", hsm.Available())
 		doubt("ca.key", preflightToken(c.CA.Key))
 	}
-	isNil := func(err error) bool { return err == nil }
-	return slices.DeleteFunc(append(faults, m.close()), isNil), slices.DeleteFunc(doubts, isNil)
+	return faults, doubts
 }
 
-// preflightUpstream runs the probe of an upstream CA on disk. A dry run stops before a key in an HSM or a KMS.
-func (m *member) preflightUpstream(ctx context.Context) (err error) {
+// CheckUpstreamFiles says why the member could not sign under the CA in ca.upstream.disk. That does not stop a start,
+// so it is no fault of Preflight. It does not open a key in an HSM or a KMS.
+func CheckUpstreamFiles(ctx context.Context, c *config.Server) (err error) {
+	if c.CA.Upstream.Disk == nil {
+		return nil
+	}
+	ctx = dryrun.Begin(ctx)
+	m := newMember(c, slog.New(slog.DiscardHandler))
 	if m.td, err = spiffeid.TrustDomainFromString(m.c.TrustDomain); err != nil {
 		return fmt.Errorf("trust_domain: %w", err)
 	}

@@ -164,11 +164,10 @@ func TestProbeOfUpstreamFiles(t *testing.T) {
 	install(leader, other, other, both...)
 	p.want("rotation")
 
-	for want, roots := range map[string][]*x509.Certificate{"[]": both, "does not lead to": {other.Certificate}} {
+	for want, roots := range map[string][]*x509.Certificate{"<nil>": both, "does not lead to": {other.Certificate}} {
 		install(follower, own, own, roots...)
-		_, doubts := Preflight(t.Context(), follower.c, func(string) error { return nil })
-		if !strings.Contains(fmt.Sprint(doubts), want) {
-			t.Errorf("config check warns of %v, want %q", doubts, want)
+		if err := CheckUpstreamFiles(t.Context(), follower.c); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("config check reports %v, want %q", err, want)
 		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"sync"
 
@@ -33,6 +34,12 @@ func preflight(ctx context.Context, r *configcheck.Report) error {
 		"keys in an HSM, a KMS or Vault, whether the join token is still valid, and the stored state")
 	return service.Inspect(ctx, "countersign", r.File, r.Member.DataDir, func(v service.View) error {
 		faults, doubts := member.Preflight(dryrun.Begin(ctx, v.Prepared...), r.Member, v.Writable)
+		// A member that cannot sign is of no use although it starts, so an upgrade must not restart it.
+		if err := member.CheckUpstreamFiles(ctx, r.Member); errors.Is(err, fs.ErrNotExist) {
+			doubts = append(doubts, err)
+		} else if err != nil {
+			faults = append(faults, err)
+		}
 		if err := otlp.Validate(r.Member.Traces); err != nil {
 			faults = append(faults, err)
 		}

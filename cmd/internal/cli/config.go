@@ -22,9 +22,9 @@ func ConfigCommand(program, usual string, check func(path string) (*configcheck.
 		Use: "check [FILE]", Short: "Check a configuration file without starting anything",
 		Args: cobra.MaximumNArgs(1),
 		Long: `Check a configuration file as the service does at startup, and report all errors at once.
-The exit code is 2 if there is one.
+The exit code is 2 if there is one. An upstream CA on disk under which the member could not sign is an error too.
 A problem that depends on the machine, such as a missing file, is only a warning, but can still prevent the start.
-So is a file that the service needs later and could not use, such as an upstream CA's certificate.
+Another file that the service needs only later and could not use, such as a backup key, is a warning as well.
 With --strict, a warning makes the exit code 2 too.
 The output lists what was not checked.
 Run by root, it checks as the service's user. It changes nothing and connects to nothing, so the service may be

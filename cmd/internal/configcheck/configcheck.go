@@ -37,8 +37,8 @@ type Report struct {
 	Agent  *config.Agent  `json:"-"` // nil for a member's file
 }
 
-// Judge returns an error for the faults that certainly stop a start, and warns of the others and of doubts. A file that
-// is absent or out of reach is such a fault only if exact says that the check saw what the service will see.
+// Judge returns an error for the faults that certainly make the service fail, and warns of the others and of doubts. A
+// file that is absent or out of reach is such a fault only if exact says that the check saw what the service will see.
 func (r *Report) Judge(faults, doubts []error, exact bool) error {
 	var certain []error
 	for _, err := range faults {
@@ -57,7 +57,7 @@ func (r *Report) Judge(faults, doubts []error, exact bool) error {
 		return nil
 	}
 	lines := append([]string{errors.Join(certain...).Error()}, r.Warnings...)
-	return fmt.Errorf("%w: starting with the configuration %s would fail:\n%s", identity.ErrInvalid, r.File,
+	return fmt.Errorf("%w: the service would fail with the configuration %s:\n%s", identity.ErrInvalid, r.File,
 		strings.Join(lines, "\nwarning: "))
 }
 
