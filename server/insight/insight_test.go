@@ -105,8 +105,11 @@ func TestSearch(t *testing.T) {
 		"<b>\u202e":    "",
 	} {
 		resp, err := w.Search(t.Context(), &adminv1.SearchRequest{Text: text, Limit: 2})
+		if err != nil {
+			t.Fatalf("searching for %q: %v", text, err)
+		}
 		var groups []string
-		for _, g := range resp.GetGroups() {
+		for _, g := range resp.Groups {
 			line := g.Kind
 			for _, hit := range g.Hits {
 				line += " " + strings.TrimPrefix(hit.Name, td)
@@ -116,15 +119,15 @@ func TestSearch(t *testing.T) {
 			}
 			groups = append(groups, line)
 		}
-		if got := strings.Join(groups, "; "); err != nil || got != want {
-			t.Errorf("%q: %q, %v; want %q", text, got, err, want)
+		if got := strings.Join(groups, "; "); got != want {
+			t.Errorf("searching for %q finds %q, want %q", text, got, want)
 		}
 	}
 	for _, req := range []*adminv1.SearchRequest{
 		{Text: " "}, {Text: strings.Repeat("x", 257)}, {Text: strings.Repeat("x ", 9)}, {Text: "x", Limit: 101},
 	} {
 		if _, err := w.Search(t.Context(), req); !errors.Is(err, identity.ErrInvalid) {
-			t.Errorf("%v: %v", req, err)
+			t.Errorf("Search(%v) = %v, want ErrInvalid", req, err)
 		}
 	}
 }
@@ -158,25 +161,57 @@ func TestDescribeIdentity(t *testing.T) {
 	w.record(audit.IssueX509, audit.OK, id+"2")
 	w.record(audit.ReadSecret, audit.Refused, id)
 	d, err := w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: "/ns/shop/sa/web"})
-	if err != nil || len(d.Sources) != 2 || d.Sources[0].Name != "plain" || d.Sources[1].Name != "fits" ||
-		len(d.Pods) != 1 || len(d.Agents) != 0 || len(d.Svids) != 1 || len(d.Refusals) != 1 ||
-		!slices.Equal(d.Gaps, []string{
-			"member m2 (no answer): its agents and workloads are not shown",
-			"member m2 (no answer): its records are missing",
-		}) {
-		t.Errorf("%v, %v", d, err)
+	if err != nil {
+		t.Fatalf("describing the identity: %v", err)
 	}
+
+	var sources []string
+	for _, s := range d.Sources {
+		sources = append(sources, s.Name)
+	}
+	if want := []string{"plain", "fits"}; !slices.Equal(sources, want) {
+		t.Errorf("sources = %q, want %q", sources, want)
+	}
+	if len(d.Pods) != 1 {
+		t.Errorf("pods = %v, want the one of the inventory", d.Pods)
+	}
+	if len(d.Agents) != 0 {
+		t.Errorf("agents = %v, want none, because no agent serves the identity", d.Agents)
+	}
+	if len(d.Svids) != 1 {
+		t.Errorf("SVIDs = %v, want only the one for this ID", d.Svids)
+	}
+	if len(d.Refusals) != 1 {
+		t.Errorf("refusals = %v, want the refused read of a secret", d.Refusals)
+	}
+	wantGaps := []string{
+		"member m2 (no answer): its agents and workloads are not shown",
+		"member m2 (no answer): its records are missing",
+	}
+	if !slices.Equal(d.Gaps, wantGaps) {
+		t.Errorf("gaps = %q, want %q", d.Gaps, wantGaps)
+	}
+
 	for i := range maxItems {
 		w.entry(fmt.Sprint("e", i), "/ns/shop/sa/web", "k8s:cluster:main", identity.Selector(fmt.Sprint("k8s:sa:s", i)))
 	}
-	d, _ = w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: id})
-	if len(d.Sources) != maxItems || !slices.Contains(d.Gaps, "only 50 of 52 sources are listed") {
-		t.Errorf("%d sources, %q", len(d.Sources), d.Gaps)
+	d, err = w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: id})
+	if err != nil {
+		t.Fatalf("describing an identity with many sources: %v", err)
 	}
+	if len(d.Sources) != maxItems {
+		t.Errorf("%d sources are listed, want %d", len(d.Sources), maxItems)
+	}
+	if want := "only 50 of 52 sources are listed"; !slices.Contains(d.Gaps, want) {
+		t.Errorf("gaps = %q, want %q among them", d.Gaps, want)
+	}
+
 	for _, bad := range []string{"", "web", td, "/a/../b", "/\x1b[2J", "/" + strings.Repeat("a", maxID)} {
 		_, err := w.DescribeIdentity(t.Context(), &adminv1.DescribeIdentityRequest{Id: bad})
-		if !errors.Is(err, identity.ErrInvalid) || strings.Contains(err.Error(), "\x1b") {
-			t.Errorf("%.20q: %v", bad, err)
+		if !errors.Is(err, identity.ErrInvalid) {
+			t.Errorf("DescribeIdentity(%.20q) = %v, want ErrInvalid", bad, err)
+		} else if strings.Contains(err.Error(), "\x1b") {
+			t.Errorf("DescribeIdentity(%.20q) = %q, want no escape character in the error", bad, err)
 		}
 	}
 }
@@ -186,8 +221,15 @@ func FuzzPageToken(f *testing.F) {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, token string) {
-		if p, err := parsePageToken(token); err == nil && (p.token() != token || (p == nil) != (token == "")) {
-			t.Errorf("%q is read as %v", token, p)
+		p, err := parsePageToken(token)
+		if err != nil {
+			return
+		}
+		if got := p.token(); got != token {
+			t.Errorf("the token %q is written back as %q", token, got)
+		}
+		if firstPage := token == ""; (p == nil) != firstPage {
+			t.Errorf("the token %q is read as %v, want nil only for the empty token", token, p)
 		}
 	})
 }
@@ -203,9 +245,19 @@ func TestMergeLosesNothing(t *testing.T) {
 		"a": {Events: events(9, 4)}, "b": {Events: events(8, 7)}, "c": {Events: events(3)},
 		"d": {Next: 2, Reached: api.TimeToWire(time.Unix(6, 0))},
 	}, 3)
-	if len(resp.Events) != 3 || resp.Events[2].Seq != 7 || resp.NextPageToken != "a=5&c=4&d=2" ||
-		resp.SearchedTo.Seconds != 6 {
-		t.Error(resp)
+
+	var merged []uint64
+	for _, e := range resp.Events {
+		merged = append(merged, e.Seq)
+	}
+	if want := []uint64{9, 8, 7}; !slices.Equal(merged, want) {
+		t.Errorf("merged events = %v, want the newest three, %v", merged, want)
+	}
+	if want := "a=5&c=4&d=2"; resp.NextPageToken != want {
+		t.Errorf("next page token = %q, want %q", resp.NextPageToken, want)
+	}
+	if got := resp.SearchedTo.GetSeconds(); got != 6 {
+		t.Errorf("searched back to second %d, want 6, where member d stopped", got)
 	}
 }
 
@@ -224,14 +276,14 @@ func TestListEventsPages(t *testing.T) {
 		}
 		got, req.PageToken = got+"|", resp.NextPageToken
 	}
-	if got != "cb|a|" {
-		t.Error(got)
+	if want := "cb|a|"; got != want {
+		t.Errorf("the pages have the subjects %q, want %q", got, want)
 	}
 	for _, req := range []*adminv1.ListEventsRequest{
 		{Limit: 501}, {PageToken: "x"}, {Actions: make([]string, 65)}, {Who: strings.Repeat("x", maxQuery)},
 	} {
 		if _, err := w.ListEvents(t.Context(), req); !errors.Is(err, identity.ErrInvalid) {
-			t.Errorf("%.60v: %v", req, err)
+			t.Errorf("ListEvents(%.60v) = %v, want ErrInvalid", req, err)
 		}
 	}
 }
@@ -270,7 +322,7 @@ func TestListEventsWithoutReads(t *testing.T) {
 			got += e.Subjects[0]
 		}
 		if got != want {
-			t.Errorf("without reads %v: %s", without, got)
+			t.Errorf("with WithoutReads=%t, the subjects are %q, want %q", without, got, want)
 		}
 	}
 }
@@ -282,9 +334,19 @@ func TestLaggingAgents(t *testing.T) {
 		"behind": {Connected: true}, "fine": {Connected: true, Sequence: w.m.State.Bundle().Sequence},
 	}}
 	r, err := w.ListLaggingAgents(t.Context(), &adminv1.ListLaggingAgentsRequest{Limit: 1})
-	if err != nil || len(r.Agents) != 1 || r.Agents[0].Id != "behind" || r.Lagging != 2 || r.Total != 3 ||
-		r.Connected != 2 || len(r.Gaps) != 1 {
-		t.Error(r, err)
+	if err != nil {
+		t.Fatalf("listing the lagging agents: %v", err)
+	}
+
+	if len(r.Agents) != 1 || r.Agents[0].Id != "behind" {
+		t.Errorf("agents = %v, want only the connected one that is behind", r.Agents)
+	}
+	const want = "2 lagging, 2 connected, 3 in all"
+	if got := fmt.Sprintf("%d lagging, %d connected, %d in all", r.Lagging, r.Connected, r.Total); got != want {
+		t.Errorf("counts = %s, want %s", got, want)
+	}
+	if len(r.Gaps) != 1 {
+		t.Errorf("gaps = %q, want one for member m2", r.Gaps)
 	}
 }
 
@@ -310,7 +372,7 @@ func TestWatchChanges(t *testing.T) {
 	s, ended := stream[adminv1.Changes]{ctx: servertest.Context(t), sent: make(chan *adminv1.Changes)}, make(chan error)
 	go func() { ended <- w.WatchChanges(nil, s) }()
 	if got := (<-s.sent).Kinds; !slices.Equal(got, kindNames) {
-		t.Fatal(got)
+		t.Fatalf("the first message has the kinds %q, want all of %q", got, kindNames)
 	}
 	<-s.sent // following the log has begun
 
@@ -326,15 +388,15 @@ func TestWatchChanges(t *testing.T) {
 	for got&ofTraffic == 0 || got&ofSecrets == 0 {
 		got |= kindsNamed((<-s.sent).Kinds)
 	}
-	if got != ofSecrets|ofTraffic|ofAudit {
-		t.Error(got.names())
+	if want := ofSecrets | ofTraffic | ofAudit; got != want {
+		t.Errorf("changed kinds = %q, want %q", got.names(), want.names())
 	}
 	w.record(audit.IssueX509, audit.Refused, "x")
 	for !slices.Contains((<-s.sent).Kinds, "refusals") {
 	}
 	w.stop()
 	if err := <-ended; !errors.Is(err, identity.ErrUnavailable) {
-		t.Error(err)
+		t.Errorf("after the service has stopped, WatchChanges = %v, want ErrUnavailable", err)
 	}
 }
 
@@ -346,7 +408,7 @@ func TestWatchersAreLimited(t *testing.T) {
 		<-s.sent
 	}
 	if err := w.WatchChanges(nil, s); !errors.Is(err, identity.ErrExhausted) {
-		t.Errorf("one watcher too many: %v", err)
+		t.Errorf("for one watcher too many, WatchChanges = %v, want ErrExhausted", err)
 	}
 }
 
@@ -357,19 +419,23 @@ func TestScanLetsWritesPass(t *testing.T) {
 		w.entry(fmt.Sprint("e", i), "/a", "k8s:cluster:main", identity.Selector(fmt.Sprint("k8s:sa:s", i)))
 	}
 	for e := range w.m.State.AllEntries() {
-		if seen[e.ID]++; len(seen) == 1 {
+		seen[e.ID]++
+		if len(seen) == 1 {
 			w.m.State.Must(w.m.State.DeleteEntry(t.Context(), e.ID))
 		}
 		if seen[e.ID] > 1 {
-			t.Errorf("entry %s again", e.ID)
+			t.Errorf("the scan returned entry %s twice", e.ID)
 		}
 	}
+	if len(seen) != 300 {
+		t.Errorf("the scan returned %d entries, want 300", len(seen))
+	}
+
+	// A scan that ends early must not keep the lock either.
 	for range w.m.State.AllEntries() {
 		break
 	}
-	if w.entry("after", "/b", "k8s:cluster:main", "k8s:sa:b"); len(seen) != 300 {
-		t.Errorf("%d entries", len(seen))
-	}
+	w.entry("after", "/b", "k8s:cluster:main", "k8s:sa:b")
 }
 
 func TestCorpusFollowsChanges(t *testing.T) {
@@ -384,7 +450,7 @@ func TestCorpusFollowsChanges(t *testing.T) {
 		c.search(func(yield func(*identity.Entry) bool) { scans++; slices.Values(entries)(yield) },
 			&query{words: []string{word}}, func(id, _ string, _ bool) { got += id })
 		if got != want || scans != wantScans {
-			t.Errorf("%s: %q after %d scans, want %q after %d", word, got, scans, want, wantScans)
+			t.Errorf("searching for %s finds %q after %d scans, want %q after %d", word, got, scans, want, wantScans)
 		}
 	}
 	want("/w7/", "e7", 1)
@@ -420,7 +486,7 @@ func TestCorpusTellsWhereTheWordsAre(t *testing.T) {
 		new(corpus).search(slices.Values(entries), &query{words: strings.Fields(text)},
 			func(id, spiffeID string, named bool) { got += fmt.Sprint(id, " ", spiffeID, " ", named) })
 		if got != want {
-			t.Errorf("%q: %q, want %q", text, got, want)
+			t.Errorf("searching for %q finds %q, want %q", text, got, want)
 		}
 	}
 }
