@@ -64,9 +64,9 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 	m.OK(strings.NewReplacer("deploy/chart", first, useSealSecret, "").Replace(install) +
 		" --set members.config.x509_ttl=30m,resources=true,members.replicas=5" +
 		" --set bundle.namespaces='a b'") // invalid, which the first chart did not notice: it must not block an upgrade
-	upgrade := upgradeFromLastRelease(t, "VERSION")
+	upgrade := documented(t, upgradeGuide, "helm upgrade countersign")
 	const define = "kubectl apply --server-side -f deploy/chart/crds/intentions.yaml"
-	if notes := m.OK(strings.Replace(upgrade, "VERSION", "v2", 1)); !strings.Contains(notes, define) {
+	if notes := m.OK(upgradeFromLastRelease(t, "v2")); !strings.Contains(notes, define) {
 		t.Errorf("the upgrade does not say how to get the new definition:\n%s", notes)
 	}
 	m.OK(define)
@@ -97,7 +97,8 @@ func followRelease(t *testing.T, m *harness.Terminal, restoreFlags string) {
 	m.Refuses("helm install second deploy/chart -n other --create-namespace --set trustDomain=other.example"+
 		useSealSecret, "invalid ownership metadata")
 	m.OK(documented(t, upgradeGuide, "helm rollback countersign"))
-	m.OK(strings.Replace(upgrade, "VERSION", "v2", 1))
+	m.OK(upgradeFromLastRelease(t, "v2"))
+	m.OK(strings.Replace(upgrade, "VERSION", "v2", 1)) // the release has kept the choice of a seal key
 
 	m.Refuses(
 		"kubectl label -n countersign cm countersign countersign.io/trust-domain-hash=0 --overwrite --dry-run=server",
