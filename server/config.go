@@ -58,8 +58,8 @@ import (
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/transit"
-	"countersign.io/countersign/server/usage"
 )
 
 // Config is what a Server needs. Federation, Home and ACME are optional. In Self, Now defaults to
@@ -169,18 +169,17 @@ type Disk struct {
 }
 
 // State is this member's copy of the replicated state, with the commands that change it. Each service declares the
-// methods that it uses.
+// methods that it uses beyond those of state.Reader, whose rules apply to all reads.
 //
-// Every method must be safe for concurrent use. A read must not wait for the network, and must return values that
-// nobody changes afterwards. A command must return only after reads on this member show its change, and must wrap
-// identity.ErrUnavailable when there is no leader.
+// A command must be safe for concurrent use. It must return only after reads on this member show its change, and must
+// wrap identity.ErrUnavailable when there is no leader.
 type State interface {
+	state.Reader
 	access.State
 	acmeaccounts.Store
 	admission.State
 	anchors.State
 	apply.State
-	authority.GateState
 	authority.State
 	backupkeys.State
 	presence.State
@@ -188,11 +187,7 @@ type State interface {
 	copies.State
 	secretholders.State
 	databases.State
-	directory.State
 	effects.State
-	export.State
-	owncluster.State
-	insight.State
 	inuse.State
 	issuance.State
 	joined.State
@@ -204,14 +199,12 @@ type State interface {
 	federations.State
 	login.Store
 	providers.Store
-	push.State
 	revocations.State
 	intentions.State
 	scopes.State
 	secrets.State
 	downstreams.State
 	transit.State
-	usage.State
 	write.State
 	// Watch calls f with a Reset at once, and then with every change, in order, once reads show it. It returns when ctx
 	// ends.

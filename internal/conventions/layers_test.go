@@ -209,7 +209,7 @@ func serverGroup(pkg string) int {
 	switch {
 	case strings.Contains(name, "/internal/"): // a service's own package
 		return serverServices
-	case within(name, "rpc mtls peers skipmembers crosscert"):
+	case within(name, "rpc mtls peers skipmembers crosscert state"):
 		return serverCalls
 	case within(name, "access clock usage holders copies worked refused checks logsearch nodenames nodecerts"),
 		within(name, "dependencies distinct rootban entrydigest defaultid"):

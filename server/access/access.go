@@ -11,6 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/peers"
 )
@@ -38,7 +39,11 @@ type State interface {
 	authn.State
 	authn.Providers
 	authn.Accounts
-	guardReader
+	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
+	EntriesGiving(pattern identity.Pattern) []*identity.Entry
+	GuardedSecretPolicies() []secret.Policy
+	Revision() uint64
+
 	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
 	Downstream(id string) (*identity.Entry, bool)
 	AgentsOfMachine(a *identity.Agent) []*identity.Agent

@@ -25,13 +25,6 @@ import (
 //	the key of an ACME account                                     guardRole, CheckACMEAccount
 //	a kube cluster, a downstream entry, a federation, a backup     they need the role security anyway
 
-type guardReader interface {
-	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
-	EntriesGiving(pattern identity.Pattern) []*identity.Entry
-	GuardedSecretPolicies() []secret.Policy
-	Revision() uint64
-}
-
 func (s *Service) isGuarded(id string) bool {
 	patterns := s.currentGuards().patterns
 	return len(patterns) > 0 &&

@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
@@ -38,21 +39,12 @@ type Config struct {
 	ReadBarrier func(ctx context.Context) error
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	agentReader
+	state.Reader
 	agentWriter
-	tokenStore
-	clusterReader
-	KubeCluster(name string) (*identity.KubeCluster, bool)
-	AgentCount() int
-}
-
-type agentReader interface {
-	Agent(id string) (*identity.Agent, bool)
-	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
-	NodeBanned(cluster, node string) bool
-	BannedWith(a *identity.Agent) (id string, ok bool)
+	// JoinToken returns the token whose secret has this hash, used or not.
+	JoinToken(hash []byte) (identity.JoinToken, bool)
 }
 
 type agentWriter interface {
@@ -62,16 +54,6 @@ type agentWriter interface {
 	AdmitAgent(ctx context.Context, now time.Time, hash []byte, a identity.Agent) (identity.Agent, error)
 	// PutAgentKey must fail with identity.ErrExists if the agent has a different persistent key.
 	PutAgentKey(ctx context.Context, id string, key []byte) error
-}
-
-type tokenStore interface {
-	// JoinToken returns the token whose secret has this hash, used or not.
-	JoinToken(hash []byte) (identity.JoinToken, bool)
-}
-
-type clusterReader interface {
-	Bundle() *identity.Bundle
-	Revision() uint64
 }
 
 // Access decides which callers are served. *access.Service implements it.

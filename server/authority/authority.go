@@ -5,7 +5,6 @@ package authority
 
 import (
 	"context"
-	"iter"
 	"time"
 
 	"countersign.io/countersign/ca"
@@ -15,6 +14,7 @@ import (
 	"countersign.io/countersign/server/authority/internal/chaintrial"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -56,35 +56,21 @@ type Rotating struct {
 	Quick bool
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	powerReader
-	clusterReader
+	state.Reader
 	authorityMaker
-	rotationStore
-	foreignStore
-	ACMEAccounts() []identity.ACMEAccount
-	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
-	Federations() []identity.Federation
-	LeftRoots() []identity.LeftRoot
+	// PutRotation must fail with identity.ErrPrecondition unless the kind's rotation has revision ifRevision or, for 0,
+	// none is under way.
+	PutRotation(ctx context.Context, now time.Time, r identity.Rotation, ifRevision uint64) (identity.Rotation, error)
+	// TaintAuthority must remove the certificates by which a compromised authority vouches for others.
+	TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, spread time.Duration,
+		compromised bool) error
+	// RevokeAuthority must fail with identity.ErrPrecondition for an authority that signs.
+	RevokeAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error
+	// PutForeign must forget the source if f has no keys or roots.
+	PutForeign(ctx context.Context, f identity.Foreign) error
 	PutLeftRoot(ctx context.Context, r identity.LeftRoot) error
-}
-
-type powerReader interface {
-	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
-	Downstream(id string) (*identity.Entry, bool)
-	// DownstreamIDs returns the SPIFFE IDs of the downstream entries.
-	DownstreamIDs() []string
-	// DownstreamEntries returns the downstream entries with exactly this SPIFFE ID, the longest-lived first.
-	DownstreamEntries(id string) []*identity.Entry
-}
-
-type clusterReader interface {
-	Authorities() []identity.Authority
-	// Bundle never returns nil. The same pointer means the same content.
-	Bundle() *identity.Bundle
-	Members() []identity.Member
-	Revision() uint64
 }
 
 type authorityMaker interface {
@@ -95,25 +81,6 @@ type authorityMaker interface {
 	// one that signed before and is not revoked.
 	ActivateAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, back bool) error
 	DropAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error
-}
-
-type rotationStore interface {
-	// Rotations returns the current or last rotation of each kind.
-	Rotations() []identity.Rotation
-	// PutRotation must fail with identity.ErrPrecondition unless the kind's rotation has revision ifRevision or, for 0,
-	// none is under way.
-	PutRotation(ctx context.Context, now time.Time, r identity.Rotation, ifRevision uint64) (identity.Rotation, error)
-	// TaintAuthority must remove the certificates by which a compromised authority vouches for others.
-	TaintAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string, spread time.Duration,
-		compromised bool) error
-	// RevokeAuthority must fail with identity.ErrPrecondition for an authority that signs.
-	RevokeAuthority(ctx context.Context, now time.Time, kind identity.AuthorityKind, id string) error
-}
-
-type foreignStore interface {
-	Foreign() []identity.Foreign
-	// PutForeign must forget the source if f has no keys or roots.
-	PutForeign(ctx context.Context, f identity.Foreign) error
 }
 
 // Clock tells the time and how far it can be trusted. *clock.Service implements it.

@@ -9,13 +9,14 @@ import (
 	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/presence"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
 // GatesConfig is what Gates needs.
 type GatesConfig struct {
 	peers.Self
-	State  GateState
+	State  state.Reader
 	Clock  stopwatch
 	Census Census
 	Ledger Ledger
@@ -34,12 +35,6 @@ type GatesConfig struct {
 	ACME func(ctx context.Context, authority string, census time.Time) (uses []usage.AccountUse, silent []string)
 	// Holders lists those who must get a new key.
 	Holders *holders.List
-}
-
-// GateState is the part of the replicated state that gates read.
-type GateState interface {
-	powerReader
-	Agent(id string) (*identity.Agent, bool)
 }
 
 // Ledger tracks how long the SVIDs that this member signed stay valid. *usage.Ledger implements it.

@@ -6,9 +6,9 @@ import (
 	"context"
 	"time"
 
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
@@ -31,14 +31,12 @@ type Cluster interface {
 	ReadBarrier(ctx context.Context) error
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	Level() uint32
+	state.Reader
 	// SweepDue reports whether Sweep would drop an expired record. It must not block.
 	SweepDue(now time.Time) bool
 	Sweep(ctx context.Context, now time.Time) error
-	Bundle() *identity.Bundle
-	History() epoch.History
 	BeginEpoch(ctx context.Context, b epoch.Break) error
 }
 

@@ -19,8 +19,6 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/epoch"
-	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/dblogin"
@@ -29,6 +27,7 @@ import (
 	"countersign.io/countersign/server/databases/internal/renewals"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
@@ -49,20 +48,14 @@ type Config struct {
 	Probes *probe.Monitor
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
-	Database(name string) (*secret.Database, bool)
-	Databases() []secret.Database
-	Lease(database, id string) (*secret.Lease, bool)
-	Leases(database string) []*secret.Lease
+	state.Reader
 	// The puts MUST refuse a record whose revision is not the stored one; 0 stands for no record.
 	PutDatabase(context.Context, secret.Database) (secret.Database, error)
 	PutLease(context.Context, secret.Lease) (secret.Lease, error)
 	DeleteDatabase(ctx context.Context, name string) error
 	DeleteLease(ctx context.Context, key string) error
-	History() epoch.History
-	Revocations() *revocation.Set
 }
 
 // Secrets keeps the settings sealed, and records reads. *secrets.Service implements it.

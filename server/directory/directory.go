@@ -27,6 +27,7 @@ import (
 	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -36,7 +37,7 @@ const idleTime = 10 * time.Minute
 // Config is what a Service needs.
 type Config struct {
 	peers.Self
-	State  State
+	State  state.Reader
 	Kube   Kube
 	Issuer Issuer
 	Access Access
@@ -60,17 +61,6 @@ type Config struct {
 
 // Fetch asks a partner for its exports.
 type Fetch = func(ctx context.Context, f identity.Federation, cluster, have string) (*imports.Catalog, error)
-
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
-type State interface {
-	Agent(id string) (*identity.Agent, bool)
-	Agents(after string, limit int) (agents []*identity.Agent, next string)
-	IntentionSet(spiffeID string) ([]*identity.Intention, uint64)
-	KubeCluster(name string) (*identity.KubeCluster, bool)
-	KubeClusters() []identity.KubeCluster
-	imports.Entries
-	Federations() []identity.Federation
-}
 
 // Kube watches kube clusters. *kube.Verifier implements it.
 type Kube interface {

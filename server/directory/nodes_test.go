@@ -13,11 +13,12 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/kernel"
 	"countersign.io/countersign/server/checks"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
 // agentsByName knows an agent for each ID of the form CLUSTER/NODE.
-type agentsByName struct{ State }
+type agentsByName struct{ state.Reader }
 
 func (agentsByName) Agent(id string) (*identity.Agent, bool) {
 	cluster, node, ok := strings.Cut(id, "/")

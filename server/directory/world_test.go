@@ -21,11 +21,13 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
 // world is a view of kube cluster main, and all that it asks. A pod's ID is the name of its service account.
 type world struct {
+	state.Reader
 	*view
 	t        testing.TB
 	clusters []identity.KubeCluster

@@ -8,32 +8,21 @@ import (
 	"time"
 
 	"countersign.io/countersign/audit"
-	"countersign.io/countersign/audit/anchor"
-	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
 type Config struct {
 	peers.Self
-	State   State
+	State   state.Reader
 	Audit   Audit
 	Cluster peers.Asked
 	// Backup writes a backup of the current state, and must return when ctx ends; nil: this member makes none.
 	Backup func(ctx context.Context, w io.Writer) error `part:"optional"`
 	// Logs gives the other names of people.
 	Logs *logsearch.Logs
-}
-
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
-type State interface {
-	nodenames.State
-	AuditLogs() ([]anchor.Log, error)
-	History() epoch.History
-	Members() []identity.Member
 }
 
 // Audit reads the audit log. *audit.Log implements it.

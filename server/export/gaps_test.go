@@ -16,9 +16,11 @@ import (
 	"countersign.io/countersign/audit/anchor"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
+	"countersign.io/countersign/server/state"
 )
 
 type stateWithLogs struct {
+	state.Reader
 	logs    []anchor.Log
 	members []identity.Member
 	epochs  []epoch.Epoch

@@ -38,18 +38,9 @@ type Cluster interface {
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
-	clusterReader
-	federationStore
-	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
-	Entries(after string, limit int) (entries []*identity.Entry, next string)
-}
-
-type clusterReader interface {
 	Bundle() *identity.Bundle
 	Revision() uint64
-}
 
-type federationStore interface {
 	// Federations are ordered by trust domain.
 	Federations() []identity.Federation
 	// Federated returns another trust domain's bundle, or nil. The same pointer means the same content.
@@ -63,6 +54,9 @@ type federationStore interface {
 	// relationship, or if its sequence goes back.
 	PutFederatedBundle(ctx context.Context, now time.Time, trustDomain string, of uint64,
 		b identity.FederatedBundle) error
+
+	// Entries returns up to limit entries with IDs above after. next is empty on the last page.
+	Entries(after string, limit int) (entries []*identity.Entry, next string)
 }
 
 // Service serves the Federation and Refreshing APIs.

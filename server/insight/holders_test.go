@@ -10,6 +10,7 @@ import (
 	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -71,7 +72,7 @@ func TestManyHoldersAreCounted(t *testing.T) {
 
 // withAuthorities is a state with other authorities.
 type withAuthorities struct {
-	State
+	state.Reader
 	all []identity.Authority
 }
 

@@ -10,19 +10,17 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"iter"
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/directory"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/presence"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -37,7 +35,7 @@ const (
 // Config is what a Service needs. Every field is required.
 type Config struct {
 	peers.Self
-	State   State
+	State   state.Reader
 	Cluster peers.Asked
 	Audit   Audit
 	Access  Access
@@ -55,38 +53,6 @@ type Config struct {
 	CheckSecret func(context.Context, *adminv1.CheckSecretAccessRequest) (*adminv1.CheckSecretAccessResponse, error)
 	// Credentials decides which machines are served.
 	Credentials *authn.Checker
-}
-
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
-type State interface {
-	recordScanner
-	policyReader
-	withdrawalReader
-	Entry(id string) (*identity.Entry, bool)
-	Agent(id string) (*identity.Agent, bool)
-	Bundle() *identity.Bundle
-	Members() []identity.Member
-	Revision() uint64
-	ACMEAccounts() []identity.ACMEAccount
-}
-
-type recordScanner interface {
-	// AllEntries, EntriesFor and AllAgents must not hold up writes while the caller works.
-	AllEntries() iter.Seq[*identity.Entry]
-	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
-	AllAgents() iter.Seq[*identity.Agent]
-	KubeClusters() []identity.KubeCluster
-	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
-}
-
-type withdrawalReader interface {
-	Authorities() []identity.Authority
-	Revocations() *revocation.Set
-}
-
-type policyReader interface {
-	Intentions(after string, limit int) (page []*identity.Intention, next string)
-	SecretPolicies() []secret.Policy
 }
 
 // Audit reads this member's audit log. *audit.Log implements it.

@@ -19,7 +19,6 @@ import (
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/mesh/intention"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
@@ -29,6 +28,7 @@ import (
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -58,22 +58,10 @@ type Config struct {
 	QueryAudit func(ctx context.Context, q audit.Query, f func(line []byte) error) error
 }
 
-// State is the replicated state; package store documents the methods.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	Reads
+	state.Reader
 	Writes
-	Federated(trustDomain string) *identity.Bundle
-	Revocations() *revocation.Set
-	EntriesGiving(pattern identity.Pattern) []*identity.Entry
-}
-
-// Reads include the expired rules that are not swept yet.
-type Reads interface {
-	Intention(id string) (*identity.Intention, bool)
-	Intentions(after string, limit int) (page []*identity.Intention, next string)
-	IntentionsTo(spiffeID string) []*identity.Intention
-	IntentionsBetween(from, to string, limit int) []*identity.Intention
-	IntentionUsage() (count int, share float64)
 }
 
 // Writes must validate and normalize the rule.

@@ -45,9 +45,21 @@ type Config struct {
 
 // State is the part of the replicated state that this package uses. The rules of server.State apply.
 type State interface {
-	entryReader
-	kubeStore
-	clusterReader
+	// Match returns the entries whose selectors are all in sel (sorted), oldest first, possibly with expired ones. The
+	// caller owns the slice. The cost must not depend on the number of entries.
+	Match(sel []identity.Selector) []*identity.Entry
+	// FactsMatter reports whether an entry could match these selectors (sorted) if the pod's labels or owner were
+	// known. It runs at every issuance.
+	FactsMatter(sel []identity.Selector) bool
+	// EntriesGiving returns all entries that may give an ID of the pattern, possibly with expired ones.
+	EntriesGiving(pattern identity.Pattern) []*identity.Entry
+
+	KubeCluster(name string) (*identity.KubeCluster, bool)
+	KubeClusters() []identity.KubeCluster
+
+	Bundle() *identity.Bundle
+	Revision() uint64
+
 	// Downstream returns the longest-lived downstream entry with exactly this SPIFFE ID.
 	Downstream(id string) (*identity.Entry, bool)
 	// NodeBanned reports whether a banned agent speaks for the node. It runs at every agentless call.
@@ -58,27 +70,6 @@ type State interface {
 	ACMEAccount(name string) (*identity.ACMEAccount, bool)
 	ACMEAccounts() []identity.ACMEAccount
 	Authorities() []identity.Authority
-}
-
-type entryReader interface {
-	// Match returns the entries whose selectors are all in sel (sorted), oldest first, possibly with expired ones. The
-	// caller owns the slice. The cost must not depend on the number of entries.
-	Match(sel []identity.Selector) []*identity.Entry
-	// FactsMatter reports whether an entry could match these selectors (sorted) if the pod's labels or owner were
-	// known. It runs at every issuance.
-	FactsMatter(sel []identity.Selector) bool
-	// EntriesGiving returns all entries that may give an ID of the pattern, possibly with expired ones.
-	EntriesGiving(pattern identity.Pattern) []*identity.Entry
-}
-
-type kubeStore interface {
-	KubeCluster(name string) (*identity.KubeCluster, bool)
-	KubeClusters() []identity.KubeCluster
-}
-
-type clusterReader interface {
-	Bundle() *identity.Bundle
-	Revision() uint64
 }
 
 // Access decides which callers are served. *access.Service implements it.

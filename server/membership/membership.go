@@ -9,9 +9,11 @@ import (
 
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs. Every field is required.
@@ -29,30 +31,35 @@ type Config struct {
 	Ready func() error
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	tokenStore
-	clusterReader
+	state.Reader
 	memberWriter
-	sealStore
-	secretKeys
-	// SealedValues must return every other ciphertext in the state.
-	SealedValues() []identity.SealedValue
-	// Reseal must fail with identity.ErrPrecondition if the value has changed, or identity.ErrNotFound if it is gone.
-	Reseal(ctx context.Context, old identity.SealedValue, ciphertext []byte) error
-}
-
-type tokenStore interface {
 	// JoinToken returns the token whose secret has this hash, used or not.
 	JoinToken(hash []byte) (identity.JoinToken, bool)
 	// UseJoinToken must succeed at most once for a hash, before the token expires, and only for its purpose.
 	UseJoinToken(ctx context.Context, now time.Time, hash []byte, purpose string) (identity.JoinToken, error)
-}
 
-type clusterReader interface {
-	Authorities() []identity.Authority
-	Members() []identity.Member
-	Level() uint32
+	SealTerms() []identity.SealTerm
+	// PutSealTerm must fail with identity.ErrPrecondition while another term is pending, or if the number is not new.
+	PutSealTerm(ctx context.Context, now time.Time, number uint32, keyID []byte) error
+	AckSealTerm(ctx context.Context, number uint32, member string) error
+	// ActivateSealTerm must fail with identity.ErrPrecondition unless every member has acknowledged the term.
+	ActivateSealTerm(ctx context.Context, number uint32) error
+	// DropSealTerms must drop all terms or none. It must fail with identity.ErrPrecondition if one is active or still
+	// seals a value.
+	DropSealTerms(ctx context.Context, numbers ...uint32) error
+
+	// The wrapped keys of secrets are too many for SealedValues.
+	Secret(name string) (*secret.Secret, error)
+	// SecretKeysNotUnder returns one batch in the order of names. It must return none only at the end.
+	SecretKeysNotUnder(term uint32, after string) ([]secret.WrappedKey, error)
+	// RewrapSecrets must skip the keys that have changed or are gone, and count the others.
+	RewrapSecrets(ctx context.Context, batch []secret.Rewrap) (int, error)
+	// SealedValues must return every other ciphertext in the state.
+	SealedValues() []identity.SealedValue
+	// Reseal must fail with identity.ErrPrecondition if the value has changed, or identity.ErrNotFound if it is gone.
+	Reseal(ctx context.Context, old identity.SealedValue, ciphertext []byte) error
 }
 
 type memberWriter interface {
@@ -64,18 +71,6 @@ type memberWriter interface {
 	RemoveMember(ctx context.Context, id string, now time.Time) error
 	// SetLevel must never lower the level.
 	SetLevel(ctx context.Context, level uint32) error
-}
-
-type sealStore interface {
-	SealTerms() []identity.SealTerm
-	// PutSealTerm must fail with identity.ErrPrecondition while another term is pending, or if the number is not new.
-	PutSealTerm(ctx context.Context, now time.Time, number uint32, keyID []byte) error
-	AckSealTerm(ctx context.Context, number uint32, member string) error
-	// ActivateSealTerm must fail with identity.ErrPrecondition unless every member has acknowledged the term.
-	ActivateSealTerm(ctx context.Context, number uint32) error
-	// DropSealTerms must drop all terms or none. It must fail with identity.ErrPrecondition if one is active or still
-	// seals a value.
-	DropSealTerms(ctx context.Context, numbers ...uint32) error
 }
 
 // Clock tells the time and how far it can be trusted. *clock.Service implements it.

@@ -10,17 +10,6 @@ import (
 	"countersign.io/countersign/secrets/secret"
 )
 
-// secretKeys is the state's wrapped keys of secrets. They are too many for SealedValues.
-type secretKeys interface {
-	Secret(name string) (*secret.Secret, error)
-	// CountSecrets must not scan the secrets.
-	CountSecrets() (secret.Usage, error)
-	// SecretKeysNotUnder returns one batch in the order of names. It must return none only at the end.
-	SecretKeysNotUnder(term uint32, after string) ([]secret.WrappedKey, error)
-	// RewrapSecrets must skip the keys that have changed or are gone, and count the others.
-	RewrapSecrets(ctx context.Context, batch []secret.Rewrap) (int, error)
-}
-
 // countSealed returns how many values are sealed under each data key, and how many there are in all. A secret counts
 // once, whatever its versions.
 func (s *Service) countSealed() (under map[uint32]uint64, total uint64, _ error) {

@@ -26,24 +26,18 @@ import (
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
 type Config struct {
 	peers.Self
-	State    State
+	State    state.Reader
 	RPC      *rpc.Server
 	Operator Operator
 	Home     Settings
 	// ReadBarrier is that of peers.Cluster.
 	ReadBarrier func(ctx context.Context) error
-}
-
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
-type State interface {
-	KubeCluster(name string) (*identity.KubeCluster, bool)
-	Bundle() *identity.Bundle
-	KubeClusters() []identity.KubeCluster
 }
 
 // Operator registers kube clusters. *operator.Service implements it.

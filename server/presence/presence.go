@@ -22,14 +22,13 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/epoch"
-	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/internal/skipmembers"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -63,20 +62,9 @@ type Cluster interface {
 	ReadBarrier(ctx context.Context) error
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	absenceStore
-	clusterReader
-	Agent(id string) (*identity.Agent, bool)
-	ACMEAccounts() []identity.ACMEAccount
-	History() epoch.History
-	Revision() uint64
-	Revocations() *revocation.Set
-}
-
-type absenceStore interface {
-	// Absent returns the IDs of the agents that ForgetAgents would forget.
-	Absent(before time.Time) []string
+	state.Reader
 	// SeeAgents records that agents are connected. It must be called regularly even without IDs; otherwise the cluster
 	// counts as down, and no agent as absent for that time.
 	SeeAgents(ctx context.Context, now time.Time, ids []string) error
@@ -84,12 +72,6 @@ type absenceStore interface {
 	ForgetAgents(ctx context.Context, now, before time.Time) (int, error)
 	// ForgetListed must remove those of the agents that were not seen since before.
 	ForgetListed(ctx context.Context, now, before time.Time, ids []string) (int, error)
-}
-
-type clusterReader interface {
-	Authorities() []identity.Authority
-	Bundle() *identity.Bundle
-	Members() []identity.Member
 }
 
 // Clock tells the time and how far it can be trusted. *clock.Service implements it.

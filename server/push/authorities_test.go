@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/internal/rootban"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/state"
 )
 
 // revokedAmong is revokedAuthorities while none of the authorities has expired.
@@ -109,7 +110,7 @@ func TestCompromiseCoversEarlierRevokedAuthorities(t *testing.T) {
 
 // downstreamState is the state of a downstream cluster that has revoked an authority.
 type downstreamState struct {
-	State
+	state.Reader
 	old      identity.Authority
 	upstream identity.Foreign
 	last     identity.Rotation

@@ -9,10 +9,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 )
 
 type fleetState struct {
-	State
+	state.Reader
 	agents, members int
 }
 

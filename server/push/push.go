@@ -22,12 +22,13 @@ import (
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
 type Config struct {
 	peers.Self
-	State    State
+	State    state.Reader
 	Access   Access
 	Issuer   Issuer
 	Partners Partners
@@ -50,21 +51,6 @@ type Config struct {
 	CheckProvided func([]identity.Selector) error
 	// WorkloadOf must return the selectors that identify a pod or a job, and none that changes with its token.
 	WorkloadOf func([]identity.Selector) []string
-}
-
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
-type State interface {
-	authn.State
-	// AgentCount runs each time an agent connects.
-	AgentCount() int
-	Bundle() *identity.Bundle
-	Revision() uint64
-	Foreign() []identity.Foreign
-	LeftRoots() []identity.LeftRoot
-	Rotations() []identity.Rotation
-	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
-	// IntentionSet returns a destination's rules by ID, and the revision of the state that had exactly those.
-	IntentionSet(spiffeID string) ([]*identity.Intention, uint64)
 }
 
 // Audit writes records in the name of a stream's caller. *rpc.Server implements it.

@@ -17,10 +17,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
-
-type revocationReader interface{ Revocations() *revocation.Set }
 
 type idReader interface {
 	ExpectedIDs(sel []identity.Selector) (ids []string, until time.Time, decided bool)
@@ -28,7 +27,7 @@ type idReader interface {
 
 // revocations is the service's part in passing on revocations.
 type revocations struct {
-	state revocationReader
+	state state.Reader
 	ids   idReader
 	acked retry.Broadcast
 	begun sync.Once // with the first stream: no change announces the blocks that this member has started with

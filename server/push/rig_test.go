@@ -22,13 +22,14 @@ import (
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/state"
 )
 
 const db, web = "spiffe://example.org/shop/db", "spiffe://example.org/shop/web"
 
 // rig is a Service on synctest's clock. Its rules are a list, so that a test can have 100,000 at once.
 type rig struct {
-	State
+	state.Reader
 	*Service
 	t      *testing.T
 	member *servertest.Member
@@ -45,7 +46,7 @@ func withRig(t *testing.T, test func(*testing.T, *rig)) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newest.Member(t).WithAuthorities()
 		m.Self.Now = time.Now
-		r := &rig{State: m.State, t: t, member: m, revision: 10}
+		r := &rig{Reader: m.State, t: t, member: m, revision: 10}
 		r.Service = New(Config{
 			Self: m.Self, State: r, Issuer: storeIssuer{state: m.State}, Partners: r, Audit: m.RPC, Steady: time.Now,
 			AgentChanged: func() {}, Pods: &r.pods, WorkloadOf: issuance.WorkloadOf,

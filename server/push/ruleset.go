@@ -12,6 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	meshv1 "countersign.io/countersign/api/mesh/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 )
 
 // partBytes is the size at which a part of a set ends. Other messages of the stream go between the parts.
@@ -38,15 +39,15 @@ type ruleSet struct {
 
 // currentSet returns the destination's rules. It reads them again if they have changed, or if the agent has seen a
 // later position than that of the last reading.
-func (d *destination) currentSet(state State, seen api.Position) (*ruleSet, error) {
+func (d *destination) currentSet(st state.Reader, seen api.Position) (*ruleSet, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	old := d.set
-	if !d.stale.Swap(false) && old != nil && (!old.Before(seen) || old.Revision == state.Revision()) {
+	if !d.stale.Swap(false) && old != nil && (!old.Before(seen) || old.Revision == st.Revision()) {
 		return old, nil
 	}
-	set := &ruleSet{Position: api.Position{Sequence: state.Bundle().Sequence}}
-	set.rules, set.Revision = state.IntentionSet(d.id)
+	set := &ruleSet{Position: api.Position{Sequence: st.Bundle().Sequence}}
+	set.rules, set.Revision = st.IntentionSet(d.id)
 	if old != nil && slices.Equal(old.rules, set.rules) {
 		set.digest, set.size = old.digest, old.size
 	} else if err := set.measure(); err != nil {

@@ -9,6 +9,7 @@ import (
 
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 )
 
 // taint has every agent of the crowd report so many tainted SVIDs.
@@ -129,14 +130,14 @@ func TestOlderBundleEndsNoTurn(t *testing.T) {
 	})
 }
 
-// endingState is a State whose bundle has authorities that end.
+// endingState is a state whose bundle has authorities that end.
 type endingState struct {
-	State
+	state.Reader
 	ending []identity.Ending
 }
 
 func (s endingState) Bundle() *identity.Bundle {
-	b := *s.State.Bundle()
+	b := *s.Reader.Bundle()
 	b.Ending = s.ending
 	return &b
 }
@@ -170,12 +171,12 @@ func TestOnlyANewTaintRestartsATurn(t *testing.T) {
 				}
 
 				// The state has the first taint, but the hub has not announced it yet.
-				r.State = endingState{r.State, []identity.Ending{first}}
+				r.Reader = endingState{r.Reader, []identity.Ending{first}}
 				if !getsTurn() {
 					t.Fatal("the first taint gave no turn")
 				}
 
-				r.State = endingState{r.State, []identity.Ending{first, second}}
+				r.Reader = endingState{r.Reader, []identity.Ending{first, second}}
 				r.Apply([]identity.Change{{Bundle: true}})
 				if m := p.next(); m.GetState().GetBundles() == nil {
 					t.Fatalf("the member sent %v, want the bundle", m)
@@ -200,7 +201,7 @@ func TestWhoGetsATurn(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			withRig(t, func(t *testing.T, r *rig) {
 				ending := []identity.Ending{{ID: "tainted", Tainted: true}, {ID: "retiring"}}
-				r.State = endingState{r.State, ending}
+				r.Reader = endingState{r.Reader, ending}
 				p := r.connect("agent")
 				defer p.hangUp()
 				p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
@@ -220,7 +221,7 @@ func TestTurnBringsATaintThatWasNotAnnouncedYet(t *testing.T) {
 		defer p.hangUp()
 
 		// The agent reports after the state has changed, but before the hub has been told of the change.
-		r.State = endingState{r.State, []identity.Ending{{ID: "old", Tainted: true}}}
+		r.Reader = endingState{r.Reader, []identity.Ending{{ID: "old", Tainted: true}}}
 		p.in <- &nodev1.SyncRequest{Message: &nodev1.SyncRequest_Ack{Ack: &nodev1.Ack{
 			BundleSequence: r.Bundle().Sequence, Tells: true,
 			Uses: []*nodev1.Ack_Use{{Authority: "old", Svids: 1}},

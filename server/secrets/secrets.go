@@ -15,7 +15,6 @@ import (
 	"countersign.io/countersign/attestor/vaultlogin"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/intentions"
 	"countersign.io/countersign/server/internal/copies"
@@ -24,6 +23,7 @@ import (
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
@@ -106,28 +106,13 @@ type Grant struct {
 	Revision   uint64 // of the state that was decided on
 }
 
-// State is the replicated state; package store documents the methods.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	secretReader
-	policyReader
+	state.Reader
 	writer
-	Bundle() *identity.Bundle
-	Revision() uint64
-	Revocations() *revocation.Set
-	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
-}
-
-type secretReader interface {
 	Secret(name string) (*secret.Secret, error)
 	SealedSecret(name string, version uint64) (*secret.Sealed, error)
-	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
 	Secrets(prefix, after string, limit int) (page []*secret.Secret, next string, err error)
-	SecretUsage() secret.Usage
-}
-
-type policyReader interface {
-	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
-	SecretPolicies() []secret.Policy
 }
 
 type writer interface {

@@ -21,6 +21,7 @@ import (
 	"countersign.io/countersign/secrets/transit"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/state"
 )
 
 const (
@@ -41,10 +42,10 @@ type Config struct {
 	ReadBarrier func(context.Context) error
 }
 
-// State is the replicated state; package store documents the methods.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
+	state.Reader
 	Secret(name string) (*secret.Secret, error)
-	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
 }
 
 // Gate decides and records the uses of keys. *secrets.Service implements it.

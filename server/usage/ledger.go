@@ -10,22 +10,18 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Ledger needs.
 type Config struct {
-	State State
+	State state.Reader
 	// Until is the last value that Keep received, possibly in an earlier process; nil: unknown.
 	Until map[string]time.Time
 	// Keep must make the expiry times, by authority ID, durable before it returns; nil: they stay in memory.
 	Keep            func(map[string]time.Time) error `part:"optional"`
 	X509TTL, JWTTTL time.Duration                    // the default lifetimes
 	Now             func() time.Time
-}
-
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
-type State interface {
-	LongestEntryTTLs() (x509, jwt time.Duration)
 }
 
 // NewLedger returns a ledger that continues from cfg.Until. Call Save before signing anything.

@@ -5,9 +5,10 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 )
 
-type knownTTLs struct{}
+type knownTTLs struct{ state.Reader }
 
 func (knownTTLs) LongestEntryTTLs() (x509, jwt time.Duration) { return 3 * time.Hour, time.Minute }
 

@@ -16,12 +16,12 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/audit/anchor"
-	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Service needs.
@@ -32,12 +32,9 @@ type Config struct {
 	ReadBarrier func(context.Context) error
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	Members() []identity.Member
-	Bundle() *identity.Bundle
-	RootHistory() ([]anchor.Certificate, error)
-	AuditLogs() ([]anchor.Log, error)
+	state.Reader
 	// RecordAuditHead must refuse the head unless after is the last one of that member.
 	RecordAuditHead(ctx context.Context, member, key string, after, head anchor.Head, lost bool) error
 	AcknowledgeAuditLoss(ctx context.Context, log uint64, by, reason string) (anchor.Log, error)

@@ -19,14 +19,14 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/store/txn"
 )
 
-// State is the replicated state; package store documents the methods.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	History() epoch.History
+	state.Reader
 	Secret(name string) (*secret.Secret, error)
-	SecretEvents(name string) (put, destroyed uint64, err error)
 	DestroySecretCopies(ctx context.Context, name string) error
 }
 

@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/state"
 )
 
 const (
@@ -33,9 +34,9 @@ const (
 var errPaused = errors.New("an agent has seen newer data than the CA cluster has, so recent changes may have been " +
 	"lost. To see what to do, run: `countersign check`")
 
-// State is the part of the replicated state that this package uses.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	History() epoch.History
+	state.Reader
 	BeginEpoch(ctx context.Context, b epoch.Break) error
 	ReportLoss(ctx context.Context, l epoch.Loss) error
 }

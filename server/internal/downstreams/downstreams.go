@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -39,12 +40,9 @@ type Config struct {
 	Record     func(context.Context, ...audit.Event) error
 }
 
-// State is the replicated state; package store documents the methods.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	ClusterName() revocation.Cluster
-	Revision() uint64
-	Revocations() *revocation.Set
-	AdminEntries(id string) []*identity.Entry
+	state.Reader
 	AdoptRevocations(context.Context, []revocation.Record) error
 }
 

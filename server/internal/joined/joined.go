@@ -24,6 +24,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 )
 
 const (
@@ -46,11 +47,9 @@ type Config struct {
 	MembersNamespace string
 }
 
-// State is the part of the replicated state that this package uses. The rules of server.State apply.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	KubeClusters() []identity.KubeCluster
-	Authorities() []identity.Authority
-	Foreign() []identity.Foreign
+	state.Reader
 	// RenewKubeCredential must fail unless the cluster is still registered at that revision.
 	RenewKubeCredential(ctx context.Context, name string, revision uint64, c identity.KubeCredential) error
 }

@@ -30,6 +30,7 @@ const firstToken = "the-token-of-the-operator's-join"
 
 // world is an API server, and the state with its one cluster.
 type world struct {
+	State
 	*Service
 	k        identity.KubeCluster
 	records  int

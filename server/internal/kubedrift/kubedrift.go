@@ -16,19 +16,14 @@ import (
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/owncluster"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/store/pages"
 )
-
-// State is the replicated state; package store documents the methods.
-type State interface {
-	KubeClusters() []identity.KubeCluster
-	Agents(after string, limit int) (agents []*identity.Agent, next string)
-}
 
 // Checker compares one member's settings with the state.
 type Checker struct {
 	Settings owncluster.Settings
-	State    State
+	State    state.Reader
 }
 
 const (

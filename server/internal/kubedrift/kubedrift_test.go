@@ -11,9 +11,11 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/owncluster"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 )
 
 type world struct {
+	state.Reader
 	chart      owncluster.Settings
 	registered identity.KubeCluster
 	others     []identity.KubeCluster
@@ -25,15 +27,14 @@ func (homeAPI) ConfigMapName() string { return "ca/countersign-bundle" }
 
 func newWorld() *world {
 	return &world{
-		owncluster.Settings{
+		chart: owncluster.Settings{
 			Cluster: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
 			DefaultID: "/{k8s:sa}", Forms: true, API: homeAPI{},
 		},
-		identity.KubeCluster{
+		registered: identity.KubeCluster{
 			Name: "main", Kubeconfig: "in-cluster", Audience: "cs", AgentAccounts: []string{"a/used", "a/idle"},
 			DefaultID: "/{k8s:sa}", Issuer: "one", OtherIssuers: []string{"two"}, JWKSURL: "keys", TokenReview: true,
 		},
-		nil,
 	}
 }
 

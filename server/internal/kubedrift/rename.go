@@ -13,6 +13,7 @@ import (
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/owncluster"
+	"countersign.io/countersign/server/state"
 )
 
 // otherName returns the name of another registration for the same API server and the same tokens, or "". If own has no
@@ -70,7 +71,7 @@ func (c Checker) setBack(old string) (how, command string) {
 // could choose between the IDs of both names, one of which may be that of a lost cluster.
 type Guard struct {
 	Operator owncluster.Operator
-	State    State
+	State    state.Reader
 }
 
 // AddKubeCluster implements owncluster.Operator.

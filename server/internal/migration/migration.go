@@ -25,18 +25,15 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/presence"
+	"countersign.io/countersign/server/state"
 	agentuse "countersign.io/countersign/server/usage"
 )
 
-// Store is the part of the replicated state that this package uses. The rules of server.State apply.
+// Store is state.Reader with what else this package needs. The rules of server.State apply.
 type Store interface {
-	// Migration must return nil if there never was one.
-	Migration() *identity.Migration
+	state.Reader
 	// PutMigration must fail with identity.ErrPrecondition unless m.Revision is that of the stored record.
 	PutMigration(ctx context.Context, m identity.Migration) error
-	Bundle() *identity.Bundle
-	Authorities() []identity.Authority
-	Foreign() []identity.Foreign
 }
 
 // Config is what a Service needs. All fields are required.

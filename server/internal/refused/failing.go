@@ -13,11 +13,11 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 )
 
 // This file and those that follow it hold one rule: a call, an identity or a secret that has worked in the last day,
@@ -46,20 +46,10 @@ type FailingConfig struct {
 	IsWaiting   func(ids []string, name string) bool
 }
 
-// Grants is the replicated state that decides about uses; package store documents the methods.
+// Grants is state.Reader with what else this package needs. The rules of server.State apply.
 type Grants interface {
-	CallGrants
-	Entry(id string) (*identity.Entry, bool)
-	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
-	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
+	state.Reader
 	Secret(name string) (*secret.Secret, error)
-}
-
-// CallGrants is the part of Grants that decides about calls.
-type CallGrants interface {
-	Intention(id string) (*identity.Intention, bool)
-	IntentionsTo(spiffeID string) []*identity.Intention
-	Revocations() *revocation.Set
 }
 
 // Failing finds the calls, identities and secrets that keep failing.

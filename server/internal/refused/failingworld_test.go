@@ -37,6 +37,7 @@ const (
 
 // twoMembers is a cluster of the members a and b, and their replicated state. The test asks a.
 type twoMembers struct {
+	Grants
 	t       *testing.T
 	elapsed atomic.Int64
 	a, b    *testMember
@@ -99,7 +100,7 @@ func (m *testMember) start() {
 	})
 	m.Failing = NewFailing(FailingConfig{
 		Self:  peers.Self{MemberID: m.name, Now: w.now, Log: slog.New(slog.DiscardHandler)},
-		State: w, Cluster: w, Worked: memory,
+		State: w, Cluster: network{w}, Worked: memory,
 		HasProxy: func(id string) bool { return slices.Contains(m.proxies, id) }, HasIdentity: w.hasIdentity,
 		HasSecret: w.hasSecret, IsWaiting: func([]string, string) bool { return w.waiting },
 	})
@@ -114,11 +115,14 @@ func (m *testMember) start() {
 	w.t.Cleanup(m.stop)
 }
 
-func (w *twoMembers) Members() []peers.MemberStatus {
+// network connects the two members.
+type network struct{ *twoMembers }
+
+func (network) Members() []peers.MemberStatus {
 	return []peers.MemberStatus{{ID: "a"}, {ID: "b"}}
 }
 
-func (w *twoMembers) Dial(_ context.Context, to identity.Member) (*grpc.ClientConn, error) {
+func (w network) Dial(_ context.Context, to identity.Member) (*grpc.ClientConn, error) {
 	listener := map[string]*testMember{"a": w.a, "b": w.b}[to.ID].listener
 	return grpc.NewClient("passthrough:"+to.ID, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {

@@ -20,11 +20,12 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 )
 
 // Config is what a Tracker needs.
 type Config struct {
-	State State
+	State state.Reader
 	// HomeAccounts are the agent accounts that the member's settings name for the Kubernetes cluster HomeCluster.
 	HomeCluster  string
 	HomeAccounts []string
@@ -39,14 +40,6 @@ type Config struct {
 
 	// IsWaiting reports whether a workload that was refused a secret waits for it, and so has no need to ask again.
 	IsWaiting func(ids []string, name string) bool
-}
-
-// State is the replicated state; package store documents the methods.
-type State interface {
-	Agent(id string) (*identity.Agent, bool)
-	BannedWith(a *identity.Agent) (id string, ok bool)
-	NodeBanned(cluster, node string) bool
-	KubeCluster(name string) (*identity.KubeCluster, bool)
 }
 
 // Tracker holds one member's refusals in memory.

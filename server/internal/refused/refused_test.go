@@ -11,9 +11,11 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
+	"countersign.io/countersign/server/state"
 )
 
 type world struct {
+	state.Reader
 	nodev1.NodeServer
 	t       *testing.T
 	tracker *Tracker

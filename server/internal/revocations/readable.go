@@ -13,12 +13,6 @@ import (
 
 // If audit records are missing, they may have held any read that the policies allow. This file lists those secrets.
 
-type policies interface {
-	SecretPolicies() []secret.Policy
-	SecretNames(prefix, after string, limit int) (page []string, next string, err error)
-	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
-}
-
 // readable returns the sorted names that one of the IDs may read today, except those in the sorted list known. Each ID
 // is judged alone, because an attacker chooses which SVID to present, and so evades a deny for another.
 func (s *Service) readable(ctx context.Context, ids, known []string) (names, gaps []string) {

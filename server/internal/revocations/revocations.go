@@ -16,7 +16,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/internal/effects"
@@ -26,6 +25,7 @@ import (
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/state"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -47,33 +47,9 @@ type Config struct {
 	Holders *holders.List
 }
 
-// State is the replicated state; package store documents the methods.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
-	table
-	grants
-	clusterFacts
-	policies
-	Agent(id string) (*identity.Agent, bool)
-	ACMEAccounts() []identity.ACMEAccount
-	Foreign() []identity.Foreign
-	Migration() *identity.Migration
-	Downstream(id string) (*identity.Entry, bool)
-}
-
-type grants interface {
-	Entries(after string, limit int) (entries []*identity.Entry, next string)
-	AgentsOfMachine(*identity.Agent) []*identity.Agent
-}
-
-type clusterFacts interface {
-	ClusterName() revocation.Cluster
-	History() epoch.History
-	Authorities() []identity.Authority
-}
-
-type table interface {
-	Revocation(key string) (*revocation.Record, bool)
-	Revocations() *revocation.Set
+	state.Reader
 	Revoke(context.Context, revocation.Record) (revocation.Record, error)
 	DeleteRevocation(ctx context.Context, key string) error
 }

@@ -19,15 +19,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/state"
 )
-
-// State is the part of the replicated state from which bans follow.
-type State interface {
-	Authorities() []identity.Authority
-	Foreign() []identity.Foreign
-	LeftRoots() []identity.LeftRoot
-	Rotations() []identity.Rotation
-}
 
 // View holds what one member knows at one moment.
 type View struct {
@@ -43,16 +36,16 @@ type View struct {
 }
 
 // Read returns the current view. own is this member's list of compromised keys.
-func Read(state State, own *distrust.List, now time.Time) *View {
+func Read(st state.Reader, own *distrust.List, now time.Time) *View {
 	v := &View{Now: now}
-	for _, r := range state.Rotations() {
+	for _, r := range st.Rotations() {
 		if r.Kind == identity.AuthorityX509 && r.Compromised && !r.Ended() {
 			v.Emergency = r.Old
 		}
 	}
-	v.Authorities, v.Stored = state.Authorities(), state.LeftRoots()
+	v.Authorities, v.Stored = st.Authorities(), st.LeftRoots()
 
-	foreign := state.Foreign()
+	foreign := st.Foreign()
 	for _, f := range foreign {
 		if f.Source == identity.SourceUpstream {
 			v.Upstream = f

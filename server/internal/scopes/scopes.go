@@ -14,6 +14,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/internal/effects"
@@ -50,7 +51,11 @@ type writer interface {
 
 // Reader reads the scopes, and the records that bear on one.
 type Reader interface {
-	recordReader
+	Entries(after string, limit int) (page []*identity.Entry, next string)
+	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
+	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
+	ACMEAccounts() []identity.ACMEAccount
+
 	Scope(name string) (*identity.Scope, bool)
 	Scopes() []identity.Scope
 	KubeClusters() []identity.KubeCluster

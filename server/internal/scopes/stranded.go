@@ -34,13 +34,6 @@ const (
 	maxStrandedFindings = 7
 )
 
-type recordReader interface {
-	Entries(after string, limit int) (page []*identity.Entry, next string)
-	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
-	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
-	ACMEAccounts() []identity.ACMEAccount
-}
-
 // inventory has the scopes, and all records in force that one could hold.
 type inventory struct {
 	scopes   *scope.Index

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"slices"
 	"time"
 
@@ -21,6 +20,7 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/state"
 )
 
 const (
@@ -43,12 +43,10 @@ type Config struct {
 	FirstReady func() *time.Time
 }
 
-// State is the replicated state; package store documents the methods.
+// State is state.Reader with what else this package needs. The rules of server.State apply.
 type State interface {
+	state.Reader
 	Secret(name string) (*secret.Secret, error)
-	DecideSecret(ids []string, name string, c secret.Capability) secret.Decision
-	Agent(id string) (*identity.Agent, bool)
-	AllAgents() iter.Seq[*identity.Agent]
 }
 
 // Cluster reaches the leader and the other members. peers.View implements it.

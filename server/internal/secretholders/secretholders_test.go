@@ -27,6 +27,7 @@ var now = time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 
 // world has the secret "key" in the versions 2 and 3, which only "web" may read.
 type world struct {
+	State
 	agents   map[string]*identity.Agent
 	members  []peers.MemberStatus
 	noLeader error
@@ -59,10 +60,14 @@ func (*world) DecideSecret(ids []string, _ string, _ secret.Capability) secret.D
 
 func (w *world) Agent(id string) (*identity.Agent, bool) { return w.agents[id], w.agents[id] != nil }
 func (w *world) AllAgents() iter.Seq[*identity.Agent]    { return maps.Values(w.agents) }
-func (w *world) Members() []peers.MemberStatus           { return w.members }
-func (w *world) ReadBarrier(context.Context) error       { return w.noLeader }
 
-func (*world) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
+// cluster is the world's consensus layer.
+type cluster struct{ *world }
+
+func (c cluster) Members() []peers.MemberStatus     { return c.members }
+func (c cluster) ReadBarrier(context.Context) error { return c.noLeader }
+
+func (cluster) Dial(context.Context, identity.Member) (*grpc.ClientConn, error) {
 	return nil, identity.ErrUnavailable
 }
 
@@ -70,7 +75,7 @@ func (w *world) ask(t *testing.T, name string, reads ...*adminv1.SecretUse) *adm
 	t.Helper()
 	s := New(Config{
 		Self:  peers.Self{MemberID: "m1", Now: func() time.Time { return now }, Log: slog.New(slog.DiscardHandler)},
-		State: w, Cluster: w, FirstReady: func() *time.Time { return w.firstReady },
+		State: w, Cluster: cluster{w}, FirstReady: func() *time.Time { return w.firstReady },
 		Reports: func(string, time.Time) ([]*memberv1.AgentHoldings, time.Time) { return w.reports, w.forgottenUntil },
 	})
 	resp := &adminv1.ListSecretUsesResponse{Uses: reads}

@@ -19,53 +19,35 @@ import (
 
 // State is the present replicated state; package store documents the methods.
 type State interface {
-	entryReader
-	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
-	EntriesGiving(pattern identity.Pattern) []*identity.Entry
-	powerReader
-	ruleReader
-	trustReader
-	accountReader
-	scopeReader
-}
-
-type entryReader interface {
 	Entry(id string) (*identity.Entry, bool)
 	Entries(after string, limit int) (page []*identity.Entry, next string)
 	Match(sel []identity.Selector) []*identity.Entry
 	MatchUpTo(sel []identity.Selector, limit int) []*identity.Entry
 	GivenIDs(prefix string, limit int) []string
-}
 
-type powerReader interface {
+	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
+	EntriesGiving(pattern identity.Pattern) []*identity.Entry
+
 	AdminEntries(id string) []*identity.Entry
 	AllAdminEntries() []*identity.Entry
 	DownstreamEntries(id string) []*identity.Entry
-}
 
-type ruleReader interface {
 	IntentionsBetween(from, to string, limit int) []*identity.Intention
 	IntentionsOverlapping(from, to identity.Pattern, limit int) (rules []*identity.Intention, complete bool)
 	SecretPoliciesOverlapping(prefix string, id identity.Pattern, limit int) (all []*secret.Policy, complete bool)
 	SecretPolicy(prefix string, id identity.Pattern) (*secret.Policy, bool)
 	GuardedSecretPolicies() []secret.Policy
-}
 
-type trustReader interface {
 	KubeCluster(name string) (*identity.KubeCluster, bool)
 	KubeClusters() []identity.KubeCluster
 	Federations() []identity.Federation
 	Federated(trustDomain string) *identity.Bundle
-}
 
-type accountReader interface {
 	Provider(name string) (*identity.Provider, bool)
 	Providers() []identity.Provider
 	RoleBindings() []identity.RoleBinding
 	ACMEAccounts() []identity.ACMEAccount
-}
 
-type scopeReader interface {
 	Scope(name string) (*identity.Scope, bool)
 	Scopes() []identity.Scope
 }

@@ -17,6 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/server/internal/distinct"
+	"countersign.io/countersign/server/state"
 )
 
 // Settings are the parts of a member's configuration that put names into certificates.
@@ -25,25 +26,11 @@ type Settings struct {
 	HashedSubject bool   // see ca.Config
 }
 
-// State is the part of the replicated state that depends on the chain.
-type State interface {
-	nameSources
-	Bundle() *identity.Bundle
-	Federations() []identity.Federation
-	Revision() uint64
-}
-
-type nameSources interface {
-	ACMEAccounts() []identity.ACMEAccount
-	EntriesFor(wanted func(spiffeID string) bool) iter.Seq[*identity.Entry]
-	Members() []identity.Member
-}
-
 // Trial tries chains against one cluster's records. It is safe for concurrent use.
 type Trial struct {
 	Settings
 	TrustDomain string
-	State       State
+	State       state.Reader
 	Now         func() time.Time
 
 	prepared, active, proposed nameTrial

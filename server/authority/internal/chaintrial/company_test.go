@@ -20,6 +20,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/state"
 )
 
 const trustDomain = "prod.example.org"
@@ -180,7 +181,7 @@ func (c *cluster) Sign(_ context.Context, req *x509.CertificateRequest,
 func (c *cluster) trial(names string) *Trial {
 	return &Trial{
 		Settings: Settings{HashedSubject: c.config.HashedSubject}, TrustDomain: c.config.TrustDomain.Name(),
-		State: oneEntry{parseNames(names)}, Now: time.Now,
+		State: oneEntry{names: parseNames(names)}, Now: time.Now,
 	}
 }
 
@@ -199,8 +200,11 @@ func parseNames(words string) (names identity.Issuance) {
 	return names
 }
 
-// oneEntry is the State of a cluster with one member and one entry.
-type oneEntry struct{ names identity.Issuance }
+// oneEntry is the state of a cluster with one member and one entry.
+type oneEntry struct {
+	state.Reader
+	names identity.Issuance
+}
 
 func (oneEntry) ACMEAccounts() []identity.ACMEAccount { return nil }
 func (oneEntry) Members() []identity.Member           { return []identity.Member{{ID: "ca-1"}} }

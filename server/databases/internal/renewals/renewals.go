@@ -20,6 +20,7 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
+	"countersign.io/countersign/server/state"
 )
 
 const (
@@ -29,16 +30,9 @@ const (
 	quietTime = 10 * time.Minute
 )
 
-// State is the part of the replicated state that a Tracker reads.
-type State interface {
-	Database(name string) (*secret.Database, bool)
-	Lease(database, id string) (*secret.Lease, bool)
-	Leases(database string) []*secret.Lease
-}
-
 // Tracker is safe for concurrent use.
 type Tracker struct {
-	state  State
+	state  state.Reader
 	now    func() time.Time
 	stored func() []*secret.Lease
 
@@ -65,9 +59,9 @@ type uncompared struct {
 
 // New starts nothing. stored returns the Vault clients' leases that are not extended, or whose logins were lost for
 // that reason within LossTime. Each MUST have a Refusal or a Failure.
-func New(state State, now func() time.Time, stored func() []*secret.Lease) *Tracker {
+func New(st state.Reader, now func() time.Time, stored func() []*secret.Lease) *Tracker {
 	return &Tracker{
-		state: state, now: now, stored: stored,
+		state: st, now: now, stored: stored,
 		failures: map[string]map[string]failure{}, uncompared: map[string]uncompared{},
 		unstored: map[string]*secret.Lease{},
 	}
