@@ -63,7 +63,7 @@ func roleOfRPC() map[string]identity.AdminRole {
 			Manifests/Apply Revocations/DeleteRevocation
 			Preview/CreateEntry Preview/UpdateEntry Preview/DeleteEntry Mint/MintX509 Mint/MintJWT`,
 		identity.AdminSecurity: `Admin/AddKubeCluster Admin/DeleteKubeCluster Admin/RotateSeal Admin/RewrapSeal Admin/DropSeal Admin/RemoveMember Admin/SaveBackup BackupReceipts/ConfirmBackup
-			BackupKeys/SetBackupKey
+			BackupKeys/SetBackupKey BackupKeys/SaveBackupWithKey
 			Preview/AddKubeCluster Preview/DeleteKubeCluster Preview/RemoveMember Preview/RotateSeal Preview/DropSeal
 			Federation/CreateFederation Federation/UpdateFederation Federation/DeleteFederation Trust/Rotate Trust/ChangeRotation Trust/Rollback Trust/AllowRoot Trust/PrepareAuthority Trust/ActivateAuthority Trust/TaintAuthority Trust/RevokeAuthority
 			Databases/AddDatabase Databases/ResumeDatabase Databases/DeleteDatabase Providers/AddProvider Providers/DeleteProvider

@@ -254,7 +254,8 @@ func TestAdminsKeyDoesNotGetAroundASealKeyInVault(t *testing.T) {
 	t.Parallel()
 	v, dir := newStandIn(t), shortDir(t)
 	m := startHere(t, dir, "a", "backup: {dir: "+shortDir(t)+"}\n"+v.settings(t, dir), func(*member) {})
-	if err := m.saveWithKey(t.Context(), io.Discard, []byte(firstBackupKey)); !errors.Is(err, identity.ErrPrecondition) {
+	err := m.saveWithKey(t.Context(), io.Discard, []byte(firstBackupKey))
+	if !errors.Is(err, identity.ErrPrecondition) {
 		t.Errorf("saving with the admin's key: %v, want a refusal", err)
 	}
 	m.end(t)

@@ -72,8 +72,8 @@ func (a *Answers) planBackupKey() (err error) {
 	return nil
 }
 
-// givenKeyIsDeleted reports whether the admin has followed init's advice to delete --backup-key-file. A member with data
-// needs that file no longer, so a script can still repeat the command.
+// givenKeyIsDeleted reports whether the admin has followed init's advice to delete --backup-key-file. A member with
+// data needs that file no longer, so a script can still repeat the command.
 func (a *Answers) givenKeyIsDeleted() bool {
 	has, err := exists(a.BackupKeyFile)
 	return a.found.joined && !has && err == nil && !durable.IsStdin(a.BackupKeyFile)
