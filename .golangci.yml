@@ -29,7 +29,7 @@ linters:
     presets: [std-error-handling]
     rules:
       # Tests start servers and write to connections that they break on purpose, and check the outcome instead.
-      - path: _test\.go$|^integration/internal/harness/
+      - path: _test\.go$|^integration/internal/harness/|^server/servertest/world/
         linters: [errcheck]
       # The CA clears private keys and refuses malformed ones, which needs the deprecated fields.
       - path: ^ca/

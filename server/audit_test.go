@@ -1,11 +1,10 @@
-package server
+package server_test
 
 import (
 	"context"
 	"crypto/x509"
 	"encoding/base64"
 	"encoding/hex"
-	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -24,33 +23,36 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/audit"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store"
 )
 
 // TestEveryRPCHasAnAuditRule: this covers the methods of all gRPC servers.
 func TestEveryRPCHasAnAuditRule(t *testing.T) {
-	w := newWorld(t)
+	w := world.New(t)
 	n := 0
-	for _, r := range slices.Concat(rpcsOf(w.srv.rpc.Agents), rpcsOf(w.srv.rpc.Guests), rpcsOf(w.srv.rpc.Socket),
-		rpcsOf(w.srv.rpc.Admins)) {
+	for _, r := range slices.Concat(world.RPCsOf(w.Services.RPC.Agents), world.RPCsOf(w.Services.RPC.Guests),
+		world.RPCsOf(w.Services.RPC.Socket),
+		world.RPCsOf(w.Services.RPC.Admins)) {
 		n++
-		rule := rpc.RowOf(r.method)
+		rule := rpc.RowOf(r.Method)
 		if rule.Action == "" || rule.Mode == 0 {
-			t.Errorf("%s has no audit rule", r.method)
+			t.Errorf("%s has no audit rule", r.Method)
 			continue
 		}
-		if strings.Contains(r.method, ".Admin/") &&
+		if strings.Contains(r.Method, ".Admin/") &&
 			(rule.Mode == rpc.AuditNever || rule.Mode == rpc.AuditByHandler ||
 				!strings.HasPrefix(string(rule.Action), "admin.")) {
-			t.Errorf("%s is an operator's: its rule is %v %s", r.method, rule.Mode, rule.Action)
+			t.Errorf("%s is an operator's: its rule is %v %s", r.Method, rule.Mode, rule.Action)
 		}
-		if rule.Mode == rpc.AuditNever && strings.HasPrefix(r.method, "/countersign.") {
-			t.Errorf("%s is never recorded", r.method)
+		if rule.Mode == rpc.AuditNever && strings.HasPrefix(r.Method, "/countersign.") {
+			t.Errorf("%s is never recorded", r.Method)
 		}
-		if r.streaming && (rule.On != nil || rule.With != nil) {
-			t.Errorf("%s is a stream: its first message is not at hand when it is recorded", r.method)
+		if r.Streaming && (rule.On != nil || rule.With != nil) {
+			t.Errorf("%s is a stream: its first message is not at hand when it is recorded", r.Method)
 		}
 	}
 	if n < 40 {
@@ -61,29 +63,16 @@ func TestEveryRPCHasAnAuditRule(t *testing.T) {
 	}
 }
 
-func (w *world) wantEvent(t testing.TB, action audit.Action, outcome audit.Outcome) audit.Event {
-	t.Helper()
-	var out audit.Event
-	servertest.Eventually(t, fmt.Sprintf("%s %s is recorded", action, outcome), func() bool {
-		all := w.audit.Find(action, outcome)
-		if len(all) > 0 {
-			out = all[len(all)-1]
-		}
-		return len(all) > 0
-	})
-	return out
-}
-
 // TestIssuanceIsRecorded: one record for each SVID, with what it takes to find it again.
 func TestIssuanceIsRecorded(t *testing.T) {
-	w := newWorld(t).start(t)
-	w.registerCluster(t)
-	a, cert := w.agent(t, "a1", "node-1")
-	conn := w.dial(t, cert)
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/one"})
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/two"})
+	w := world.New(t).Start(t)
+	w.RegisterCluster(t)
+	a, cert := w.Agent(t, "a1", "node-1")
+	conn := w.Dial(t, cert)
+	e := w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/one"})
+	w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/two"})
 	_, pub := servertest.NewKey(t)
-	token := w.podToken(t, pod{})
+	token := w.PodToken(t, world.Pod{})
 	reqs := []*workloadv1.X509Request{
 		{Evidence: &workloadv1.Evidence{Token: token}, PublicKey: pub},
 		{Evidence: &workloadv1.Evidence{Token: "junk"}, PublicKey: pub},
@@ -94,7 +83,7 @@ func TestIssuanceIsRecorded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	events := w.audit.Find(audit.IssueX509, audit.OK)
+	events := w.Audit.Find(audit.IssueX509, audit.OK)
 	if len(events) != 2 {
 		t.Fatalf("%d records", len(events))
 	}
@@ -120,7 +109,7 @@ func TestIssuanceIsRecorded(t *testing.T) {
 	if e.Id != events[0].Entry {
 		t.Errorf("entry %s: %+v", e.Id, events[0])
 	}
-	if refused := w.wantEvent(t, audit.IssueX509, audit.Refused); refused.Reason == "" ||
+	if refused := w.WantEvent(t, audit.IssueX509, audit.Refused); refused.Reason == "" ||
 		refused.RequestID != events[0].RequestID {
 		t.Errorf("the refused one: %+v", refused)
 	}
@@ -130,32 +119,32 @@ func TestIssuanceIsRecorded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := w.audit.Find(audit.IssueJWT, audit.OK)
+	got := w.Audit.Find(audit.IssueJWT, audit.OK)
 	if len(got) != 1 || !slices.Equal(got[0].Audience, []string{"db"}) ||
 		!got[0].NotAfter.Equal(jwt.Svids[0].ExpiresAt.AsTime()) || got[0].Details.Get("kid") == "" {
 		t.Errorf("the JWT-SVID: %+v", got)
 	}
-	w.wantNoSecrets(t, nil, token, jwt.Svids[0].Token, strings.Split(jwt.Svids[0].Token, ".")[2])
+	w.WantNoSecrets(t, nil, token, jwt.Svids[0].Token, strings.Split(jwt.Svids[0].Token, ".")[2])
 }
 
 // TestNothingIsDoneUnrecorded: this holds whether or not the audit log reports its failure in advance.
 func TestNothingIsDoneUnrecorded(t *testing.T) {
-	w := newWorld(t).start(t)
-	w.registerCluster(t)
-	_, cert := w.agent(t, "a1", "node-1")
-	conn, guests := w.dial(t, cert), w.dial(t, nil)
-	entry := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/x"})
-	secret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
-	serverSecret := w.joinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"}).Secret
+	w := world.New(t).Start(t)
+	w.RegisterCluster(t)
+	_, cert := w.Agent(t, "a1", "node-1")
+	conn, guests := w.Dial(t, cert), w.Dial(t, nil)
+	entry := w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/x"})
+	secret := w.JoinToken(t, &adminv1.CreateTokenRequest{Purpose: "agent"}).Secret
+	serverSecret := w.JoinToken(t, &adminv1.CreateTokenRequest{Purpose: "server"}).Secret
 	_, pub := servertest.NewKey(t)
-	ev := &workloadv1.Evidence{Token: w.podToken(t, pod{})}
-	ctx, admin := servertest.Context(t), w.admin(t)
+	ev := &workloadv1.Evidence{Token: w.PodToken(t, world.Pod{})}
+	ctx, admin := servertest.Context(t), w.Admin(t)
 	for name, set := range map[string]func(){
-		"it says so":      func() { w.audit.Down = servertest.ErrAuditDown },
-		"it says nothing": func() { w.audit.Deaf = servertest.ErrAuditDown },
+		"it says so":      func() { w.Audit.Down = servertest.ErrAuditDown },
+		"it says nothing": func() { w.Audit.Deaf = servertest.ErrAuditDown },
 	} {
-		w.audit.Set(set)
-		before := w.state.Revision()
+		w.Audit.Set(set)
+		before := w.State.Revision()
 		if _, err := workloadv1.NewWorkloadClient(guests).IssueX509(ctx, &workloadv1.IssueX509Request{
 			Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}},
 		}); err == nil {
@@ -164,7 +153,7 @@ func TestNothingIsDoneUnrecorded(t *testing.T) {
 		resp, err := workloadv1.NewWorkloadClient(conn).IssueX509(ctx,
 			&workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{Evidence: ev, PublicKey: pub}}})
 		if err == nil {
-			wantError(t, resp.Results[0], codes.Unavailable, "audit log")
+			world.WantError(t, resp.Results[0], codes.Unavailable, "audit log")
 		} else {
 			servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		}
@@ -173,7 +162,7 @@ func TestNothingIsDoneUnrecorded(t *testing.T) {
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = nodev1.NewNodeClient(conn).Renew(ctx, &nodev1.RenewRequest{PublicKey: pub})
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
-		_, err = attest(t, guests, byJoin(secret, pub))
+		_, err = world.Attest(t, guests, world.ByJoin(secret, pub))
 		servertest.WantCode(t, err, codes.Unavailable, "audit log")
 		_, err = memberv1.NewMemberClient(guests).Join(ctx,
 			&memberv1.JoinRequest{Secret: serverSecret, Id: "m2", Address: "10.0.0.2:1", Level: store.Level})
@@ -187,58 +176,58 @@ func TestNothingIsDoneUnrecorded(t *testing.T) {
 		if _, err := admin.Status(ctx, &adminv1.Empty{}); err != nil {
 			t.Errorf("%s: an operator cannot find out why: %v", name, err)
 		}
-		if now := w.state.Revision(); now != before {
+		if now := w.State.Revision(); now != before {
 			t.Errorf("%s: the state changed from revision %d to %d", name, before, now)
 		}
-		w.audit.Set(func() { w.audit.Down, w.audit.Deaf = nil, nil })
+		w.Audit.Set(func() { w.Audit.Down, w.Audit.Deaf = nil, nil })
 	}
-	if n := len(w.audit.Find(audit.IssueX509, audit.OK)) + len(w.audit.Find(audit.AttestNode, audit.OK)); n > 0 {
+	if n := len(w.Audit.Find(audit.IssueX509, audit.OK)) + len(w.Audit.Find(audit.AttestNode, audit.OK)); n > 0 {
 		t.Errorf("%d records of what was not done", n)
 	}
 	// And it goes on, with the tokens unspent.
-	servertest.Eventually(t, "it issues again", func() bool { return w.srv.Ready() == nil })
-	if _, err := attest(t, guests, byJoin(secret, pub)); err != nil {
+	servertest.Eventually(t, "it issues again", func() bool { return w.Server.Ready() == nil })
+	if _, err := world.Attest(t, guests, world.ByJoin(secret, pub)); err != nil {
 		t.Error(err)
 	}
 }
 
 // TestWhatWasAnnouncedAndFailed expects a second record for the failure.
 func TestWhatWasAnnouncedAndFailed(t *testing.T) {
-	w := newWorld(t).start(t)
-	w.registerCluster(t)
-	_, cert := w.agent(t, "a1", "node-1")
-	all := w.state.Authorities()
-	w.audit.Set(func() {
-		w.audit.Before = func(e audit.Event) { // the authority is given up in between
+	w := world.New(t).Start(t)
+	w.RegisterCluster(t)
+	_, cert := w.Agent(t, "a1", "node-1")
+	all := w.State.Authorities()
+	w.Audit.Set(func() {
+		w.Audit.Before = func(e audit.Event) { // the authority is given up in between
 			if e.Action == audit.IssueX509 || e.Action == audit.IssueJWT || e.Action == audit.RenewAgent {
-				if err := w.ca.SetAuthorities(nil, servertest.FakeOpen); err != nil {
+				if err := w.CA.SetAuthorities(nil, servertest.FakeOpen); err != nil {
 					t.Log(err)
 				}
 			}
 		}
 	})
-	conn := w.dial(t, cert)
+	conn := w.Dial(t, cert)
 	again := func() {
-		if err := w.ca.SetAuthorities(all, servertest.FakeOpen); err != nil {
+		if err := w.CA.SetAuthorities(all, servertest.FakeOpen); err != nil {
 			t.Fatal(err)
 		}
 	}
-	r := w.issueOne(t, conn, &workloadv1.Evidence{Token: w.podToken(t, pod{})})
+	r := w.IssueOne(t, conn, &workloadv1.Evidence{Token: w.PodToken(t, world.Pod{})})
 	if r.Error == nil {
 		t.Fatal("issued")
 	}
-	ok, failed := w.audit.Find(audit.IssueX509, audit.OK), w.audit.Find(audit.IssueX509, audit.Failed)
+	ok, failed := w.Audit.Find(audit.IssueX509, audit.OK), w.Audit.Find(audit.IssueX509, audit.Failed)
 	if len(ok) != 1 || len(failed) == 0 || failed[0].Serial != ok[0].Serial || failed[0].RequestID != ok[0].RequestID ||
 		failed[0].Reason == "" {
 		t.Errorf("X.509: announced %+v, failed %+v", ok, failed)
 	}
 	again()
 	if _, err := workloadv1.NewWorkloadClient(conn).IssueJWT(servertest.Context(t), &workloadv1.IssueJWTRequest{
-		Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{})}, Audience: []string{"db"},
+		Evidence: &workloadv1.Evidence{Token: w.PodToken(t, world.Pod{})}, Audience: []string{"db"},
 	}); err == nil {
 		t.Fatal("issued")
 	}
-	if len(w.audit.Find(audit.IssueJWT, audit.Failed)) == 0 {
+	if len(w.Audit.Find(audit.IssueJWT, audit.Failed)) == 0 {
 		t.Error("JWT: no record of the failure")
 	}
 	again()
@@ -247,19 +236,19 @@ func TestWhatWasAnnouncedAndFailed(t *testing.T) {
 		&nodev1.RenewRequest{PublicKey: pub}); err == nil {
 		t.Fatal("renewed")
 	}
-	if len(w.audit.Find(audit.RenewAgent, audit.Failed)) == 0 {
+	if len(w.Audit.Find(audit.RenewAgent, audit.Failed)) == 0 {
 		t.Error("the agent's renewal: no record of the failure")
 	}
 }
 
 // TestOperatorsCallsAreRecorded: changes before and after, under one request; reads once.
 func TestOperatorsCallsAreRecorded(t *testing.T) {
-	w := newWorld(t).start(t)
-	w.registerCluster(t)
-	admin, ctx := w.admin(t), servertest.Context(t)
-	a, _ := w.agent(t, "a1", "node-1")
-	gone, _ := w.agent(t, "a2", "node-2")
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/one"})
+	w := world.New(t).Start(t)
+	w.RegisterCluster(t)
+	admin, ctx := w.Admin(t), servertest.Context(t)
+	a, _ := w.Agent(t, "a1", "node-1")
+	gone, _ := w.Agent(t, "a2", "node-2")
+	e := w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:prod"}, SpiffeId: "spiffe://example.org/one"})
 	for _, x := range []struct {
 		action  audit.Action
 		subject string
@@ -282,29 +271,29 @@ func TestOperatorsCallsAreRecorded(t *testing.T) {
 		if err := x.call(); err != nil {
 			t.Fatal(err)
 		}
-		before, after := w.wantEvent(t, x.action, audit.Attempted), w.wantEvent(t, x.action, audit.OK)
+		before, after := w.WantEvent(t, x.action, audit.Attempted), w.WantEvent(t, x.action, audit.OK)
 		if before.RequestID == "" || before.RequestID != after.RequestID || after.Revision == 0 ||
 			before.Who.Kind != "operator" || before.Who.UID == "" || !slices.Contains(before.Subjects, x.subject) ||
 			!slices.Contains(after.Subjects, x.subject) {
 			t.Errorf("%s: %+v, then %+v", x.action, before, after)
 		}
 	}
-	if after := w.wantEvent(t, "admin.create_entry", audit.OK); !slices.Contains(after.Subjects, e.Id) ||
+	if after := w.WantEvent(t, "admin.create_entry", audit.OK); !slices.Contains(after.Subjects, e.Id) ||
 		after.Revision != e.Revision {
 		t.Errorf("the entry that was made: %+v", after)
 	}
 	if _, err := admin.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id}); err == nil {
 		t.Fatal("deleted twice")
 	}
-	if refused := w.wantEvent(t, "admin.delete_entry", audit.Refused); refused.Reason == "" ||
+	if refused := w.WantEvent(t, "admin.delete_entry", audit.Refused); refused.Reason == "" ||
 		refused.Subjects[0] != e.Id {
 		t.Errorf("refused: %+v", refused)
 	}
 	if _, err := admin.ListEntries(ctx, &adminv1.ListRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	w.wantEvent(t, "admin.list_entries", audit.OK)
-	if n := len(w.audit.Find("admin.list_entries", audit.Attempted)); n != 0 {
+	w.WantEvent(t, "admin.list_entries", audit.OK)
+	if n := len(w.Audit.Find("admin.list_entries", audit.Attempted)); n != 0 {
 		t.Errorf("a read is recorded %d times before", n)
 	}
 	stream, err := admin.QueryAudit(ctx, &adminv1.AuditQuery{})
@@ -314,19 +303,19 @@ func TestOperatorsCallsAreRecorded(t *testing.T) {
 	if m, err := stream.Recv(); err != nil || len(m.Lines) == 0 {
 		t.Fatalf("%v %v", m, err)
 	}
-	w.wantEvent(t, "admin.query_audit", audit.OK)
+	w.WantEvent(t, "admin.query_audit", audit.OK)
 	for _, action := range []audit.Action{audit.BundleChange, audit.MemberChange, audit.AuthorityCreate} {
 		if action == audit.AuthorityCreate {
-			w.wantEvent(t, action, audit.Attempted)
+			w.WantEvent(t, action, audit.Attempted)
 			continue
 		}
-		w.wantEvent(t, action, audit.OK)
+		w.WantEvent(t, action, audit.OK)
 	}
 }
 
 // TestNoSecretIsRecorded makes every call that carries a secret, with an audit log on disk.
 func TestNoSecretIsRecorded(t *testing.T) {
-	dir := filepath.Join(privateDir(t), "audit")
+	dir := filepath.Join(world.PrivateDir(t), "audit")
 	l, err := audit.New(audit.Config{Member: "m1", Dir: dir, Reserve: 1 << 16})
 	if err != nil {
 		t.Fatal(err)
@@ -335,17 +324,17 @@ func TestNoSecretIsRecorded(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- l.Run(ctx) }()
 	t.Cleanup(func() { cancel(); <-done })
-	w := newWorld(t, func(c *Config) { c.Audit = l }).start(t)
-	w.registerCluster(t)
-	admin, guests := w.admin(t), w.dial(t, nil)
+	w := world.New(t, func(c *server.Config) { c.Audit = l }).Start(t)
+	w.RegisterCluster(t)
+	admin, guests := w.Admin(t), w.Dial(t, nil)
 	var secrets []string
 	secret := func(s string) string { secrets = append(secrets, s); return s }
-	_, cert := w.agent(t, "a1", "node-1")
-	conn := w.dial(t, cert)
+	_, cert := w.Agent(t, "a1", "node-1")
+	conn := w.Dial(t, cert)
 	call := servertest.Context(t)
 
-	good, other := secret(w.podToken(t, pod{})), secret(w.podToken(t, pod{node: "node-9"}))
-	agentToken := secret(w.podToken(t, pod{ns: "countersign", sa: "agent"}))
+	good, other := secret(w.PodToken(t, world.Pod{})), secret(w.PodToken(t, world.Pod{Node: "node-9"}))
+	agentToken := secret(w.PodToken(t, world.Pod{Namespace: "countersign", Account: "agent"}))
 	junk := secret("ey" + strings.Repeat("SECRETJUNK", 20))
 	for _, s := range []string{good, other, agentToken} {
 		secret(strings.Split(s, ".")[2])
@@ -361,9 +350,9 @@ func TestNoSecretIsRecorded(t *testing.T) {
 				secret(resp.Svids[0].Token)
 			}
 		}
-		_, _ = attest(t, guests, byKube(token, cluster, pub))
+		_, _ = world.Attest(t, guests, world.ByKube(token, world.Cluster, pub))
 	}
-	if _, err := attest(t, guests, byKube(agentToken, cluster, pub)); err != nil {
+	if _, err := world.Attest(t, guests, world.ByKube(agentToken, world.Cluster, pub)); err != nil {
 		t.Fatal(err)
 	}
 	for _, purpose := range []string{"agent", "server"} {
@@ -380,12 +369,13 @@ func TestNoSecretIsRecorded(t *testing.T) {
 		secret(hex.EncodeToString(hash))
 		secret(base64.StdEncoding.EncodeToString(hash))
 		for range 2 {
-			_, _ = attest(t, guests, byJoin(tok.Secret, pub))
+			_, _ = world.Attest(t, guests, world.ByJoin(tok.Secret, pub))
 			_, _ = memberv1.NewMemberClient(guests).Join(call,
 				&memberv1.JoinRequest{Secret: tok.Secret, Id: "m2", Address: "10.0.0.2:1", Level: store.Level})
 		}
 	}
-	_, _ = attest(t, guests, byJoin(secret(node.Token{}.Secret+"SECRETSECRETSECRETSECRETSECRETSECRETSECRETSE"), pub))
+	_, _ = world.Attest(t, guests,
+		world.ByJoin(secret(node.Token{}.Secret+"SECRETSECRETSECRETSECRETSECRETSECRETSECRETSE"), pub))
 	jwks := `{"keys":[{"kty":"oct","k":"` + secret("SECRETKEYSECRETKEY") + `"}]}`
 	_, _ = admin.AddKubeCluster(call, &adminv1.KubeCluster{
 		Name: "c2", Issuer: "https://x", Audience: "a", Jwks: []byte(jwks),
@@ -396,12 +386,12 @@ func TestNoSecretIsRecorded(t *testing.T) {
 		NoDefaultId: true,
 	})
 	secret("the keyring") // of Join's answer
-	for _, r := range rpcsOf(w.srv.rpc.Socket) {
-		if strings.HasPrefix(r.method, "/countersign.") {
-			_ = try(t, dialWith(t, w.socket, insecure.NewCredentials()), r)
+	for _, r := range world.RPCsOf(w.Services.RPC.Socket) {
+		if strings.HasPrefix(r.Method, "/countersign.") {
+			_ = world.Try(t, world.DialWith(t, w.Socket, insecure.NewCredentials()), r)
 		}
 	}
-	w.stop()
+	w.Stop()
 	cancel()
 	if err := <-done; err != nil {
 		t.Fatal(err)
@@ -444,15 +434,15 @@ func TestNoSecretIsRecorded(t *testing.T) {
 
 // TestFollowingDoesNotKeepTheMember: a client that follows the audit log learns that the member is stopping.
 func TestFollowingDoesNotKeepTheMember(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Audit = followed{c.Audit.(*servertest.Audit)} }).start(t)
-	stream, err := w.admin(t).QueryAudit(servertest.Context(t), &adminv1.AuditQuery{Follow: true})
+	w := world.New(t, func(c *server.Config) { c.Audit = followed{c.Audit.(*servertest.Audit)} }).Start(t)
+	stream, err := w.Admin(t).QueryAudit(servertest.Context(t), &adminv1.AuditQuery{Follow: true})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	w.stop()
+	w.Stop()
 	_, err = stream.Recv()
 	servertest.WantCode(t, err, codes.Unavailable, "stopping")
 }

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"bytes"
@@ -10,8 +10,10 @@ import (
 	"google.golang.org/grpc/codes"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/export"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // receive reads a backup to its end.
@@ -37,7 +39,7 @@ func receive(t *testing.T, c adminv1.AdminClient) ([]byte, error) {
 func TestSaveBackup(t *testing.T) {
 	want := bytes.Repeat([]byte("0123456789abcdef"), 100_000)
 	var fail error
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.Backup = func(_ context.Context, w io.Writer) error {
 			for b := want; len(b) > 0; b = b[min(len(b), 70_001):] {
 				if _, err := w.Write(b[:min(len(b), 70_001)]); err != nil {
@@ -46,33 +48,33 @@ func TestSaveBackup(t *testing.T) {
 			}
 			return fail
 		}
-	}).start(t)
-	got, err := receive(t, w.admin(t))
+	}).Start(t)
+	got, err := receive(t, w.Admin(t))
 	if err != nil || !bytes.Equal(got, want) {
 		t.Fatalf("%d bytes, %v", len(got), err)
 	}
 	fail = errors.New("the disk fails")
-	if got, err := receive(t, w.admin(t)); err == nil || len(got) > len(want) {
+	if got, err := receive(t, w.Admin(t)); err == nil || len(got) > len(want) {
 		t.Errorf("a failed one ended well, with %d bytes", len(got))
 	}
 	fail = nil
 	want = nil
-	if got, err := receive(t, w.admin(t)); err != nil || len(got) != 0 {
+	if got, err := receive(t, w.Admin(t)); err != nil || len(got) != 0 {
 		t.Errorf("nothing: %d bytes, %v", len(got), err)
 	}
 }
 
 func TestSaveBackupWithout(t *testing.T) {
-	w := newWorld(t).start(t)
-	_, err := receive(t, w.admin(t))
+	w := world.New(t).Start(t)
+	_, err := receive(t, w.Admin(t))
 	servertest.WantCode(t, err, codes.FailedPrecondition, "backups are not available")
 }
 
 // endless is a member whose backups have no end, and which tells how each ended.
-func endless(t *testing.T) (*world, chan error) {
+func endless(t *testing.T) (*world.World, chan error) {
 	t.Helper()
 	ended := make(chan error, 8)
-	return newWorld(t, func(c *Config) {
+	return world.New(t, func(c *server.Config) {
 		c.Backup = func(ctx context.Context, w io.Writer) error {
 			block := make([]byte, 1<<20)
 			for ctx.Err() == nil {
@@ -90,8 +92,8 @@ func endless(t *testing.T) (*world, chan error) {
 // Each backup that is being made holds on to a state: a third has to wait, and one whose client goes away ends at once.
 func TestSaveBackupIsBounded(t *testing.T) {
 	w, ended := endless(t)
-	w.start(t)
-	c := w.admin(t)
+	w.Start(t)
+	c := w.Admin(t)
 	ctx, cancel := context.WithCancel(servertest.Context(t))
 	for range export.MaxBackups {
 		s, err := c.SaveBackup(ctx, &adminv1.Empty{})

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -25,7 +25,9 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // The callers run in a process of their own, so that the CPU time of this one is the member's.
@@ -136,32 +138,32 @@ func cpuTime() time.Duration {
 }
 
 func benchmarkIssue(b *testing.B, jwt, token bool, batch int) {
-	w := newWorld(b, func(c *Config) { c.Log = slog.New(slog.DiscardHandler) }).start(b)
+	w := world.New(b, func(c *server.Config) { c.Log = slog.New(slog.DiscardHandler) }).Start(b)
 	measureCallers(b, w, benchCallers{JWT: jwt, Batch: batch}, token, "cpu-us/svid")
 }
 
-func measureCallers(b *testing.B, w *world, c benchCallers, token bool, unit string) {
+func measureCallers(b *testing.B, w *world.World, c benchCallers, token bool, unit string) {
 	var err error
-	if w.kubeKey, err = rsa.GenerateKey(rand.Reader, 2048); err != nil {
+	if w.KubeKey, err = rsa.GenerateKey(rand.Reader, 2048); err != nil {
 		b.Fatal(err)
 	}
-	w.registerCluster(b)
-	_, cert := w.agent(b, "a1", "node-1")
-	if _, err := w.state.CreateEntry(context.Background(), time.Now(), identity.Entry{
+	w.RegisterCluster(b)
+	_, cert := w.Agent(b, "a1", "node-1")
+	if _, err := w.State.CreateEntry(context.Background(), time.Now(), identity.Entry{
 		ID: "e", Selectors: []identity.Selector{"agent:kube-node:node-1"}, SPIFFEID: "spiffe://example.org/bench/app",
 	}); err != nil {
 		b.Fatal(err)
 	}
-	root, err := x509.ParseCertificate(w.state.Bundle().X509[0])
+	root, err := x509.ParseCertificate(w.State.Bundle().X509[0])
 	if err != nil {
 		b.Fatal(err)
 	}
-	c.Address, c.Pin, c.Chain = w.port.Addr().String(), node.Pin(root.RawSubjectPublicKeyInfo), cert.Certificate
+	c.Address, c.Pin, c.Chain = w.Port.Addr().String(), node.Pin(root.RawSubjectPublicKeyInfo), cert.Certificate
 	if c.Key, err = x509.MarshalPKCS8PrivateKey(cert.PrivateKey); err != nil {
 		b.Fatal(err)
 	}
 	if token {
-		c.Token = w.podToken(b, pod{})
+		c.Token = w.PodToken(b, world.Pod{})
 	}
 	run := func(calls int) {
 		c.Calls = calls
@@ -187,10 +189,10 @@ func measureCallers(b *testing.B, w *world, c benchCallers, token bool, unit str
 }
 
 func benchmarkReadSecret(b *testing.B, token bool) {
-	w := newSecretsWorld(b, func(c *Config) { c.Log = slog.New(slog.DiscardHandler) })
-	w.state.Must(w.state.DeleteEntry(b.Context(), w.entry.Id))
-	w.policy("shop/ /bench/app read")
-	measureCallers(b, w.world, benchCallers{Secret: true, Batch: 1}, token, "cpu-us/read")
+	w := world.NewSecretsWorld(b, func(c *server.Config) { c.Log = slog.New(slog.DiscardHandler) })
+	w.State.Must(w.State.DeleteEntry(b.Context(), w.Entry.Id))
+	w.Policy("shop/ /bench/app read")
+	measureCallers(b, w.World, benchCallers{Secret: true, Batch: 1}, token, "cpu-us/read")
 }
 
 func BenchmarkReadSecret(b *testing.B) { benchmarkReadSecret(b, false) }

@@ -165,7 +165,8 @@ type Disk struct {
 	// Degraded reports problems outside this package, such as failing backups.
 	Degraded func() []string
 
-	withoutEpochs bool // lets tests leave out Clock.Keep, so that only they write to the state
+	// WithoutEpochs lets tests leave out Clock.Keep, so that only they write to the state.
+	WithoutEpochs bool
 }
 
 // State is this member's copy of the replicated state, with the commands that change it. Each service declares the
@@ -259,7 +260,7 @@ func (c *Config) checkRequired() error {
 	need(c.Compromised != nil, "Compromised")
 	need(c.Sealing.Seal != nil && c.Authority.Open != nil && c.Sealing.Keyring != nil && c.Keep != nil,
 		"Seal, Open, Keyring or Keep")
-	need(c.Clock.Keep != nil || c.withoutEpochs, "Clock.Keep")
+	need(c.Clock.Keep != nil || c.WithoutEpochs, "Clock.Keep")
 	need(c.KeepIssued != nil, "KeepIssued")
 	need(c.IsSealKey != nil, "IsSealKey")
 	need(c.Audit != nil, "Audit")

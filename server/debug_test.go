@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -15,23 +15,25 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // TestEveryRPCByEveryRole and TestEveryRPCByAScopedAdmin have those who are refused.
 func TestDebugNeedsNoLeaderAndNoAuditOutput(t *testing.T) {
 	var leaderless atomic.Bool
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.Cluster.ReadBarrier = func(context.Context) error {
 			if leaderless.Load() {
 				return fmt.Errorf("%w: no leader", identity.ErrUnavailable)
 			}
 			return nil
 		}
-	}).start(t)
-	client := adminv1.NewDebugClient(w.asConn(t, identity.AdminOperator))
+	}).Start(t)
+	client := adminv1.NewDebugClient(w.AsConn(t, identity.AdminOperator))
 	leaderless.Store(true)
-	w.audit.Set(func() { w.audit.Down = errors.New("the output is stuck") })
+	w.Audit.Set(func() { w.Audit.Down = errors.New("the output is stuck") })
 	stream, err := client.Capture(servertest.Context(t), &adminv1.CaptureRequest{Duration: durationpb.New(time.Second)})
 	var names []string
 	for err == nil {
@@ -43,7 +45,7 @@ func TestDebugNeedsNoLeaderAndNoAuditOutput(t *testing.T) {
 	if !errors.Is(err, io.EOF) || !slices.Contains(names, "goroutine.pprof") {
 		t.Errorf("got %v, and then %v", names, err)
 	}
-	if e := w.wantEvent(t, "admin.start_debug_capture", audit.OK); e.Who.Role != string(identity.AdminOperator) {
+	if e := w.WantEvent(t, "admin.start_debug_capture", audit.OK); e.Who.Role != string(identity.AdminOperator) {
 		t.Errorf("the record is %+v", e)
 	}
 }

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -19,13 +19,15 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/kernel"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // onePod is a kube cluster with one pod that has a proxy.
 type onePod struct {
-	testPods
+	world.TestPods
 	fault error
 }
 
@@ -49,9 +51,9 @@ func (p onePod) Mirror(ctx context.Context, _, _ string, to kube.Mirror) {
 	}
 }
 
-func meshWorld(t *testing.T, kubeconfig string, fault error) *world {
-	w := newWorld(t, func(c *Config) { c.Pods = onePod{c.Pods.(testPods), fault} }).start(t)
-	w.registerCluster(t, func(k *identity.KubeCluster) { k.Kubeconfig, k.DefaultID = kubeconfig, "/sa/{k8s:sa}" })
+func meshWorld(t *testing.T, kubeconfig string, fault error) *world.World {
+	w := world.New(t, func(c *server.Config) { c.Pods = onePod{c.Pods.(world.TestPods), fault} }).Start(t)
+	w.RegisterCluster(t, func(k *identity.KubeCluster) { k.Kubeconfig, k.DefaultID = kubeconfig, "/sa/{k8s:sa}" })
 	return w
 }
 
@@ -75,12 +77,12 @@ func endOf(stream meshv1.Directory_ResolveClient) (err error) {
 func TestDirectoryFollowsEntriesUntilABan(t *testing.T) {
 	t.Parallel()
 	w := meshWorld(t, t.TempDir()+"/kubeconfig", nil)
-	agent, cert := w.agent(t, "a", "node-2")
-	stream := resolve(t, meshv1.NewDirectoryClient(w.dial(t, cert)))
+	agent, cert := w.Agent(t, "a", "node-2")
+	stream := resolve(t, meshv1.NewDirectoryClient(w.Dial(t, cert)))
 	want := func(ids ...string) {
 		t.Helper()
 		for i := range ids {
-			ids[i] = w.td.IDString() + ids[i]
+			ids[i] = w.TD.IDString() + ids[i]
 		}
 		for {
 			resp, err := stream.Recv()
@@ -95,43 +97,44 @@ func TestDirectoryFollowsEntriesUntilABan(t *testing.T) {
 		}
 	}
 	want("/sa/web")
-	w.createEntry(t, &adminv1.Entry{
-		SpiffeId: w.td.IDString() + "/other", Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:shop",
+	w.CreateEntry(t, &adminv1.Entry{
+		SpiffeId: w.TD.IDString() + "/other", Selectors: []string{"k8s:cluster:" + world.Cluster, "k8s:ns:shop",
 			"agent:kube-node:node-1"},
 	})
 	want("/other")
 	// An agent that joined by a token has an ID that does not follow from its node.
-	onNode, _ := w.agent(t, "b", "node-1")
-	w.createEntry(t, &adminv1.Entry{
-		SpiffeId: w.td.IDString() + "/pinned", Selectors: []string{"k8s:cluster:" + cluster, "agent:id:" + onNode.ID},
+	onNode, _ := w.Agent(t, "b", "node-1")
+	w.CreateEntry(t, &adminv1.Entry{
+		SpiffeId:  w.TD.IDString() + "/pinned",
+		Selectors: []string{"k8s:cluster:" + world.Cluster, "agent:id:" + onNode.ID},
 	})
 	want("/other", "/pinned")
 
-	w.state.Must(servertest.ErrOf(w.admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: agent.ID})))
+	w.State.Must(servertest.ErrOf(w.Admin(t).BanAgent(servertest.Context(t), &adminv1.NameRequest{Name: agent.ID})))
 	servertest.WantCode(t, endOf(stream), codes.PermissionDenied, "banned")
 }
 
 func TestDirectoryIsForTheAgentsOfAKubeCluster(t *testing.T) {
 	w := meshWorld(t, "", nil)
-	_, onNode := w.agent(t, "a", "node-1")
-	_, onHost := w.agent(t, "b", "")
+	_, onNode := w.Agent(t, "a", "node-1")
+	_, onHost := w.Agent(t, "b", "")
 	ask := func(client meshv1.DirectoryClient) error { return endOf(resolve(t, client)) }
-	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, nil))), codes.Unauthenticated)
-	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, w.certificate(t, "/web")))), codes.PermissionDenied)
-	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, onHost))), codes.PermissionDenied,
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.Dial(t, nil))), codes.Unauthenticated)
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.Dial(t, w.Certificate(t, "/web")))), codes.PermissionDenied)
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.Dial(t, onHost))), codes.PermissionDenied,
 		"not attested as a Kubernetes node")
-	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.dial(t, onNode))), codes.FailedPrecondition, "no kubeconfig")
+	servertest.WantCode(t, ask(meshv1.NewDirectoryClient(w.Dial(t, onNode))), codes.FailedPrecondition, "no kubeconfig")
 }
 
 func TestDirectorySaysWhichRightIsMissing(t *testing.T) {
 	w := meshWorld(t, t.TempDir()+"/kubeconfig", fmt.Errorf("%w: allow list on services", identity.ErrUnavailable))
-	_, cert := w.agent(t, "a", "node-1")
-	err := endOf(resolve(t, meshv1.NewDirectoryClient(w.dial(t, cert))))
+	_, cert := w.Agent(t, "a", "node-1")
+	err := endOf(resolve(t, meshv1.NewDirectoryClient(w.Dial(t, cert))))
 	servertest.WantCode(t, err, codes.Unavailable, "list on services")
 
-	list, err := adminv1.NewMeshClient(dialWith(t, w.socket,
+	list, err := adminv1.NewMeshClient(world.DialWith(t, w.Socket,
 		insecure.NewCredentials())).ListMesh(servertest.Context(t), &adminv1.ListMeshRequest{})
-	w.state.Must(err)
+	w.State.Must(err)
 	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp.Gaps), "list on services") {
 		t.Errorf("ListMesh: %v, %v", resp, err)
 	}
@@ -140,26 +143,26 @@ func TestDirectorySaysWhichRightIsMissing(t *testing.T) {
 // The agent says that its kernel lacks a module, and that one of its proxies takes no revocations.
 func TestWhatAnAgentSaysReachesTheOperator(t *testing.T) {
 	w := meshWorld(t, t.TempDir()+"/kubeconfig", nil)
-	_, cert := w.agent(t, "a", "node-1")
-	stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
-	w.state.Must(err)
-	w.state.Must(stream.Send(helloOf(&nodev1.Hello{KernelLacks: uint32(kernel.Reject)})))
+	_, cert := w.Agent(t, "a", "node-1")
+	stream, err := nodev1.NewNodeClient(w.Dial(t, cert)).Sync(servertest.Context(t))
+	w.State.Must(err)
+	w.State.Must(stream.Send(world.HelloOf(&nodev1.Hello{KernelLacks: uint32(kernel.Reject)})))
 	first, err := stream.Recv()
-	w.state.Must(err)
-	w.state.Must(stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
+	w.State.Must(err)
+	w.State.Must(stream.Send(&nodev1.SyncRequest{Message: &nodev1.SyncRequest_RevocationsAck{
 		RevocationsAck: &nodev1.RevocationsAck{
 			Revision: first.Revision, OldProxies: []string{"spiffe://example.org/sa/web"},
 		},
 	}}))
 
-	list, err := adminv1.NewMeshClient(dialWith(t, w.socket, insecure.NewCredentials())).
+	list, err := adminv1.NewMeshClient(world.DialWith(t, w.Socket, insecure.NewCredentials())).
 		ListMesh(servertest.Context(t), &adminv1.ListMeshRequest{Outdated: true})
-	w.state.Must(err)
+	w.State.Must(err)
 	if resp, err := list.Recv(); err != nil || !strings.Contains(fmt.Sprint(resp), "Replace the pod") {
 		t.Errorf("ListMesh = %v, %v; want web-0 as outdated", resp, err)
 	}
 	report := &checks.Report{}
-	w.srv.directory.Examine(t.Context(), report)
+	w.Services.Directory.Examine(t.Context(), report)
 	if f := report.Findings; len(f) != 1 || f[0].Severity != checks.Error ||
 		!strings.Contains(f[0].What, "nft_reject_inet") {
 		t.Errorf("findings = %v, want an error that names nft_reject_inet", f)

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"bytes"
@@ -13,7 +13,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -24,37 +23,16 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
-func newUpperCluster(t *testing.T, edits ...func(*Config)) *world {
-	t.Helper()
-	var w *world
-	w = newWorldOn(t, rpc.ListenConfig{
-		Downstream: func(id spiffeid.ID) bool { _, ok := w.state.Downstream(id.String()); return ok },
-	}, edits...)
-	return w.start(t)
-}
-
-func (w *world) downstreamEntry(t *testing.T, path string, edits ...func(*adminv1.Entry)) *adminv1.Entry {
-	t.Helper()
-	e := &adminv1.Entry{
-		Selectors:  []string{"k8s:cluster:" + cluster, "k8s:ns:ca", "k8s:sa:" + strings.Trim(path, "/")},
-		SpiffeId:   "spiffe://example.org" + path,
-		Downstream: true,
-	}
-	for _, f := range edits {
-		f(e)
-	}
-	return w.createEntry(t, e)
-}
-
 func TestDownstreamSign(t *testing.T) {
-	w := newUpperCluster(t)
-	w.downstreamEntry(t, "/below")
-	c := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/below")))
+	w := world.NewUpperCluster(t)
+	w.DownstreamEntry(t, "/below")
+	c := downstreamv1.NewDownstreamClient(w.Dial(t, w.Certificate(t, "/below")))
 	key, pub := servertest.NewKey(t)
 	res, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	if err != nil {
@@ -87,10 +65,10 @@ func TestDownstreamSign(t *testing.T) {
 		}
 	}
 	// It ends with its entry.
-	w.downstreamEntry(t, "/short", func(e *adminv1.Entry) {
+	w.DownstreamEntry(t, "/short", func(e *adminv1.Entry) {
 		e.ExpiresAt = timestamppb.New(time.Now().Add(10 * time.Minute))
 	})
-	short := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/short")))
+	short := downstreamv1.NewDownstreamClient(w.Dial(t, w.Certificate(t, "/short")))
 	if res, err = short.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub}); err != nil {
 		t.Fatal(err)
 	}
@@ -100,10 +78,10 @@ func TestDownstreamSign(t *testing.T) {
 }
 
 func TestDownstreamSignRefuses(t *testing.T) {
-	w := newUpperCluster(t)
-	entry := w.downstreamEntry(t, "/below")
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/web"})
-	w.downstreamEntry(t, "/ended", func(e *adminv1.Entry) {
+	w := world.NewUpperCluster(t)
+	entry := w.DownstreamEntry(t, "/below")
+	w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: "spiffe://example.org/web"})
+	w.DownstreamEntry(t, "/ended", func(e *adminv1.Entry) {
 		e.ExpiresAt = timestamppb.New(time.Now().Add(30 * time.Minute))
 	})
 	_, pub := servertest.NewKey(t)
@@ -114,17 +92,17 @@ func TestDownstreamSignRefuses(t *testing.T) {
 		}
 		return out
 	}
-	_, agentCert := w.agent(t, "a1", "")
+	_, agentCert := w.Agent(t, "a1", "")
 	for name, row := range map[string]struct {
 		conn *grpc.ClientConn
 		code codes.Code
 	}{
-		"an ordinary workload": {w.dial(t, w.certificate(t, "/web")), codes.PermissionDenied},
-		"no entry at all":      {w.dial(t, w.certificate(t, "/other")), codes.PermissionDenied},
-		"an ID that starts so": {w.dial(t, w.certificate(t, "/below/x")), codes.PermissionDenied},
-		"an agent":             {w.dial(t, agentCert), codes.PermissionDenied},
-		"a member":             {w.dial(t, w.certificate(t, "/countersign/member/m1")), codes.PermissionDenied},
-		"a guest":              {w.dial(t, nil), codes.PermissionDenied},
+		"an ordinary workload": {w.Dial(t, w.Certificate(t, "/web")), codes.PermissionDenied},
+		"no entry at all":      {w.Dial(t, w.Certificate(t, "/other")), codes.PermissionDenied},
+		"an ID that starts so": {w.Dial(t, w.Certificate(t, "/below/x")), codes.PermissionDenied},
+		"an agent":             {w.Dial(t, agentCert), codes.PermissionDenied},
+		"a member":             {w.Dial(t, w.Certificate(t, "/countersign/member/m1")), codes.PermissionDenied},
+		"a guest":              {w.Dial(t, nil), codes.PermissionDenied},
 	} {
 		c := downstreamv1.NewDownstreamClient(row.conn)
 		_, err := c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
@@ -139,8 +117,8 @@ func TestDownstreamSignRefuses(t *testing.T) {
 			t.Errorf("Sync by %s: %v", name, err)
 		}
 	}
-	ended := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/ended")))
-	c := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/below")))
+	ended := downstreamv1.NewDownstreamClient(w.Dial(t, w.Certificate(t, "/ended")))
+	c := downstreamv1.NewDownstreamClient(w.Dial(t, w.Certificate(t, "/below")))
 	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
@@ -163,16 +141,16 @@ func TestDownstreamSignRefuses(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	w.ahead.Store(int64(31 * time.Minute))
+	w.Ahead.Store(int64(31 * time.Minute))
 	_, err = ended.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	servertest.WantCode(t, err, codes.PermissionDenied)
 	// The SVID of the connection has expired.
-	w.ahead.Store(int64(2 * time.Hour))
+	w.Ahead.Store(int64(2 * time.Hour))
 	_, err = c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	servertest.WantCode(t, err, codes.Unauthenticated)
-	w.ahead.Store(0)
+	w.Ahead.Store(0)
 	// Neither entry nor authority: no more.
-	if err := w.state.DeleteEntry(context.Background(), entry.Id); err != nil {
+	if err := w.State.DeleteEntry(context.Background(), entry.Id); err != nil {
 		t.Fatal(err)
 	}
 	_, err = c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
@@ -180,27 +158,27 @@ func TestDownstreamSignRefuses(t *testing.T) {
 }
 
 func TestSVIDsFromBeforeGetNoAuthority(t *testing.T) {
-	w := newUpperCluster(t)
-	early := w.certificate(t, "/below")
-	w.downstreamEntry(t, "/below")
+	w := world.NewUpperCluster(t)
+	early := w.Certificate(t, "/below")
+	w.DownstreamEntry(t, "/below")
 	_, pub := servertest.NewKey(t)
-	_, err := downstreamv1.NewDownstreamClient(w.dial(t, early)).
+	_, err := downstreamv1.NewDownstreamClient(w.Dial(t, early)).
 		Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	servertest.WantCode(t, err, codes.PermissionDenied, "Get a new SVID")
 }
 
 func TestDownstreamIsRateLimited(t *testing.T) {
-	w := newUpperCluster(t)
-	w.downstreamEntry(t, "/below")
-	w.downstreamEntry(t, "/other")
+	w := world.NewUpperCluster(t)
+	w.DownstreamEntry(t, "/below")
+	w.DownstreamEntry(t, "/other")
 	_, pub := servertest.NewKey(t)
-	c := downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/below")))
+	c := downstreamv1.NewDownstreamClient(w.Dial(t, w.Certificate(t, "/below")))
 	var err error
 	for i := 0; i < 100 && err == nil; i++ {
 		_, err = c.Sign(servertest.Context(t), &downstreamv1.SignRequest{PublicKey: pub})
 	}
 	servertest.WantCode(t, err, codes.ResourceExhausted)
-	_, err = downstreamv1.NewDownstreamClient(w.dial(t, w.certificate(t, "/other"))).Sign(servertest.Context(t),
+	_, err = downstreamv1.NewDownstreamClient(w.Dial(t, w.Certificate(t, "/other"))).Sign(servertest.Context(t),
 		&downstreamv1.SignRequest{PublicKey: pub})
 	if err != nil {
 		t.Errorf("another cluster suffers: %v", err)
@@ -212,9 +190,9 @@ type below struct {
 	stream grpc.BidiStreamingClient[downstreamv1.Keys, workloadv1.Bundle]
 }
 
-func (w *world) below(t *testing.T, path string) *below {
+func downstreamOf(t *testing.T, w *world.World, path string) *below {
 	t.Helper()
-	return belowOn(t, w.dial(t, w.certificate(t, path)))
+	return belowOn(t, w.Dial(t, w.Certificate(t, path)))
 }
 
 func belowOn(t *testing.T, conn *grpc.ClientConn) *below {
@@ -267,13 +245,13 @@ func jwtKey(t *testing.T, kid string, ttl time.Duration) *downstreamv1.Keys_Key 
 
 func TestDownstreamSync(t *testing.T) {
 	t.Parallel()
-	w := newUpperCluster(t)
-	entry := w.downstreamEntry(t, "/below")
-	b := w.below(t, "/below")
+	w := world.NewUpperCluster(t)
+	entry := w.DownstreamEntry(t, "/below")
+	b := downstreamOf(t, w, "/below")
 	b.until(func(keys map[string]bool) bool { return len(keys) == 1 }) // ours, at once
 	b.send(jwtKey(t, "one", time.Hour), jwtKey(t, "past", -time.Hour), jwtKey(t, "long", 1000*24*time.Hour))
 	b.until(func(keys map[string]bool) bool { return len(keys) == 3 && keys["one"] && keys["long"] && !keys["past"] })
-	for _, f := range w.state.Foreign() {
+	for _, f := range w.State.Foreign() {
 		for _, k := range f.JWT {
 			if k.NotAfter.After(time.Now().Add(authority.MaxForeignKeyLife)) ||
 				f.Source != "spiffe://example.org/below" {
@@ -285,11 +263,11 @@ func TestDownstreamSync(t *testing.T) {
 	b.send(jwtKey(t, "two", time.Hour))
 	b.until(func(keys map[string]bool) bool { return len(keys) == 2 && keys["two"] })
 	// Deleting the entry ends the stream. The keys stay until they expire, because their tokens are still valid.
-	if err := w.state.DeleteEntry(context.Background(), entry.Id); err != nil {
+	if err := w.State.DeleteEntry(context.Background(), entry.Id); err != nil {
 		t.Fatal(err)
 	}
 	servertest.WantCode(t, b.end(), codes.PermissionDenied)
-	if w.state.Bundle().JWT["two"] == nil {
+	if w.State.Bundle().JWT["two"] == nil {
 		t.Error("the keys went with the entry")
 	}
 }
@@ -297,27 +275,27 @@ func TestDownstreamSync(t *testing.T) {
 // Keys outlive their entry by the longest token lifetime at most.
 func TestKeysBelowEndAfterTheirEntry(t *testing.T) {
 	t.Parallel()
-	w := newUpperCluster(t)
-	entry := w.downstreamEntry(t, "/below")
-	b := w.below(t, "/below")
+	w := world.NewUpperCluster(t)
+	entry := w.DownstreamEntry(t, "/below")
+	b := downstreamOf(t, w, "/below")
 	b.send(jwtKey(t, "long", 300*24*time.Hour), jwtKey(t, "short", time.Hour))
 	b.until(func(keys map[string]bool) bool { return keys["long"] && keys["short"] })
-	if err := w.state.DeleteEntry(context.Background(), entry.Id); err != nil {
+	if err := w.State.DeleteEntry(context.Background(), entry.Id); err != nil {
 		t.Fatal(err)
 	}
 	servertest.WantCode(t, b.end(), codes.PermissionDenied)
 	servertest.Eventually(t, "the long one ends soon", func() bool {
-		if err := w.srv.authority.ShortenKeysBelow(context.Background()); err != nil {
+		if err := w.Services.Authority.ShortenKeysBelow(context.Background()); err != nil {
 			t.Fatal(err)
 		}
-		for _, k := range w.state.Foreign()[0].JWT {
+		for _, k := range w.State.Foreign()[0].JWT {
 			if k.NotAfter.After(time.Now().Add(identity.MaxJWTTL)) {
 				return false
 			}
 		}
-		return len(w.state.Foreign()[0].JWT) == 2
+		return len(w.State.Foreign()[0].JWT) == 2
 	})
-	for _, k := range w.state.Foreign()[0].JWT {
+	for _, k := range w.State.Foreign()[0].JWT {
 		if k.ID == "short" && k.NotAfter.After(time.Now().Add(time.Hour)) {
 			t.Errorf("%s got more time: %v", k.ID, k.NotAfter)
 		}
@@ -326,49 +304,49 @@ func TestKeysBelowEndAfterTheirEntry(t *testing.T) {
 
 // A template, or an entry for other workloads, does not lead to the ID of a cluster below.
 func TestOnlyDownstreamEntriesGiveTheirIDs(t *testing.T) {
-	w := newUpperCluster(t)
-	w.registerCluster(t)
-	w.createEntry(t, &adminv1.Entry{
+	w := world.NewUpperCluster(t)
+	w.RegisterCluster(t)
+	w.CreateEntry(t, &adminv1.Entry{
 		Selectors: []string{"k8s:ns:shop"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:sa}",
 	})
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:ca"}, SpiffeId: "spiffe://example.org/shop/web"})
+	w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:ca"}, SpiffeId: "spiffe://example.org/shop/web"})
 	sel := func(ns string) []identity.Selector {
-		return []identity.Selector{"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), "k8s:sa:web"}
+		return []identity.Selector{"k8s:cluster:" + world.Cluster, identity.Selector("k8s:ns:" + ns), "k8s:sa:web"}
 	}
 	for _, ns := range []string{"shop", "ca"} {
-		if g, _, err := w.srv.issuance.Entitled(sel(ns), time.Now()); err != nil || len(g) != 1 ||
+		if g, _, err := w.Services.Issuance.Entitled(sel(ns), time.Now()); err != nil || len(g) != 1 ||
 			g[0].ID.Path() != "/shop/web" {
 			t.Fatalf("%s: %v, %v", ns, g, err)
 		}
 	}
-	w.createEntry(t, &adminv1.Entry{
-		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:below"}, SpiffeId: "spiffe://example.org/shop/web",
+	w.CreateEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + world.Cluster, "k8s:ns:below"}, SpiffeId: "spiffe://example.org/shop/web",
 		Downstream: true,
 	})
 	for _, ns := range []string{"shop", "ca"} {
-		if g, _, err := w.srv.issuance.Entitled(sel(ns), time.Now()); err == nil || len(g) != 0 {
+		if g, _, err := w.Services.Issuance.Entitled(sel(ns), time.Now()); err == nil || len(g) != 0 {
 			t.Errorf("%s: %v", ns, g)
 		}
 	}
-	if g, _, err := w.srv.issuance.Entitled(sel("below"), time.Now()); err != nil || len(g) != 1 {
+	if g, _, err := w.Services.Issuance.Entitled(sel("below"), time.Now()); err != nil || len(g) != 1 {
 		t.Errorf("the downstream entry itself: %v, %v", g, err)
 	}
 }
 
 func TestDownstreamSyncEndsWithItsSVID(t *testing.T) {
 	t.Parallel()
-	w := newUpperCluster(t)
-	w.downstreamEntry(t, "/below")
-	b := w.below(t, "/below")
+	w := world.NewUpperCluster(t)
+	w.DownstreamEntry(t, "/below")
+	b := downstreamOf(t, w, "/below")
 	b.until(func(map[string]bool) bool { return true })
-	w.ahead.Store(int64(2 * time.Hour))
+	w.Ahead.Store(int64(2 * time.Hour))
 	servertest.WantCode(t, b.end(), codes.Unauthenticated)
 }
 
 func TestDownstreamSyncRefuses(t *testing.T) {
-	w := newUpperCluster(t)
+	w := world.NewUpperCluster(t)
 	var own string
-	for kid := range w.state.Bundle().JWT {
+	for kid := range w.State.Bundle().JWT {
 		own = kid
 	}
 	many := make([]*downstreamv1.Keys_Key, 1000)
@@ -403,23 +381,23 @@ func TestDownstreamSyncRefuses(t *testing.T) {
 	} {
 		n++
 		path := fmt.Sprintf("/below-%d", n) // each its own allowance
-		w.downstreamEntry(t, path)
-		b := w.below(t, path)
-		before := w.state.Bundle()
+		w.DownstreamEntry(t, path)
+		b := downstreamOf(t, w, path)
+		before := w.State.Bundle()
 		b.send(row.keys...)
 		if err := b.end(); status.Code(err) != row.code {
 			t.Errorf("%s: %v", name, err)
 		}
-		if w.state.Bundle() != before {
+		if w.State.Bundle() != before {
 			t.Errorf("%s: the bundle changed", name)
 		}
 	}
 }
 
 func TestDownstreamStreamsAreBounded(t *testing.T) {
-	w := newUpperCluster(t)
-	w.downstreamEntry(t, "/below")
-	conn := w.dial(t, w.certificate(t, "/below"))
+	w := world.NewUpperCluster(t)
+	w.DownstreamEntry(t, "/below")
+	conn := w.Dial(t, w.Certificate(t, "/below"))
 	var streams []*below
 	for range authority.MaxDownstreamStreams {
 		b := belowOn(t, conn)
@@ -428,7 +406,7 @@ func TestDownstreamStreamsAreBounded(t *testing.T) {
 	}
 	servertest.WantCode(t, belowOn(t, conn).end(), codes.ResourceExhausted)
 	// All end when the member stops.
-	w.stop()
+	w.Stop()
 	for _, b := range streams {
 		if err := b.end(); status.Code(err) != codes.Unavailable {
 			t.Fatalf("it ends by %v", err)
@@ -439,11 +417,11 @@ func TestDownstreamStreamsAreBounded(t *testing.T) {
 func TestDownstreamLearnsHowLongAKeyMustBePublished(t *testing.T) {
 	t.Parallel()
 	for _, want := range []time.Duration{0, time.Hour} {
-		w := newUpperCluster(t, func(c *Config) {
+		w := world.NewUpperCluster(t, func(c *server.Config) {
 			c.Authority.PublishAhead = func(identity.AuthorityKind) time.Duration { return want }
 		})
-		w.downstreamEntry(t, "/below")
-		b, err := w.below(t, "/below").stream.Recv()
+		w.DownstreamEntry(t, "/below")
+		b, err := downstreamOf(t, w, "/below").stream.Recv()
 		if got := b.GetJwtPublishAheadMs(); err != nil || got != want.Milliseconds() {
 			t.Errorf("got %d ms and the error %v, want %v", got, err, want)
 		}

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"strings"
@@ -6,20 +6,21 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 func TestExplanationsSeeEveryBan(t *testing.T) {
-	w := newScopeWorld(t)
-	const prefix = secretsTD + "/countersign/agent/join/"
+	w := world.NewScopeWorld(t)
+	const prefix = world.SecretsTD + "/countersign/agent/join/"
 	for _, a := range []identity.Agent{
 		{ID: prefix + "banned", KubeCluster: "k", KubeNode: "n1", Selectors: []identity.Selector{"agent:label:a:1"}},
 		{ID: prefix + "twin", KubeCluster: "k", KubeNode: "n1", Selectors: []identity.Selector{"agent:label:a:2"}},
 		{ID: prefix + "other", KubeCluster: "k", KubeNode: "n2", Selectors: []identity.Selector{"agent:label:a:3"}},
 	} {
 		a.Kind, a.Selectors = "join_token", append([]identity.Selector{"agent:kind:join_token"}, a.Selectors...)
-		w.ok(w.state.PutAgent(t.Context(), a))
+		w.OK(w.State.PutAgent(t.Context(), a))
 	}
-	w.state.Must(w.state.BanAgent(t.Context(), prefix+"banned"))
+	w.State.Must(w.State.BanAgent(t.Context(), prefix+"banned"))
 	for selectors, want := range map[string]bool{
 		"agent:id:" + prefix + "banned":  true,
 		"agent:id:" + prefix + "twin":    true,
@@ -31,9 +32,9 @@ func TestExplanationsSeeEveryBan(t *testing.T) {
 		"k8s:cluster:k k8s:node-name:n1": true,
 		"k8s:cluster:k k8s:node-name:n2": false,
 	} {
-		res, err := adminv1.NewLiveClient(w.root).ExplainEntries(t.Context(),
+		res, err := adminv1.NewLiveClient(w.Root).ExplainEntries(t.Context(),
 			&adminv1.ExplainEntriesRequest{Selectors: strings.Fields(selectors)})
-		w.ok(res, err)
+		w.OK(res, err)
 		if got := res.Workloads[0].Refusal; strings.Contains(got, "is banned") != want {
 			t.Errorf("%s: refusal = %q, want a ban: %t", selectors, got, want)
 		}

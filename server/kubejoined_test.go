@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"encoding/pem"
@@ -23,6 +23,7 @@ import (
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/owncluster"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 func joinedWest(keys []byte) identity.KubeCluster {
@@ -66,13 +67,13 @@ current-context: x
 }
 
 // restoredWorld starts a member whose state has these clusters.
-func restoredWorld(t *testing.T, edit func(*owncluster.Settings), clusters ...identity.KubeCluster) *world {
-	w := newWorld(t, (&fakeHome{}).at(edit))
+func restoredWorld(t *testing.T, edit func(*owncluster.Settings), clusters ...identity.KubeCluster) *world.World {
+	w := world.New(t, (&world.FakeHome{}).At(edit))
 	for _, k := range clusters {
-		_, err := w.state.PutKubeCluster(t.Context(), k, false)
-		w.state.Must(err)
+		_, err := w.State.PutKubeCluster(t.Context(), k, false)
+		w.State.Must(err)
 	}
-	return w.start(t)
+	return w.Start(t)
 }
 
 func TestMembersAdoptTheJoinedClusterThatTheyRunIn(t *testing.T) {
@@ -84,15 +85,16 @@ func TestMembersAdoptTheJoinedClusterThatTheyRunIn(t *testing.T) {
 		identity.KubeCluster{
 			Name: "main", Issuer: "https://west.test", Audience: "of-west", Kubeconfig: kubeconfig, JWKSURL: ownKeys,
 		})
-	before, _ := w.state.KubeCluster("west")
+	before, _ := w.State.KubeCluster("west")
 
-	if err := w.srv.home.Register(t.Context()); err == nil || !strings.Contains(err.Error(), "kube delete main`") {
+	if err := w.Services.OwnCluster.Register(t.Context()); err == nil ||
+		!strings.Contains(err.Error(), "kube delete main`") {
 		t.Fatalf("beside main: %v, want the advice to delete it", err)
 	}
 	warns := func(name string) bool {
-		res, err := adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).
+		res, err := adminv1.NewPreviewClient(world.DialWith(t, w.Socket, insecure.NewCredentials())).
 			DeleteKubeCluster(t.Context(), &adminv1.NameRequest{Name: name})
-		w.state.Must(err)
+		w.State.Must(err)
 		return strings.Contains(strings.Join(res.Warnings, " "), "same signing key")
 	}
 	servertest.Eventually(t, "deleting west warns", func() bool { return warns("west") })
@@ -100,10 +102,12 @@ func TestMembersAdoptTheJoinedClusterThatTheyRunIn(t *testing.T) {
 		t.Error("deleting main warns of its twin, although that is the cure")
 	}
 
-	w.state.Must(w.state.DeleteKubeCluster(t.Context(), "main"))
-	servertest.Eventually(t, "west is adopted", func() bool { return w.srv.home.Register(t.Context()) == nil })
+	w.State.Must(w.State.DeleteKubeCluster(t.Context(), "main"))
+	servertest.Eventually(t, "west is adopted", func() bool {
+		return w.Services.OwnCluster.Register(t.Context()) == nil
+	})
 
-	got, _ := w.state.KubeCluster("west")
+	got, _ := w.State.KubeCluster("west")
 	want := *before // the same generation means that its agents and SVIDs stay
 	want.Kubeconfig, want.JWKSURL, want.TokenReview = kubeconfig, ownKeys, true
 	want.APIServer, want.Credential, want.Revision = "", identity.KubeCredential{}, got.Revision
@@ -131,27 +135,27 @@ func TestMembersLeaveAJoinAlone(t *testing.T) {
 				h.Cluster, h.Kubeconfig, h.Forms = tc.setting, kubeconfig, tc.pods
 			}, joinedWest(tc.stored))
 
-			if err := w.srv.home.Register(t.Context()); !strings.Contains(fmt.Sprint(err), tc.says) {
+			if err := w.Services.OwnCluster.Register(t.Context()); !strings.Contains(fmt.Sprint(err), tc.says) {
 				t.Errorf("got %v, want %q", err, tc.says)
 			}
-			west, _ := w.state.KubeCluster("west")
-			if _, hasMain := w.state.KubeCluster("main"); hasMain || !west.Joined() {
-				t.Errorf("the clusters are %+v, want the join and no main", w.state.KubeClusters())
+			west, _ := w.State.KubeCluster("west")
+			if _, hasMain := w.State.KubeCluster("main"); hasMain || !west.Joined() {
+				t.Errorf("the clusters are %+v, want the join and no main", w.State.KubeClusters())
 			}
 		})
 	}
 }
 
 func TestApplyKeepsTheMembersAccessToACluster(t *testing.T) {
-	w, keys := newApplyWorld(t), idptest.New(t).JWKS()
+	w, keys := world.NewApplyWorld(t), idptest.New(t).JWKS()
 	west := joinedWest(keys)
 	west.Credential.SealedToken = []byte("sealed")
-	_, err := w.state.PutKubeCluster(t.Context(), west, false)
-	w.state.Must(err)
+	_, err := w.State.PutKubeCluster(t.Context(), west, false)
+	w.State.Must(err)
 	const joined = "kubeconfig: joined, api_server: 'https://127.0.0.1:1'"
 	added := fmt.Sprintf("jwks: %q", keys)
-	w.apply(clusterFile("own", added), &applyOptions{})
-	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: w.state.Bundle().X509[0]})
+	w.Apply(clusterFile("own", added), &world.ApplyOptions{})
+	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: w.State.Bundle().X509[0]})
 
 	for name, file := range map[string]string{
 		"another address":        clusterFile("west", strings.Replace(joined, ":1", ":2", 1)),
@@ -161,15 +165,15 @@ func TestApplyKeepsTheMembersAccessToACluster(t *testing.T) {
 		"from before a recovery": clusterFile("own", joined),
 	} {
 		for _, dry := range []bool{true, false} {
-			res, err := w.send(file, &applyOptions{}, dry)
+			res, err := w.Send(file, &world.ApplyOptions{}, dry)
 			if said := fmt.Sprint(err, res.GetFaults()); err == nil || !strings.Contains(said, "kube join") {
 				t.Errorf("%s, dry run %t: %s, want a refusal that names kube join", name, dry, said)
 			}
 		}
 	}
 
-	w.wantChanges("update", clusterFile("west", joined), &applyOptions{})
-	if k, _ := w.state.KubeCluster("west"); len(k.Credential.SealedToken) == 0 {
+	w.WantChanges("update", clusterFile("west", joined), &world.ApplyOptions{})
+	if k, _ := w.State.KubeCluster("west"); len(k.Credential.SealedToken) == 0 {
 		t.Error("a change of the audience has discarded the token")
 	}
 }
@@ -192,10 +196,9 @@ func TestRestoredMembersCopyNoSecretAsTheLostCluster(t *testing.T) {
 		Log: slog.New(slog.DiscardHandler), Now: time.Now, HomeCluster: "main", HomeKubeconfig: kubeconfig,
 		HomePod: true,
 	})
-	w.state.Must(err)
-	w.state.Must(verifier.SetClusters(w.state.KubeClusters()))
-	member := &Server{cfg: w.srv.cfg, secrets: w.srv.secrets}
-	member.cfg.Verifier = verifier
+	w.State.Must(err)
+	w.State.Must(verifier.SetClusters(w.State.KubeClusters()))
+	member := w.Server.WithVerifier(verifier)
 
 	sel := []identity.Selector{"k8s:cluster:main", "k8s:ns:shop", "k8s:sa:api"}
 	_, _, err = member.ReadForSync(t.Context(), "SecretSync main/shop/key", sel, "shop/key", "")

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"fmt"
@@ -10,7 +10,9 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/testing/idptest"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // clusterFile returns a YAML document for a Kubernetes cluster. access says how the members verify its tokens.
@@ -20,13 +22,13 @@ func clusterFile(name, access string) string {
 }
 
 // objections applies the files in turn, and returns the faults and the names of the blocking warnings of the last.
-func (w applyWorld) objections(files ...string) string {
-	w.t.Helper()
+func objections(w world.ApplyWorld, files ...string) string {
+	w.T.Helper()
 	last := len(files) - 1
 	for _, file := range files[:last] {
-		w.apply(file, &applyOptions{Untried: true})
+		w.Apply(file, &world.ApplyOptions{Untried: true})
 	}
-	res, err := w.send(files[last], &applyOptions{Untried: true}, false)
+	res, err := w.Send(files[last], &world.ApplyOptions{Untried: true}, false)
 	if err != nil {
 		return fmt.Sprint(err, res.GetFaults())
 	}
@@ -76,7 +78,8 @@ func TestKubeClusterWarningsInEveryOrder(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			try := func(order, want string, files ...string) {
-				got := newApplyWorld(t).objections(files...)
+				w := world.NewApplyWorld(t)
+				got := objections(w, files...)
 				if !strings.Contains(got, want) || (want == "" && got != "") {
 					t.Errorf("%s: objections = %q, want %q", order, got, want)
 				}
@@ -89,17 +92,17 @@ func TestKubeClusterWarningsInEveryOrder(t *testing.T) {
 }
 
 func TestFilesAcceptAnEntryForAnyCluster(t *testing.T) {
-	w, strict := newApplyWorld(t), &applyOptions{Strict: true}
+	w, strict := world.NewApplyWorld(t), &world.ApplyOptions{Strict: true}
 	keys := fmt.Sprintf("jwks: %q", idptest.New(t).JWKS())
 	file := clusterFile("main", keys) + clusterFile("west", keys) +
 		"entries:\n- spiffe_id: '@/web'\n  selectors: k8s:ns:shop\n"
 
-	if res, err := w.send(file, strict, false); err == nil {
+	if res, err := w.Send(file, strict, false); err == nil {
 		t.Fatalf("a strict apply answered %v, want a refusal", res)
 	}
-	w.wantChanges("create create create", file+"  accept: any-cluster\n", strict)
+	w.WantChanges("create create create", file+"  accept: any-cluster\n", strict)
 
-	res, err := w.send(file, strict, false)
+	res, err := w.Send(file, strict, false)
 	if err != nil || strings.Contains(res.String(), "any-cluster") {
 		t.Errorf("for an unchanged entry, apply answered %v, %v; want no warning", res, err)
 	}
@@ -111,25 +114,25 @@ func TestClusterFromSettingsWarnsInBothOrders(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { log.Close() })
-	f := &fakeHome{down: os.ErrDeadlineExceeded}
-	w := newWorld(t, f.at(), func(c *Config) { c.Log = slog.New(slog.NewTextHandler(log, nil)) }).start(t)
-	_, err = w.admin(t).AddKubeCluster(t.Context(), &adminv1.KubeCluster{
+	f := &world.FakeHome{Down: os.ErrDeadlineExceeded}
+	w := world.New(t, f.At(), func(c *server.Config) { c.Log = slog.New(slog.NewTextHandler(log, nil)) }).Start(t)
+	_, err = w.Admin(t).AddKubeCluster(t.Context(), &adminv1.KubeCluster{
 		Name: "west", Issuer: "https://west.test", Audience: "a", Jwks: idptest.New(t).JWKS(), NoDefaultId: true,
 	})
-	w.state.Must(err)
+	w.State.Must(err)
 
-	early := w.createEntry(t, &adminv1.Entry{SpiffeId: secretsTD + "/early", Selectors: []string{"k8s:ns:early"}})
+	early := w.CreateEntry(t, &adminv1.Entry{SpiffeId: world.SecretsTD + "/early", Selectors: []string{"k8s:ns:early"}})
 	if len(early.Warnings) > 0 {
 		t.Errorf("with one cluster, an entry warns of %q, want nothing", early.Warnings)
 	}
-	f.set(func() { f.down = nil })
+	f.Set(func() { f.Down = nil })
 	servertest.Eventually(t, "the leader logs that it has left out the earlier entry", func() bool {
 		text, _ := os.ReadFile(log.Name())
 		return strings.Contains(string(text), "main get no IDs from 1 earlier entry")
 	})
 
-	_, err = w.admin(t).CreateEntry(t.Context(),
-		&adminv1.Entry{SpiffeId: secretsTD + "/late", Selectors: []string{"k8s:ns:late"}})
+	_, err = w.Admin(t).CreateEntry(t.Context(),
+		&adminv1.Entry{SpiffeId: world.SecretsTD + "/late", Selectors: []string{"k8s:ns:late"}})
 	if !strings.Contains(fmt.Sprint(err), "every Kubernetes cluster (main, west)") {
 		t.Errorf("with two clusters, creating an entry gives %v, want a refusal that names both", err)
 	}

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -10,14 +10,15 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // leadSupervised runs the leader's tasks under a supervisor. resign ends the leadership and waits for the tasks.
-func (w *world) leadSupervised(t *testing.T) (supervisor *task.Supervisor, resign func()) {
+func leadSupervised(t *testing.T, w *world.World) (supervisor *task.Supervisor, resign func()) {
 	supervisor = new(task.Supervisor)
 	leadership, end := context.WithCancel(supervisor.Context(t.Context()))
 	done := make(chan error, 1)
-	go func() { done <- w.srv.RunLeader(leadership) }()
+	go func() { done <- w.Server.RunLeader(leadership) }()
 	return supervisor, func() {
 		end()
 		if err := <-done; err != nil {
@@ -28,9 +29,9 @@ func (w *world) leadSupervised(t *testing.T) (supervisor *task.Supervisor, resig
 
 func TestLeaderTaskFailureEndsWithTheLeadership(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.state.Log.Fail(errors.New("no space left on device"))
-		supervisor, resign := w.leadSupervised(t)
+		w := world.New(t)
+		w.State.Log.Fail(errors.New("no space left on device"))
+		supervisor, resign := leadSupervised(t, w)
 		time.Sleep(task.ReportAfter + time.Second)
 
 		failing := supervisor.Failing()
@@ -57,16 +58,16 @@ func TestLeaderTaskFailureEndsWithTheLeadership(t *testing.T) {
 
 func TestLeaderTaskFailureEndsWithItsCause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.state.Log.Fail(errors.New("no space left on device"))
-		supervisor, resign := w.leadSupervised(t)
+		w := world.New(t)
+		w.State.Log.Fail(errors.New("no space left on device"))
+		supervisor, resign := leadSupervised(t, w)
 		defer resign()
 		time.Sleep(task.ReportAfter + time.Second)
 		if len(supervisor.Failing()) == 0 {
 			t.Fatal("no task fails while writes fail, want some")
 		}
 
-		w.state.Log.Fail(nil)
+		w.State.Log.Fail(nil)
 		time.Sleep(2 * time.Hour) // long enough for the first run of every task
 		if got := supervisor.Failing(); len(got) > 0 {
 			t.Errorf("failing once writes succeed = %+v, want none", got)

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -13,8 +13,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store/featurelevel"
 )
 
@@ -24,7 +26,7 @@ func TestMemberServesOnlyFromTheOldestLevel(t *testing.T) {
 	const low = featurelevel.Oldest - 1
 	var supported atomic.Uint32 // by the other member
 	supported.Store(low)
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.Cluster.Health = func(context.Context) ([]peers.MemberHealth, error) {
 			return servertest.ThreeMembers(map[string]func(*peers.MemberHealth){
 				"m1": supports(featurelevel.Oldest), "m2": supports(featurelevel.Oldest),
@@ -32,21 +34,21 @@ func TestMemberServesOnlyFromTheOldestLevel(t *testing.T) {
 			}), nil
 		}
 	})
-	w.state.ForceLevel(low)
-	w.state.Must(w.srv.authority.EnsureAuthorities(t.Context()))
+	w.State.ForceLevel(low)
+	w.State.Must(w.Services.Authority.EnsureAuthorities(t.Context()))
 	ctx, stop := context.WithCancel(t.Context())
-	go func() { w.finished <- w.srv.Run(ctx) }()
-	defer func() { stop(); <-w.finished }()
+	go func() { w.Finished <- w.Server.Run(ctx) }()
+	defer func() { stop(); <-w.Finished }()
 
 	servertest.Eventually(t, "the member says that the level is too low", func() bool {
-		err := w.srv.Ready()
+		err := w.Server.Ready()
 		return errors.Is(err, identity.ErrUnavailable) &&
 			strings.Contains(err.Error(), fmt.Sprint("at feature level ", low))
 	})
-	admin, revision := w.admin(t), w.state.Revision()
+	admin, revision := w.Admin(t), w.State.Revision()
 	_, err := admin.CreateToken(t.Context(), &adminv1.CreateTokenRequest{Purpose: "agent"})
 	servertest.WantCode(t, err, codes.Unavailable, "upgrade or stop such members")
-	if got := w.state.Revision(); got != revision {
+	if got := w.State.Revision(); got != revision {
 		t.Errorf("the state went from revision %d to %d, want no change", revision, got)
 	}
 	if status, err := admin.ClusterStatus(t.Context(), &adminv1.Empty{}); err != nil || status.Level != low {
@@ -54,9 +56,9 @@ func TestMemberServesOnlyFromTheOldestLevel(t *testing.T) {
 	}
 
 	supported.Store(featurelevel.Oldest)
-	servertest.Eventually(t, "the member is ready", func() bool { return w.srv.Ready() == nil })
+	servertest.Eventually(t, "the member is ready", func() bool { return w.Server.Ready() == nil })
 	if _, err := admin.CreateToken(t.Context(), &adminv1.CreateTokenRequest{Purpose: "agent"}); err != nil {
-		t.Errorf("at level %d: %v", w.state.Level(), err)
+		t.Errorf("at level %d: %v", w.State.Level(), err)
 	}
 }
 

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"bytes"
@@ -13,23 +13,17 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	"countersign.io/countersign/api"
+	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
-
-func (w *world) tlsClient(t *testing.T, cert *tls.Certificate, alpn ...string) *tls.Config {
-	t.Helper()
-	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: alpn, MinVersion: tls.VersionTLS12}
-	if cert != nil {
-		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil }
-	}
-	return conf
-}
 
 // wantClosed reads until the other side hangs up.
 func wantClosed(t *testing.T, c net.Conn) {
@@ -41,9 +35,9 @@ func wantClosed(t *testing.T, c net.Conn) {
 }
 
 func TestALPNSplits(t *testing.T) {
-	w := newWorld(t).start(t)
-	_, agentCert := w.agent(t, "a1", "")
-	memberCert := w.certificate(t, "/countersign/member/m1")
+	w := world.New(t).Start(t)
+	_, agentCert := w.Agent(t, "a1", "")
+	memberCert := w.Certificate(t, "/countersign/member/m1")
 	for _, tc := range []struct {
 		name string
 		cert *tls.Certificate
@@ -53,10 +47,10 @@ func TestALPNSplits(t *testing.T) {
 		{"an unknown protocol", memberCert, []string{"http/1.1"}},
 		{"raft without a certificate", nil, []string{api.ALPNRaft}},
 		{"raft by an agent", agentCert, []string{api.ALPNRaft}},
-		{"raft by a workload", w.certificate(t, "/x"), []string{api.ALPNRaft}},
+		{"raft by a workload", w.Certificate(t, "/x"), []string{api.ALPNRaft}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			c, err := tls.Dial("tcp", w.port.Addr().String(), w.tlsClient(t, tc.cert, tc.alpn...))
+			c, err := tls.Dial("tcp", w.Port.Addr().String(), w.TlsClient(t, tc.cert, tc.alpn...))
 			if err != nil {
 				return // refused in the handshake
 			}
@@ -65,31 +59,31 @@ func TestALPNSplits(t *testing.T) {
 		})
 	}
 	t.Run("raft by a member", func(t *testing.T) {
-		c, err := tls.Dial("tcp", w.port.Addr().String(), mtls.Member(mtls.Config{
-			TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle,
+		c, err := tls.Dial("tcp", w.Port.Addr().String(), mtls.Member(mtls.Config{
+			TrustDomain: w.TD, Certificate: w.CA.MemberCertificate, Bundle: w.State.Bundle,
 		}, "m1"))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
 		fmt.Fprint(c, "R")
-		other := <-w.raft
+		other := <-w.Raft
 		defer other.Close()
 		b := make([]byte, 1)
 		if _, err := io.ReadFull(other, b); err != nil || b[0] != 'R' {
 			t.Fatalf("read %q, error %v", b, err)
 		}
 	})
-	if len(w.raft) != 0 {
+	if len(w.Raft) != 0 {
 		t.Error("somebody else got through to raft")
 	}
 }
 
 func TestCertificatesThatAreRefused(t *testing.T) {
-	w, other := newWorld(t).start(t), newWorld(t).start(t)
-	_, good := w.agent(t, "a1", "")
-	_, foreign := other.agent(t, "a1", "") // the same trust domain's name, another key
-	root, err := x509.ParseCertificate(w.state.Bundle().X509[0])
+	w, other := world.New(t).Start(t), world.New(t).Start(t)
+	_, good := w.Agent(t, "a1", "")
+	_, foreign := other.Agent(t, "a1", "") // the same trust domain's name, another key
+	root, err := x509.ParseCertificate(w.State.Bundle().X509[0])
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -100,7 +94,7 @@ func TestCertificatesThatAreRefused(t *testing.T) {
 		"without its chain": {Certificate: good.Certificate[:1], PrivateKey: good.PrivateKey},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c, err := tls.Dial("tcp", w.port.Addr().String(), w.tlsClient(t, cert, "h2"))
+			c, err := tls.Dial("tcp", w.Port.Addr().String(), w.TlsClient(t, cert, "h2"))
 			if err == nil {
 				defer c.Close()
 				c.SetDeadline(time.Now().Add(servertest.Deadline))
@@ -114,9 +108,9 @@ func TestCertificatesThatAreRefused(t *testing.T) {
 		})
 	}
 	t.Run("TLS 1.2", func(t *testing.T) {
-		conf := w.tlsClient(t, good, "h2")
+		conf := w.TlsClient(t, good, "h2")
 		conf.MaxVersion = tls.VersionTLS12
-		if c, err := tls.Dial("tcp", w.port.Addr().String(), conf); err == nil {
+		if c, err := tls.Dial("tcp", w.Port.Addr().String(), conf); err == nil {
 			c.Close()
 			t.Fatal("accepted")
 		}
@@ -124,14 +118,14 @@ func TestCertificatesThatAreRefused(t *testing.T) {
 }
 
 func TestPlainGarbage(t *testing.T) {
-	w := newWorld(t).start(t)
+	w := world.New(t).Start(t)
 	for name, b := range map[string][]byte{
 		"zeros": make([]byte, 4096), "HTTP": []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
 		"HTTP/2":        []byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
 		"a huge record": append([]byte{22, 3, 1, 0xff, 0xff}, bytes.Repeat([]byte{1}, 1<<17)...),
 	} {
 		t.Run(name, func(t *testing.T) {
-			c, err := net.Dial("tcp", w.port.Addr().String())
+			c, err := net.Dial("tcp", w.Port.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -140,26 +134,26 @@ func TestPlainGarbage(t *testing.T) {
 			wantClosed(t, c)
 		})
 	}
-	if err := try(t, w.dial(t, nil), servedRPC{method: "/grpc.health.v1.Health/Check"}); err != nil {
+	if err := world.Try(t, w.Dial(t, nil), world.ServedRPC{Method: "/grpc.health.v1.Health/Check"}); err != nil {
 		t.Fatalf("afterwards nobody is served: %v", err)
 	}
 }
 
 func TestPinnedTLS(t *testing.T) {
-	w, other := newWorld(t).start(t), newWorld(t).start(t)
-	pinOf := func(w *world) string {
-		root, err := x509.ParseCertificate(w.state.Bundle().X509[0])
+	w, other := world.New(t).Start(t), world.New(t).Start(t)
+	pinOf := func(w *world.World) string {
+		root, err := x509.ParseCertificate(w.State.Bundle().X509[0])
 		if err != nil {
 			t.Fatal(err)
 		}
 		return node.Pin(root.RawSubjectPublicKeyInfo)
 	}
 	dial := func(pin string, td string) error {
-		conf, err := mtls.Pinned(pin, w.td)
+		conf, err := mtls.Pinned(pin, w.TD)
 		if err != nil {
 			return err
 		}
-		c, err := tls.Dial("tcp", w.port.Addr().String(), conf)
+		c, err := tls.Dial("tcp", w.Port.Addr().String(), conf)
 		if err == nil {
 			c.Close()
 		}
@@ -175,15 +169,15 @@ func TestPinnedTLS(t *testing.T) {
 		t.Fatalf("error %v: want a malformed pin refused", err)
 	}
 	// A chain whose pinned root is only an ornament: the leaf is another CA's.
-	mine, err := w.ca.MemberCertificate()
+	mine, err := w.CA.MemberCertificate()
 	if err != nil {
 		t.Fatal(err)
 	}
-	forged, err := other.ca.MemberCertificate()
+	forged, err := other.CA.MemberCertificate()
 	if err != nil {
 		t.Fatal(err)
 	}
-	pinned, err := mtls.Pinned(pinOf(w), w.td)
+	pinned, err := mtls.Pinned(pinOf(w), w.TD)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -192,7 +186,7 @@ func TestPinnedTLS(t *testing.T) {
 		t.Fatal("accepted a leaf of another CA next to the pinned root")
 	}
 	// An agent must not pass for a member.
-	_, cert := w.agent(t, "a1", "")
+	_, cert := w.Agent(t, "a1", "")
 	if err := pinned.VerifyPeerCertificate(append(append([][]byte{}, cert.Certificate...),
 		mine.Certificate[len(mine.Certificate)-1]), nil); err == nil || !strings.Contains(err.Error(), "not a member") {
 		t.Fatalf("error %v: want an agent refused", err)
@@ -200,13 +194,13 @@ func TestPinnedTLS(t *testing.T) {
 }
 
 func TestMemberTLSWantsAMember(t *testing.T) {
-	w := newWorld(t).start(t)
-	conf := mtls.Config{TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle}
-	if c, err := tls.Dial("tcp", w.port.Addr().String(), mtls.Member(conf, "m2")); err == nil {
+	w := world.New(t).Start(t)
+	conf := mtls.Config{TrustDomain: w.TD, Certificate: w.CA.MemberCertificate, Bundle: w.State.Bundle}
+	if c, err := tls.Dial("tcp", w.Port.Addr().String(), mtls.Member(conf, "m2")); err == nil {
 		c.Close()
 		t.Fatal("m1 passed for m2")
 	}
-	_, cert := w.agent(t, "a1", "")
+	_, cert := w.Agent(t, "a1", "")
 	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{
 		Certificates: []tls.Certificate{*cert}, NextProtos: []string{api.ALPNRaft},
 	})
@@ -234,8 +228,15 @@ func TestMemberTLSWantsAMember(t *testing.T) {
 }
 
 func TestGuestMessagesAreSmall(t *testing.T) {
-	w := newWorld(t).start(t)
-	conn := w.dial(t, nil)
+	w := world.New(t).Start(t)
+	conn := w.Dial(t, nil)
 	_, err := attestBig(t, conn)
 	servertest.WantCode(t, err, codes.ResourceExhausted)
+}
+
+func attestBig(t *testing.T, conn *grpc.ClientConn) (*nodev1.AgentSVID, error) {
+	_, pub := servertest.NewKey(t)
+	return world.Attest(t, conn, &nodev1.AttestRequest_Begin{
+		PublicKey: pub, Evidence: &nodev1.AttestRequest_Begin_KubeToken{KubeToken: strings.Repeat("a", 1<<20)},
+	})
 }

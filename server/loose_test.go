@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -17,25 +17,27 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store"
 )
 
 // stored puts an entry into the state that no member makes now, as the first release did.
-func (w *world) stored(t *testing.T, e identity.Entry) {
+func stored(t *testing.T, w *world.World, e identity.Entry) {
 	t.Helper()
 	e.Selectors = identity.SortSelectors(e.Selectors)
-	w.state.Commit("create_entry", time.Now(), e)
+	w.State.Commit("create_entry", time.Now(), e)
 }
 
 // A new entry cannot give power to any holder of a join token, or to the admins of any kube cluster.
 func TestNoPowerByAJoinToken(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
-	}).start(t)
-	ctx, admin := servertest.Context(t), w.admin(t)
+	}).Start(t)
+	ctx, admin := servertest.Context(t), w.Admin(t)
 	for _, by := range [][]string{
 		{"unix:user:countersign", "agent:kind:join_token"}, {"k8s:ns:ops"}, {"unix:uid:0", "agent:kind:kube"},
 	} {
@@ -47,7 +49,8 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 			e.Selectors = by
 			_, err := admin.CreateEntry(ctx, e)
 			servertest.WantCode(t, err, codes.InvalidArgument, "could match the entry")
-			_, err = adminv1.NewPreviewClient(dialWith(t, w.socket, insecure.NewCredentials())).CreateEntry(ctx, e)
+			_, err = adminv1.NewPreviewClient(world.DialWith(t, w.Socket, insecure.NewCredentials())).CreateEntry(ctx,
+				e)
 			servertest.WantCode(t, err, codes.InvalidArgument, "could match the entry")
 			if t.Failed() {
 				t.Fatalf("%s by %v", name, by)
@@ -55,11 +58,11 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 		}
 	}
 	// An entry for another ID cannot be moved there either, and one that stands can be changed otherwise.
-	plain := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/plain"})
+	plain := w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:ops"}, SpiffeId: "spiffe://example.org/plain"})
 	plain.SpiffeId = chief.String()
 	_, err := admin.UpdateEntry(ctx, plain)
 	servertest.WantCode(t, err, codes.InvalidArgument, "admin.ids", "k8s:cluster:NAME")
-	w.stored(t, identity.Entry{ID: "old", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:old"}})
+	stored(t, w, identity.Entry{ID: "old", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:old"}})
 	if _, err := admin.UpdateEntry(ctx,
 		&adminv1.Entry{Id: "old", SpiffeId: chief.String(), Selectors: []string{"k8s:ns:old"}, Hint: "x"}); err != nil {
 		t.Error(err)
@@ -69,34 +72,34 @@ func TestNoPowerByAJoinToken(t *testing.T) {
 // An old entry keeps working for the kube clusters and agents of its time, and for no later ones.
 func TestLooseEntriesGoOn(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.Level = 2 // so that the leader leaves the level alone while the test stores the old records
 		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
-	}).start(t)
-	w.state.ForceLevel(2)
-	w.stored(t, identity.Entry{
+	}).Start(t)
+	w.State.ForceLevel(2)
+	stored(t, w, identity.Entry{
 		ID: "below", SPIFFEID: "spiffe://example.org/site-b",
 		Selectors: []identity.Selector{"unix:user:countersign", "agent:kind:join_token"}, Downstream: true,
 	})
-	w.stored(t, identity.Entry{
+	stored(t, w, identity.Entry{
 		ID: "pod", SPIFFEID: "spiffe://example.org/deployer", Selectors: []identity.Selector{"k8s:ns:ops"},
 		AdminRole: identity.AdminSecurity,
 	})
-	w.stored(t, identity.Entry{ID: "chief", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:it"}})
-	w.registerCluster(t)
-	early, earlyCert := w.agent(t, "early", "")
-	w.state.ForceLevel(store.Level)
-	k, _ := w.state.KubeCluster(cluster)
+	stored(t, w, identity.Entry{ID: "chief", SPIFFEID: chief.String(), Selectors: []identity.Selector{"k8s:ns:it"}})
+	w.RegisterCluster(t)
+	early, earlyCert := w.Agent(t, "early", "")
+	w.State.ForceLevel(store.Level)
+	k, _ := w.State.KubeCluster(world.Cluster)
 	replaced := func(name, issuer string) {
 		t.Helper()
 		o := *k
 		o.Name, o.Issuer = name, issuer
-		if _, err := w.state.ReplaceKubeCluster(context.Background(), o); err != nil {
+		if _, err := w.State.ReplaceKubeCluster(context.Background(), o); err != nil {
 			t.Fatal(err)
 		}
 	}
 	replaced("c2", "https://another")
-	late, lateCert := w.agent(t, "late", "")
+	late, lateCert := w.Agent(t, "late", "")
 
 	process := func(a identity.Agent) []identity.Selector {
 		return identity.SortSelectors(append(slices.Clone(a.Selectors), "unix:user:countersign"))
@@ -112,12 +115,12 @@ func TestLooseEntriesGoOn(t *testing.T) {
 	}{
 		"an agent of then":                   {process(early), true},
 		"one by a later token":               {process(late), false},
-		"a pod of then":                      {pod(cluster, "ops"), true},
+		"a pod of then":                      {pod(world.Cluster, "ops"), true},
 		"of a later cluster":                 {pod("c2", "ops"), false},
-		"an admin by configuration":          {pod(cluster, "it"), true},
+		"an admin by configuration":          {pod(world.Cluster, "it"), true},
 		"an admin of a later kube cluster's": {pod("c2", "it"), false},
 	} {
-		_, _, err := w.srv.issuance.Entitled(row.sel, time.Now())
+		_, _, err := w.Services.Issuance.Entitled(row.sel, time.Now())
 		if row.ok && err != nil ||
 			!row.ok && (!errors.Is(err, identity.ErrDenied) || !strings.Contains(err.Error(), "countersign check")) {
 			t.Errorf("%s: %v", name, err)
@@ -125,61 +128,62 @@ func TestLooseEntriesGoOn(t *testing.T) {
 	}
 	// An operator could make a token, run an agent, and have it assert any selector.
 	ev := &workloadv1.Evidence{Selectors: []string{"unix:user:countersign"}}
-	if r := w.issueOne(t, w.dial(t, earlyCert), ev); r.Error != nil {
+	if r := w.IssueOne(t, w.Dial(t, earlyCert), ev); r.Error != nil {
 		t.Errorf("by the agent of then: %v", r.Error)
 	}
-	wantError(t, w.issueOne(t, w.dial(t, lateCert), ev), codes.PermissionDenied, "join token")
+	world.WantError(t, w.IssueOne(t, w.Dial(t, lateCert), ev), codes.PermissionDenied, "join token")
 	// A certificate that is renewed makes another agent of the machine, and no operator makes one.
-	renewed, err := node.X509PopAgent(w.td, "", "host.example.org", "ab", time.Now())
+	renewed, err := node.X509PopAgent(w.TD, "", "host.example.org", "ab", time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
-	if renewed, err = w.state.PutAgent(context.Background(), renewed); err != nil || !renewed.Later {
+	if renewed, err = w.State.PutAgent(context.Background(), renewed); err != nil || !renewed.Later {
 		t.Fatal(renewed, err)
 	}
-	w.stored(t, identity.Entry{
+	stored(t, w, identity.Entry{
 		ID: "host", SPIFFEID: "spiffe://example.org/host", Selectors: []identity.Selector{"unix:user:countersign"},
 		AdminRole: identity.AdminReader,
 	})
-	if g, _, err := w.srv.issuance.Entitled(process(renewed), time.Now()); err != nil || len(g) == 0 {
+	if g, _, err := w.Services.Issuance.Entitled(process(renewed), time.Now()); err != nil || len(g) == 0 {
 		t.Errorf("by a renewed certificate: %v, %v", g, err)
 	}
 	// Repeating a registration, or changing its agent accounts, keeps it the same cluster.
-	k, _ = w.state.KubeCluster(cluster)
+	k, _ = w.State.KubeCluster(world.Cluster)
 	again := api.KubeClusterToWire(k)
 	again.Replace, again.AgentAccounts = true, []string{"countersign/another"}
-	if _, err := w.admin(t).AddKubeCluster(servertest.Context(t), again); err != nil {
+	if _, err := w.Admin(t).AddKubeCluster(servertest.Context(t), again); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := w.srv.issuance.Entitled(pod(cluster, "ops"), time.Now()); err != nil {
+	if _, _, err := w.Services.Issuance.Entitled(pod(world.Cluster, "ops"), time.Now()); err != nil {
 		t.Errorf("after it was registered again: %v", err)
 	}
 	// A different cluster under the same name counts as new.
-	replaced(cluster, "https://taken-over")
-	if _, _, err := w.srv.issuance.Entitled(pod(cluster, "ops"), time.Now()); !errors.Is(err, identity.ErrDenied) {
+	replaced(world.Cluster, "https://taken-over")
+	if _, _, err := w.Services.Issuance.Entitled(pod(world.Cluster, "ops"), time.Now()); !errors.Is(err,
+		identity.ErrDenied) {
 		t.Errorf("after its issuer changed: %v", err)
 	}
 }
 
 // Each entry from before is an error with the command that replaces it.
 func TestExamineFindsLooseEntries(t *testing.T) {
-	x := newExamined(t)
-	x.setHealth(threeSay(nil), nil)
-	a, _ := x.agent(t, "one", "")
-	x.registerCluster(t)
-	x.stored(t, identity.Entry{
+	x := world.NewExamined(t)
+	x.SetHealth(world.ThreeSay(nil), nil)
+	a, _ := x.Agent(t, "one", "")
+	x.RegisterCluster(t)
+	stored(t, x.World, identity.Entry{
 		ID: "below", SPIFFEID: "spiffe://example.org/site-b",
 		Selectors: []identity.Selector{"unix:user:countersign", "agent:kind:join_token"}, Downstream: true,
 	})
-	x.stored(t, identity.Entry{
+	stored(t, x.World, identity.Entry{
 		ID: "pod", SPIFFEID: "spiffe://example.org/deployer", Selectors: []identity.Selector{"k8s:ns:ops"},
 		AdminRole: identity.AdminSecurity,
 	})
-	x.stored(t, identity.Entry{
+	stored(t, x.World, identity.Entry{
 		ID: "plain", SPIFFEID: "spiffe://example.org/web", Selectors: []identity.Selector{"k8s:ns:web"},
 	})
 	todo := func() map[string]string {
-		res, err := adminv1.NewCheckupClient(dialWith(t, x.socket, insecure.NewCredentials())).
+		res, err := adminv1.NewCheckupClient(world.DialWith(t, x.Socket, insecure.NewCredentials())).
 			Examine(servertest.Context(t), &adminv1.ExamineRequest{})
 		if err != nil {
 			t.Fatal(err)
@@ -197,10 +201,10 @@ func TestExamineFindsLooseEntries(t *testing.T) {
 		got["entry below"] !=
 			"limit the entry to its agent: `countersign entry update below --add-selector agent:id:"+a.ID+"`" ||
 		got["entry pod"] != "limit the entry to its Kubernetes cluster: "+
-			"`countersign entry update pod --add-selector k8s:cluster:"+cluster+"`" {
+			"`countersign entry update pod --add-selector k8s:cluster:"+world.Cluster+"`" {
 		t.Errorf("it says %q", got)
 	}
-	x.agent(t, "two", "")
+	x.Agent(t, "two", "")
 	if got := todo()["entry below"]; !strings.Contains(got,
 		"the intended agent ("+a.ID+", ") || !strings.Contains(got, "--add-selector agent:id:NAME`") ||
 		!strings.HasSuffix(got, "NAME --id spiffe://example.org/site-b --downstream`") {

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -14,15 +14,19 @@ import (
 
 	"countersign.io/countersign/agent"
 	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // The files of a running agent change, and the checks that a member runs for another one follow them.
 func TestCheckJudgesTheCertificateOnDisk(t *testing.T) {
 	pki, roots := servertest.NewUpstream(t), x509.NewCertPool()
 	roots.AddCert(pki.Root)
-	w := newWorld(t, func(c *Config) { c.NodeVerifiers = []node.Verifier{node.X509PopVerifier{Roots: roots}} }).start(t)
+	w := world.New(t, func(c *server.Config) {
+		c.NodeVerifiers = []node.Verifier{node.X509PopVerifier{Roots: roots}}
+	}).Start(t)
 	key, _ := servertest.NewKey(t)
 	var onDisk atomic.Pointer[[]byte]
 	install := func(left time.Duration) {
@@ -30,13 +34,13 @@ func TestCheckJudgesTheCertificateOnDisk(t *testing.T) {
 			Subject:   pkix.Name{CommonName: "db-1"},
 			NotBefore: time.Now().Add(-2 * time.Hour), NotAfter: time.Now().Add(left),
 		}, pki.Root, key.Public(), pki.Key)
-		w.state.Must(err)
+		w.State.Must(err)
 		onDisk.Store(&der)
 	}
 	install(time.Hour)
 	a, err := agent.New(agent.Config{
-		TrustDomain: w.td, Servers: []string{w.port.Addr().String()},
-		Roots: func() ([][]byte, error) { return w.state.Bundle().X509, nil },
+		TrustDomain: w.TD, Servers: []string{w.Port.Addr().String()},
+		Roots: func() ([][]byte, error) { return w.State.Bundle().X509, nil },
 		Credential: agent.X509Pop(func() ([][]byte, crypto.Signer, error) {
 			if der := onDisk.Load(); der != nil {
 				return [][]byte{*der}, key, nil
@@ -44,7 +48,7 @@ func TestCheckJudgesTheCertificateOnDisk(t *testing.T) {
 			return nil, nil, os.ErrPermission
 		}),
 	})
-	w.state.Must(err)
+	w.State.Must(err)
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- a.Run(ctx) }()
@@ -58,7 +62,7 @@ func TestCheckJudgesTheCertificateOnDisk(t *testing.T) {
 		t.Helper()
 		servertest.Eventually(t, "the check finds: "+words, func() bool {
 			x := checks.Report{Now: time.Now()}
-			for _, c := range w.srv.checksForOtherMember() {
+			for _, c := range w.Server.ChecksForOtherMember() {
 				if c.Name == "attestation" {
 					c.Run(ctx, &x)
 				}

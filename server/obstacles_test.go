@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"fmt"
@@ -8,11 +8,12 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 func TestIntentionForPartnerNeedsFederatingDestination(t *testing.T) {
-	w := newScopeWorld(t)
-	w.ok(w.state.PutFederation(t.Context(), w.srv.cfg.Now(), identity.Federation{
+	w := world.NewScopeWorld(t)
+	w.OK(w.State.PutFederation(t.Context(), w.Config.Now(), identity.Federation{
 		TrustDomain: "partner.org", URL: "https://127.0.0.1:1/bundle", Profile: identity.ProfileWeb,
 		Bundle: &identity.FederatedBundle{X509: [][]byte{servertest.RootUntil(t, time.Now().Add(time.Hour))}},
 	}, false, 0))
@@ -26,8 +27,8 @@ func TestIntentionForPartnerNeedsFederatingDestination(t *testing.T) {
 		{"partner.org", "/svc/api", "allow", false}, {"partner.org", "/svc/*", "allow", false},
 		{"", "/svc/api", "deny", false}, {"", "/planned", "allow", false},
 	} {
-		res, err := applyWorld{w.secretsWorld, w.root}.send(fmt.Sprintf(file, c.partners, c.to, c.action),
-			&applyOptions{}, true)
+		res, err := world.ApplyWorld{w.SecretsWorld, w.Root}.Send(fmt.Sprintf(file, c.partners, c.to, c.action),
+			&world.ApplyOptions{}, true)
 		if err != nil || strings.Contains(res.String(), "--federates-with") != c.warns {
 			t.Errorf("%+v: got %v, %v", c, res, err)
 		}

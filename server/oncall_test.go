@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"strings"
@@ -10,19 +10,20 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // TestEveryRPCByEveryRole pins the methods of the role. This test is about the messages that need more.
 func TestOnCallShutsOutAndLetsNobodyIn(t *testing.T) {
-	w, ctx := newWorld(t).start(t), servertest.Context(t)
-	stolen, _ := w.agent(t, "stolen", "")
-	broken, _ := w.agent(t, "broken", "")
-	conn, operator := w.asConn(t, identity.AdminOnCall), w.asConn(t, identity.AdminOperator)
+	w, ctx := world.New(t).Start(t), servertest.Context(t)
+	stolen, _ := w.Agent(t, "stolen", "")
+	broken, _ := w.Agent(t, "broken", "")
+	conn, operator := w.AsConn(t, identity.AdminOnCall), w.AsConn(t, identity.AdminOperator)
 	onCall := adminv1.NewAdminClient(conn)
 	_, err := onCall.EvictAgent(ctx, &adminv1.NameRequest{Name: broken.ID})
-	w.state.Must(err)
+	w.State.Must(err)
 	_, err = onCall.BanAgent(ctx, &adminv1.NameRequest{Name: stolen.ID})
-	w.state.Must(err)
+	w.State.Must(err)
 
 	unban := &adminv1.NameRequest{Name: stolen.ID, Banned: true}
 	_, real := onCall.EvictAgent(ctx, unban)
@@ -36,11 +37,11 @@ func TestOnCallShutsOutAndLetsNobodyIn(t *testing.T) {
 	if _, err := onCall.EvictAgent(ctx, &adminv1.NameRequest{Name: stolen.ID}); err == nil {
 		t.Error("a banned agent was evicted")
 	}
-	if a, ok := w.state.Agent(stolen.ID); !ok || !a.Banned {
+	if a, ok := w.State.Agent(stolen.ID); !ok || !a.Banned {
 		t.Errorf("the ban has ended: %+v", a)
 	}
 	_, err = adminv1.NewAdminClient(operator).EvictAgent(ctx, unban)
-	w.state.Must(err)
+	w.State.Must(err)
 
 	// Its ID is an admin's like any other, so an operator cannot act in its name.
 	_, err = adminv1.NewMintClient(operator).MintJWT(ctx,

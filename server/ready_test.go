@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -7,8 +7,10 @@ import (
 	"testing"
 	"time"
 
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // hookedLog calls a function with each message before it is logged.
@@ -23,33 +25,33 @@ func (h hookedLog) Handle(ctx context.Context, r slog.Record) error {
 }
 
 func TestRefusalFromTheStartEndsNoLaterStream(t *testing.T) {
-	var w *world
+	var w *world.World
 	delayed, resume := context.WithCancel(t.Context())
 	defer resume()
-	w = newWorld(t, func(c *Config) {
+	w = world.New(t, func(c *server.Config) {
 		c.Log = slog.New(hookedLog{c.Log.Handler(), func(message string) {
 			if strings.HasPrefix(message, "this member is starting") { // between watchReady's question and its action
-				w.stale.Store(0)
+				w.Stale.Store(0)
 				<-delayed.Done()
 			}
 		}})
 	})
-	w.stale.Store(int64(1000 * time.Hour))
-	w.start(t)
+	w.Stale.Store(int64(1000 * time.Hour))
+	w.Start(t)
 
-	a, _ := w.agent(t, "a1", "")
-	session, err := w.srv.push.OpenSession(rpc.Caller{}, a.ID, "test")
-	w.state.Must(err)
-	defer w.srv.push.RemoveSession(session)
-	isConnected := func() bool { return w.srv.push.AgentStatus(a.ID).Connected }
+	a, _ := w.Agent(t, "a1", "")
+	session, err := w.Services.Push.OpenSession(rpc.Caller{}, a.ID, "test")
+	w.State.Must(err)
+	defer w.Services.Push.RemoveSession(session)
+	isConnected := func() bool { return w.Services.Push.AgentStatus(a.ID).Connected }
 	resume()
 	servertest.Eventually(t, "the member has noticed that it is ready", func() bool {
-		return w.srv.firstReady.Load() != nil
+		return w.Server.HasBeenReady()
 	})
 	if !isConnected() {
 		t.Fatal("the agent's stream has ended, want it to stay open")
 	}
 
-	w.stale.Store(int64(1000 * time.Hour))
+	w.Stale.Store(int64(1000 * time.Hour))
 	servertest.Eventually(t, "a later refusal ends the stream", func() bool { return !isConnected() })
 }

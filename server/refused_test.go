@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"crypto/tls"
@@ -22,21 +22,22 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // keepAsking makes three calls, five seconds apart.
-func (w *world) keepAsking(ask func()) {
+func keepAsking(w *world.World, ask func()) {
 	for range 3 {
-		w.ahead.Add(int64(5 * time.Second))
+		w.Ahead.Add(int64(5 * time.Second))
 		ask()
 	}
 }
 
 // wantNotices requires the check's findings to be notices, each of which contains the text at its position.
-func (w *world) wantNotices(t *testing.T, conn *grpc.ClientConn, check string, want ...string) {
+func wantNotices(t *testing.T, w *world.World, conn *grpc.ClientConn, check string, want ...string) {
 	t.Helper()
 	if conn == nil {
-		conn = dialWith(t, w.socket, insecure.NewCredentials())
+		conn = world.DialWith(t, w.Socket, insecure.NewCredentials())
 	}
 	res, err := adminv1.NewCheckupClient(conn).Examine(t.Context(), &adminv1.ExamineRequest{})
 	if err != nil || !slices.Contains(res.Examined, check) {
@@ -56,127 +57,128 @@ func (w *world) wantNotices(t *testing.T, conn *grpc.ClientConn, check string, w
 }
 
 func TestCheckNamesAProcessWithoutAnIdentity(t *testing.T) {
-	w := newWorld(t).start(t)
-	agent, cert := w.agent(t, "host", "")
-	conn := w.dial(t, cert)
+	w := world.New(t).Start(t)
+	agent, cert := w.Agent(t, "host", "")
+	conn := w.Dial(t, cert)
 	allow := func(uid string) {
-		w.createEntry(t, &adminv1.Entry{
-			Selectors: []string{"agent:id:" + agent.ID, "unix:uid:" + uid}, SpiffeId: secretsTD + "/" + uid,
+		w.CreateEntry(t, &adminv1.Entry{
+			Selectors: []string{"agent:id:" + agent.ID, "unix:uid:" + uid}, SpiffeId: world.SecretsTD + "/" + uid,
 		})
 	}
 	allow("1")
-	w.keepAsking(func() { w.issueOne(t, conn, uidEvidence(1)) })
-	w.wantNotices(t, nil, "refused-workloads")
+	keepAsking(w, func() { w.IssueOne(t, conn, world.UIDEvidence(1)) })
+	wantNotices(t, w, nil, "refused-workloads")
 
-	w.keepAsking(func() { wantError(t, w.issueOne(t, conn, uidEvidence(2)), codes.PermissionDenied) })
-	w.wantNotices(t, nil, "refused-workloads", agent.ID+`: a process with "unix:uid:2" keeps asking for an identity, `+
+	keepAsking(w, func() { world.WantError(t, w.IssueOne(t, conn, world.UIDEvidence(2)), codes.PermissionDenied) })
+	wantNotices(t, w, nil, "refused-workloads", agent.ID+`: a process with "unix:uid:2" keeps asking for an identity, `+
 		"but no entry matches it $ countersign entry explain -s agent:id:")
 
 	allow("2")
-	w.wantNotices(t, nil, "refused-workloads")
+	wantNotices(t, w, nil, "refused-workloads")
 }
 
 func TestCheckNamesAWorkloadWithoutItsSecret(t *testing.T) {
-	w := newSecretsWorld(t)
-	w.put("bank/a", 0)
-	w.keepAsking(func() {
-		w.want(1, "shop/a", "", codes.OK)
-		w.want(1, "shop/b", "", codes.NotFound)
-		w.want(1, "bank/a", "", codes.PermissionDenied)
+	w := world.NewSecretsWorld(t)
+	w.Put("bank/a", 0)
+	keepAsking(w.World, func() {
+		w.Want(1, "shop/a", "", codes.OK)
+		w.Want(1, "shop/b", "", codes.NotFound)
+		w.Want(1, "bank/a", "", codes.PermissionDenied)
 	})
-	denied := "$ countersign secret policy check bank/a --id " + secretsTD + "/uid/1"
+	denied := "$ countersign secret policy check bank/a --id " + world.SecretsTD + "/uid/1"
 	missing := `not found: secret shop/b" $ countersign secret list shop/`
-	w.wantNotices(t, nil, "refused-workloads", denied, missing)
+	wantNotices(t, w.World, nil, "refused-workloads", denied, missing)
 
-	w.policy("bank/ /uid/* read")
-	w.wantNotices(t, nil, "refused-workloads", missing)
-	w.put("shop/b", 0)
-	w.wantNotices(t, nil, "refused-workloads")
+	w.Policy("bank/ /uid/* read")
+	wantNotices(t, w.World, nil, "refused-workloads", missing)
+	w.Put("shop/b", 0)
+	wantNotices(t, w.World, nil, "refused-workloads")
 }
 
 func TestCheckNamesAWorkloadThatWaitsForItsSecret(t *testing.T) {
-	w := newSecretsWorld(t)
-	stream, err := w.broker.Changes(servertest.Context(t))
-	w.state.Must(err)
+	w := world.NewSecretsWorld(t)
+	stream, err := w.Broker.Changes(servertest.Context(t))
+	w.State.Must(err)
 	send := func(req *secretv1.ChangesRequest) {
-		w.state.Must(stream.Send(req))
-		w.state.Must(servertest.ErrOf(stream.Recv()))
+		w.State.Must(stream.Send(req))
+		w.State.Must(servertest.ErrOf(stream.Recv()))
 	}
 	send(&secretv1.ChangesRequest{Watch: []string{"bank/a", "shop/a", "shop/b", "shop/c"}})
 
 	// Neither a single read nor a name that nobody watches is a reason for a notice.
-	w.state.Must(servertest.ErrOf(w.broker.ReadSecret(t.Context(), &secretv1.ReadSecretRequest{
-		Evidence: uidEvidence(2), Get: &secretv1.GetRequest{Name: "bank/a"}, OneOff: true,
+	w.State.Must(servertest.ErrOf(w.Broker.ReadSecret(t.Context(), &secretv1.ReadSecretRequest{
+		Evidence: world.UIDEvidence(2), Get: &secretv1.GetRequest{Name: "bank/a"}, OneOff: true,
 	})))
-	w.want(1, "shop/a", "", codes.OK)
-	w.want(1, "shop/unwatched", "", codes.NotFound)
-	w.wantNotices(t, nil, "refused-workloads")
+	w.Want(1, "shop/a", "", codes.OK)
+	w.Want(1, "shop/unwatched", "", codes.NotFound)
+	wantNotices(t, w.World, nil, "refused-workloads")
 
-	w.want(1, "bank/a", "", codes.PermissionDenied)
-	w.want(1, "shop/b", "", codes.NotFound)
-	w.want(1, "shop/c", "", codes.NotFound)
-	w.ahead.Add(int64(2 * time.Minute))
-	w.wantNotices(t, nil, "refused-workloads", "bank/a", "shop/b", "shop/c")
+	w.Want(1, "bank/a", "", codes.PermissionDenied)
+	w.Want(1, "shop/b", "", codes.NotFound)
+	w.Want(1, "shop/c", "", codes.NotFound)
+	w.Ahead.Add(int64(2 * time.Minute))
+	wantNotices(t, w.World, nil, "refused-workloads", "bank/a", "shop/b", "shop/c")
 
 	send(&secretv1.ChangesRequest{Forget: []string{"shop/c"}, Watch: []string{"other"}})
-	w.wantNotices(t, nil, "refused-workloads", "bank/a", "shop/b")
-	w.put("shop/b", 0)
-	w.wantNotices(t, nil, "refused-workloads", "bank/a")
+	wantNotices(t, w.World, nil, "refused-workloads", "bank/a", "shop/b")
+	w.Put("shop/b", 0)
+	wantNotices(t, w.World, nil, "refused-workloads", "bank/a")
 
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"agent:id:" + w.node.ID}, SpiffeId: secretsTD + "/bank"})
-	w.wantNotices(t, nil, "refused-workloads")
+	w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"agent:id:" + w.Node.ID}, SpiffeId: world.SecretsTD + "/bank"})
+	wantNotices(t, w.World, nil, "refused-workloads")
 }
 
 func TestTeamSeesOnlyItsOwnRefusals(t *testing.T) {
-	w := newScopeWorld(t)
-	broker := secretv1.NewBrokerClient(w.dial(t, nil))
+	w := world.NewScopeWorld(t)
+	broker := secretv1.NewBrokerClient(w.Dial(t, nil))
 	read := func(token, name string) {
 		broker.ReadSecret(t.Context(), &secretv1.ReadSecretRequest{
 			Evidence: &workloadv1.Evidence{Token: token}, Get: &secretv1.GetRequest{Name: name},
 		})
 	}
-	w.keepAsking(func() {
-		read(w.podToken(t, pod{ns: "shop"}), "shop/key")
-		read(w.podToken(t, pod{ns: "payroll"}), "payroll/key")
-		read(w.podToken(t, pod{ns: "shop", aud: "other"}), "shop/key")
+	keepAsking(w.World, func() {
+		read(w.PodToken(t, world.Pod{Namespace: "shop"}), "shop/key")
+		read(w.PodToken(t, world.Pod{Namespace: "payroll"}), "payroll/key")
+		read(w.PodToken(t, world.Pod{Namespace: "shop", Audience: "other"}), "shop/key")
 	})
 
-	w.wantNotices(t, nil, "refused-workloads", "payroll/key", "shop/key", "address 127.0.0.1")
-	w.wantNotices(t, w.asScoped("reader@shop"), "refused-workloads", "workload "+secretsTD+"/ns/shop/sa/web")
+	wantNotices(t, w.World, nil, "refused-workloads", "payroll/key", "shop/key", "address 127.0.0.1")
+	wantNotices(t, w.World, w.AsScoped("reader@shop"), "refused-workloads",
+		"workload "+world.SecretsTD+"/ns/shop/sa/web")
 }
 
 func TestCheckNamesEvictedAndWipedMachines(t *testing.T) {
-	w := newWorld(t).start(t)
-	agent, cert := w.agent(t, "host", "")
-	w.state.Must(servertest.ErrOf(w.admin(t).EvictAgent(t.Context(), &adminv1.NameRequest{Name: agent.ID})))
+	w := world.New(t).Start(t)
+	agent, cert := w.Agent(t, "host", "")
+	w.State.Must(servertest.ErrOf(w.Admin(t).EvictAgent(t.Context(), &adminv1.NameRequest{Name: agent.ID})))
 	join := func(token string) error {
 		_, key := servertest.NewKey(t)
-		return servertest.ErrOf(attest(t, w.dial(t, nil), &nodev1.AttestRequest_Begin{
+		return servertest.ErrOf(world.Attest(t, w.Dial(t, nil), &nodev1.AttestRequest_Begin{
 			PublicKey: key, Evidence: &nodev1.AttestRequest_Begin_JoinToken{JoinToken: token},
 		}))
 	}
-	w.keepAsking(func() {
-		_, err := w.openSync(t, w.dial(t, cert)).stream.Recv()
+	keepAsking(w, func() {
+		_, err := w.OpenSync(t, w.Dial(t, cert)).Stream.Recv()
 		servertest.WantCode(t, err, codes.PermissionDenied, "no longer registered")
 		servertest.WantCode(t, join(strings.Repeat("A", 43)), codes.Unauthenticated)
 	})
-	w.wantNotices(t, nil, "refused-agents", "agent "+agent.ID, "address 127.0.0.1")
+	wantNotices(t, w, nil, "refused-agents", "agent "+agent.ID, "address 127.0.0.1")
 
-	w.ahead.Add(int64(2 * time.Minute))
-	w.wantNotices(t, nil, "refused-agents")
+	w.Ahead.Add(int64(2 * time.Minute))
+	wantNotices(t, w, nil, "refused-agents")
 }
 
 func TestCheckNamesAnAgentThatDistrustsTheMember(t *testing.T) {
-	var w *world
+	var w *world.World
 	noted := make(chan struct{}, 8)
-	w = newWorldOn(t, rpc.ListenConfig{Distrusted: func(from netip.Addr) {
-		w.srv.NoteDistrust(from)
+	w = world.NewOn(t, rpc.ListenConfig{Distrusted: func(from netip.Addr) {
+		w.Server.NoteDistrust(from)
 		noted <- struct{}{}
 	}})
-	w.start(t)
+	w.Start(t)
 	distrust := func(protocol string) {
 		wrongPin := errors.New("wrong pin")
-		_, err := tls.Dial("tcp", w.port.Addr().String(), &tls.Config{
+		_, err := tls.Dial("tcp", w.Port.Addr().String(), &tls.Config{
 			NextProtos: []string{protocol}, InsecureSkipVerify: true,
 			VerifyConnection: func(tls.ConnectionState) error { return wrongPin },
 		})
@@ -187,29 +189,29 @@ func TestCheckNamesAnAgentThatDistrustsTheMember(t *testing.T) {
 
 	distrust("h2") // as a browser or a scanner does
 	servertest.Eventually(t, "the member has seen it", func() bool {
-		return strings.Contains(w.log.String(), "TLS handshake failed")
+		return strings.Contains(w.Log.String(), "TLS handshake failed")
 	})
-	w.keepAsking(func() {
+	keepAsking(w, func() {
 		distrust(api.ALPNAttest)
 		<-noted
 	})
 	if len(noted) != 0 {
 		t.Error("a caller that did not want to attest was noted")
 	}
-	w.wantNotices(t, nil, "refused-agents", "does not trust the member's certificate")
+	wantNotices(t, w, nil, "refused-agents", "does not trust the member's certificate")
 }
 
 func TestCheckNamesALabelThatNoAgentHas(t *testing.T) {
-	w := newWorld(t).start(t)
+	w := world.New(t).Start(t)
 	const label = "agent:label:role:web"
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{label, "unix:uid:1"}, SpiffeId: secretsTD + "/web"})
+	e := w.CreateEntry(t, &adminv1.Entry{Selectors: []string{label, "unix:uid:1"}, SpiffeId: world.SecretsTD + "/web"})
 	if len(e.Warnings) != 0 {
 		t.Errorf("creating the entry warns %q, want no warning", e.Warnings)
 	}
-	w.wantNotices(t, nil, "agent-labels", "entry "+e.Id)
+	wantNotices(t, w, nil, "agent-labels", "entry "+e.Id)
 
-	agent, _ := w.agent(t, "host", "")
+	agent, _ := w.Agent(t, "host", "")
 	agent.Selectors = identity.SortSelectors(append(agent.Selectors, label))
-	w.state.Must(servertest.ErrOf(w.state.PutAgent(t.Context(), agent)))
-	w.wantNotices(t, nil, "agent-labels")
+	w.State.Must(servertest.ErrOf(w.State.PutAgent(t.Context(), agent)))
+	wantNotices(t, w, nil, "agent-labels")
 }

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"bytes"
@@ -20,18 +20,19 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store/storetest"
 )
 
 // authorityUnder is an authority below the upstream, and a member that signs under it.
-func (w *world) authorityUnder(t *testing.T, u ca.Upstream, member string) (identity.Authority, *ca.CA) {
+func authorityUnder(t *testing.T, w *world.World, u ca.Upstream, member string) (identity.Authority, *ca.CA) {
 	t.Helper()
-	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, nil, time.Hour, time.Now)
+	a, key, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}
 	a.SealedKey = []byte("x")
-	c, err := ca.New(ca.Config{TrustDomain: w.td, MemberName: member})
+	c, err := ca.New(ca.Config{TrustDomain: w.TD, MemberName: member})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,19 +49,19 @@ func (w *world) authorityUnder(t *testing.T, u ca.Upstream, member string) (iden
 // Under an upstream's root, certificates of other CAs and of revoked authorities still verify. They must not pass for
 // an agent's.
 func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
-	w, u := newUpperWorld(t)
-	w.start(t)
-	a, mine := w.agent(t, "a1", "")
+	w, u := world.NewUpperWorld(t)
+	w.Start(t)
+	a, mine := w.Agent(t, "a1", "")
 	_, pub := servertest.NewKey(t)
 	renew := func(cert *tls.Certificate) error {
-		_, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(servertest.Context(t),
+		_, err := nodev1.NewNodeClient(w.Dial(t, cert)).Renew(servertest.Context(t),
 			&nodev1.RenewRequest{PublicKey: pub})
 		return err
 	}
 	if err := renew(mine); err != nil {
 		t.Fatal(err)
 	}
-	old, thief := w.authorityUnder(t, u, "m1")
+	old, thief := authorityUnder(t, w, u, "m1")
 	k, _ := servertest.NewKey(t)
 	p, err := thief.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromString(a.ID), PublicKey: k.Public()})
 	if err != nil {
@@ -73,13 +74,13 @@ func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 	shown := &tls.Certificate{Certificate: svid.Chain, PrivateKey: k}
 	servertest.WantCode(t, renew(shown), codes.Unavailable, "does not know or no longer trusts")
 	old.State = identity.AuthorityRetiring
-	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
-	conn := w.dial(t, shown) // one that is there already ends too
+	w.State.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
+	conn := w.Dial(t, shown) // one that is there already ends too
 	for _, row := range []struct {
 		state identity.AuthorityState
 		ok    bool
 	}{{identity.AuthorityRetiring, true}, {identity.AuthorityTainted, true}, {identity.AuthorityRevoked, false}} {
-		w.state.Install(func(s *storetest.Snapshot) { s.Authorities["x509/"+old.ID].State = row.state })
+		w.State.Install(func(s *storetest.Snapshot) { s.Authorities["x509/"+old.ID].State = row.state })
 		if err := renew(shown); (err == nil) != row.ok {
 			t.Errorf("an agent whose SVID is under a %s authority: %v", row.state, err)
 		}
@@ -95,12 +96,12 @@ func TestAgentsOnlyByAuthoritiesThatCount(t *testing.T) {
 
 // The stream of an agent ends with the authority that its SVID is under.
 func TestStreamEndsWithItsAuthority(t *testing.T) {
-	w, u := newUpperWorld(t)
-	w.start(t)
-	a, _ := w.agent(t, "a1", "")
-	old, other := w.authorityUnder(t, u, "m1")
+	w, u := world.NewUpperWorld(t)
+	w.Start(t)
+	a, _ := w.Agent(t, "a1", "")
+	old, other := authorityUnder(t, w, u, "m1")
 	old.State = identity.AuthorityRetiring
-	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
+	w.State.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
 	k, _ := servertest.NewKey(t)
 	p, err := other.PrepareX509(identity.Issuance{ID: spiffeid.RequireFromString(a.ID), PublicKey: k.Public()})
 	if err != nil {
@@ -110,18 +111,18 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stream, err := nodev1.NewNodeClient(w.dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: k})).
+	stream, err := nodev1.NewNodeClient(w.Dial(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: k})).
 		Sync(servertest.Context(t))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := stream.Send(helloOf(&nodev1.Hello{Version: "test"})); err != nil {
+	if err := stream.Send(world.HelloOf(&nodev1.Hello{Version: "test"})); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	w.state.Must(w.state.RevokeAuthority(t.Context(), time.Now(), old.Kind, old.ID))
+	w.State.Must(w.State.RevokeAuthority(t.Context(), time.Now(), old.Kind, old.ID))
 	for err == nil {
 		_, err = stream.Recv()
 	}
@@ -130,23 +131,23 @@ func TestStreamEndsWithItsAuthority(t *testing.T) {
 
 // On both ends, members accept an authority that was valid when they last ran, and refuse a revoked one.
 func TestMembersNotByRevokedAuthorities(t *testing.T) {
-	w, u := newUpperWorld(t)
-	w.start(t)
-	old, other := w.authorityUnder(t, u, "m2")
+	w, u := world.NewUpperWorld(t)
+	w.Start(t)
+	old, other := authorityUnder(t, w, u, "m2")
 	for state, ok := range map[identity.AuthorityState]bool{
 		"":                         true, // this member has yet to hear of it
 		identity.AuthorityPrepared: true, identity.AuthorityActive: true, identity.AuthorityRetiring: true,
 		identity.AuthorityTainted: true, identity.AuthorityRevoked: false,
 	} {
 		conf := mtls.Config{
-			TrustDomain: w.td, Certificate: w.ca.MemberCertificate, Bundle: w.state.Bundle,
+			TrustDomain: w.TD, Certificate: w.CA.MemberCertificate, Bundle: w.State.Bundle,
 			Authorities: func() []identity.Authority {
 				if state == "" {
-					return w.state.Authorities()
+					return w.State.Authorities()
 				}
 				old := old
 				old.State = state
-				return append(w.state.Authorities(), old)
+				return append(w.State.Authorities(), old)
 			},
 		}
 		shown, err := other.MemberCertificate()
@@ -180,28 +181,28 @@ func TestMembersNotByRevokedAuthorities(t *testing.T) {
 
 // An agent tells a restored cluster which keys it refuses, and learns those that the cluster revokes.
 func TestCompromisedKeysAreExchanged(t *testing.T) {
-	w, u := newUpperWorld(t)
-	w.start(t)
-	_, cert := w.agent(t, "a1", "")
-	old, _ := w.authorityUnder(t, u, "m1")
+	w, u := world.NewUpperWorld(t)
+	w.Start(t)
+	_, cert := w.Agent(t, "a1", "")
+	old, _ := authorityUnder(t, w, u, "m1")
 	old.State, old.TaintedAt = identity.AuthorityTainted, time.Now()
-	w.state.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
+	w.State.Install(func(s *storetest.Snapshot) { s.PutAuthority(old) })
 	connect := func(refuses []byte) (told [][]byte, warns bool) {
-		stream, err := nodev1.NewNodeClient(w.dial(t, cert)).Sync(servertest.Context(t))
-		w.state.Must(err)
-		w.state.Must(stream.Send(helloOf(&nodev1.Hello{CompromisedKeys: [][]byte{distrust.Hash(refuses)}})))
+		stream, err := nodev1.NewNodeClient(w.Dial(t, cert)).Sync(servertest.Context(t))
+		w.State.Must(err)
+		w.State.Must(stream.Send(world.HelloOf(&nodev1.Hello{CompromisedKeys: [][]byte{distrust.Hash(refuses)}})))
 		m, err := stream.Recv()
-		w.state.Must(err)
+		w.State.Must(err)
 		return m.GetState().Bundles.Own.CompromisedKeys,
-			strings.Contains(strings.Join(w.srv.Degraded(), " "), "rejects x509 authority "+old.ID)
+			strings.Contains(strings.Join(w.Server.Degraded(), " "), "rejects x509 authority "+old.ID)
 	}
 	if _, warns := connect([]byte("another key")); warns {
 		t.Error("a warning about a key that nobody refuses")
 	}
-	if told, warns := connect(old.PublicKey); !warns || len(told) != 0 || w.srv.Ready() != nil {
-		t.Errorf("an agent's word must only warn: warns %t, passes on %d keys, %v", warns, len(told), w.srv.Ready())
+	if told, warns := connect(old.PublicKey); !warns || len(told) != 0 || w.Server.Ready() != nil {
+		t.Errorf("an agent's word must only warn: warns %t, passes on %d keys, %v", warns, len(told), w.Server.Ready())
 	}
-	w.state.Must(w.state.RevokeAuthority(t.Context(), time.Now(), old.Kind, old.ID))
+	w.State.Must(w.State.RevokeAuthority(t.Context(), time.Now(), old.Kind, old.ID))
 	told, warns := connect(old.PublicKey)
 	if warns || len(told) != 1 || !bytes.Equal(told[0], distrust.Hash(old.PublicKey)) {
 		t.Errorf("after the revocation: warns %t, passes on %x", warns, told)

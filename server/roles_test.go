@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -18,18 +17,18 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"countersign.io/countersign/api"
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // roleOfRPC repeats the role that each RPC needs, so that a change must be made deliberately in two places.
@@ -79,112 +78,62 @@ func roleOfRPC() map[string]identity.AdminRole {
 	return out
 }
 
-// dialAdmin connects as a remote admin does.
-func (w *world) dialAdmin(t testing.TB, cert *tls.Certificate) *grpc.ClientConn {
-	t.Helper()
-	conf := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{api.ALPNAdmin}, InsecureSkipVerify: true}
-	if cert != nil {
-		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return cert, nil }
-	}
-	conn, err := grpc.NewClient("passthrough:///"+w.port.Addr().String(),
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
-			return (&tls.Dialer{Config: conf}).DialContext(ctx, "tcp", addr)
-		}))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { conn.Close() })
-	return conn
-}
-
-// adminEntry makes an admin of whoever has the path's ID.
-func (w *world) adminEntry(t testing.TB, path string, role identity.AdminRole,
-	edits ...func(*adminv1.Entry)) *adminv1.Entry {
-	t.Helper()
-	e := &adminv1.Entry{
-		Selectors: []string{
-			"k8s:cluster:" + cluster, "k8s:ns:ops", "k8s:sa:" + strings.ReplaceAll(strings.Trim(path, "/"), "/", "-"),
-		},
-		SpiffeId: "spiffe://example.org" + path, AdminRole: string(role),
-	}
-	for _, f := range edits {
-		f(e)
-	}
-	return w.createEntry(t, e)
-}
-
-// as connects as an admin of the role, by an entry.
-func (w *world) as(t testing.TB, role identity.AdminRole) adminv1.AdminClient {
-	t.Helper()
-	return adminv1.NewAdminClient(w.asConn(t, role))
-}
-
-func (w *world) asConn(t testing.TB, role identity.AdminRole) *grpc.ClientConn {
-	t.Helper()
-	path := "/ops/" + string(role)
-	if len(w.state.AdminEntries("spiffe://example.org"+path)) == 0 {
-		w.adminEntry(t, path, role)
-	}
-	return w.dialAdmin(t, w.certificate(t, path))
-}
-
 // TestEveryRPCByEveryRole calls each RPC that operators have, as everybody.
 func TestEveryRPCByEveryRole(t *testing.T) {
-	w := newWorld(t).start(t)
-	_, agentCert := w.agent(t, "a1", "")
+	w := world.New(t).Start(t)
+	_, agentCert := w.Agent(t, "a1", "")
 	callers := map[string]*grpc.ClientConn{
-		"":        w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web")),
-		"guest":   w.dialAdmin(t, nil),
-		"agent":   w.dialAdmin(t, agentCert),
-		"member":  w.dialAdmin(t, w.certificate(t, "/countersign/member/m1")),
+		"":        w.DialAdmin(t, w.Certificate(t, "/ns/prod/sa/web")),
+		"guest":   w.DialAdmin(t, nil),
+		"agent":   w.DialAdmin(t, agentCert),
+		"member":  w.DialAdmin(t, w.Certificate(t, "/countersign/member/m1")),
 		"as h2":   nil, // below
-		"by name": w.dialAdmin(t, w.certificate(t, "/admin")),
+		"by name": w.DialAdmin(t, w.Certificate(t, "/admin")),
 	}
 	for _, role := range []identity.AdminRole{
 		identity.AdminReader, identity.AdminOnCall, identity.AdminOperator, identity.AdminSecurity,
 	} {
-		callers[string(role)] = w.asConn(t, role)
+		callers[string(role)] = w.AsConn(t, role)
 	}
-	callers["as h2"] = w.dial(t, w.certificate(t, "/ops/security")) // the right SVID on the port of everybody else
+	callers["as h2"] = w.Dial(t, w.Certificate(t, "/ops/security")) // the right SVID on the port of everybody else
 	want, seen := roleOfRPC(), map[string]bool{}
-	for _, r := range rpcsOf(w.srv.rpc.Admins) {
-		short := r.method[strings.LastIndexByte(r.method, '.')+1:]
+	for _, r := range world.RPCsOf(w.Services.RPC.Admins) {
+		short := r.Method[strings.LastIndexByte(r.Method, '.')+1:]
 		need, ok := want[short]
 		if !ok {
-			t.Errorf("%s: nobody decided what role it needs", r.method)
+			t.Errorf("%s: nobody decided what role it needs", r.Method)
 			continue
 		}
 		seen[short] = true
-		if got := rpc.RowOf(r.method); got.Role != need || got.By&(rpc.Remote|rpc.Local) != rpc.Remote|rpc.Local {
-			t.Errorf("%s: the rule is %+v, want %s", r.method, got, need)
+		if got := rpc.RowOf(r.Method); got.Role != need || got.By&(rpc.Remote|rpc.Local) != rpc.Remote|rpc.Local {
+			t.Errorf("%s: the rule is %+v, want %s", r.Method, got, need)
 		}
 		for name, conn := range callers {
-			err := try(t, conn, r)
+			err := world.Try(t, conn, r)
 			code := status.Code(err)
 			switch role := identity.AdminRole(name); {
 			case name == "guest" || name == "agent" || name == "member": // the connection itself
 				if code != codes.Unavailable {
-					t.Errorf("%s by %s on a connection for admins: %v", r.method, name, err)
+					t.Errorf("%s by %s on a connection for admins: %v", r.Method, name, err)
 				}
 			case name == "as h2":
-				if code == codes.OK && !strings.HasSuffix(r.method, "Health/Check") ||
+				if code == codes.OK && !strings.HasSuffix(r.Method, "Health/Check") ||
 					code != codes.OK && code != codes.Unimplemented && code != codes.PermissionDenied {
-					t.Errorf("%s on a connection that is not for admins: %v", r.method, err)
+					t.Errorf("%s on a connection that is not for admins: %v", r.Method, err)
 				}
 			case name == "" || name == "by name":
 				if code != codes.PermissionDenied || !strings.Contains(err.Error(), "is not an admin") {
-					t.Errorf("%s by a workload: %v", r.method, err)
+					t.Errorf("%s by a workload: %v", r.Method, err)
 				}
 			// the empty message is for no agent, see TestOperatorsCannotRise
 			case short == "Admin/CreateToken" && role == identity.AdminOperator:
 			case role.Includes(need):
 				if code == codes.PermissionDenied || code == codes.Unauthenticated || code == codes.Unimplemented {
-					t.Errorf("%s by %s: %v: it needs %s", r.method, name, err, need)
+					t.Errorf("%s by %s: %v: it needs %s", r.Method, name, err, need)
 				}
 			default:
 				if code != codes.PermissionDenied || !strings.Contains(err.Error(), "needs the role "+string(need)) {
-					t.Errorf("%s by %s: %v: it needs %s", r.method, name, err, need)
+					t.Errorf("%s by %s: %v: it needs %s", r.Method, name, err, need)
 				}
 			}
 		}
@@ -194,24 +143,24 @@ func TestEveryRPCByEveryRole(t *testing.T) {
 			t.Errorf("%s is not served to admins", m)
 		}
 	}
-	if a, b, c := rpcsOf(w.srv.rpc.Socket), rpcsOf(w.srv.rpc.Admins),
-		rpcsOf(w.srv.rpc.Candidates); !slices.Equal(a, b) || !slices.Equal(a, c) {
+	if a, b, c := world.RPCsOf(w.Services.RPC.Socket), world.RPCsOf(w.Services.RPC.Admins),
+		world.RPCsOf(w.Services.RPC.Candidates); !slices.Equal(a, b) || !slices.Equal(a, c) {
 		t.Errorf("on the socket %v\non the port %v\nof candidates %v", a, b, c)
 	}
 }
 
 // An operator cannot use permitted calls to gain a higher role.
 func TestOperatorsCannotRise(t *testing.T) {
-	w := newUpperCluster(t)
-	boss := w.adminEntry(t, "/boss", identity.AdminSecurity)
-	peer := w.adminEntry(t, "/peer", identity.AdminReader)
-	below := w.downstreamEntry(t, "/below")
-	plain := w.createEntry(t, &adminv1.Entry{
+	w := world.NewUpperCluster(t)
+	boss := w.AdminEntry(t, "/boss", identity.AdminSecurity)
+	peer := w.AdminEntry(t, "/peer", identity.AdminReader)
+	below := w.DownstreamEntry(t, "/below")
+	plain := w.CreateEntry(t, &adminv1.Entry{
 		Selectors: []string{"k8s:ns:plain"}, SpiffeId: "spiffe://example.org/plain",
 	})
-	conn := w.asConn(t, identity.AdminOperator)
+	conn := w.AsConn(t, identity.AdminOperator)
 	op, mint := adminv1.NewAdminClient(conn), adminv1.NewMintClient(conn)
-	sec := w.as(t, identity.AdminSecurity)
+	sec := w.As(t, identity.AdminSecurity)
 	ctx := servertest.Context(t)
 	_, pub := servertest.NewKey(t)
 	entry := func(id string, edit func(*adminv1.Entry)) *adminv1.Entry {
@@ -318,12 +267,12 @@ func TestOperatorsCannotRise(t *testing.T) {
 		t.Error(err)
 	}
 	// The refusal is on record: who, as what, about what.
-	e := w.wantEvent(t, "admin.create_token", audit.Refused)
+	e := w.WantEvent(t, "admin.create_token", audit.Refused)
 	if e.Who.Kind != "admin" || e.Who.Role != "operator" || e.Who.ID != "spiffe://example.org/ops/operator" ||
 		e.Who.Serial == "" || e.Who.Address == "" || e.Details.Get("purpose") == "" {
 		t.Errorf("recorded as %+v", e)
 	}
-	if e := w.wantEvent(t, "admin.delete_entry", audit.Refused); len(e.Subjects) != 2 {
+	if e := w.WantEvent(t, "admin.delete_entry", audit.Refused); len(e.Subjects) != 2 {
 		t.Errorf("recorded as %+v", e)
 	}
 }
@@ -331,17 +280,17 @@ func TestOperatorsCannotRise(t *testing.T) {
 // No template and no other entry leads to an admin's ID.
 func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 	chief := spiffeid.RequireFromString("spiffe://example.org/shop/chief")
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{chief: identity.AdminSecurity}
-	}).start(t)
-	w.registerCluster(t)
-	w.createEntry(t, &adminv1.Entry{
+	}).Start(t)
+	w.RegisterCluster(t)
+	w.CreateEntry(t, &adminv1.Entry{
 		Selectors: []string{"k8s:ns:shop"}, SpiffeId: "spiffe://example.org/{k8s:ns}/{k8s:sa}",
 	})
-	w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:other"}, SpiffeId: "spiffe://example.org/shop/web"})
+	w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:other"}, SpiffeId: "spiffe://example.org/shop/web"})
 	given := func(ns, sa string) error {
-		_, _, err := w.srv.issuance.Entitled([]identity.Selector{
-			"k8s:cluster:" + cluster, identity.Selector("k8s:ns:" + ns), identity.Selector("k8s:sa:" + sa),
+		_, _, err := w.Services.Issuance.Entitled([]identity.Selector{
+			"k8s:cluster:" + world.Cluster, identity.Selector("k8s:ns:" + ns), identity.Selector("k8s:sa:" + sa),
 		}, time.Now())
 		return err
 	}
@@ -350,8 +299,8 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 			t.Fatalf("%s: %v", ns, err)
 		}
 	}
-	reader := w.createEntry(t, &adminv1.Entry{
-		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:ops"}, SpiffeId: "spiffe://example.org/shop/web",
+	reader := w.CreateEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + world.Cluster, "k8s:ns:ops"}, SpiffeId: "spiffe://example.org/shop/web",
 		AdminRole: "reader",
 	})
 	for _, ns := range []string{"shop", "other"} {
@@ -363,8 +312,8 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 		t.Error(err)
 	}
 	// An entry of more power takes the ID from one of less.
-	w.createEntry(t, &adminv1.Entry{
-		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:top"}, SpiffeId: "spiffe://example.org/shop/web",
+	w.CreateEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + world.Cluster, "k8s:ns:top"}, SpiffeId: "spiffe://example.org/shop/web",
 		AdminRole: "security",
 	})
 	if err := given("ops", "any"); !errors.Is(err, identity.ErrDenied) {
@@ -378,13 +327,13 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 		!strings.Contains(err.Error(), "admin.ids") {
 		t.Errorf("by a template: %v", err)
 	}
-	w.createEntry(t, &adminv1.Entry{
-		Selectors: []string{"k8s:cluster:" + cluster, "k8s:ns:it"}, SpiffeId: chief.String(),
+	w.CreateEntry(t, &adminv1.Entry{
+		Selectors: []string{"k8s:cluster:" + world.Cluster, "k8s:ns:it"}, SpiffeId: chief.String(),
 	})
 	if err := given("it", "any"); err != nil {
 		t.Errorf("spelt out: %v", err)
 	}
-	if _, err := w.as(t, identity.AdminOperator).CreateEntry(servertest.Context(t), &adminv1.Entry{
+	if _, err := w.As(t, identity.AdminOperator).CreateEntry(servertest.Context(t), &adminv1.Entry{
 		Selectors: []string{"k8s:ns:mine"}, SpiffeId: chief.String(),
 	}); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("an operator gives it to another: %v", err)
@@ -394,22 +343,22 @@ func TestOnlyAdminEntriesGiveTheirIDs(t *testing.T) {
 // The current state decides the role, whatever the SVID says.
 func TestPowerEnds(t *testing.T) {
 	boss := spiffeid.RequireFromString("spiffe://example.org/chief")
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.AdminRoles = map[spiffeid.ID]identity.AdminRole{boss: identity.AdminOperator}
-	}).start(t)
+	}).Start(t)
 	ctx := servertest.Context(t)
 	status1 := func(c adminv1.AdminClient) error { _, err := c.Status(ctx, &adminv1.Empty{}); return err }
-	entry := w.adminEntry(t, "/ops/one", identity.AdminOperator)
-	one := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ops/one")))
+	entry := w.AdminEntry(t, "/ops/one", identity.AdminOperator)
+	one := adminv1.NewAdminClient(w.DialAdmin(t, w.Certificate(t, "/ops/one")))
 	if err := status1(one); err != nil {
 		t.Fatal(err)
 	}
-	if e := w.wantEvent(t, "admin.status", audit.OK); e.Who.Kind != "admin" || e.Who.Role != "operator" ||
+	if e := w.WantEvent(t, "admin.status", audit.OK); e.Who.Kind != "admin" || e.Who.Role != "operator" ||
 		e.Who.Serial == "" {
 		t.Errorf("recorded as %+v", e)
 	}
 	entry.AdminRole = "reader"
-	entry, err := w.admin(t).UpdateEntry(ctx, entry)
+	entry, err := w.Admin(t).UpdateEntry(ctx, entry)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -422,7 +371,7 @@ func TestPowerEnds(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := w.admin(t).DeleteEntry(ctx, &adminv1.NameRequest{Name: entry.Id}); err != nil {
+	if _, err := w.Admin(t).DeleteEntry(ctx, &adminv1.NameRequest{Name: entry.Id}); err != nil {
 		t.Fatal(err)
 	}
 	servertest.WantCode(t, status1(one), codes.PermissionDenied, "is not an admin")
@@ -430,38 +379,38 @@ func TestPowerEnds(t *testing.T) {
 		_, err = stream.Recv()
 	}
 	servertest.WantCode(t, err, codes.PermissionDenied, "is not an admin")
-	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" ||
+	if e := w.WantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" ||
 		e.Who.ID != "spiffe://example.org/ops/one" || e.Who.Serial == "" {
 		t.Errorf("recorded as %+v", e)
 	}
 	// An entry that has expired, though nobody swept it.
-	w.adminEntry(t, "/ops/short", identity.AdminReader, func(e *adminv1.Entry) {
+	w.AdminEntry(t, "/ops/short", identity.AdminReader, func(e *adminv1.Entry) {
 		e.ExpiresAt = timestamppb.New(time.Now().Add(30 * time.Minute))
 	})
-	short := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ops/short")))
-	chief := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/chief")))
+	short := adminv1.NewAdminClient(w.DialAdmin(t, w.Certificate(t, "/ops/short")))
+	chief := adminv1.NewAdminClient(w.DialAdmin(t, w.Certificate(t, "/chief")))
 	for _, c := range []adminv1.AdminClient{short, chief} {
 		if err := status1(c); err != nil {
 			t.Fatal(err)
 		}
 	}
-	w.ahead.Store(int64(45 * time.Minute))
+	w.Ahead.Store(int64(45 * time.Minute))
 	servertest.WantCode(t, status1(short), codes.PermissionDenied, "is not an admin")
 	if err := status1(chief); err != nil {
 		t.Fatal(err)
 	}
 	// A member that is cut off does not know who is an admin.
-	w.stale.Store(int64(2 * time.Hour))
+	w.Stale.Store(int64(2 * time.Hour))
 	servertest.WantCode(t, status1(chief), codes.Unavailable, "cannot check admin roles")
-	if err := status1(w.admin(t)); err != nil {
+	if err := status1(w.Admin(t)); err != nil {
 		t.Errorf("on the socket: %v", err)
 	}
-	w.stale.Store(0)
+	w.Stale.Store(0)
 	stream, err = chief.QueryAudit(ctx, &adminv1.AuditQuery{Follow: true})
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.ahead.Store(int64(2 * time.Hour))
+	w.Ahead.Store(int64(2 * time.Hour))
 	servertest.WantCode(t, status1(chief), codes.Unauthenticated, "expired")
 	for err = nil; err == nil; {
 		_, err = stream.Recv()
@@ -471,12 +420,16 @@ func TestPowerEnds(t *testing.T) {
 
 // A change needs the power as the cluster knows it, not only as this member does.
 func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
-	var w *world
+	var w *world.World
 	barrier := func() error { return nil }
-	w = newWorld(t, func(c *Config) { c.Cluster.ReadBarrier = func(context.Context) error { return barrier() } }).
-		start(t)
-	entry := w.adminEntry(t, "/ops/one", identity.AdminOperator)
-	conn := w.dialAdmin(t, w.certificate(t, "/ops/one"))
+	w = world.New(t, func(c *server.Config) {
+		c.Cluster.ReadBarrier = func(context.Context) error {
+			return barrier()
+		}
+	}).
+		Start(t)
+	entry := w.AdminEntry(t, "/ops/one", identity.AdminOperator)
+	conn := w.DialAdmin(t, w.Certificate(t, "/ops/one"))
 	c, ctx := adminv1.NewAdminClient(conn), servertest.Context(t)
 	if _, err := c.CreateToken(ctx, &adminv1.CreateTokenRequest{Purpose: identity.JoinAgent}); err != nil {
 		t.Fatal(err)
@@ -506,16 +459,16 @@ func TestChangesAskTheLeaderWhoIsAnAdmin(t *testing.T) {
 		}
 	}
 	// The barrier brings the news.
-	barrier = sync.OnceValue(func() error { return w.state.DeleteEntry(context.Background(), entry.Id) })
+	barrier = sync.OnceValue(func() error { return w.State.DeleteEntry(context.Background(), entry.Id) })
 	servertest.WantCode(t, calls["a mint"](), codes.PermissionDenied, "is not an admin")
-	if n := len(w.audit.Find(audit.MintX509, audit.OK)); n != 0 {
+	if n := len(w.Audit.Find(audit.MintX509, audit.OK)); n != 0 {
 		t.Errorf("%d certificates were minted", n)
 	}
 }
 
 func TestAdminsAreLimited(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Limits.AdminRate, c.Limits.AdminBurst = 0.001, 3 }).start(t)
-	a, b := w.as(t, identity.AdminReader), w.as(t, identity.AdminOperator)
+	w := world.New(t, func(c *server.Config) { c.Limits.AdminRate, c.Limits.AdminBurst = 0.001, 3 }).Start(t)
+	a, b := w.As(t, identity.AdminReader), w.As(t, identity.AdminOperator)
 	ctx := servertest.Context(t)
 	for range 3 {
 		if _, err := a.Status(ctx, &adminv1.Empty{}); err != nil {
@@ -531,8 +484,8 @@ func TestAdminsAreLimited(t *testing.T) {
 
 // A controller that has much to do is slowed down, and not refused.
 func TestAdminsWaitForATurn(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Limits.AdminRate, c.Limits.AdminBurst = 50, 1 }).start(t)
-	a, began := w.as(t, identity.AdminReader), time.Now()
+	w := world.New(t, func(c *server.Config) { c.Limits.AdminRate, c.Limits.AdminBurst = 50, 1 }).Start(t)
+	a, began := w.As(t, identity.AdminReader), time.Now()
 	for range 6 {
 		if _, err := a.Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 			t.Fatal(err)
@@ -545,48 +498,48 @@ func TestAdminsWaitForATurn(t *testing.T) {
 
 // A caller with an SVID and no role stays a stranger whatever its ALPN, so its connections give way to others.
 func TestWorkloadsOnAdminConnectionsStayStrangers(t *testing.T) {
-	w := newWorldOn(t, rpc.ListenConfig{MaxStrangers: 2}).start(t)
-	admin := w.as(t, identity.AdminReader)
+	w := world.NewOn(t, rpc.ListenConfig{MaxStrangers: 2}).Start(t)
+	admin := w.As(t, identity.AdminReader)
 	if _, err := admin.Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
 	for range 3 {
-		_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).
+		_, err := adminv1.NewAdminClient(w.DialAdmin(t, w.Certificate(t, "/ns/prod/sa/web"))).
 			Status(servertest.Context(t), &adminv1.Empty{})
 		servertest.WantCode(t, err, codes.PermissionDenied)
 	}
-	n, enlisted := w.port.Counts()
+	n, enlisted := w.Port.Counts()
 	if n > 2 || enlisted != 1 {
 		t.Errorf("%d strangers, %d that are known", n, enlisted)
 	}
 	// They get no more memory than guests do.
 	big := &adminv1.Entry{Hint: strings.Repeat("x", rpc.MaxGuestMessage+1)}
-	_, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/ns/prod/sa/web"))).
+	_, err := adminv1.NewAdminClient(w.DialAdmin(t, w.Certificate(t, "/ns/prod/sa/web"))).
 		CreateEntry(servertest.Context(t), big)
 	servertest.WantCode(t, err, codes.ResourceExhausted, "larger than max")
-	_, err = w.as(t, identity.AdminOperator).CreateEntry(servertest.Context(t), big)
+	_, err = w.As(t, identity.AdminOperator).CreateEntry(servertest.Context(t), big)
 	servertest.WantCode(t, err, codes.InvalidArgument)
 }
 
 // An SVID from before its ID became an admin's gives no role.
 func TestSVIDsFromBeforeGiveNoPower(t *testing.T) {
-	w := newWorld(t).start(t)
-	early := w.certificate(t, "/ops/chief")
-	w.adminEntry(t, "/ops/chief", identity.AdminSecurity)
-	_, err := adminv1.NewAdminClient(w.dialAdmin(t, early)).Status(servertest.Context(t), &adminv1.Empty{})
+	w := world.New(t).Start(t)
+	early := w.Certificate(t, "/ops/chief")
+	w.AdminEntry(t, "/ops/chief", identity.AdminSecurity)
+	_, err := adminv1.NewAdminClient(w.DialAdmin(t, early)).Status(servertest.Context(t), &adminv1.Empty{})
 	servertest.WantCode(t, err, codes.PermissionDenied, "before that ID became an admin", "Get a new SVID",
 		"SVID for spiffe://")
 }
 
 // A cluster below may sign any name of the trust domain, and another trust domain its own: neither makes an admin.
 func TestAdminsOfOtherClusters(t *testing.T) {
-	w := newUpperCluster(t)
-	w.adminEntry(t, "/boss", identity.AdminSecurity)
-	ok := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/boss")))
+	w := world.NewUpperCluster(t)
+	w.AdminEntry(t, "/boss", identity.AdminSecurity)
+	ok := adminv1.NewAdminClient(w.DialAdmin(t, w.Certificate(t, "/boss")))
 	if _, err := ok.Status(servertest.Context(t), &adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
-	below := w.nested(t, "/below")
+	below := w.Nested(t, "/below")
 	td := spiffeid.RequireTrustDomainFromString("other.org")
 	foreign, err := ca.New(ca.Config{TrustDomain: td, MemberName: "m1"})
 	if err != nil {
@@ -607,7 +560,7 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 	for name, c := range map[string]struct {
 		ca *ca.CA
 		td spiffeid.TrustDomain
-	}{"below": {below, w.td}, "foreign": {foreign, td}} {
+	}{"below": {below, w.TD}, "foreign": {foreign, td}} {
 		key, _ := servertest.NewKey(t)
 		p, err := c.ca.PrepareX509(identity.Issuance{
 			ID: spiffeid.RequireFromPath(c.td, "/boss"), PublicKey: key.Public(),
@@ -619,7 +572,7 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		conn := w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})
+		conn := w.DialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})
 		if _, err := adminv1.NewAdminClient(conn).Status(servertest.Context(t),
 			&adminv1.Empty{}); status.Code(err) != codes.Unavailable {
 			t.Errorf("%s: %v", name, err)
@@ -629,18 +582,18 @@ func TestAdminsOfOtherClusters(t *testing.T) {
 
 // Below an upstream's root others may sign too, without a mark of their own: they make no admins.
 func TestAdminsByAnotherAuthority(t *testing.T) {
-	w, u := newUpperWorld(t)
-	w.start(t)
-	w.adminEntry(t, "/boss", identity.AdminSecurity)
-	if _, err := adminv1.NewAdminClient(w.dialAdmin(t, w.certificate(t, "/boss"))).Status(servertest.Context(t),
+	w, u := world.NewUpperWorld(t)
+	w.Start(t)
+	w.AdminEntry(t, "/boss", identity.AdminSecurity)
+	if _, err := adminv1.NewAdminClient(w.DialAdmin(t, w.Certificate(t, "/boss"))).Status(servertest.Context(t),
 		&adminv1.Empty{}); err != nil {
 		t.Fatal(err)
 	}
-	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.td, u, nil, time.Hour, time.Now)
+	a, der, err := ca.NewX509AuthorityUnder(servertest.Context(t), w.TD, u, nil, time.Hour, time.Now)
 	if err != nil {
 		t.Fatal(err)
 	}
-	beside, err := ca.New(ca.Config{TrustDomain: w.td, MemberName: "m9"})
+	beside, err := ca.New(ca.Config{TrustDomain: w.TD, MemberName: "m9"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -654,7 +607,7 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 	}
 	key, _ := servertest.NewKey(t)
 	p, err := beside.PrepareX509(identity.Issuance{
-		ID: spiffeid.RequireFromPath(w.td, "/boss"), PublicKey: key.Public(),
+		ID: spiffeid.RequireFromPath(w.TD, "/boss"), PublicKey: key.Public(),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -663,10 +616,10 @@ func TestAdminsByAnotherAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = adminv1.NewAdminClient(w.dialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})).
+	_, err = adminv1.NewAdminClient(w.DialAdmin(t, &tls.Certificate{Certificate: svid.Chain, PrivateKey: key})).
 		Status(servertest.Context(t), &adminv1.Empty{})
 	servertest.WantCode(t, err, codes.PermissionDenied, "not issued by a member of this cluster")
-	if e := w.wantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" {
+	if e := w.WantEvent(t, "admin.status", audit.Refused); e.Who.Kind != "workload" {
 		t.Errorf("recorded as %+v", e)
 	}
 }

@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -16,55 +16,21 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/types/known/emptypb"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
-
-type servedRPC struct {
-	method    string
-	streaming bool
-}
-
-func rpcsOf(s rpc.GRPC) []servedRPC {
-	var out []servedRPC
-	for name, info := range s.GetServiceInfo() {
-		for _, m := range info.Methods {
-			out = append(out, servedRPC{"/" + name + "/" + m.Name, m.IsClientStream || m.IsServerStream})
-		}
-	}
-	slices.SortFunc(out, func(a, b servedRPC) int { return strings.Compare(a.method, b.method) })
-	return out
-}
-
-// try calls an RPC with an empty message and returns how it ended.
-func try(t *testing.T, conn *grpc.ClientConn, r servedRPC) error {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), servertest.Deadline)
-	defer cancel()
-	if !r.streaming {
-		return conn.Invoke(ctx, r.method, &emptypb.Empty{}, &emptypb.Empty{})
-	}
-	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, r.method)
-	if err != nil {
-		return err
-	}
-	s.SendMsg(&emptypb.Empty{}) // its error is io.EOF when the stream has ended; RecvMsg says how
-	if err := s.CloseSend(); err != nil {
-		return err
-	}
-	return s.RecvMsg(&emptypb.Empty{})
-}
 
 // afterRemoval is a state whose list of members has only m2 once removed is set.
 type afterRemoval struct {
-	State
+	server.State
 	removed *atomic.Bool
 }
 
@@ -79,22 +45,22 @@ func (s afterRemoval) Members() []identity.Member {
 // takes the calls from the API, so it does not depend on their rows.
 func TestOnlyListedMembersMakeMembersCalls(t *testing.T) {
 	var removed atomic.Bool
-	w := newWorld(t, func(c *Config) { c.State = afterRemoval{c.State, &removed} }).start(t)
-	_, agentCert := w.agent(t, "a1", "")
-	member := w.dial(t, w.certificate(t, "/countersign/member/m1"))
-	others := []*grpc.ClientConn{w.dial(t, nil), w.dial(t, agentCert), w.dial(t, w.certificate(t, "/ns/prod/sa/web"))}
+	w := world.New(t, func(c *server.Config) { c.State = afterRemoval{c.State, &removed} }).Start(t)
+	_, agentCert := w.Agent(t, "a1", "")
+	member := w.Dial(t, w.Certificate(t, "/countersign/member/m1"))
+	others := []*grpc.ClientConn{w.Dial(t, nil), w.Dial(t, agentCert), w.Dial(t, w.Certificate(t, "/ns/prod/sa/web"))}
 	removed.Store(true)
 
 	tried := 0
-	for _, r := range rpcsOf(w.srv.rpc.Agents) {
-		if !strings.HasPrefix(r.method, "/countersign.member.") || r.method == memberv1.Member_Join_FullMethodName {
+	for _, r := range world.RPCsOf(w.Services.RPC.Agents) {
+		if !strings.HasPrefix(r.Method, "/countersign.member.") || r.Method == memberv1.Member_Join_FullMethodName {
 			continue
 		}
 		tried++
-		t.Run(path.Base(r.method), func(t *testing.T) {
-			servertest.WantCode(t, try(t, member, r), codes.PermissionDenied, "not on the list")
+		t.Run(path.Base(r.Method), func(t *testing.T) {
+			servertest.WantCode(t, world.Try(t, member, r), codes.PermissionDenied, "not on the list")
 			for _, conn := range others {
-				servertest.WantCode(t, try(t, conn, r), codes.PermissionDenied, "cannot be called by")
+				servertest.WantCode(t, world.Try(t, conn, r), codes.PermissionDenied, "cannot be called by")
 			}
 		})
 	}
@@ -105,37 +71,37 @@ func TestOnlyListedMembersMakeMembersCalls(t *testing.T) {
 
 // TestEveryRPCHasARule calls each registered RPC as everybody, and finds the table's answer and no other.
 func TestEveryRPCHasARule(t *testing.T) {
-	w := newWorld(t).start(t)
-	_, agentCert := w.agent(t, "a1", "")
+	w := world.New(t).Start(t)
+	_, agentCert := w.Agent(t, "a1", "")
 	network := map[rpc.Kind]*grpc.ClientConn{
-		rpc.Guest:    w.dial(t, nil),
-		rpc.Workload: w.dial(t, w.certificate(t, "/ns/prod/sa/web")),
-		rpc.Member:   w.dial(t, w.certificate(t, "/countersign/member/m1")),
-		rpc.Agent:    w.dial(t, agentCert),
+		rpc.Guest:    w.Dial(t, nil),
+		rpc.Workload: w.Dial(t, w.Certificate(t, "/ns/prod/sa/web")),
+		rpc.Member:   w.Dial(t, w.Certificate(t, "/countersign/member/m1")),
+		rpc.Agent:    w.Dial(t, agentCert),
 	}
-	denied := func(k rpc.Kind, r servedRPC) codes.Code {
-		if k == rpc.Guest && rpc.RowOf(r.method).By&rpc.Agent != 0 {
+	denied := func(k rpc.Kind, r world.ServedRPC) codes.Code {
+		if k == rpc.Guest && rpc.RowOf(r.Method).By&rpc.Agent != 0 {
 			return codes.Unauthenticated
 		}
 		return codes.PermissionDenied
 	}
 	seen := map[string]bool{}
-	for _, srv := range []rpc.GRPC{w.srv.rpc.Agents, w.srv.rpc.Guests} {
-		for _, r := range rpcsOf(srv) {
-			if rpc.RowOf(r.method).By == 0 {
-				t.Errorf("%s has no rule", r.method)
+	for _, srv := range []rpc.GRPC{w.Services.RPC.Agents, w.Services.RPC.Guests} {
+		for _, r := range world.RPCsOf(srv) {
+			if rpc.RowOf(r.Method).By == 0 {
+				t.Errorf("%s has no rule", r.Method)
 			}
-			if seen[r.method] {
+			if seen[r.Method] {
 				continue
 			}
-			seen[r.method] = true
+			seen[r.Method] = true
 			for k, conn := range network {
-				err := try(t, conn, r)
+				err := world.Try(t, conn, r)
 				refused := err != nil && status.Code(err) == denied(k, r) &&
 					(strings.Contains(err.Error(), "cannot be called by") ||
 						strings.Contains(err.Error(), "needs the SVID"))
-				if allowed := rpc.RowOf(r.method).By&k != 0; allowed == refused {
-					t.Errorf("%s by %s: %v: the rule allows it: %t", r.method, k, err, allowed)
+				if allowed := rpc.RowOf(r.Method).By&k != 0; allowed == refused {
+					t.Errorf("%s by %s: %v: the rule allows it: %t", r.Method, k, err, allowed)
 				}
 			}
 		}
@@ -143,35 +109,35 @@ func TestEveryRPCHasARule(t *testing.T) {
 	for _, want := range []string{
 		"Node/Attest", "Node/Renew", "Node/Sync", "Workload/IssueX509", "Workload/IssueJWT", "Member/Join",
 	} {
-		if !slices.ContainsFunc(rpcsOf(w.srv.rpc.Guests),
-			func(r servedRPC) bool { return strings.HasSuffix(r.method, want) }) {
+		if !slices.ContainsFunc(world.RPCsOf(w.Services.RPC.Guests),
+			func(r world.ServedRPC) bool { return strings.HasSuffix(r.Method, want) }) {
 			t.Errorf("%s is not served", want)
 		}
 	}
 }
 
 func TestEveryAdminRPCIsLocal(t *testing.T) {
-	stranger := newWorld(t, func(c *Config) { c.operator = func(uint32) bool { return false } }).start(t)
-	friend := newWorld(t).start(t)
-	no := dialWith(t, stranger.socket, insecure.NewCredentials())
-	yes := dialWith(t, friend.socket, insecure.NewCredentials())
-	rpcs := rpcsOf(friend.srv.rpc.Socket)
+	stranger := world.New(t, server.WithoutLocalAdmin).Start(t)
+	friend := world.New(t).Start(t)
+	no := world.DialWith(t, stranger.Socket, insecure.NewCredentials())
+	yes := world.DialWith(t, friend.Socket, insecure.NewCredentials())
+	rpcs := world.RPCsOf(friend.Services.RPC.Socket)
 	if len(rpcs) < 15 {
 		t.Fatalf("only %d RPCs on the admin socket", len(rpcs))
 	}
 	for _, r := range rpcs {
-		rule := rpc.RowOf(r.method)
+		rule := rpc.RowOf(r.Method)
 		if rule.By&rpc.Local == 0 || rule.Role == "" {
-			t.Errorf("%s has no rule for operators", r.method)
+			t.Errorf("%s has no rule for operators", r.Method)
 		}
-		if err := try(t, no, r); status.Code(err) != codes.PermissionDenied {
-			t.Errorf("%s by another local user: %v: want PermissionDenied", r.method, err)
+		if err := world.Try(t, no, r); status.Code(err) != codes.PermissionDenied {
+			t.Errorf("%s by another local user: %v: want PermissionDenied", r.Method, err)
 		}
-		if strings.HasSuffix(r.method, "/Watch") {
+		if strings.HasSuffix(r.Method, "/Watch") {
 			continue // it answers, and goes on
 		}
-		if err := try(t, yes, r); err != nil && strings.Contains(err.Error(), "cannot be called by") {
-			t.Errorf("%s by an operator: %v", r.method, err)
+		if err := world.Try(t, yes, r); err != nil && strings.Contains(err.Error(), "cannot be called by") {
+			t.Errorf("%s by an operator: %v", r.Method, err)
 		}
 	}
 }
@@ -180,45 +146,46 @@ func TestUnknownMethodHasNoRule(t *testing.T) {
 	if k := rpc.RowOf("/countersign.node.v1.Node/New"); k.By != 0 {
 		t.Fatalf("allowed to %v", k)
 	}
-	w := newWorld(t).start(t)
-	_, cert := w.agent(t, "a1", "")
-	for _, conn := range []*grpc.ClientConn{w.dial(t, nil), w.dial(t, cert)} {
-		err := try(t, conn, servedRPC{method: "/countersign.admin.v1.Admin/CreateToken"}) // not on this port
+	w := world.New(t).Start(t)
+	_, cert := w.Agent(t, "a1", "")
+	for _, conn := range []*grpc.ClientConn{w.Dial(t, nil), w.Dial(t, cert)} {
+		// not on this port
+		err := world.Try(t, conn, world.ServedRPC{Method: "/countersign.admin.v1.Admin/CreateToken"})
 		servertest.WantCode(t, err, codes.Unimplemented)
 	}
 }
 
 func TestAgentsThatAreRefused(t *testing.T) {
 	var cutOff atomic.Bool
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.Cluster.ReadBarrier = func(context.Context) error {
 			if cutOff.Load() {
 				return identity.ErrUnavailable
 			}
 			return nil
 		}
-	}).start(t)
-	banned, bannedCert := w.agent(t, "banned", "")
-	evicted, evictedCert := w.agent(t, "evicted", "")
-	_, goodCert := w.agent(t, "good", "")
-	unknownCert := w.certificate(t, "/countersign/agent/join/unknown")
+	}).Start(t)
+	banned, bannedCert := w.Agent(t, "banned", "")
+	evicted, evictedCert := w.Agent(t, "evicted", "")
+	_, goodCert := w.Agent(t, "good", "")
+	unknownCert := w.Certificate(t, "/countersign/agent/join/unknown")
 	ctx := servertest.Context(t)
-	if err := w.state.BanAgent(ctx, banned.ID); err != nil {
+	if err := w.State.BanAgent(ctx, banned.ID); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.state.EvictAgent(ctx, evicted.ID); err != nil {
+	if err := w.State.EvictAgent(ctx, evicted.ID); err != nil {
 		t.Fatal(err)
 	}
-	methods := []servedRPC{
+	methods := []world.ServedRPC{
 		{"/countersign.node.v1.Node/Renew", false}, {"/countersign.node.v1.Node/Sync", true},
 		{"/countersign.workload.v1.Workload/IssueX509", false}, {"/countersign.workload.v1.Workload/IssueJWT", false},
 	}
 	check := func(name string, cert *tls.Certificate, code codes.Code, word string) {
 		t.Helper()
-		conn := w.dial(t, cert)
+		conn := w.Dial(t, cert)
 		for _, m := range methods {
-			if err := try(t, conn, m); status.Code(err) != code || !strings.Contains(err.Error(), word) {
-				t.Errorf("%s, %s: %v: want %v with %q", name, m.method, err, code, word)
+			if err := world.Try(t, conn, m); status.Code(err) != code || !strings.Contains(err.Error(), word) {
+				t.Errorf("%s, %s: %v: want %v with %q", name, m.Method, err, code, word)
 			}
 		}
 	}
@@ -228,51 +195,52 @@ func TestAgentsThatAreRefused(t *testing.T) {
 	cutOff.Store(true)
 	check("banned, without a leader", bannedCert, codes.PermissionDenied, "banned")
 	check("unknown", unknownCert, codes.Unavailable, "may be out of date")
-	w.ahead.Store(int64(3 * time.Minute))
+	w.Ahead.Store(int64(3 * time.Minute))
 	check("evicted", evictedCert, codes.PermissionDenied, "evicted")
-	w.ahead.Store(int64(2 * time.Hour))
+	w.Ahead.Store(int64(2 * time.Hour))
 	check("expired while connected", goodCert, codes.Unauthenticated, "expired")
 }
 
 func TestGuestsAreRateLimited(t *testing.T) {
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.Limits = rpc.Limits{GuestRate: 0.001, GuestBurst: 3, TotalRate: 1e6, TotalBurst: 1e6}
-	}).start(t)
-	_, cert := w.agent(t, "a1", "")
-	conn := w.dial(t, nil)
-	r := servedRPC{method: "/countersign.workload.v1.Workload/IssueX509"}
+	}).Start(t)
+	_, cert := w.Agent(t, "a1", "")
+	conn := w.Dial(t, nil)
+	r := world.ServedRPC{Method: "/countersign.workload.v1.Workload/IssueX509"}
 	for range 3 {
-		servertest.WantCode(t, try(t, conn, r), codes.InvalidArgument)
+		servertest.WantCode(t, world.Try(t, conn, r), codes.InvalidArgument)
 	}
-	servertest.WantCode(t, try(t, conn, r), codes.ResourceExhausted, "too many calls")
-	servertest.WantCode(t, try(t, conn, servedRPC{method: "/countersign.member.v1.Member/Join"}),
+	servertest.WantCode(t, world.Try(t, conn, r), codes.ResourceExhausted, "too many calls")
+	servertest.WantCode(t, world.Try(t, conn, world.ServedRPC{Method: "/countersign.member.v1.Member/Join"}),
 		codes.ResourceExhausted)
-	servertest.WantCode(t, try(t, conn, servedRPC{"/countersign.node.v1.Node/Attest", true}), codes.ResourceExhausted)
+	servertest.WantCode(t, world.Try(t, conn, world.ServedRPC{"/countersign.node.v1.Node/Attest", true}),
+		codes.ResourceExhausted)
 	// Agents are not strangers, even from the same address.
-	servertest.WantCode(t, try(t, w.dial(t, cert), r), codes.InvalidArgument, "no requests")
+	servertest.WantCode(t, world.Try(t, w.Dial(t, cert), r), codes.InvalidArgument, "no requests")
 }
 
 // Each SVID is a record in the audit log: one agent must not fill it.
 func TestAgentsAreRateLimited(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Limits = rpc.Limits{AgentRate: 0.001, AgentBurst: 8} }).start(t)
-	_, greedy := w.agent(t, "a1", "")
-	_, other := w.agent(t, "a2", "")
+	w := world.New(t, func(c *server.Config) { c.Limits = rpc.Limits{AgentRate: 0.001, AgentBurst: 8} }).Start(t)
+	_, greedy := w.Agent(t, "a1", "")
+	_, other := w.Agent(t, "a2", "")
 	for i := range 3 {
-		w.createEntry(t, &adminv1.Entry{
+		w.CreateEntry(t, &adminv1.Entry{
 			Selectors: []string{"agent:kind:join_token", "unix:uid:9"},
 			SpiffeId:  fmt.Sprintf("spiffe://example.org/%d", i),
 		})
 	}
 	ev := &workloadv1.Evidence{Selectors: []string{"unix:uid:9"}}
-	conn := w.dial(t, greedy)
-	if r := w.issueOne(t, conn, ev); r.Error != nil || len(r.Svids) != 3 {
+	conn := w.Dial(t, greedy)
+	if r := w.IssueOne(t, conn, ev); r.Error != nil || len(r.Svids) != 3 {
 		t.Fatalf("result %v", r)
 	}
-	if r := w.issueOne(t, conn, ev); r.Error != nil {
+	if r := w.IssueOne(t, conn, ev); r.Error != nil {
 		t.Fatalf("result %v", r)
 	}
 	// Two are left: the request is within them, its three identities are not.
-	if r := w.issueOne(t, conn, ev); r.Error == nil || codes.Code(r.Error.Code) != codes.ResourceExhausted ||
+	if r := w.IssueOne(t, conn, ev); r.Error == nil || codes.Code(r.Error.Code) != codes.ResourceExhausted ||
 		!strings.Contains(r.Error.Message, "Try again") {
 		t.Fatalf("result %v", r)
 	}
@@ -282,11 +250,11 @@ func TestAgentsAreRateLimited(t *testing.T) {
 	_, err = client.IssueX509(servertest.Context(t),
 		&workloadv1.IssueX509Request{Requests: make([]*workloadv1.X509Request, 2)})
 	servertest.WantCode(t, err, codes.ResourceExhausted, "/a1 ")
-	if x, j := len(w.audit.Find(audit.IssueX509, audit.OK)), len(w.audit.Find(audit.IssueJWT, audit.OK)); x != 6 ||
+	if x, j := len(w.Audit.Find(audit.IssueX509, audit.OK)), len(w.Audit.Find(audit.IssueJWT, audit.OK)); x != 6 ||
 		j != 0 {
 		t.Errorf("%d X.509-SVIDs and %d JWT-SVIDs are on record, want 6 and none", x, j)
 	}
-	if r := w.issueOne(t, w.dial(t, other), ev); r.Error != nil {
+	if r := w.IssueOne(t, w.Dial(t, other), ev); r.Error != nil {
 		t.Errorf("another agent: %v", r.Error)
 	}
 }

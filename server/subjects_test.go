@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"fmt"
@@ -18,6 +18,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // namingFields are the fields of requests that name an object.
@@ -49,21 +50,21 @@ func TestEveryCallNamesWhatItConcerns(t *testing.T) {
 		"admin.intention_status", // a controller asks about hundreds of rules at a time
 		"member.refresh_state",   // the asking member records the admin's call
 	}
-	w, checked := newWorld(t), 0
-	for _, r := range slices.Concat(rpcsOf(w.srv.rpc.Agents), rpcsOf(w.srv.rpc.Socket)) {
-		row := rpc.RowOf(r.method)
+	w, checked := world.New(t), 0
+	for _, r := range slices.Concat(world.RPCsOf(w.Services.RPC.Agents), world.RPCsOf(w.Services.RPC.Socket)) {
+		row := rpc.RowOf(r.Method)
 		if row.Mode == rpc.AuditChange && row.On == nil && row.Of == "" {
-			t.Errorf("%s is a change, and its row says neither On nor Of", r.method)
+			t.Errorf("%s is a change, and its row says neither On nor Of", r.Method)
 		}
-		if r.streaming || row.Mode == rpc.AuditNever || slices.Contains(exempt, string(row.Action)) {
+		if r.Streaming || row.Mode == rpc.AuditNever || slices.Contains(exempt, string(row.Action)) {
 			continue
 		}
-		name := protoreflect.FullName(strings.ReplaceAll(r.method[1:], "/", "."))
+		name := protoreflect.FullName(strings.ReplaceAll(r.Method[1:], "/", "."))
 		method, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
-		w.state.Must(err)
+		w.State.Must(err)
 		name = method.(protoreflect.MethodDescriptor).Input().FullName()
 		input, err := protoregistry.GlobalTypes.FindMessageByName(name)
-		w.state.Must(err)
+		w.State.Must(err)
 		req, on := input.New(), ""
 		marks := markNames(req, 1)
 		if row.On != nil {
@@ -72,7 +73,7 @@ func TestEveryCallNamesWhatItConcerns(t *testing.T) {
 		}
 		for _, mark := range marks {
 			if checked++; !strings.Contains(on, mark) {
-				t.Errorf("the record of %s does not name %s", r.method, mark)
+				t.Errorf("the record of %s does not name %s", r.Method, mark)
 			}
 		}
 	}
@@ -81,12 +82,12 @@ func TestEveryCallNamesWhatItConcerns(t *testing.T) {
 	}
 }
 
-// story returns the actions and outcomes that audit query --on finds, without the attempts.
-func (w *world) story(id string, actions ...audit.Action) (story []string) {
+// storyOf returns the actions and outcomes that audit query --on finds, without the attempts.
+func storyOf(w *world.World, id string, actions ...audit.Action) (story []string) {
 	f := audit.Filter{Subject: id}
 	for _, action := range actions {
 		for _, outcome := range []audit.Outcome{audit.OK, audit.Refused} {
-			for _, e := range w.audit.Find(action, outcome) {
+			for _, e := range w.Audit.Find(action, outcome) {
 				if f.Match(&audit.Record{Event: e}) {
 					story = append(story, fmt.Sprint(action, " ", outcome))
 				}
@@ -98,21 +99,21 @@ func (w *world) story(id string, actions ...audit.Action) (story []string) {
 
 func TestRecordsNameWhoLoses(t *testing.T) {
 	const before, after, db = "spiffe://example.org/a", "spiffe://example.org/b", "spiffe://example.org/db"
-	w, ctx := newWorld(t).start(t), servertest.Context(t)
-	conn := w.asConn(t, identity.AdminSecurity)
+	w, ctx := world.New(t).Start(t), servertest.Context(t)
+	conn := w.AsConn(t, identity.AdminSecurity)
 	admin, rules := adminv1.NewAdminClient(conn), adminv1.NewIntentionsClient(conn)
-	must := func(_ proto.Message, err error) { t.Helper(); w.state.Must(err) }
+	must := func(_ proto.Message, err error) { t.Helper(); w.State.Must(err) }
 	want := func(id, story string, actions ...audit.Action) {
 		t.Helper()
-		if got := strings.Join(w.story(id, actions...), ", "); got != story {
+		if got := strings.Join(storyOf(w, id, actions...), ", "); got != story {
 			t.Errorf("of %s: got %q, want %q", id, got, story)
 		}
 	}
 
-	e := w.createEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: before})
+	e := w.CreateEntry(t, &adminv1.Entry{Selectors: []string{"k8s:ns:x"}, SpiffeId: before})
 	e.SpiffeId = after
 	must(admin.UpdateEntry(ctx, e))
-	if _, err := w.as(t, identity.AdminReader).DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id}); err == nil {
+	if _, err := w.As(t, identity.AdminReader).DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id}); err == nil {
 		t.Fatal("a reader deleted the entry")
 	}
 	must(admin.DeleteEntry(ctx, &adminv1.NameRequest{Name: e.Id}))
@@ -131,23 +132,23 @@ func TestRecordsNameWhoLoses(t *testing.T) {
 
 	// A pod asks for another's ID, and then loses its own with its kube cluster.
 	const web = "spiffe://example.org/ns/prod/sa/web"
-	w.registerCluster(t)
-	_, err := workloadv1.NewWorkloadClient(w.dial(t, nil)).IssueJWT(ctx, &workloadv1.IssueJWTRequest{
-		Evidence: &workloadv1.Evidence{Token: w.podToken(t, pod{})}, SpiffeId: db, Audience: []string{"x"},
+	w.RegisterCluster(t)
+	_, err := workloadv1.NewWorkloadClient(w.Dial(t, nil)).IssueJWT(ctx, &workloadv1.IssueJWTRequest{
+		Evidence: &workloadv1.Evidence{Token: w.PodToken(t, world.Pod{})}, SpiffeId: db, Audience: []string{"x"},
 	})
 	if err == nil {
 		t.Fatal("the pod got another's token")
 	}
-	must(admin.DeleteKubeCluster(ctx, &adminv1.NameRequest{Name: cluster}))
+	must(admin.DeleteKubeCluster(ctx, &adminv1.NameRequest{Name: world.Cluster}))
 	want(db, "issue.jwt refused", audit.IssueJWT, "admin.delete_kube_cluster")
 	want(web, "issue.jwt refused, admin.delete_kube_cluster ok", audit.IssueJWT, "admin.delete_kube_cluster")
 
-	agent, cert := w.agent(t, "a1", "")
+	agent, cert := w.Agent(t, "a1", "")
 	must(admin.BanAgent(ctx, &adminv1.NameRequest{Name: agent.ID}))
-	if _, err := nodev1.NewNodeClient(w.dial(t, cert)).Renew(ctx, &nodev1.RenewRequest{}); err == nil {
+	if _, err := nodev1.NewNodeClient(w.Dial(t, cert)).Renew(ctx, &nodev1.RenewRequest{}); err == nil {
 		t.Fatal("a banned agent was served")
 	}
-	if got := w.wantEvent(t, audit.RenewAgent, audit.Refused); !slices.Equal(got.Subjects, []string{agent.ID}) {
+	if got := w.WantEvent(t, audit.RenewAgent, audit.Refused); !slices.Equal(got.Subjects, []string{agent.ID}) {
 		t.Errorf("the refusal is about %q", got.Subjects)
 	}
 }

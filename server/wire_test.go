@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"context"
@@ -10,8 +10,10 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
 )
@@ -19,7 +21,7 @@ import (
 // These tests cover the links in wire.go that the services' own tests replace with stubs.
 
 func TestWiredPublishAhead(t *testing.T) {
-	w := newWorld(t, func(c *Config) {
+	w := world.New(t, func(c *server.Config) {
 		c.Authority.Rotating = authority.Rotating{Enabled: true, Manual: true}
 		c.Authority.PublishAhead = func(kind identity.AuthorityKind) time.Duration {
 			if kind == identity.AuthorityJWT {
@@ -27,11 +29,11 @@ func TestWiredPublishAhead(t *testing.T) {
 			}
 			return 0
 		}
-	}).start(t)
+	}).Start(t)
 	for kind, waits := range map[string]bool{"jwt": true, "x509": false} {
 		req := &adminv1.AuthorityRequest{Kind: kind}
-		w.state.Must(servertest.ErrOf(w.srv.authority.PrepareAuthority(t.Context(), req)))
-		_, err := w.srv.authority.ActivateAuthority(t.Context(), req)
+		w.State.Must(servertest.ErrOf(w.Services.Authority.PrepareAuthority(t.Context(), req)))
+		_, err := w.Services.Authority.ActivateAuthority(t.Context(), req)
 		if got := err != nil && strings.Contains(err.Error(), "publishing"); got != waits {
 			t.Errorf("%s: waits for readers: %t, want %t: %v", kind, got, waits, err)
 		}
@@ -40,7 +42,7 @@ func TestWiredPublishAhead(t *testing.T) {
 
 // firstKeyRefused fails to store a prepared authority that the first data key seals.
 type firstKeyRefused struct {
-	watchedState
+	world.WatchedState
 	refused, passed atomic.Bool
 }
 
@@ -57,19 +59,19 @@ func (s *firstKeyRefused) PrepareAuthority(
 
 func TestWiredSealedBefore(t *testing.T) {
 	state := &firstKeyRefused{}
-	w, u := newUpperWorld(t, sealed(t, new(*storetest.State)), func(c *Config) {
-		state.watchedState, c.State = c.State.(watchedState), state
+	w, u := world.NewUpperWorld(t, world.Sealed(t, new(*storetest.State)), func(c *server.Config) {
+		state.WatchedState, c.State = c.State.(world.WatchedState), state
 	})
-	w.start(t)
+	w.Start(t)
 	servertest.Eventually(t, "the first data key is active", func() bool { // a rotation is refused until then
-		terms := w.state.SealTerms()
+		terms := w.State.SealTerms()
 		return len(terms) == 1 && terms[0].State == identity.SealActive
 	})
-	w.pass(6 * 24 * time.Hour) // past half of the authority's life
+	pass(w, 6*24*time.Hour) // past half of the authority's life
 	servertest.Eventually(t, "storing the renewed authority fails", state.refused.Load)
-	rotation, err := w.admin(t).RotateSeal(servertest.Context(t), &adminv1.Empty{})
-	w.state.Must(err)
-	w.state.Must(servertest.ErrOf(rotation.Recv())) // a stream reports its refusal only here
+	rotation, err := w.Admin(t).RotateSeal(servertest.Context(t), &adminv1.Empty{})
+	w.State.Must(err)
+	w.State.Must(servertest.ErrOf(rotation.Recv())) // a stream reports its refusal only here
 	servertest.Eventually(t, "the leader makes another under the new data key", func() bool {
 		u.Poke() // news from the upstream ends the leader's backoff
 		return state.passed.Load()
@@ -78,7 +80,7 @@ func TestWiredSealedBefore(t *testing.T) {
 
 // rotationReads counts the reads of the rotations.
 type rotationReads struct {
-	watchedState
+	world.WatchedState
 	n atomic.Int64
 }
 
@@ -92,17 +94,17 @@ func TestWiredClockJump(t *testing.T) {
 	const perRound = 3 // one read for each kind, and one for the bans of roots
 	state := &rotationReads{}
 	var uptime atomic.Int64
-	w := newWorld(t, func(c *Config) {
-		state.watchedState, c.State = c.State.(watchedState), state
+	w := world.New(t, func(c *server.Config) {
+		state.WatchedState, c.State = c.State.(world.WatchedState), state
 		c.Authority.Rotating.Enabled = true
 		c.Clock.Uptime = func() time.Duration { return time.Duration(uptime.Load()) }
 	})
 	var wg sync.WaitGroup
 	t.Cleanup(wg.Wait)
-	wg.Go(func() { w.srv.authority.LeadRotations(t.Context()) })
+	wg.Go(func() { w.Services.Authority.LeadRotations(t.Context()) })
 	servertest.Eventually(t, "the leader checks both kinds", func() bool { return state.n.Load() == perRound })
 	uptime.Add(int64(time.Minute)) // a start counts as a jump too
-	w.ahead.Add(int64(24 * time.Hour))
-	wg.Go(func() { w.srv.clock.Run(t.Context()) })
+	w.Ahead.Add(int64(24 * time.Hour))
+	wg.Go(func() { w.Services.Clock.Run(t.Context()) })
 	servertest.Eventually(t, "the leader checks them again", func() bool { return state.n.Load() == 2*perRound })
 }

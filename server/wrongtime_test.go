@@ -1,4 +1,4 @@
-package server
+package server_test
 
 import (
 	"errors"
@@ -12,25 +12,28 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
+	"countersign.io/countersign/server/servertest/world"
 )
 
 // On every path that takes a token, the holder of an SVID must be able to distinguish a token that is invalid only at
 // this time from an invalid one.
 func TestWrongTimeIsTold(t *testing.T) {
-	w := newWorld(t).start(t)
-	w.registerCluster(t)
-	_, cert := w.agent(t, "a1", "node-1")
-	agents, guests := w.dial(t, cert), w.dial(t, nil)
+	w := world.New(t).Start(t)
+	w.RegisterCluster(t)
+	_, cert := w.Agent(t, "a1", "node-1")
+	agents, guests := w.Dial(t, cert), w.Dial(t, nil)
 	_, pub := servertest.NewKey(t)
-	expired := w.podToken(t, pod{exp: -15 * time.Minute})
+	expired := w.PodToken(t, world.Pod{Lifetime: -15 * time.Minute})
 	for name, row := range map[string]struct {
 		token string
 		want  bool
 	}{
-		"expired":                        {expired, true},
-		"expired and forged":             {expired[:len(expired)-8] + "AAAAAAAA", false},
-		"expired, and for somebody else": {w.podToken(t, pod{exp: -15 * time.Minute, aud: "vault"}), false},
-		"forged":                         {w.podToken(t, pod{})[:200] + "." + strings.Repeat("A", 86), false},
+		"expired":            {expired, true},
+		"expired and forged": {expired[:len(expired)-8] + "AAAAAAAA", false},
+		"expired, and for somebody else": {
+			w.PodToken(t, world.Pod{Lifetime: -15 * time.Minute, Audience: "vault"}), false,
+		},
+		"forged": {w.PodToken(t, world.Pod{})[:200] + "." + strings.Repeat("A", 86), false},
 	} {
 		ev := &workloadv1.Evidence{Token: row.token}
 		one := &workloadv1.IssueX509Request{Requests: []*workloadv1.X509Request{{PublicKey: pub, Evidence: ev}}}
@@ -38,7 +41,7 @@ func TestWrongTimeIsTold(t *testing.T) {
 		_, jwt := workloadv1.NewWorkloadClient(agents).IssueJWT(servertest.Context(t),
 			&workloadv1.IssueJWTRequest{Evidence: ev, Audience: []string{"db"}})
 		for way, err := range map[string]error{
-			"an agent": api.ErrorFromWire(w.issueOne(t, agents, ev).Error), "a JWT": api.FromStatus(jwt),
+			"an agent": api.ErrorFromWire(w.IssueOne(t, agents, ev).Error), "a JWT": api.FromStatus(jwt),
 			"a pod by itself": api.FromStatus(guest),
 		} {
 			if err == nil || errors.Is(err, identity.ErrWrongTime) != row.want {

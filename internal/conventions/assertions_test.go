@@ -66,7 +66,7 @@ func assertions(file *ast.File, f func(value, as ast.Expr)) {
 func TestHouseNoAssertionsOnDependencies(t *testing.T) {
 	interfaces := interfaceNames(t)
 	for _, s := range sources(t) {
-		if s.test || !enforces(s.pkg) {
+		if s.test || isTestCode(s.pkg) || !enforces(s.pkg) {
 			continue
 		}
 		assertions(s.file, func(value, as ast.Expr) {
