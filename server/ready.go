@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/dependencies"
@@ -264,9 +263,9 @@ func (s *Server) examineIssuing(_ context.Context, x *checks.Report) {
 	upstream := s.authority.UpstreamTroubles()
 	degraded := slices.Concat(upstream, s.keeper.troubles(), s.authority.SigningTrouble(), s.push.RefusedKeys())
 	for i, d := range degraded { // the authorities check covers expiring authorities
-		var link cause.Link
+		var link finding.Cause
 		if i < len(upstream) {
-			link = cause.EffectOf(dependencies.CauseKey(probe.UpstreamID()))
+			link = finding.EffectOf(dependencies.CauseKey(probe.UpstreamID()))
 		}
 		x.Put(finding.Finding{
 			Severity: checks.Warning,
@@ -293,7 +292,7 @@ func (s *Server) examineIssuing(_ context.Context, x *checks.Report) {
 			Problem: "the member is not issuing SVIDs, and rejects every other call that needs the audit log: " +
 				checks.Reason(auditErr),
 			Remedy: "fix the cause of this error (docs/admin/audit.md). Until then, agents must use another member",
-			Cause:  cause.OriginOf(cause.NotIssuing(s.cfg.MemberID)),
+			Cause:  finding.OriginOf(finding.NotIssuing(s.cfg.MemberID)),
 		})
 	}
 }

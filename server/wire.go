@@ -53,11 +53,9 @@ import (
 	"countersign.io/countersign/server/internal/revocations"
 	"countersign.io/countersign/server/internal/scopes"
 	"countersign.io/countersign/server/internal/secretholders"
-	"countersign.io/countersign/server/internal/syncs"
 	"countersign.io/countersign/server/internal/worked"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/issuance"
-	"countersign.io/countersign/server/logging"
 	"countersign.io/countersign/server/membership"
 	"countersign.io/countersign/server/operator"
 	"countersign.io/countersign/server/owncluster"
@@ -507,11 +505,11 @@ func (s *Server) registerServices() {
 		adminv1.RegisterIntentionsServer(g, rulesAPIs{ruleCalls: s.rules})
 		adminv1.RegisterSecretsServer(g, secretAPIs{secretCalls: s.secrets})
 		adminv1.RegisterDatabasesServer(g, databaseAPI{databaseCalls: s.databases})
-		adminv1.RegisterLoggingServer(g, logging.Service{Member: s.cfg.MemberID, Switch: s.cfg.LogLevel})
+		adminv1.RegisterLoggingServer(g, debugging.LogLevels{Member: s.cfg.MemberID, Switch: s.cfg.LogLevel})
 		adminv1.RegisterBackupReceiptsServer(g, callmeta.Receipts{Stored: s.cfg.BackupStored})
 		adminv1.RegisterBackupKeysServer(g, s.backupKeys())
 		adminv1.RegisterDebugServer(g, debug)
-		adminv1.RegisterSecretSyncsServer(g, syncs.Service{Read: s.secrets.ReadForSync, Record: s.rpc.Record})
+		adminv1.RegisterSecretSyncsServer(g, secrets.SyncService{Read: s.secrets.ReadForSync, Record: s.rpc.Record})
 		adminv1.RegisterTransitServer(g, transitAPI{transitCalls: s.transit})
 		adminv1.RegisterAuditServer(g, auditAPIs{exportCalls: s.export})
 		adminv1.RegisterInsightServer(g, insightAPIs{insightCalls: s.insight})

@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/checks/subject"
+	"countersign.io/countersign/server/checks/place"
 )
 
 // failingCheck is the check that finds the calls, identities and secrets that keep failing. Its findings are only
@@ -68,28 +68,28 @@ func loadFailing(ctx context.Context, r request) (any, error) {
 // subjectLink returns the page that shows the record of a finding, or nothing if the console has none.
 func subjectLink(s *adminv1.Finding_Subject) string {
 	switch s.GetKind() {
-	case subject.Agent:
+	case place.KindAgent:
 		return link("agent", "id", s.Key)
-	case subject.Entry:
+	case place.KindEntry:
 		return link("entry", "id", s.Key)
-	case subject.Intention:
+	case place.KindIntention:
 		return link("rule", "id", s.Key)
-	case subject.Downstream:
+	case place.KindDownstream:
 		return link("identity", "id", s.Key)
-	case subject.Secret:
+	case place.KindSecret:
 		return link("secret", "name", s.Key)
-	case subject.SecretPolicy:
+	case place.KindSecretPolicy:
 		prefix, _, _ := strings.Cut(s.Key, " ")
 		return policyLink(prefix)
-	case subject.ACMEAccount:
+	case place.KindACMEAccount:
 		return "acme"
-	case subject.Federation:
+	case place.KindFederation:
 		return "federation"
-	case subject.RoleBinding:
+	case place.KindRoleBinding:
 		return "teams"
-	case subject.Member:
+	case place.KindMember:
 		return "#overview-members"
-	case subject.Authority:
+	case place.KindAuthority:
 		return "#overview-authorities"
 	}
 	return ""

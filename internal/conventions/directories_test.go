@@ -86,8 +86,8 @@ var parts = map[layer]string{
 // Commands use these parts of server too, to read files and to check a machine without a running member.
 const ofCommandsToo = "server/manifest server/simulate " + checkParts
 
-const checkParts = "server/checks/cause server/checks/expiry server/checks/finding server/checks/kubesettings " +
-	"server/checks/memberfiles server/checks/place server/checks/subject"
+const checkParts = "server/checks/finding server/checks/kubesettings server/checks/memberfiles " +
+	"server/checks/place"
 
 const identityParts = "identity/epoch identity/origin identity/revocation identity/rootcert"
 

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 // TestEvictedAgentIsToldWhatToDo: the advice depends on how the agent joined.
@@ -47,7 +47,7 @@ func TestConfiguredAdminsAreChecked(t *testing.T) {
 }
 
 func TestBannedAndUnknownAgentsAreNotServed(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View()})
 	m.State.Must(err)
 	good, banned := m.Node("good"), m.Node("banned")

@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -27,7 +26,7 @@ const (
 )
 
 func withAdmins(t *testing.T) (*servertest.Member, *Service) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	m.State.Must(servertest.ErrOf(m.State.CreateEntry(t.Context(), m.Now, identity.Entry{
 		ID: "admin", SPIFFEID: entryAdmin, AdminRole: identity.AdminOperator,
 		Selectors: []identity.Selector{"agent:kind:x509pop", "unix:uid:0"},

@@ -10,7 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 func TestEveryChangingCallDeclaresWhatItTouches(t *testing.T) {
@@ -57,7 +57,7 @@ func allMethods() (all []protoreflect.MethodDescriptor) {
 }
 
 func TestUnreadableRequestNeedsTheHighestRole(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View()})
 	m.State.Must(err)
 	for _, row := range []struct {

@@ -8,12 +8,11 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // A join token is spent once, and only after the attempt is in the audit log.
 func TestJoinTokenIsSpentOnce(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s := New(Config{Self: m.Self, State: m.State, ReadBarrier: m.Cluster.ReadBarrier, RPC: m.RPC})
 	secret, hash := node.NewSecret()
 	m.State.Must(m.State.CreateJoinToken(t.Context(),

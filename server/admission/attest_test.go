@@ -21,7 +21,6 @@ import (
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -72,7 +71,7 @@ type applicant struct {
 func withApplicant(t *testing.T, name string, test func(*testing.T, *applicant)) {
 	t.Run(name, func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			m := newest.Member(t).WithAuthorities()
+			m := servertest.NewMember(t).WithAuthorities()
 			a := &applicant{Member: m, faults: &faultyState{State: m.State}, begin: &nodev1.AttestRequest_Begin{}}
 			server, err := rpc.New(rpc.Config{
 				Policy: a, Audit: m.Audit, ReadBarrier: m.Cluster.ReadBarrier, Revision: m.State.Revision,

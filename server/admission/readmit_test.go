@@ -12,7 +12,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // returning is an agent on record that attests again, an hour later.
@@ -98,7 +97,7 @@ func TestWhoReturnsWithoutAWrite(t *testing.T) {
 		}, refused},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := &returning{Member: newest.Member(t), barrier: func() error { return nil }}
+			r := &returning{Member: servertest.NewMember(t), barrier: func() error { return nil }}
 			r.agent = identity.Agent{
 				ID: r.TD.IDString() + "/countersign/agent/kube/c/n", Kind: node.KindKube, AttestedAt: r.Now,
 				KubeCluster: "c", KubeNode: "n", KubeAccount: "ns/agent", Address: "192.0.2.1",

@@ -12,7 +12,6 @@ import (
 	"countersign.io/countersign/server/internal/refused"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // namedTokens takes a token for the name of its service account.
@@ -50,7 +49,7 @@ func (c podCall) Recv() (*nodev1.AttestRequest, error) {
 }
 
 func TestOnlyVerifiedCallersReachTheCheck(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s := New(Config{Self: m.Self, State: m.State, Ready: m.Ready, Issuer: namedTokens{}})
 	for token, want := range map[string]string{"agent": checks.Warning, "web": checks.Notice, "forged": ""} {
 		tracker := refused.New(refused.Config{
@@ -86,7 +85,7 @@ func TestFailingRenewalsReachTheCheck(t *testing.T) {
 		"member is starting":         {identity.ErrUnavailable, 0, 0},
 		"instance must attest again": {nil, instanceTokenAge, 0},
 	} {
-		m := newest.Member(t)
+		m := servertest.NewMember(t)
 		s := New(Config{Self: m.Self, State: m.State, CA: m.CA, Ready: func() error { return c.unready }})
 		tracker := refused.New(refused.Config{State: m.State, Uptime: m.Uptime})
 		agent := m.Instance("i")

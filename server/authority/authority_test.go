@@ -5,12 +5,11 @@ import (
 
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // The first authorities are recorded before they are stored, and are made once.
 func TestFirstAuthorities(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s, err := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC,
 		Keys: &Keys{Self: m.Self, KeySettings: KeySettings{Open: servertest.FakeOpen}, Seal: servertest.FakeSeal},

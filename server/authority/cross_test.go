@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/internal/crosscert"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -38,7 +37,7 @@ func newTwoClusters(t *testing.T) *twoClusters {
 			t.Fatal(err)
 		}
 	}
-	c := &twoClusters{main: newRotor(t, onTestClock), site: &rotor{Member: newest.Member(t)}}
+	c := &twoClusters{main: newRotor(t, onTestClock), site: &rotor{Member: servertest.NewMember(t)}}
 	c.site.build(onTestClock, func(cfg *Config) {
 		cfg.Upstream, cfg.Compromised, cfg.Rotating = c, new(distrust.List), Rotating{Enabled: true}
 		cfg.RootSettle = time.Second

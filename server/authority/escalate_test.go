@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // site is a downstream cluster. The test takes the steps of both of the leader's loops.
@@ -21,7 +20,7 @@ type site struct {
 }
 
 func newSite(t *testing.T) *site {
-	s := &site{rotor: &rotor{Member: newest.Member(t)}, up: servertest.NewUpstream(t)}
+	s := &site{rotor: &rotor{Member: servertest.NewMember(t)}, up: servertest.NewUpstream(t)}
 	s.Now = time.Now()
 	s.build(func(c *Config) {
 		c.Upstream, c.Compromised, c.Rotating = s.up, new(distrust.List), Rotating{Enabled: true}

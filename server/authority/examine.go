@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/internal/times"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/rootban"
@@ -326,7 +325,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 				Subject:  where,
 				Problem:  "the rotation is stuck: " + problem,
 				Remedy:   "fix the cause of this error. The rotation then continues automatically",
-				Cause:    cause.OriginOf(where.String()),
+				Cause:    finding.OriginOf(where.String()),
 			})
 			continue
 		}
@@ -363,7 +362,7 @@ func (s *Service) ExamineRotations(ctx context.Context, x *checks.Report) {
 				w.Phase, prose.Duration(age), names),
 			Remedy: "start or reconnect them. To continue without one that is permanently gone, run: " +
 				"`countersign bundle change --kind " + string(kind) + " --ignore " + ignore + "`",
-			Cause: cause.EffectOf(where.String()), // the leader may know that it is stuck
+			Cause: finding.EffectOf(where.String()), // the leader may know that it is stuck
 		})
 	}
 }

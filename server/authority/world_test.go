@@ -20,7 +20,6 @@ import (
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -102,7 +101,7 @@ func (r *rotor) anotherLeads() {
 // newRotor returns a leader that has its first authorities and whose clock stands still.
 func newRotor(t testing.TB, edits ...func(*Config)) *rotor {
 	t.Helper()
-	r := &rotor{Member: newest.Member(t)}
+	r := &rotor{Member: servertest.NewMember(t)}
 	r.build(edits...)
 	r.srv.cfg.Rotating = Rotating{Enabled: true, Manual: true}
 	r.State.Must(r.srv.EnsureAuthorities(t.Context()))
@@ -113,7 +112,7 @@ func newRotor(t testing.TB, edits ...func(*Config)) *rotor {
 // newWorld returns a leader without authorities whose clock runs.
 func newWorld(t testing.TB, edits ...func(*Config)) *rotor {
 	t.Helper()
-	r := &rotor{Member: newest.Member(t)}
+	r := &rotor{Member: servertest.NewMember(t)}
 	r.Self.Now = func() time.Time { return time.Now().Add(time.Duration(r.ahead.Load())) }
 	r.build(edits...)
 	return r

@@ -20,7 +20,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/push"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 var (
@@ -93,7 +92,7 @@ func newYears(t *testing.T, seed uint64, ttl time.Duration) *years {
 }
 
 func newYearsCluster(t *testing.T, name string, up Upstream, ttl time.Duration) *yearsCluster {
-	c := &yearsCluster{rotor: &rotor{Member: newest.Member(t)}, name: name, stolen: map[string]bool{}}
+	c := &yearsCluster{rotor: &rotor{Member: servertest.NewMember(t)}, name: name, stolen: map[string]bool{}}
 	c.Now = c.Now.Truncate(time.Second) // certificates have whole seconds, and a seed must give the same run
 	c.build(func(cfg *Config) {
 		var err error

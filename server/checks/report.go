@@ -10,7 +10,6 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checks/expiry"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/peers"
@@ -75,7 +74,7 @@ func (x *Report) Command(command string) {
 
 const (
 	// LifeWarn is the remaining fraction of a certificate's lifetime below which a check warns.
-	LifeWarn = expiry.LifeWarn
+	LifeWarn = finding.LifeWarn
 	// MaxFindings is how many findings of one check are listed individually.
 	MaxFindings = 20
 )
@@ -94,5 +93,5 @@ const (
 
 // Ending describes a certificate that has expired or expires soon; empty: neither.
 func Ending(c *x509.Certificate, now time.Time) (what string, ended bool) {
-	return expiry.Describe(c, now)
+	return finding.DescribeExpiry(c, now)
 }

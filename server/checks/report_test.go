@@ -8,10 +8,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checks/subject"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -30,7 +28,7 @@ func TestEachFindingStaysWhole(t *testing.T) {
 		id := strconv.Itoa(i)
 		x.Put(finding.Finding{
 			Severity: Warning, Subject: place.Entry(id), Problem: "problem " + id, Remedy: "remedy " + id,
-			Command: "command " + id, Cause: cause.EffectOf(id),
+			Command: "command " + id, Cause: finding.EffectOf(id),
 		})
 	}
 	if len(x.Findings) != MaxFindings || x.Omitted != 1 {
@@ -40,9 +38,9 @@ func TestEachFindingStaysWhole(t *testing.T) {
 	for i, got := range x.Findings {
 		id := strconv.Itoa(i)
 		want := &adminv1.Finding{
-			Severity: Warning, Check: "entries", Where: "entry " + id, Subject: subject.New(subject.Entry, id),
+			Severity: Warning, Check: "entries", Where: "entry " + id, Subject: place.NewSubject(place.KindEntry, id),
 			What: "problem " + id, Todo: "remedy " + id, Command: "command " + id,
-			Cause: &adminv1.Finding_Cause{Kind: cause.Effect, Key: id},
+			Cause: &adminv1.Finding_Cause{Kind: finding.Effect, Key: id},
 		}
 		if !proto.Equal(got, want) {
 			t.Errorf("got %v, want %v", got, want)

@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 const year = 365 * 24 * time.Hour
@@ -31,7 +30,7 @@ type rotor struct {
 }
 
 func newRotor(t *testing.T) *rotor {
-	r := &rotor{Member: newest.Member(t), jumped: retry.NewSignal()}
+	r := &rotor{Member: servertest.NewMember(t), jumped: retry.NewSignal()}
 	r.srv = New(Config{
 		Self: r.Self, State: r.State, Cluster: r.Cluster.View(), Source: Source{Uptime: r.Uptime},
 		Jumped: r.jumped.Notify, Confirmed: func() {},

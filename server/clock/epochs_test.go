@@ -10,14 +10,14 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/featurelevel"
 	"countersign.io/countersign/store/txn"
 )
 
 // started returns a member that was off for that long; zero: it starts for the first time.
 func started(t *testing.T, off time.Duration) *rotor {
-	r := &rotor{Member: newest.Member(t).WithAuthorities()}
+	r := &rotor{Member: servertest.NewMember(t).WithAuthorities()}
 	source := Source{Uptime: r.Uptime, Keep: func(time.Time) error { return nil }}
 	if off != 0 {
 		source.Seen = r.Now.Add(-off)

@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/databases/internal/renewals"
@@ -222,7 +221,7 @@ func (s *Service) examineRecords(ctx context.Context, x *checks.Report) {
 				Remedy: "fix the cause, and the leader will drop the logins at its next attempt. " +
 					"The list of leases shows which logins are affected",
 				Command: "countersign database leases " + d.Name,
-				Cause:   cause.OriginOf(where.String()), // its tasks have the same subject
+				Cause:   finding.OriginOf(where.String()), // its tasks have the same subject
 			})
 		}
 	}

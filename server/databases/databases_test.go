@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
 )
 
 func TestReplacement(t *testing.T) {
@@ -210,7 +210,7 @@ func TestTroubleHoldsUpNothingElse(t *testing.T) {
 		var x checks.Report
 		w.Examine(t.Context(), &x)
 		for _, f := range x.Findings {
-			if f.Cause.GetKind() != cause.Origin || f.Cause.GetKey() != f.Where {
+			if f.Cause.GetKind() != finding.Origin || f.Cause.GetKey() != f.Where {
 				t.Errorf("%s: got the subject %v, want a separate cause for each database", f.Where, f.Cause)
 			}
 		}

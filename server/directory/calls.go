@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/mesh"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/peers"
@@ -272,9 +271,9 @@ func (s *Service) examineImports(ctx context.Context, x *checks.Report) {
 	for _, name := range slices.SortedFunc(maps.Keys(broken), func(a, b importName) int {
 		return cmp.Or(strings.Compare(a.cluster, b.cluster), strings.Compare(a.String(), b.String()))
 	}) {
-		var link cause.Link
+		var link finding.Cause
 		if h := all[name]; h.unwatched != "" && broken[name] == h.fault { // failed calls are a problem of their own
-			link = cause.EffectOf(place.KubeCluster(h.unwatched).String())
+			link = finding.EffectOf(place.KubeCluster(h.unwatched).String())
 		}
 		x.Put(finding.Finding{
 			Severity: checks.Warning,

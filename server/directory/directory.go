@@ -21,7 +21,6 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/imports"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/skipmembers"
@@ -279,7 +278,7 @@ func (s *Service) Examine(ctx context.Context, x *checks.Report) {
 				Problem:  fmt.Sprintf("member %s %s: %s", s.cfg.MemberID, effect, checks.Reason(faults[0])),
 				Remedy: "fix the reported error. If the Kubernetes cluster does not use the mesh, this finding " +
 					"clears ten minutes after the last lookup",
-				Cause: cause.EffectOf(place.KubeCluster(name).String()),
+				Cause: finding.EffectOf(place.KubeCluster(name).String()),
 			})
 		}
 		views[name].examineGateway(x)

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 // stalledClient never reads.
@@ -27,7 +27,7 @@ func (c stalledClient) Send(*adminv1.BackupChunk) error {
 }
 
 func TestSaveBackupStalls(t *testing.T) {
-	s := New(Config{Self: newest.Member(t).Self})
+	s := New(Config{Self: servertest.NewMember(t).Self})
 	s.backupStall = 50 * time.Millisecond
 	var ended error
 	s.cfg.Backup = func(_ context.Context, w io.Writer) error {

@@ -14,12 +14,11 @@ import (
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/internal/distinct"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // A partner that publishes our root could otherwise merge the two trust domains.
 func TestPartnerMayNotPublishOurRoot(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
 	m.State.Must(err)
 	f, err := m.State.PutFederation(t.Context(), m.Now, identity.Federation{
@@ -38,7 +37,7 @@ func TestPartnerMayNotPublishOurRoot(t *testing.T) {
 
 // Public keys are easy to copy, so a partner must not be able to block another's bundle by publishing its next key.
 func TestPartnerCannotFreezeAnother(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
 	m.State.Must(err)
 	put := func(td, host string, pin *identity.FederatedBundle) {
@@ -78,7 +77,7 @@ func TestPartnerCannotFreezeAnother(t *testing.T) {
 
 // X509-SVID, section 3.2: a signing certificate may be in another trust domain than its leaves.
 func TestRootMayNameOnlyAnUnrelatedTrustDomain(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
 	m.State.Must(err)
 	for _, row := range []struct {

@@ -8,7 +8,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 func TestBundleNearItsLimit(t *testing.T) {
@@ -39,7 +38,7 @@ func TestBundleNearItsLimit(t *testing.T) {
 
 func TestExpiryNeedsNoNewSequence(t *testing.T) {
 	for left, warns := range map[time.Duration]bool{-time.Hour: false, time.Hour: true} {
-		m := newest.Member(t).WithAuthorities()
+		m := servertest.NewMember(t).WithAuthorities()
 		s, err := New(Config{Self: m.Self, State: m.State, Cluster: m.Cluster.View(), RPC: m.RPC})
 		m.State.Must(err)
 		dropped, kept := servertest.RootUntil(t, m.Now.Add(left)), servertest.RootUntil(t, m.Now.Add(24*time.Hour))

@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -39,7 +38,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T) *world {
-	w := &world{m: newest.Member(t).WithAuthorities()}
+	w := &world{m: servertest.NewMember(t).WithAuthorities()}
 	var err error
 	if w.log, err = audit.New(audit.Config{Member: "m1", Dir: t.TempDir() + "/audit"}); err != nil {
 		t.Fatal(err)

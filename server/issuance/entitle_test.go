@@ -8,7 +8,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -32,7 +32,7 @@ func (s *busyState) Match([]identity.Selector) []*identity.Entry {
 }
 
 func TestEntitledWhileTheRevisionMoves(t *testing.T) {
-	m, sel := newest.Member(t).WithAuthorities(), []identity.Selector{"unix:uid:7"}
+	m, sel := servertest.NewMember(t).WithAuthorities(), []identity.Selector{"unix:uid:7"}
 	for name, c := range map[string]struct {
 		entryAt func(uint64) uint64
 		reads   uint64
@@ -80,7 +80,7 @@ func (s *crowdedState) Match([]identity.Selector) (all []*identity.Entry) {
 }
 
 func TestOneEntryTooManyTakesNoIdentity(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	for keep, fit := range map[string]int{"": 64, identity.DefaultFirst: 63, identity.DefaultLast: 63} {
 		state := &crowdedState{busyState: busyState{State: m.State}, entries: fit, keep: keep}
 		s := New(Config{Self: m.Self, State: state, CA: m.CA, RPC: m.RPC, Access: allowAll{m.State}})

@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -47,7 +47,7 @@ func (s *matchingState) IntentionsOverlapping(from, _ identity.Pattern, _ int) (
 
 func TestMatchingEntryThatGivesNothing(t *testing.T) {
 	const web, site, pod, process = idPrefix + "web", idPrefix + "site", "k8s:cluster:main", "unix:uid:7"
-	m, denied := newest.Member(t), identity.ErrDenied
+	m, denied := servertest.NewMember(t), identity.ErrDenied
 	forProcesses := identity.Entry{SPIFFEID: web, Selectors: []identity.Selector{process}}
 	for name, c := range map[string]struct {
 		entry    identity.Entry
@@ -74,7 +74,7 @@ func TestMatchingEntryThatGivesNothing(t *testing.T) {
 
 // The workload has the IDs a, b and c. If a is blocked, the next one becomes its default.
 func TestBlockAddsNoAccess(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	rule := func(action identity.Action, from, to identity.Pattern) identity.Intention {
 		return identity.Intention{Action: action, From: idPrefix + from, To: idPrefix + to}
 	}

@@ -15,7 +15,6 @@ import (
 	"countersign.io/countersign/server/authn"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -31,7 +30,7 @@ func (allowAll) LiveAgent(rpc.Caller) (*identity.Agent, error)                  
 
 // An SVID is signed only after both the ledger and the audit log have recorded it.
 func TestRecordsBeforeSigning(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	diskErr := errors.New("no space left on device")
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,
@@ -66,7 +65,7 @@ func TestRecordsBeforeSigning(t *testing.T) {
 
 // A refusal ends an identity, so a member that has just started must not refuse a token.
 func TestNoRefusalBeforeClustersAreLoaded(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	pods, err := kube.New(kube.Config{Log: m.Self.Log, Now: m.Self.Now})
 	m.State.Must(err)
 	s := New(Config{Self: m.Self, State: m.State, Pods: pods, RPC: &rpc.Server{}})

@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // grantingState adds kube clusters and ACME accounts to a state.
@@ -26,7 +25,7 @@ func (s *grantingState) ACMEAccounts() []identity.ACMEAccount { return s.account
 
 func TestCheckPeersNamesOnlyWhatNothingGrants(t *testing.T) {
 	const td = "spiffe://example.org"
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	create := func(name, path string, expires time.Time) {
 		m.State.Must(servertest.ErrOf(m.State.CreateEntry(t.Context(), m.Now, identity.Entry{
 			ID: name, SPIFFEID: td + path, ExpiresAt: expires,

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -61,7 +61,7 @@ func (withBannedNode) FactsMatter([]identity.Selector) bool { return true }
 
 func TestWhoMayProveAPod(t *testing.T) {
 	type evidence = workloadv1.Evidence
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s := New(Config{
 		Self: m.Self, State: withBannedNode{m.State}, Pods: nodeTokens{}, RPC: m.RPC, Providers: endedProviders{},
 	})

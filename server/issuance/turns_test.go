@@ -13,7 +13,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 func TestBatchesTakeTurns(t *testing.T) {
@@ -65,7 +65,7 @@ type banAll struct{ allowAll }
 func (banAll) LiveAgent(rpc.Caller) (*identity.Agent, error) { return nil, identity.ErrDenied }
 
 func TestBatchIsAdmittedAgainAfterItsWait(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	agent := m.Node("a")
 	for _, want := range []error{identity.ErrDenied, identity.ErrUnavailable} {
 		synctest.Test(t, func(t *testing.T) {

@@ -18,13 +18,12 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 
 // A WIT-SVID needs a proof for its own evidence and an audit record, and it holds up its authority's retirement.
 func TestIssueWIT(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	ledger := usage.NewLedger(usage.Config{Now: m.Self.Now})
 	s := New(Config{
 		Self: m.Self, State: m.State, CA: m.CA, RPC: m.RPC, Audit: m.Audit, Access: allowAll{m.State}, Ready: m.Ready,

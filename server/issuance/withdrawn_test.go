@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -45,7 +45,7 @@ func TestWithdrawnEntryStillTakesTheDefaultID(t *testing.T) {
 		"one that kept it":       {selectors: "k8s:ns:shop", keep: identity.DefaultLast, wantDefault: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			m := newest.Member(t).WithAuthorities()
+			m := servertest.NewMember(t).WithAuthorities()
 			selectors, err := identity.ParseSelectors(append(strings.Fields(c.selectors), string(identity.Withdrawn)))
 			m.State.Must(err)
 			_, err = m.State.CreateEntry(t.Context(), m.Now,
@@ -76,7 +76,7 @@ func TestWithdrawnEntryStillTakesTheDefaultID(t *testing.T) {
 }
 
 func TestWithdrawnEntryTakesNoOtherEntry(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	for id, selectors := range map[string][]identity.Selector{
 		"former": {"k8s:ns:shop", identity.Withdrawn}, "other": {"k8s:ns:shop"},
 	} {

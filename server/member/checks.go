@@ -23,7 +23,6 @@ import (
 	"countersign.io/countersign/mesh/meshoff"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/memberfiles"
 	"countersign.io/countersign/server/checks/place"
@@ -146,7 +145,7 @@ func examineTasks(x *checks.Report, member string, failing []task.Failure) {
 				name, f.For.Round(time.Second), rpc.ShortText(redact.String(f.Error))),
 			Remedy: "fix the cause of the error, which the log of " + member + " shows in full. The member retries " +
 				"the task, so you do not need to restart it",
-			Cause: cause.EffectOf(causeOf(f)),
+			Cause: finding.EffectOf(causeOf(f)),
 		})
 	}
 }
@@ -154,7 +153,7 @@ func examineTasks(x *checks.Report, member string, failing []task.Failure) {
 // causeOf names what a failing task has in common with other findings, such as a database that is down.
 func causeOf(f task.Failure) string {
 	if errors.Is(f.Cause, raft.ErrNoLeader) {
-		return cause.NoLeader
+		return finding.NoLeader
 	}
 	return cmp.Or(f.Subject, f.Name)
 }

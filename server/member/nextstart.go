@@ -19,7 +19,6 @@ import (
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/member/sealkey"
@@ -41,9 +40,9 @@ func (m *member) examineNextStart(ctx context.Context, x *checks.Report) {
 		return
 	}
 
-	var link cause.Link
+	var link finding.Cause
 	if loose, ok := errors.AsType[*durable.ModeError](fault); ok {
-		link = cause.EffectOf(cause.LooseFile(loose.Path))
+		link = finding.EffectOf(finding.LooseFile(loose.Path))
 	}
 
 	reason := redact.String(strings.Join(strings.Fields(fault.Error()), " "))

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
 	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/member/internal/levelhold"
+	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/server/peers"
@@ -167,8 +167,8 @@ func (m *member) replicate(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	m.holdsLevelSince, err = levelhold.Since(m.data.File("hold.json"), c.Cluster.HoldLevel,
-		levelhold.Program{Release: m.version, Level: m.highestLevel}, m.hooks.now().UTC())
+	m.holdsLevelSince, err = datadir.HoldSince(m.data.File("hold.json"), c.Cluster.HoldLevel,
+		datadir.HoldProgram{Release: m.version, Level: m.highestLevel}, m.hooks.now().UTC())
 	if err != nil {
 		m.log.Warn("cannot record when cluster.hold_level took effect; the reminder to finish the upgrade may come "+
 			"at the wrong time", "error", err)

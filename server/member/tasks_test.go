@@ -28,7 +28,7 @@ import (
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
 )
 
 func TestTaskFindings(t *testing.T) {
@@ -63,15 +63,15 @@ func TestTaskFindings(t *testing.T) {
 func TestCausesOfFailingTasks(t *testing.T) {
 	noLeader := fmt.Errorf("storing a lease: %w", raft.ErrNoLeader)
 	for want, failure := range map[string]task.Failure{
-		cause.NoLeader:  {Name: "sweep", Subject: "database shop", Cause: noLeader},
-		"database shop": {Name: "sweep", Subject: "database shop", Cause: io.EOF},
-		"sweep":         {Name: "sweep", Error: "another service has no leader", Cause: io.EOF},
+		finding.NoLeader: {Name: "sweep", Subject: "database shop", Cause: noLeader},
+		"database shop":  {Name: "sweep", Subject: "database shop", Cause: io.EOF},
+		"sweep":          {Name: "sweep", Error: "another service has no leader", Cause: io.EOF},
 	} {
 		// The task that exceeds the report's limit must not give its cause to the last finding.
 		failing := append(slices.Repeat([]task.Failure{failure}, checks.MaxFindings), task.Failure{Name: "omitted"})
 		var x checks.Report
 		examineTasks(&x, "ca-1", failing)
-		if got := x.Findings[checks.MaxFindings-1].Cause; got.GetKind() != cause.Effect || got.GetKey() != want {
+		if got := x.Findings[checks.MaxFindings-1].Cause; got.GetKind() != finding.Effect || got.GetKey() != want {
 			t.Errorf("got the subject %v, want an effect of %q", got, want)
 		}
 	}

@@ -7,12 +7,12 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/vaultapi"
 )
 
 func TestVaultTokenCapsLogins(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	v := vaultSecrets{credentials: authn.New(authn.Config{Now: time.Now, State: m.State})}
 	id, end := spiffeid.RequireFromPath(m.TD, "/web"), time.Now().Add(time.Minute)
 	caller := vaultapi.Caller{ID: id, Until: end, Authority: m.State.Authorities()[0].ID, Expires: end}

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/peers"
 )
 
@@ -18,13 +18,13 @@ func TestCausesOfMemberFindings(t *testing.T) {
 	for name, c := range map[string]struct {
 		health peers.MemberHealth
 		info   peers.MemberInfo
-		want   cause.Link
+		want   finding.Cause
 	}{
-		"down":               {want: cause.OriginOf(cause.MemberDown("b"))},
-		"not issuing":        {health: up, want: cause.EffectOf(cause.NotIssuing("b"))},
-		"stale":              {health: stale, want: cause.EffectOf(cause.NoLeader)},
-		"just stale":         {health: silentFor(7 * time.Second), want: cause.EffectOf(cause.NoLeader)},
-		"not yet stale":      {health: silentFor(6 * time.Second), want: cause.EffectOf(cause.NotIssuing("b"))},
+		"down":               {want: finding.OriginOf(finding.MemberDown("b"))},
+		"not issuing":        {health: up, want: finding.EffectOf(finding.NotIssuing("b"))},
+		"stale":              {health: stale, want: finding.EffectOf(finding.NoLeader)},
+		"just stale":         {health: silentFor(7 * time.Second), want: finding.EffectOf(finding.NoLeader)},
+		"not yet stale":      {health: silentFor(6 * time.Second), want: finding.EffectOf(finding.NotIssuing("b"))},
 		"not voting":         {health: peers.MemberHealth{Reachable: true, Problem: "it is not a member"}},
 		"stale and disputed": {health: stale, info: peers.MemberInfo{Disputed: "x"}},
 	} {
@@ -38,8 +38,8 @@ func TestCausesOfMemberFindings(t *testing.T) {
 		if got := x.Findings[0].Cause; got.GetKind() != c.want.Kind || got.GetKey() != c.want.Key {
 			t.Errorf("%s: got the cause %v, want %v", name, got, c.want)
 		}
-		if got := x.Findings[1].Cause; got.GetKind() != cause.Origin || got.GetKey() != cause.NoLeader {
-			t.Errorf("%s: got the cause %v for the cluster, want the origin of %q", name, got, cause.NoLeader)
+		if got := x.Findings[1].Cause; got.GetKind() != finding.Origin || got.GetKey() != finding.NoLeader {
+			t.Errorf("%s: got the cause %v for the cluster, want the origin of %q", name, got, finding.NoLeader)
 		}
 	}
 }

@@ -12,7 +12,6 @@ import (
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -25,7 +24,7 @@ type rotor struct {
 }
 
 func newRotor(t *testing.T) *rotor {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s, err := New(Config{
 		Self: m.Self, State: m.State, Cluster: m.Cluster,
 		Clock: clock.New(clock.Config{Self: m.Self, Cluster: m.Cluster.View(), Source: clock.Source{Uptime: m.Uptime}}),

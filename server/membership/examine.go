@@ -14,7 +14,6 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/peers"
@@ -41,7 +40,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checks.Report) {
 	}
 	agreed, leader, voters, up := agreedIndex(x.Healths), false, 0, 0
 	cutOff := !reachesMajority(x.Healths)
-	var ofDown cause.Link
+	var ofDown finding.Cause
 	for _, h := range x.Healths {
 		leader = leader || h.Leader
 		if h.Voter {
@@ -49,7 +48,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checks.Report) {
 			if h.CanCommit() {
 				up++
 			} else {
-				ofDown = cause.EffectOf(cause.MemberDown(h.ID))
+				ofDown = finding.EffectOf(finding.MemberDown(h.ID))
 			}
 		}
 		lag := agreed - min(agreed, h.Applied)
@@ -84,7 +83,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checks.Report) {
 				"stops issuing SVIDs after max_staleness",
 			Remedy: "run this check on the other members, which may still have a quorum, and start those that are " +
 				"down. Only if a majority is permanently lost, see \"countersign cluster recover --help\"",
-			Cause: cause.OriginOf(cause.NoLeader),
+			Cause: finding.OriginOf(finding.NoLeader),
 		})
 	case !leader:
 		x.Put(finding.Finding{
@@ -94,7 +93,7 @@ func (s *Service) ExamineMembers(_ context.Context, x *checks.Report) {
 			Remedy: "a majority of the members is reachable, so they should elect a leader. If they do not, check " +
 				"their logs and that they can connect to each other. Only if most have lost their data, see " +
 				"\"countersign cluster recover --help\"",
-			Cause: cause.OriginOf(cause.NoLeader),
+			Cause: finding.OriginOf(finding.NoLeader),
 		})
 	case voters == 1:
 		command := "countersign token create --server"
@@ -128,21 +127,21 @@ func (s *Service) ExamineMembers(_ context.Context, x *checks.Report) {
 }
 
 // causeOfUnhealthy returns the cause of the finding about a member's health.
-func (s *Service) causeOfUnhealthy(h peers.MemberHealth, infos map[string]peers.MemberInfo) cause.Link {
+func (s *Service) causeOfUnhealthy(h peers.MemberHealth, infos map[string]peers.MemberInfo) finding.Cause {
 	const leaderMissed = 5 * time.Second // below maxSilence, because a member can fall behind or stop issuing sooner
 
 	info, known := infos[h.ID]
 	switch {
 	case h.Reachable && !h.Voter: // it is still joining, which is only a notice
 	case h.Voter && !h.CanCommit():
-		return cause.OriginOf(cause.MemberDown(h.ID))
+		return finding.OriginOf(finding.MemberDown(h.ID))
 	case !known, !h.CanCommit(), info.Disputed != "": // a separate problem
 	case !info.Issuing && h.LastContact <= s.cfg.MaxStaleness:
-		return cause.EffectOf(cause.NotIssuing(h.ID))
+		return finding.EffectOf(finding.NotIssuing(h.ID))
 	case h.Impaired == "" && h.LastContact > leaderMissed:
-		return cause.EffectOf(cause.NoLeader)
+		return finding.EffectOf(finding.NoLeader)
 	}
-	return cause.Link{}
+	return finding.Cause{}
 }
 
 func reachesMajority(all []peers.MemberHealth) bool {
@@ -312,7 +311,7 @@ func (s *Service) ExamineKEKs(_ context.Context, x *checks.Report) {
 					"who obtains the disk can decrypt it",
 				Remedy: "put the file on another disk and point seal.key at it, or set seal.key to a key in an " +
 					"HSM, a KMS or Vault and list the current key in seal.old_keys (see docs/operate/sealing.md)",
-				Cause: cause.OriginOf(cause.KeyFile),
+				Cause: finding.OriginOf(finding.KeyFile),
 			})
 		}
 	}

@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checks/subject"
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/internal/nodenames"
 	"countersign.io/countersign/server/internal/skipmembers"
@@ -58,7 +57,7 @@ func (s *Service) Examine(ctx context.Context, _ *adminv1.ExamineRequest) (*admi
 func (s *Service) nameAgents(findings []*adminv1.Finding) {
 	names := sync.OnceValue(func() *nodenames.Index { return nodenames.Among(s.cfg.Access.ActiveAgents()) })
 	for _, f := range findings {
-		if f.Subject.Kind == subject.Agent {
+		if f.Subject.Kind == place.KindAgent {
 			f.Subject.Name = names().Name(f.Subject.Key)
 		}
 	}

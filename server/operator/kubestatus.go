@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/dependencies"
@@ -146,7 +145,7 @@ func (s *Service) ExamineKubeClusters(ctx context.Context, x *checks.Report) {
 				Subject:  where,
 				Problem:  what,
 				Remedy:   todo,
-				Cause:    cause.EffectOf(where.String()),
+				Cause:    finding.EffectOf(where.String()),
 			})
 		}
 	}

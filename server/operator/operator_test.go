@@ -8,7 +8,6 @@ import (
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/internal/write"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // rotor is the service on a member whose clock stands still.
@@ -27,7 +26,7 @@ func (noObjections) CheckAdminSelectors(_, _ *identity.Entry) error { return nil
 func (noObjections) EntryWarnings(*identity.Entry) []string         { return nil }
 
 func newRotor(t *testing.T) *rotor {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	planner := effects.New(effects.Config{
 		Self: m.Self, State: m.State, Leases: m.State.Leases,
 		Federation: noObjections{}.EntryWarnings, Providers: noObjections{}.EntryWarnings,

@@ -6,7 +6,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 type groupOfOne struct{ Cluster }
@@ -16,7 +16,7 @@ func (groupOfOne) Members() []peers.MemberStatus {
 }
 
 func TestTokenHasTheAddressesOfTheConsensusGroup(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	s := Service{cfg: Config{State: m.State, Cluster: groupOfOne{}}}
 	want := []string{"ca-1:8443"}
 	if got := s.tokenAddresses(); !slices.Equal(got, want) {

@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/roottest"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // configMap is an API server that holds one published bundle.
@@ -26,7 +25,7 @@ func (c configMap) Bundle(context.Context) (*kube.PublishedBundle, error) {
 }
 
 func TestClaimsOnlyItsOwnConfigMap(t *testing.T) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	for ours, root := range map[bool][]byte{true: m.State.Bundle().X509[0], false: servertest.NewUpstream(t).Root.Raw} {
 		claimed, rival := false, false
 		s, err := New(Config{Self: m.Self, State: m.State, Home: Settings{

@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/clock"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/usage"
 )
 
@@ -20,7 +19,7 @@ type rotor struct {
 }
 
 func newRotor(t *testing.T, edit func(*Config)) *rotor {
-	r := &rotor{Member: newest.Member(t).WithAuthorities()}
+	r := &rotor{Member: servertest.NewMember(t).WithAuthorities()}
 	agents, err := access.New(access.Config{Self: r.Self, State: r.State})
 	r.State.Must(err)
 	cfg := Config{

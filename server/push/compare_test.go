@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 const (
@@ -51,7 +50,7 @@ func (*podScene) CheckGrant(*identity.Entry, spiffeid.ID, []identity.Selector) e
 // withPodScene gives the pod what it is entitled to after the step before.
 func withPodScene(t *testing.T, before func(*podScene), test func(*podScene)) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &podScene{Member: newest.Member(t).WithAuthorities(), t: t}
+		p := &podScene{Member: servertest.NewMember(t).WithAuthorities(), t: t}
 		p.issuer = issuance.New(issuance.Config{Self: p.Self, State: p.State, CA: p.CA, Pods: p, Access: p})
 		p.editCluster(func(*identity.KubeCluster) {})
 		p.create("unrelated", "/db", selecting(otherLabel)) // so that labels matter

@@ -12,7 +12,6 @@ import (
 	"countersign.io/countersign/server/access"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -35,7 +34,7 @@ func (i storeIssuer) Matching(sel []identity.Selector) ([]*identity.Entry, bool)
 }
 
 func newService(t *testing.T) (*servertest.Member, *Service) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	return m, New(Config{
 		Pods: new(fakePods),
 		Self: m.Self, State: m.State, Issuer: storeIssuer{state: m.State}, Steady: m.Self.Now, AgentChanged: func() {},

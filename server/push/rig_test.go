@@ -21,7 +21,6 @@ import (
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/server/state"
 )
 
@@ -44,7 +43,7 @@ type rig struct {
 
 func withRig(t *testing.T, test func(*testing.T, *rig)) {
 	synctest.Test(t, func(t *testing.T) {
-		m := newest.Member(t).WithAuthorities()
+		m := servertest.NewMember(t).WithAuthorities()
 		m.Self.Now = time.Now
 		r := &rig{Reader: m.State, t: t, member: m, revision: 10}
 		r.Service = New(Config{

@@ -14,7 +14,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/usage"
 	"countersign.io/countersign/store/storetest"
 )
@@ -44,7 +44,7 @@ func TestSubscriptionNeedsProof(t *testing.T) {
 		ended := proofBy(r.member, db, "a")
 		time.Sleep(time.Hour)
 		p, good := r.connect("a"), proofBy(r.member, db, "a")
-		foreign := proofBy(newest.Member(t).WithAuthorities(), db, "a")
+		foreign := proofBy(servertest.NewMember(t).WithAuthorities(), db, "a")
 		const reserved = "spiffe://example.org/countersign/agent/join_token/a"
 		for _, c := range []struct {
 			id, why string

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -40,7 +40,7 @@ func (c stoppedClock) Latest() time.Time { return c.now }
 func TestWhoIsAuthorized(t *testing.T) {
 	const td = "spiffe://example.org"
 	const web, blocked, agent = td + "/web", td + "/blocked", td + "/countersign/agent/join/a"
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	state, can, end := &policyState{State: m.State}, []secret.Capability{secret.Read, secret.List}, m.Now.Add(time.Hour)
 	state.policies.Put(&secret.Policy{Prefix: "shop/", ID: td + "/*", Can: can})
 	state.policies.Put(&secret.Policy{Prefix: "shop/card", ID: blocked, Can: can, Deny: true})
@@ -86,7 +86,7 @@ func TestWhoIsAuthorized(t *testing.T) {
 
 func TestRestrictedTokens(t *testing.T) {
 	const web = "spiffe://example.org/web"
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	state, read := &policyState{State: m.State}, []secret.Capability{secret.Read}
 	names := []string{"shop/open", "shop/guarded", "database/open", "database/guarded"}
 	for _, name := range names {

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 const jobID = "spiffe://example.org/job"
@@ -36,7 +36,7 @@ func (nobodyBanned) CheckPod(string) error { return nil }
 
 // Nothing but its token tells when a CI job ends, so its database login must not last longer.
 func TestProvidersTokenBoundsALogin(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	state := &policyState{State: m.State}
 	state.policies.Put(&secret.Policy{Prefix: secret.DatabasePrefix, ID: jobID, Can: []secret.Capability{secret.Read}})
 	never, soon, later := time.Time{}, m.Now.Add(time.Minute), m.Now.Add(time.Hour)
@@ -77,7 +77,7 @@ func (e severalIDs) Identities([]identity.Selector, time.Time) ([]string, time.T
 
 func TestAnswerNamesTheReaders(t *testing.T) {
 	const other, a, b, blocked = jobID + "-other", jobID + "/a", jobID + "/b", jobID + "/blocked"
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	state, end := &policyState{State: m.State}, m.Now.Add(time.Hour)
 	state.policies.Put(&secret.Policy{
 		Prefix: secret.DatabasePrefix, ID: jobID + "/*", Can: []secret.Capability{secret.Read},

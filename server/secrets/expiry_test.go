@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/subject"
+	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/copies"
 	"countersign.io/countersign/server/internal/effects"
 	"countersign.io/countersign/server/peers"
@@ -121,7 +121,7 @@ func TestExpiryThresholds(t *testing.T) {
 			t.Errorf("with %v of %v left, got %q, want severity %q and %q", c.left, c.life, got, c.severity, c.says)
 		}
 		for _, found := range x.Findings {
-			if found.Subject.GetKind() != subject.Secret || found.Subject.GetKey() != "shop/key" {
+			if found.Subject.GetKind() != place.KindSecret || found.Subject.GetKey() != "shop/key" {
 				t.Errorf("the subject is %v, want the secret shop/key", found.Subject)
 			}
 		}

@@ -6,12 +6,12 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 func TestCheckIgnoresForeignIDs(t *testing.T) {
 	const partner = home + ".uk"
-	f := &fixedState{State: newest.Member(t).State, policies: []secret.Policy{
+	f := &fixedState{State: servertest.NewMember(t).State, policies: []secret.Policy{
 		allowRead("key", partner+"/*"), denyRead("key", partner+"/job"), allowRead("key", home+"/web"),
 	}}
 	for _, c := range []struct {

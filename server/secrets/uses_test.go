@@ -16,11 +16,11 @@ import (
 	"countersign.io/countersign/server/intentions"
 	"countersign.io/countersign/server/internal/logsearch"
 	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/servertest/newest"
+	"countersign.io/countersign/server/servertest"
 )
 
 func TestUsesAddUpAndNameTheirGaps(t *testing.T) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	m.Cluster.Members = func() []peers.MemberStatus { return []peers.MemberStatus{{ID: "m1"}, {ID: "m2"}} }
 	log := []audit.Event{
 		{Subjects: []string{"a", "web"}, Who: audit.Who{Kind: "agent", ID: "node"}},
@@ -93,7 +93,7 @@ func TestRereadsCountOnceAcrossMembers(t *testing.T) {
 		{reread("node", "r-1", 10), reread("node", "s-1", 100), reread("other", "r-1", 7)},
 	} {
 		s := New(Config{
-			Self: newest.Member(t).Self,
+			Self: servertest.NewMember(t).Self,
 			ScanLog: func(_ context.Context, q intentions.Scan) ([]string, *memberv1.LogPosition) {
 				for _, e := range log {
 					q.Each(&audit.Record{Event: e})

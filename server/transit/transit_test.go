@@ -16,7 +16,6 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/secrets"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
@@ -47,7 +46,7 @@ func (w *world) Record(ctx context.Context, events ...audit.Event) error {
 }
 
 func newWorld(t *testing.T) *world {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	state := storetest.New(t, m.TD, store.Level)
 	w := &world{t: t, state: state, Audit: m.Audit, barrier: func() error { return nil }}
 	ring, err := seal.NewKeyring()

@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/cmd/internal/admin/check"
 	"countersign.io/countersign/cmd/internal/cli"
-	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
 )
 
 func TestCheckBlocks(t *testing.T) {
@@ -137,7 +137,7 @@ func TestCheckShowsEffectsWithoutOrigin(t *testing.T) {
 	} {
 		m.findings = append(m.findings, &adminv1.Finding{
 			Severity: check.Error, Check: f[0], Where: f[1], Subject: subjectOf(f[1]), What: f[2], Todo: "fix it",
-			Cause: &adminv1.Finding_Cause{Kind: cause.Effect, Key: cause.NoLeader},
+			Cause: &adminv1.Finding_Cause{Kind: finding.Effect, Key: finding.NoLeader},
 		})
 	}
 	_, out, _ := runAlone(t, []string{"check", "--socket", serveOnSocket(t, &adminv1.Checkup_ServiceDesc, m)})
@@ -150,13 +150,13 @@ func TestCheckReport(t *testing.T) {
 	var m fixedFindings
 	long := "countersign agent evict '" + strings.Repeat("a  b", 30) + "'"
 	for _, f := range [][6]string{
-		{check.Error, "members", "cluster", "there is no leader", cause.Origin, cause.NoLeader},
-		{check.Warning, "tasks", "member a", "cannot record a head", cause.Effect, cause.NoLeader},
-		{check.Warning, "tasks", "member b", "cannot sync keys", cause.Effect, cause.NoLeader},
+		{check.Error, "members", "cluster", "there is no leader", finding.Origin, finding.NoLeader},
+		{check.Warning, "tasks", "member a", "cannot record a head", finding.Effect, finding.NoLeader},
+		{check.Warning, "tasks", "member b", "cannot sync keys", finding.Effect, finding.NoLeader},
 		{check.Warning, "tasks", "member b", "a separate problem"},
-		{check.Notice, "kek", "member a", "seal.key is a file", cause.Origin, "file"},
-		{check.Notice, "kek", "member b", "seal.key is a file", cause.Origin, "file"},
-		{check.Warning, "seal", "member a", "worse than its cause", cause.Effect, "file"},
+		{check.Notice, "kek", "member a", "seal.key is a file", finding.Origin, "file"},
+		{check.Notice, "kek", "member b", "seal.key is a file", finding.Origin, "file"},
+		{check.Warning, "seal", "member a", "worse than its cause", finding.Effect, "file"},
 	} {
 		m.findings = append(m.findings, &adminv1.Finding{
 			Severity: f[0], Check: f[1], Where: f[2], What: f[3], Todo: "run: `" + long + "`. Then wait",

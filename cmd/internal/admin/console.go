@@ -20,7 +20,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checks/subject"
+	"countersign.io/countersign/server/checks/place"
 )
 
 // consoleCommand returns "countersign console".
@@ -121,7 +121,7 @@ func (a *admin) consoleCheck(conn grpc.ClientConnInterface,
 			}
 			res.Findings = append(res.Findings, &adminv1.Finding{
 				Severity: f.Severity, Check: f.Check, Where: f.Where, What: f.What, Todo: f.Todo, Command: f.Command,
-				Subject: subject.New(f.Subject.Kind, f.Subject.Key),
+				Subject: place.NewSubject(f.Subject.Kind, f.Subject.Key),
 			})
 		}
 		for range r.Ignored { // the verdict says how many it leaves out

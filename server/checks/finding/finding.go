@@ -5,7 +5,6 @@ package finding
 import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/internal/text/errtext"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/place"
 )
 
@@ -21,7 +20,7 @@ type Finding struct {
 	Command string
 
 	// Cause links the finding to others that stem from the same problem. It is optional.
-	Cause cause.Link
+	Cause Cause
 }
 
 // ToWire returns the finding as a member sends it for the named check.
@@ -31,7 +30,7 @@ func (f Finding) ToWire(check string) *adminv1.Finding {
 		Where: f.Subject.String(), Label: f.Subject.Label(), Subject: f.Subject.Subject(),
 		What: errtext.OnePrefix(f.Problem), Todo: f.Remedy, Command: f.Command,
 	}
-	if f.Cause != (cause.Link{}) {
+	if f.Cause != (Cause{}) {
 		out.Cause = &adminv1.Finding_Cause{Kind: f.Cause.Kind, Key: f.Cause.Key}
 	}
 	return out

@@ -8,7 +8,6 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/server/checks/expiry"
 	"countersign.io/countersign/server/checks/finding"
 )
 
@@ -37,7 +36,7 @@ func (f Files) ExamineCertificates(x *Report) {
 		for _, b := range blocks {
 			cert, err := x509.ParseCertificate(b.Bytes)
 			if err == nil && strings.HasSuffix(file.Setting, "roots_file") {
-				what, _ := expiry.Describe(cert, x.Now)
+				what, _ := finding.DescribeExpiry(cert, x.Now)
 				lasts = lasts || what == ""
 			}
 		}
@@ -46,7 +45,7 @@ func (f Files) ExamineCertificates(x *Report) {
 			if err != nil {
 				continue
 			}
-			switch what, ended := expiry.Describe(cert, x.Now); {
+			switch what, ended := finding.DescribeExpiry(cert, x.Now); {
 			case ended:
 				x.Put(finding.Finding{
 					Severity: severityWarning,
@@ -94,7 +93,7 @@ func (f Files) examineExpiry(x *Report, file config.CertificateFile, blocks []ce
 	if last == nil {
 		return
 	}
-	switch what, ended := expiry.Describe(last, x.Now); {
+	switch what, ended := finding.DescribeExpiry(last, x.Now); {
 	case ended:
 		x.Put(finding.Finding{
 			Severity: severityError,

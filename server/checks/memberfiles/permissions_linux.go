@@ -13,7 +13,6 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 )
 
@@ -165,7 +164,7 @@ func (f fileCheck) requirePrivate(path, why string) {
 			Problem:  fmt.Sprintf("users other than the owner have access (mode %#o). %s", mode, why),
 			Remedy:   chmod,
 			Command:  chmod,
-			Cause:    cause.OriginOf(cause.LooseFile(path)),
+			Cause:    finding.OriginOf(finding.LooseFile(path)),
 		})
 	}
 }
@@ -202,9 +201,9 @@ func (f fileCheck) noteSharedDisk(key, data string) {
 		return
 	}
 
-	var link cause.Link
+	var link finding.Cause
 	if "file:"+key == f.Config.Seal.Key { // the check kek reports that file too
-		link = cause.EffectOf(cause.KeyFile)
+		link = finding.EffectOf(finding.KeyFile)
 	}
 	f.reportOnce(finding.Finding{
 		Severity: severityNotice,

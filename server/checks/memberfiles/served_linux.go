@@ -11,7 +11,6 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/server/checks/expiry"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )
@@ -26,7 +25,7 @@ func (f Files) ExamineServed(x *Report, listener, certFile string, leaf *x509.Ce
 	// a very short SVID would seem overdue before that.
 	signed := *leaf
 	signed.NotBefore = leaf.NotBefore.Add(identity.Backdate)
-	what, ended := expiry.Describe(&signed, x.Now)
+	what, ended := finding.DescribeExpiry(&signed, x.Now)
 	// An SVID has no subject to quote.
 	what = strings.TrimPrefix(what, `"" `)
 	if what == "" || beginsWith(certFile, leaf) { // ExamineCertificates reports the file
@@ -73,7 +72,7 @@ func (f Files) examineServedChain(x *Report, file config.CertificateFile, blocks
 		if err != nil {
 			continue
 		}
-		if what, _ := expiry.Describe(cert, x.Now); what != "" {
+		if what, _ := finding.DescribeExpiry(cert, x.Now); what != "" {
 			x.Put(finding.Finding{
 				Severity: severityWarning,
 				Subject:  f.at(file.Path),

@@ -18,7 +18,6 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/seal"
 	"countersign.io/countersign/store/storetest"
 	"countersign.io/countersign/store/txn"
@@ -46,7 +45,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T) *world {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	ring, err := seal.NewKeyring()
 	m.State.Must(err)
 	w := &world{

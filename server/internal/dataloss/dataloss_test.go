@@ -12,12 +12,11 @@ import (
 	"countersign.io/countersign/identity/epoch"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 )
 
 // restarted returns a member that has taken five writes since its restart, and its position before that.
 func restarted(t *testing.T) (*servertest.Member, *Service, epoch.Position) {
-	m := newest.Member(t).WithAuthorities()
+	m := servertest.NewMember(t).WithAuthorities()
 	m.Now = time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	before := m.State.History().Now
 	m.State.Must(m.State.BeginEpoch(t.Context(), epoch.Break{Cause: epoch.Restart, At: m.Now}))

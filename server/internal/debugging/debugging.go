@@ -1,5 +1,5 @@
-// Package debugging serves countersign debug. It uses neither the replicated state nor another service, so it answers
-// when those are stuck.
+// Package debugging serves countersign debug, and the calls for the log level. It uses neither the replicated state nor
+// another service, so it answers when those are stuck.
 package debugging
 
 import (

@@ -22,7 +22,6 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )
@@ -51,7 +50,7 @@ func Of(ctx context.Context, member string, results []probe.Result) (l List) {
 			LastSuccess: api.TimeToWire(r.LastSuccess), FailingSince: api.TimeToWire(r.FailingSince),
 		}}
 		if loose, ok := errors.AsType[*durable.ModeError](r.Err); ok {
-			d.effectOf = cause.LooseFile(loose.Path)
+			d.effectOf = finding.LooseFile(loose.Path)
 		}
 		if r.Err != nil {
 			d.Detail = detailOf(r.Err)
@@ -144,9 +143,9 @@ func (l List) addFailure(x *checks.Report, severity string) {
 	if severity == checks.Notice {
 		w.todo = fmt.Sprintf("check again. This becomes a warning once it has lasted %v", probe.Grace)
 	}
-	link := cause.OriginOf(CauseKey(id))
+	link := finding.OriginOf(CauseKey(id))
 	if key := l[0].effectOf; key != "" && !slices.ContainsFunc(l, func(d Row) bool { return d.effectOf != key }) {
-		link = cause.EffectOf(key)
+		link = finding.EffectOf(key)
 	}
 	x.Put(finding.Finding{Severity: severity, Subject: where, Problem: what, Remedy: w.todo, Cause: link})
 }

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
 )
 
 func TestOneFindingForEachDependency(t *testing.T) {
@@ -64,7 +64,9 @@ func TestScopedAdminSeesOnlyItsDatabases(t *testing.T) {
 func TestLooseFileHidesNoOtherFailure(t *testing.T) {
 	loose := fmt.Errorf("reading: %w", &durable.ModeError{Path: "/a  b", Err: errors.New("others can read it")})
 	quoted, caKey := errors.New("the service says: `chmod 0600 /key`"), probe.ID{Kind: probe.CAKey}
-	for second, want := range map[error]string{loose: cause.LooseFile("/a  b"), quoted: CauseKey(probe.UpstreamID())} {
+	for second, want := range map[error]string{
+		loose: finding.LooseFile("/a  b"), quoted: CauseKey(probe.UpstreamID()),
+	} {
 		all := Of(t.Context(), "m0", []probe.Result{{ID: probe.UpstreamID(), State: probe.StateFailing, Err: loose}})
 		remote := Of(t.Context(), "m1", []probe.Result{
 			{ID: probe.UpstreamID(), State: probe.StateFailing, Err: second},

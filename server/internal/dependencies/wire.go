@@ -4,7 +4,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
 )
 
 // ToWire returns the rows as the API lists them.
@@ -30,7 +30,7 @@ func (l List) Parts() (parts []*memberv1.CheckFindings) {
 // FromPart returns the rows in one message of Parts.
 func FromPart(part *memberv1.CheckFindings) (l List) {
 	var effectOf string
-	if found := part.Findings; len(found) > 0 && found[0].Cause.GetKind() == cause.Effect {
+	if found := part.Findings; len(found) > 0 && found[0].Cause.GetKind() == finding.Effect {
 		effectOf = found[0].Cause.Key
 	}
 	for _, d := range part.Dependencies {

@@ -20,7 +20,6 @@ import (
 	"countersign.io/countersign/server/issuance"
 	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/storetest"
 )
 
@@ -38,7 +37,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T, lines string) *world {
-	w := &world{Member: newest.Member(t).WithAuthorities(), labels: map[string][]identity.Selector{}}
+	w := &world{Member: servertest.NewMember(t).WithAuthorities(), labels: map[string][]identity.Selector{}}
 	memory := worked.New(worked.Config{
 		Now:     w.Self.Now,
 		ReadLog: func(context.Context, audit.Filter, func(*audit.Record)) []string { return nil },

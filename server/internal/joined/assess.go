@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/mesh/meshoff"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )
@@ -121,7 +120,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 			Subject:  a.subject(),
 			Problem:  "the members have no token for the cluster's API server, so its pods get no identities",
 			Remedy:   "run: `countersign kube join " + shellword.Quote(a.k.Name) + "`" + onlyRegister,
-			Cause:    cause.OriginOf(access),
+			Cause:    finding.OriginOf(access),
 		})
 		return
 	case !a.now.Before(c.ExpiresAt):
@@ -130,7 +129,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 			Subject:  a.subject(),
 			Problem:  "the members' token for the cluster's API server expired at " + end + blind,
 			Remedy:   a.again + onlyRegister,
-			Cause:    cause.OriginOf(access),
+			Cause:    finding.OriginOf(access),
 		})
 		return
 	}
@@ -146,7 +145,7 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 			Subject:  a.subject(),
 			Problem:  "the cluster's API server rejects the members' token" + blind,
 			Remedy:   a.again + onlyRegister,
-			Cause:    cause.OriginOf(access),
+			Cause:    finding.OriginOf(access),
 		})
 		return
 	case err != nil:
@@ -155,13 +154,13 @@ func (a *assessment) run(ctx context.Context, s *Service) {
 			Subject:  a.subject(),
 			Problem:  "cannot check the cluster's CA pin and mesh: " + checks.Reason(err),
 			Remedy:   "fix the cause. No action is needed if the cluster is switched off and comes back before " + end,
-			Cause:    cause.EffectOf(access),
+			Cause:    finding.EffectOf(access),
 		})
 	}
 	if a.now.Sub(c.IssuedAt) >= overdueAfter(c) {
-		var link cause.Link
+		var link finding.Cause
 		if err != nil {
-			link = cause.EffectOf(access)
+			link = finding.EffectOf(access)
 		}
 		a.add(finding.Finding{
 			Severity: checks.Warning,

@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/checks/cause"
+	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/internal/crosscert"
 )
 
@@ -157,7 +157,7 @@ func TestWhenAPinIsRead(t *testing.T) {
 
 	w.set(func() { w.objects["countersign-joined"] = "<html>" })
 	all := w.Assess(t.Context(), w.facts)["edge"]
-	if len(all) != 2 || all[0].Cause.Kind != cause.Effect || all[1].Cause.Kind != "" || w.PinFaults() != 1 {
+	if len(all) != 2 || all[0].Cause.Kind != finding.Effect || all[1].Cause.Kind != "" || w.PinFaults() != 1 {
 		t.Errorf("in an outage, got %+v and %d faults; want the outage, and the pin apart from it", all, w.PinFaults())
 	}
 

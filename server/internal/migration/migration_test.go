@@ -23,7 +23,6 @@ import (
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/presence"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	agentuse "countersign.io/countersign/server/usage"
 )
 
@@ -41,7 +40,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T) *world {
-	w := &world{Member: newest.Member(t).WithAuthorities(), t: t, spire: spiretest.New(t, "example.org")}
+	w := &world{Member: servertest.NewMember(t).WithAuthorities(), t: t, spire: spiretest.New(t, "example.org")}
 	w.newLeader()
 	return w
 }

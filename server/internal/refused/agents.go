@@ -9,7 +9,6 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/rpc"
@@ -83,7 +82,7 @@ func rejectedAgent(r refusal) finding.Finding {
 		Remedy: "if the agent was evicted or banned on purpose, stop it. Only if you trust its machine, join it " +
 			"again (" + rejoinGuide + ")",
 		Command: auditCommand(r.addr.String()) + " --action agent.",
-		Cause:   cause.OriginOf(cause.AgentRefused(r.addr.String())),
+		Cause:   finding.OriginOf(finding.AgentRefused(r.addr.String())),
 	}
 }
 
@@ -109,6 +108,6 @@ func unverifiedAgent(r refusal) finding.Finding {
 		Remedy: "the caller is not verified, so first find out whose it is. If it is your agent, read its log, and " +
 			"correct its credential or join it again (" + rejoinGuide + ")",
 		Command: auditCommand(r.addr.String()) + " --action agent.",
-		Cause:   cause.EffectOf(cause.AgentRefused(r.addr.String())),
+		Cause:   finding.EffectOf(finding.AgentRefused(r.addr.String())),
 	}
 }

@@ -17,7 +17,6 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/internal/worked"
@@ -95,7 +94,7 @@ func (r reader) sees(h *harm) bool {
 type wording struct {
 	subject                  place.Place
 	problem, remedy, command string
-	cause                    cause.Link
+	cause                    finding.Cause
 }
 
 func (r reader) describe(h *harm) finding.Finding {
@@ -208,7 +207,7 @@ func (r reader) describeIdentity(h *harm) wording {
 		subject: where,
 		problem: who + denied + ". The error is " + h.reason,
 		remedy:  "fix the cause of the error",
-		cause:   cause.OriginOf(failure.causeKey()),
+		cause:   finding.OriginOf(failure.causeKey()),
 	}
 	if failure.noEntry {
 		out.problem = who + denied + ". No entry matches it"
@@ -232,7 +231,7 @@ func (r reader) describeSecret(h *harm) wording {
 	out := wording{subject: notice.Subject, command: notice.Command}
 	out.problem = strings.Join(ids[:min(len(ids), maxIDs)], " or ") + " has been unable to read the secret " +
 		quote(name) + " " + r.history(h) + ". The error is " + h.reason
-	out.cause = cause.OriginOf(failure.causeKey())
+	out.cause = finding.OriginOf(failure.causeKey())
 	switch {
 	case h.change.kind == dropped:
 		out.remedy = "let the workload ask for a version that still exists"

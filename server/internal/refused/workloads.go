@@ -14,7 +14,6 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/authn/scope"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/checks/cause"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )
@@ -118,7 +117,7 @@ func withoutIdentity(r refusal, limited bool) finding.Finding {
 	}
 	return finding.Finding{
 		Severity: checks.Notice, Subject: where, Problem: problem, Remedy: remedy, Command: explainCommand(r, limited),
-		Cause: cause.EffectOf(r.causeKey()),
+		Cause: finding.EffectOf(r.causeKey()),
 	}
 }
 
@@ -213,7 +212,7 @@ func withoutSecret(r refusal, seesSecret bool) finding.Finding {
 		Problem:  "the workload asks for the secret " + quote(name) + ", but does not get it. The error is " + r.reason,
 		Remedy:   remedy + ". If the workload does not need the secret, no action is needed",
 		Command:  command,
-		Cause:    cause.EffectOf(r.causeKey()),
+		Cause:    finding.EffectOf(r.causeKey()),
 	}
 }
 

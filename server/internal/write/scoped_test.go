@@ -21,7 +21,6 @@ import (
 	"countersign.io/countersign/server/internal/gather"
 	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/servertest/newest"
 	"countersign.io/countersign/store/orphaned"
 	"countersign.io/countersign/store/storetest"
 	"countersign.io/countersign/store/txn"
@@ -78,7 +77,7 @@ func (w *teams) Admit(context.Context, rpc.Caller, authn.Door) (authn.Verdict, e
 
 // asOperatorOf returns the context of a remote admin who is an operator in these scopes.
 func asOperatorOf(t *testing.T, scopes ...string) (context.Context, *teams) {
-	m := newest.Member(t)
+	m := servertest.NewMember(t)
 	w := &teams{State: m.State}
 	for _, name := range scopes {
 		w.verdict.Scoped = append(w.verdict.Scoped, authn.ScopedRole{Role: identity.AdminOperator, Scope: team(name)})

@@ -9,7 +9,6 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/checks/subject"
 )
 
 func TestCheckClock(t *testing.T) {
@@ -35,7 +34,7 @@ func TestCheckClock(t *testing.T) {
 
 func TestFindingOfCommandAndMemberIsListedOnce(t *testing.T) {
 	file := func(member string) *adminv1.Finding {
-		return &adminv1.Finding{Check: "files", Where: "/kek", Subject: subject.New(subject.Member, member)}
+		return &adminv1.Finding{Check: "files", Where: "/kek", Subject: place.NewSubject(place.KindMember, member)}
 	}
 	var r Report
 	r.merge([]*adminv1.Finding{file("a")})

@@ -3,8 +3,8 @@ package check
 import (
 	"cmp"
 
-	"countersign.io/countersign/server/checks/cause"
-	"countersign.io/countersign/server/checks/subject"
+	"countersign.io/countersign/server/checks/finding"
+	"countersign.io/countersign/server/checks/place"
 )
 
 // Problem is a finding together with the other findings that have the same cause.
@@ -16,7 +16,7 @@ type Problem struct {
 // Explains reports whether the problem's text makes that of an effect redundant. Effects in different places whose
 // origin is missing may have separate causes, as when two members have each lost contact with a working leader.
 func (p Problem) Explains(effect Finding) bool {
-	return effect.Check != p.Check && (p.kind == cause.Origin || effect.Where == p.Where)
+	return effect.Check != p.Check && (p.kind == finding.Origin || effect.Where == p.Where)
 }
 
 // Problems groups the findings by their cause, for people. Call it after SortAndFilter. The findings themselves stay
@@ -42,10 +42,10 @@ func (r *Report) Problems() (problems []Problem) {
 // first effect of the same cause. A finding never goes under a less severe one, so grouping cannot change the verdict.
 func headOf(all []Finding, i int) int {
 	f := all[i]
-	if f.kind != cause.Effect {
+	if f.kind != finding.Effect {
 		return i
 	}
-	for _, kind := range []string{cause.Origin, cause.Effect} {
+	for _, kind := range []string{finding.Origin, finding.Effect} {
 		for j, other := range all {
 			if other.kind == kind && other.key == f.key && rank[other.Severity] <= rank[f.Severity] {
 				return j
@@ -60,7 +60,7 @@ func mergeMembers(all []Finding) (merged []Finding) {
 	index := map[Finding]int{} // by the finding without its member
 	for _, f := range all {
 		f.Where = f.placeForPeople()
-		if f.Subject.Kind != subject.Member {
+		if f.Subject.Kind != place.KindMember {
 			merged = append(merged, f)
 			continue
 		}
@@ -83,7 +83,7 @@ func mergeMembers(all []Finding) (merged []Finding) {
 
 // placeForPeople calls an agent by its name if it has one of its own, because its ID may be random.
 func (f Finding) placeForPeople() string {
-	if f.Subject.Kind == subject.Agent && f.Subject.Name != "" {
+	if f.Subject.Kind == place.KindAgent && f.Subject.Name != "" {
 		return "agent " + f.Subject.Name
 	}
 	return cmp.Or(f.label, f.Where)

@@ -1,11 +1,12 @@
-// Package cause links the findings of countersign check that stem from the same problem.
+package finding
+
+// This file links the findings of countersign check that stem from the same problem.
 //
 // A member sends all its findings, and marks the related ones with a cause whose kind is Origin or Effect, and whose
 // key names the problem. The command groups them only after it has applied --ignore. If the member dropped the effects
 // itself, ignoring the check of the origin would hide the findings of other checks too.
 //
 // The kinds and keys travel between releases, so they must not change.
-package cause
 
 // The kinds of links.
 const (
@@ -13,14 +14,14 @@ const (
 	Effect = "effect" // the finding will disappear when the problem is fixed
 )
 
-// Link is the cause of one finding. The zero value links the finding to no other.
-type Link struct{ Kind, Key string }
+// Cause is the cause of one finding. The zero value links the finding to no other.
+type Cause struct{ Kind, Key string }
 
 // OriginOf is the link of the finding that describes the problem with this key.
-func OriginOf(key string) Link { return Link{Origin, key} }
+func OriginOf(key string) Cause { return Cause{Origin, key} }
 
 // EffectOf is the link of a finding that follows from the problem with this key.
-func EffectOf(key string) Link { return Link{Effect, key} }
+func EffectOf(key string) Cause { return Cause{Effect, key} }
 
 // NoLeader is the key for the lack of a leader, or of a connection to it.
 const NoLeader = "no leader"

@@ -1,5 +1,4 @@
-// Package logging lets an admin read and change the log level of the member that is asked.
-package logging
+package debugging
 
 import (
 	"context"
@@ -13,8 +12,10 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
-// Service implements adminv1.LoggingServer.
-type Service struct {
+// This file lets an admin read and change the log level of the member that is asked.
+
+// LogLevels implements adminv1.LoggingServer.
+type LogLevels struct {
 	adminv1.UnsafeLoggingServer
 	Member string
 	Switch *loglevel.Switch // nil: the level is fixed
@@ -24,7 +25,7 @@ var errFixed = fmt.Errorf("%w: this member's log level cannot be changed while i
 	"new level", identity.ErrPrecondition)
 
 // GetLogLevel returns the level that applies now.
-func (s Service) GetLogLevel(context.Context, *adminv1.GetLogLevelRequest) (*adminv1.LogLevel, error) {
+func (s LogLevels) GetLogLevel(context.Context, *adminv1.GetLogLevelRequest) (*adminv1.LogLevel, error) {
 	if s.Switch == nil {
 		return nil, errFixed
 	}
@@ -32,7 +33,7 @@ func (s Service) GetLogLevel(context.Context, *adminv1.GetLogLevelRequest) (*adm
 }
 
 // SetLogLevel changes the level for a time.
-func (s Service) SetLogLevel(ctx context.Context, req *adminv1.SetLogLevelRequest) (*adminv1.LogLevel, error) {
+func (s LogLevels) SetLogLevel(ctx context.Context, req *adminv1.SetLogLevelRequest) (*adminv1.LogLevel, error) {
 	if s.Switch == nil {
 		return nil, errFixed
 	}
@@ -43,7 +44,7 @@ func (s Service) SetLogLevel(ctx context.Context, req *adminv1.SetLogLevelReques
 	return s.toWire(state), nil
 }
 
-func (s Service) toWire(state loglevel.State) *adminv1.LogLevel {
+func (s LogLevels) toWire(state loglevel.State) *adminv1.LogLevel {
 	out := &adminv1.LogLevel{Member: s.Member, Level: state.Level, Configured: state.Configured}
 	if !state.Until.IsZero() {
 		out.Until = timestamppb.New(state.Until)

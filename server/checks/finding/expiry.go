@@ -1,11 +1,12 @@
-// Package expiry decides when countersign check reports a certificate's expiry.
-package expiry
+package finding
 
 import (
 	"crypto/x509"
 	"fmt"
 	"time"
 )
+
+// This file decides when countersign check reports a certificate's expiry.
 
 // LifeWarn is the remaining fraction of a certificate's lifetime below which a check warns.
 const LifeWarn = 0.15
@@ -14,8 +15,8 @@ const LifeWarn = 0.15
 // Replacing a company's root takes time.
 const soonRoot = 90 * 24 * time.Hour
 
-// Describe describes a certificate that has expired or expires soon; empty: neither.
-func Describe(c *x509.Certificate, now time.Time) (what string, ended bool) {
+// DescribeExpiry describes a certificate that has expired or expires soon; empty: neither.
+func DescribeExpiry(c *x509.Certificate, now time.Time) (what string, ended bool) {
 	name, at := fmt.Sprintf("%q", c.Subject.String()), c.NotAfter.UTC().Format(time.RFC3339)
 	switch left, life := c.NotAfter.Sub(now), c.NotAfter.Sub(c.NotBefore); {
 	case left <= 0:

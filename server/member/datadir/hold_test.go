@@ -1,4 +1,4 @@
-package levelhold
+package datadir
 
 import (
 	"os"
@@ -10,14 +10,14 @@ import (
 func TestHoldFile(t *testing.T) {
 	const sample = `{"version":1,"release":"0.5.0","level":6,"since":"2027-01-02T00:00:00Z"}`
 	first := time.Date(2027, 1, 2, 0, 0, 0, 0, time.UTC)
-	later, earlier, same := first.AddDate(0, 0, 3), first.AddDate(-1, 0, 0), Program{"0.5.0", 6}
+	later, earlier, same := first.AddDate(0, 0, 3), first.AddDate(-1, 0, 0), HoldProgram{"0.5.0", 6}
 	for name, c := range map[string]struct {
 		content   string
-		program   Program
+		program   HoldProgram
 		now, want time.Time
 	}{
 		"a restart":             {sample, same, later, first},
-		"the next upgrade":      {sample, Program{"0.6.0", 7}, later, later},
+		"the next upgrade":      {sample, HoldProgram{"0.6.0", 7}, later, later},
 		"a corrected clock":     {sample, same, earlier, earlier},
 		"a damaged file":        {sample[:20], same, later, later},
 		"a file without a time": {`{"version":1,"release":"0.5.0","level":6}`, same, later, later},
@@ -27,15 +27,15 @@ func TestHoldFile(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, now := range []time.Time{c.now, c.now.Add(time.Hour)} {
-			if got, err := Since(path, true, c.program, now); err != nil || !got.Equal(c.want) {
+			if got, err := HoldSince(path, true, c.program, now); err != nil || !got.Equal(c.want) {
 				t.Errorf("%s: held since %v (%v), want %v", name, got, err, c.want)
 			}
 		}
-		if got, err := Since(path, false, c.program, later); err != nil || !got.IsZero() {
+		if got, err := HoldSince(path, false, c.program, later); err != nil || !got.IsZero() {
 			t.Errorf("%s: without the setting, held since %v (%v), want no hold", name, got, err)
 		}
 	}
-	if got, err := Since(filepath.Join(t.TempDir(), "absent", "hold.json"), true, same, later); err == nil ||
+	if got, err := HoldSince(filepath.Join(t.TempDir(), "absent", "hold.json"), true, same, later); err == nil ||
 		!got.Equal(later) {
 		t.Errorf("after a failed write, held since %v (%v), want the hold and an error", got, err)
 	}

@@ -1,8 +1,4 @@
-// Package syncs reads secrets for the SecretSyncs of a kube cluster whose controller runs outside the members.
-//
-// The call gives an admin no new power: it needs the role and the scope that GetSecret needs for the same name, and the
-// policies for the service account then narrow that.
-package syncs
+package secrets
 
 import (
 	"context"
@@ -18,14 +14,19 @@ import (
 	"countersign.io/countersign/server/rpc"
 )
 
+// This file reads secrets for the SecretSyncs of a kube cluster whose controller runs outside the members.
+//
+// The call gives an admin no new power: it needs the role and the scope that GetSecret needs for the same name, and the
+// policies for the service account then narrow that.
+
 const (
 	resourcePrefix = "SecretSync "
 	// maxSelectors has room for a namespace with 500 labels, each of which gives two.
-	maxSelectors = 1024
+	maxSyncSelectors = 1024
 )
 
-// Service serves the SecretSyncs API.
-type Service struct {
+// SyncService serves the SecretSyncs API.
+type SyncService struct {
 	adminv1.UnsafeSecretSyncsServer
 	// Read is ReadForSync of secrets.Service.
 	Read func(ctx context.Context, resource string, sel []identity.Selector,
@@ -35,13 +36,13 @@ type Service struct {
 }
 
 // ReadForSync records a value twice: as the resource's read, and under the admin who names that resource.
-func (s Service) ReadForSync(ctx context.Context,
+func (s SyncService) ReadForSync(ctx context.Context,
 	req *adminv1.ReadForSyncRequest) (*adminv1.ReadForSyncResponse, error) {
-	if !strings.HasPrefix(req.Resource, resourcePrefix) || len(req.Selectors) > maxSelectors {
+	if !strings.HasPrefix(req.Resource, resourcePrefix) || len(req.Selectors) > maxSyncSelectors {
 		return nil, fmt.Errorf("%w: the SecretSync's request has an invalid resource name (expected %q) or more than "+
 			"%d selectors. Check whether its namespace has too many labels",
 			identity.ErrInvalid,
-			resourcePrefix+"CLUSTER/NAMESPACE/NAME", maxSelectors)
+			resourcePrefix+"CLUSTER/NAMESPACE/NAME", maxSyncSelectors)
 	}
 	var sel []identity.Selector
 	for _, text := range req.Selectors {
