@@ -144,7 +144,7 @@ fuzz: ## Every fuzzer for FUZZTIME, which is a count (100000x) or a duration (5m
 	    echo "$$p $$f"; $(GO) test -run '^$$' -fuzz "^$$f$$" -fuzzminimizetime 10x -fuzztime $(FUZZTIME) $$p; done; done
 
 MUTATE ?=
-mutate: ## Remove each security condition in turn, and list those that no test notices (MUTATE=server/authn for one package)
+mutate: ## Remove each security condition in turn, and list those that no test notices (MUTATE=server/calls/authn for one package)
 	GO=$(GO) $(GO) run ./integration/mutate $(MUTATE)
 
 lint: ## Formatting, golangci-lint (with vet and staticcheck), actionlint, tidy module files

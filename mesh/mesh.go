@@ -1,5 +1,5 @@
 // Package mesh holds the names and settings that all parts of the mesh share. It is pure. docs/dev/MESH.md describes
-// the parts, which are its subpackages and server/directory.
+// the parts, which are its subpackages and server/mesh/directory.
 package mesh
 
 import (

@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/identities/issuance"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )

@@ -11,7 +11,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/export"
+	"countersign.io/countersign/server/audit/export"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )

@@ -6,11 +6,11 @@ import (
 	"slices"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/backupkeys"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/cluster/backupkeys"
 )
 
 func (s *Server) backupKeys() backupkeys.Service {

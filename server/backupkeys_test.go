@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/peers"
 )
 
 func TestExamineBackupKeys(t *testing.T) {

@@ -26,7 +26,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/servertest/world"
 )
 

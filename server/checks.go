@@ -3,10 +3,10 @@ package server
 import (
 	"context"
 
+	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/kubedrift"
-	"countersign.io/countersign/server/internal/refused"
-	"countersign.io/countersign/server/internal/skipmembers"
+	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/kube/kubedrift"
 )
 
 // declaredChecks lists what countersign check runs, in order.

@@ -10,10 +10,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/federations"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/identities/federations"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store/storetest"

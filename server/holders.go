@@ -1,6 +1,6 @@
 package server
 
-import "countersign.io/countersign/server/internal/holders"
+import "countersign.io/countersign/server/authority/holders"
 
 // newHolders needs the services access, clock and partners.
 func (s *Server) newHolders(m *missingParts) *holders.List {

@@ -6,8 +6,8 @@ import (
 
 	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/skipmembers"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/skipmembers"
 )
 
 // withoutSilent returns a context in which those members are not asked that accept no connection in the time that the

@@ -7,8 +7,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/internal/inuse"
-	"countersign.io/countersign/server/internal/view"
+	"countersign.io/countersign/server/admin/inuse"
+	"countersign.io/countersign/server/change/view"
 )
 
 // viewedState has a view's reads, and the other methods of the store.

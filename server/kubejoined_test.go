@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/attestor/kube"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
-	"countersign.io/countersign/server/owncluster"
+	"countersign.io/countersign/server/kube/owncluster"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )

@@ -7,8 +7,8 @@ import (
 
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/internal/providers"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/identities/providers"
 )
 
 const (

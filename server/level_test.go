@@ -14,7 +14,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store/featurelevel"

@@ -1,10 +1,10 @@
 package server
 
 import (
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/databases"
-	"countersign.io/countersign/server/internal/acmeaccounts"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/identities/acmeaccounts"
 	"countersign.io/countersign/server/secrets"
+	"countersign.io/countersign/server/secrets/databases"
 )
 
 // Secrets returns the service of secrets, for a port that authenticates its callers itself.

@@ -10,11 +10,11 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/admission"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/push"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/identities/admission"
+	"countersign.io/countersign/server/identities/push"
 )
 
 // This file holds the methods of the services that the owner of a Server calls.

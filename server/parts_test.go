@@ -6,9 +6,9 @@ import (
 	"testing"
 
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/operator"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/admin/operator"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/write"
 )
 
 func TestForgottenPartIsNamed(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/providers"
+	"countersign.io/countersign/server/identities/providers"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )

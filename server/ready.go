@@ -16,9 +16,9 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/checks"
+	"countersign.io/countersign/server/checks/dependencies"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/dependencies"
 )
 
 // Ready says why this member cannot issue now; nil if it can. Every issuing call asks it first.

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )

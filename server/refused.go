@@ -8,9 +8,9 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/intentions"
-	"countersign.io/countersign/server/internal/refused"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/checks/refused"
+	"countersign.io/countersign/server/mesh/intentions"
 	"countersign.io/countersign/server/secrets"
 )
 

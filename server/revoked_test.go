@@ -18,7 +18,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 	"countersign.io/countersign/store/storetest"

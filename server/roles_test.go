@@ -26,7 +26,7 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )

@@ -23,7 +23,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )
@@ -261,7 +261,8 @@ func TestAgentsAreRateLimited(t *testing.T) {
 
 func TestFuzzSeedsExist(t *testing.T) {
 	for name, pkg := range map[string]string{
-		"FuzzHub": "push", "FuzzSyncRequest": "push", "FuzzEvidence": "issuance", "FuzzDownstreamKeys": "authority",
+		"FuzzHub": "identities/push", "FuzzSyncRequest": "identities/push", "FuzzEvidence": "identities/issuance",
+		"FuzzDownstreamKeys": "authority",
 	} {
 		if seeds, _ := filepath.Glob(filepath.Join(pkg, "testdata", "fuzz", name, "*")); len(seeds) == 0 {
 			t.Errorf("%s has no seeds: is testdata there?", name)

@@ -3,8 +3,8 @@ package server
 import (
 	"testing"
 
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/peers"
 )
 
 func TestExamineSealKeyPlaces(t *testing.T) {

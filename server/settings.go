@@ -9,10 +9,10 @@ import (
 	"strings"
 
 	"countersign.io/countersign/attestor/vaultlogin"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/rpc"
 )
 
 // sharedSetting is a setting that every member should have alike. A member that joins gets the cluster's data, but none

@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/peers"
 )
 
 func TestExamineSettings(t *testing.T) {

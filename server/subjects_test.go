@@ -16,7 +16,7 @@ import (
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/server/servertest/world"
 )

@@ -8,7 +8,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest/world"
 )
 

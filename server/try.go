@@ -10,10 +10,10 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authn/scope"
-	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/operator"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/admin/operator"
+	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/write"
 )
 
 // trials serves Preview.Try. It runs a call's real handler in a txn.Trial, which ends at the handler's first write.

@@ -14,8 +14,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/rulefile"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/manifest"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/manifest"
 	"countersign.io/countersign/server/servertest/world"
 )
 
@@ -76,7 +76,7 @@ func newVersionsWorld(t *testing.T) world.ApplyWorld {
 // applySample stores records of every kind, with every field.
 func applySample(w world.ApplyWorld) {
 	w.T.Helper()
-	sample, err := os.ReadFile("manifest/testdata/all.yaml")
+	sample, err := os.ReadFile("change/manifest/testdata/all.yaml")
 	w.State.Must(err)
 	var in manifest.Input
 	in.Read("all.yaml", sample)

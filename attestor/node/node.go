@@ -3,7 +3,8 @@
 // docs/dev/EXTENDING.md says how to add one.
 //
 // Join tokens, and the lasting keys with which their agents return, are the cluster's own secrets rather than evidence
-// from outside. This package has their formats and proofs, and server/admission checks them against the store.
+// from outside. This package has their formats and proofs, and server/identities/admission checks them against the
+// store.
 package node
 
 import (

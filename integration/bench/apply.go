@@ -11,7 +11,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 // servicesFile returns a file with n records: of each five, two entries, two intentions and a secret policy.

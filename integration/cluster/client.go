@@ -23,7 +23,7 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	workloadv1 "countersign.io/countersign/api/workload/v1"
 	"countersign.io/countersign/attestor/node"
-	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/calls/mtls"
 )
 
 // Client speaks to members as an agent does, without being one: to ask a certain member, and to measure.

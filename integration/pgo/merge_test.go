@@ -74,7 +74,7 @@ func TestCommittedProfile(t *testing.T) {
 	if len(data) > 200<<10 || text != reduce(p).String() {
 		t.Errorf("%s has %d bytes, or more than the compiler needs: run make pgo", target, len(data))
 	}
-	for _, pkg := range []string{"ca", "server/issuance", "workloadapi", "mesh/proxy"} {
+	for _, pkg := range []string{"ca", "server/identities/issuance", "workloadapi", "mesh/proxy"} {
 		if !strings.Contains(text, "countersign.io/countersign/"+pkg+".") {
 			t.Errorf("%s has no sample of package %s: run make pgo", target, pkg)
 		}

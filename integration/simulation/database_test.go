@@ -18,7 +18,7 @@ import (
 	secretv1 "countersign.io/countersign/api/secret/v1"
 	"countersign.io/countersign/internal/testing/simnet"
 	"countersign.io/countersign/secrets/dblogin"
-	"countersign.io/countersign/server/databases"
+	"countersign.io/countersign/server/secrets/databases"
 )
 
 const (

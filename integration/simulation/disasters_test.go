@@ -12,8 +12,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/member/datadir"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
 )
 

@@ -33,7 +33,7 @@ type operation struct {
 	generate func(*admin)
 }
 
-// operations has a generator for each changing call of server/rpc's table, except those in notGenerated.
+// operations has a generator for each changing call of server/calls/rpc's table, except those in notGenerated.
 var operations = map[string]operation{
 	adminv1.Admin_CreateEntry_FullMethodName: {8, func(a *admin) {
 		a.change(a.newEntry(a.someWorkload()))

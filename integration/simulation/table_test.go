@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // TestEveryChangeIsGenerated keeps the operations in step with the table of calls.

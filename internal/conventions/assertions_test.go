@@ -11,7 +11,7 @@ import (
 
 // assertedInterfaces lists the assertions of an interface that concern a value, and no dependency.
 var assertedInterfaces = map[string][]string{
-	"server/mtls/mtls.go":                       {"c"}, // a connection
+	"server/calls/mtls/mtls.go":                 {"c"}, // a connection
 	"server/member/internal/acmeport/revoke.go": {"leaf.PublicKey"},
 	"mesh/proxy/socket.go":                      {"c"},    // a connection
 	"server/member/syslog.go":                   {"sink"}, // a failure panics
@@ -20,7 +20,7 @@ var assertedInterfaces = map[string][]string{
 
 // enforces reports whether a package is part of the member, the agent's APIs or the proxy.
 func enforces(pkg string) bool {
-	return within(pkg, "server server/member server/authn workloadapi mesh/proxy")
+	return within(pkg, "server server/member server/calls/authn workloadapi mesh/proxy")
 }
 
 // interfaceNames returns the module's interfaces, as package.Name.

@@ -76,15 +76,16 @@ var plumbing = []directory{
 // "store" do not cover "store/seal". Each part has its own layer.
 var parts = map[layer]string{
 	wiring:   "server/member",
-	services: "cmd/console mesh/proxy server/member/simulated server/vaultapi",
+	services: "cmd/console mesh/proxy server/member/simulated server/secrets/vaultapi",
 	libraries: ofCommandsToo + " " + storeHelpers + " audit/anchor ca/federation cmd/internal/auditwords " +
-		"config/importer config/spireparent mesh/intention secrets/secret secrets/transit server/authn server/backup " +
+		"config/importer config/spireparent mesh/intention secrets/secret secrets/transit server/calls/authn " +
+		"server/cluster/backup " +
 		"store/seal store/seal/lostkey ca/nameconstraint " + identityParts,
-	foundation: "agent/hostclock api/pubkeys server/firststart",
+	foundation: "agent/hostclock api/pubkeys server/member/firststart",
 }
 
 // Commands use these parts of server too, to read files and to check a machine without a running member.
-const ofCommandsToo = "server/manifest server/simulate " + checkParts
+const ofCommandsToo = "server/change/manifest server/mesh/simulate " + checkParts
 
 const checkParts = "server/checks/finding server/checks/kubesettings server/checks/memberfiles " +
 	"server/checks/place"

@@ -21,7 +21,7 @@ func isOurs(pkg string) bool { return areaOf(pkg) != "" }
 
 func isTestCode(pkg string) bool {
 	namedSo := isOurs(pkg) && strings.Contains(pkg+"/", "test/") && !strings.HasSuffix(pkg, "attest")
-	return namedSo || under(pkg, "integration", "internal/testing", "server/backup/bucket/standin")
+	return namedSo || under(pkg, "integration", "internal/testing", "server/cluster/backup/bucket/standin")
 }
 
 // anyOf forbids every import of the packages in a list.

@@ -34,8 +34,8 @@ var rules = []rule{
 		reason:  "a layer can then be understood and tested without those above it",
 		forbids: func(from, to string) bool { return layerOf(to) > layerOf(from) },
 		planted: []string{
-			"internal/parse/input api", "internal/telemetry/metrics secrets/secret", "server/authn store",
-			"server/issuance server/member", "server/member cmd/internal/cli", "mesh/inject mesh/proxy",
+			"internal/parse/input api", "internal/telemetry/metrics secrets/secret", "server/calls/authn store",
+			"server/identities/issuance server/member", "server/member cmd/internal/cli", "mesh/inject mesh/proxy",
 		},
 	},
 	{
@@ -48,7 +48,8 @@ var rules = []rule{
 			return bothServices && areaOf(from) != areaOf(to) && !embedsProxy && !hooksServer
 		},
 		planted: []string{
-			"server/operator store", "server/vaultapi server/secrets", "cmd/console server", "workloadapi agent",
+			"server/admin/operator store", "server/secrets/vaultapi server/secrets", "cmd/console server",
+			"workloadapi agent",
 		},
 	},
 	{
@@ -56,8 +57,10 @@ var rules = []rule{
 		reason:  "a service is tested alone, so it declares an interface that server/wire.go connects",
 		forbids: breaksServerOrder,
 		planted: []string{
-			"server/rpc server/access", "server/access server/internal/write", "server/internal/write server/operator",
-			"server/issuance server/authority", "server/push server/secrets", "server/transit server",
+			"server/calls/rpc server/access", "server/access server/change/write",
+			"server/change/write server/admin/operator",
+			"server/identities/issuance server/authority", "server/identities/push server/secrets",
+			"server/secrets/transit server",
 		},
 	},
 	{
@@ -73,20 +76,21 @@ var rules = []rule{
 		name:   "keys stay with their owners",
 		reason: "few packages can then sign, decrypt or log in to a database, and the store sees only ciphertext",
 		forbids: onlyFor(map[string]string{
-			"store/seal":                            "server/backup server/member",
+			"store/seal":                            "server/cluster/backup server/member",
 			"ca":                                    "server server/member",
 			"ca/kmskey ca/upstream":                 "server/member",
 			"internal/keys/hsm internal/keys/vault": "store/seal ca/kmskey ca/upstream server/member",
 			"attestor/tpm":                          "server/member =cmd/internal/node cmd/internal/run/agent",
 
 			"secrets/dblogin": "server server/member server/member/simulated =cmd/internal/admin",
-			"secrets/secret secrets/transit": "server server/member server/vaultapi server/authn server/manifest " +
+			"secrets/secret secrets/transit": "server server/member server/secrets/vaultapi server/calls/authn " +
+				"server/change/manifest " +
 				"store secrets workloadapi/secrets cmd " + checkParts,
 		}),
 		planted: []string{
 			"store store/seal", "server/secrets store/seal", "controller ca", "ca/federation ca",
 			"server/authority ca/kmskey", "ca internal/keys/hsm", "attestor attestor/tpm",
-			"server/vaultapi secrets/dblogin", "audit secrets/secret",
+			"server/secrets/vaultapi secrets/dblogin", "audit secrets/secret",
 		},
 	},
 	{
@@ -100,14 +104,16 @@ var rules = []rule{
 			"audit":                   "server server/member cmd/internal/auditwords =cmd/internal/admin",
 
 			// Some commands work on a stopped member's files, and init wraps the backup key under the seal key.
-			"raft":          "store server/member =cmd/internal/admin",
-			"server/backup": "server/member =cmd/internal/admin",
+			"raft":                  "store server/member =cmd/internal/admin",
+			"server/cluster/backup": "server/member =cmd/internal/admin",
 			"server/member": "=cmd/internal/admin =cmd/internal/admin/setup cmd/internal/run/dev " +
 				"cmd/internal/run/controller",
 		}),
 		planted: []string{
-			"cmd/internal/admin store", "cmd/internal/run/kms server/transit", "server/member server/internal/write",
-			"cmd/internal/cli server/member/simulated", "server/operator raft", "cmd/console server/backup",
+			"cmd/internal/admin store", "cmd/internal/run/kms server/secrets/transit",
+			"server/member server/change/write",
+			"cmd/internal/cli server/member/simulated", "server/admin/operator raft",
+			"cmd/console server/cluster/backup",
 			"controller audit", "cmd/internal/admin/client server/member",
 		},
 	},
@@ -175,7 +181,7 @@ func isOfMembers(pkg string) bool {
 }
 
 const core = "identity mesh/intention secrets/secret secrets/transit secrets/dblogin raft internal/keys attestor/tpm " +
-	"=ca ca/kmskey ca/nameconstraint store store/seal store/seal/lostkey audit audit/anchor server/backup " +
+	"=ca ca/kmskey ca/nameconstraint store store/seal store/seal/lostkey audit audit/anchor server/cluster/backup " +
 	identityParts + " " + storeHelpers
 
 func leavesCore(from, to string) bool {

@@ -11,7 +11,7 @@ import (
 // keys, or serve them to workloads and partners. None may verify a member, an agent, an admin or a token with them.
 var seeSPIREKeys = []string{
 	"identity/migration.go", "store/bundle.go", "store/migration.go", "api/convert.go",
-	"api/distrust/distrust.go", "server/federations/admin.go",
+	"api/distrust/distrust.go", "server/identities/federations/admin.go",
 	"server/member/listen.go", "server/member/federation.go", "server/member/acme.go",
 	"server/member/control/control.go",
 	"agent/internal/trust/bundles.go", "agent/internal/state/formats.go",

@@ -1,4 +1,4 @@
-// Package secretcopy encodes what the holder of a secret's copy tells a member about it. server/internal/copies
+// Package secretcopy encodes what the holder of a secret's copy tells a member about it. server/secrets/copies
 // answers.
 package secretcopy
 

@@ -1,5 +1,5 @@
 // Package transit is the cryptography of named, versioned keys that workloads use without holding them. It does no I/O
-// and decides no access: server/transit does both.
+// and decides no access: server/secrets/transit does both.
 //
 // Every version has random key material of its own, and a second key for HMACs. Outputs are text of the form
 // cs:KIND:vVERSION:BASE64, where KIND is enc, sig or hmac.

@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/peers"
 )
 
 // Config is what a Service needs.

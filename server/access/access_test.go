@@ -8,8 +8,8 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/servertest"
 )
 

@@ -4,8 +4,8 @@ import (
 	"context"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // This file makes principals of the callers of package rpc. Package authn judges them, and nothing here does.

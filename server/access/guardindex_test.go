@@ -10,7 +10,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/internal/view"
+	"countersign.io/countersign/server/change/view"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/pages"
 	"countersign.io/countersign/store/storetest"

@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // This file decides which role a request needs, and who may be given an admin's ID. rpc/calls.go has the role of each

@@ -13,8 +13,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )

@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/times"
+	"countersign.io/countersign/server/authority/holders"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/holders"
 )
 
 // This file handles upstream certificates that are about to expire, and roots that the upstream has withdrawn.

@@ -8,10 +8,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/times"
+	"countersign.io/countersign/server/authority/presence"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/presence"
 )
 
 // ACME hosts have no agent. Nothing tells which certificate one presents, and nothing brings its visitors a new root.

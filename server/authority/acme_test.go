@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/authority/usage"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/usage"
 )
 
 const week = 7 * 24 * time.Hour

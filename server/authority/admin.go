@@ -17,9 +17,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/internal/skipmembers"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/calls/skipmembers"
 )
 
 func kindOf(name string) (identity.AuthorityKind, error) {

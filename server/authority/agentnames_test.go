@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/presence"
+	"countersign.io/countersign/server/authority/presence"
 )
 
 // An agent chooses its own name, so a name that another agent or a member has must not stand for it.

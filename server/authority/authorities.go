@@ -9,7 +9,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/crosscert"
+	"countersign.io/countersign/server/authority/crosscert"
 )
 
 // ListAuthorities lists the keys that the trust domain vouches for, by kind, the oldest first.

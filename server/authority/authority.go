@@ -12,10 +12,10 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/server/authority/internal/chaintrial"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/state"
-	"countersign.io/countersign/server/usage"
+	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/calls/state"
 )
 
 // Config is what a Service needs.

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/internal/holders"
+	"countersign.io/countersign/server/authority/holders"
 )
 
 func TestFourthRotationWarnsOfJava(t *testing.T) {

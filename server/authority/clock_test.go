@@ -12,8 +12,8 @@ import (
 	downstreamv1 "countersign.io/countersign/api/downstream/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/server/servertest"
 )
 

@@ -11,8 +11,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/cluster/clock"
 )
 
 // TestStepAtAMemberThatIsBehind: an operator takes a step at a member whose clock is days behind. That does not shorten

@@ -7,8 +7,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/authority/holders"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/holders"
 	"countersign.io/countersign/server/servertest"
 )
 

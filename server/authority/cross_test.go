@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/crosscert"
+	"countersign.io/countersign/server/authority/crosscert"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )

@@ -22,10 +22,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/internal/crosscert"
-	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/usage"
+	"countersign.io/countersign/server/authority/crosscert"
+	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 const (

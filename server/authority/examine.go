@@ -15,11 +15,11 @@ import (
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/internal/times"
+	"countersign.io/countersign/server/authority/rootban"
+	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/rootban"
-	"countersign.io/countersign/server/internal/skipmembers"
 )
 
 const (

@@ -6,10 +6,10 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/server/authority/holders"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/holders"
 )
 
 // This file tells operators whom a ban shuts out, and when a theft has led to no ban.

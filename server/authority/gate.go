@@ -15,10 +15,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/internal/times"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/internal/nodenames"
-	"countersign.io/countersign/server/presence"
-	"countersign.io/countersign/server/usage"
+	"countersign.io/countersign/server/audit/nodenames"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/presence"
+	"countersign.io/countersign/server/authority/usage"
 )
 
 // A gate guards an authority's next state. A key does not sign before every party that must trust it has it, and stays

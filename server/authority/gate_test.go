@@ -12,10 +12,10 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/push"
+	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/identities/push"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/usage"
 )
 
 const (

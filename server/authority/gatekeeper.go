@@ -6,11 +6,11 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/presence"
-	"countersign.io/countersign/server/state"
-	"countersign.io/countersign/server/usage"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/presence"
+	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/state"
 )
 
 // GatesConfig is what Gates needs.

@@ -11,13 +11,13 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/server/audit/nodenames"
+	"countersign.io/countersign/server/authority/crosscert"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rootban"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/crosscert"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/internal/nodenames"
-	"countersign.io/countersign/server/internal/rootban"
 )
 
 // This file tells operators whom a rotation has reached, from the list in package holders.

@@ -14,8 +14,8 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/authority/holders"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/holders"
 )
 
 // withHolders adds the holders that never report.

@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/api"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
 )
 
 // Keys makes authorities and protects their keys. It knows neither the state nor rotations.

@@ -8,7 +8,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/rootban"
+	"countersign.io/countersign/server/authority/rootban"
 )
 
 // The leader believes the roots that its own files name, so a member whose files were forgotten would bring a stolen

@@ -7,11 +7,11 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
+	"countersign.io/countersign/server/authority/crosscert"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/rootban"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
-	"countersign.io/countersign/server/internal/crosscert"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/internal/rootban"
 )
 
 // A company's old root does not cross-sign its new one, so the CA pin ends as soon as members present the new chain.

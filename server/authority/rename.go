@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/ca/nameconstraint"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // This file keeps a short outage of the upstream from leaving the cluster with a common name that Java rejects.

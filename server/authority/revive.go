@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/cluster/clock"
 )
 
 // An authority can expire while there is no leader, and one made by a clock that was ahead is not valid yet. Nothing is

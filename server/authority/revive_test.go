@@ -8,7 +8,7 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/store/storetest"
 )
 

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/times"
-	"countersign.io/countersign/server/internal/nodenames"
+	"countersign.io/countersign/server/audit/nodenames"
 )
 
 const (

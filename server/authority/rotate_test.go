@@ -20,11 +20,11 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task"
+	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/calls/skipmembers"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/internal/skipmembers"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/usage"
 	"countersign.io/countersign/store/storetest"
 )
 

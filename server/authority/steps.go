@@ -12,9 +12,9 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/internal/skipmembers"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/calls/skipmembers"
 )
 
 // manualTarget finds the authority of a manual step. During a rotation, it refuses all but those left over, unless the

@@ -8,8 +8,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // supersede begins r while the running rotation still waits to revoke its old authority. The active authority is

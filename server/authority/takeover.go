@@ -6,8 +6,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // A scheduled rotation waits for its date during a third of every authority's life, so it must not block an operator.

@@ -13,7 +13,7 @@ import (
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/times"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
 )
 
 // This file keeps the state's copy of the upstream's bundle up to date.

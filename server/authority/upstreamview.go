@@ -9,11 +9,11 @@ import (
 
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/usage"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/usage"
 )
 
 // upstreamView says what the upstream's last bundle means for this cluster's authorities.

@@ -14,13 +14,13 @@ import (
 	nodev1 "countersign.io/countersign/api/node/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/clock"
-	"countersign.io/countersign/server/internal/holders"
-	"countersign.io/countersign/server/presence"
-	"countersign.io/countersign/server/push"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/presence"
+	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/cluster/clock"
+	"countersign.io/countersign/server/identities/push"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/usage"
 )
 
 // rotor is the service with the real sources of its gates. The test takes the leader's steps, unless it calls start.

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/api/distrust"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/push"
+	"countersign.io/countersign/server/identities/push"
 	"countersign.io/countersign/server/servertest"
 )
 

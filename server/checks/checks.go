@@ -10,7 +10,7 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/checks/place"
 )
 

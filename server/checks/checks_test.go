@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )

@@ -8,9 +8,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/peers"
 )
 
 func TestFindingHasOnePrefix(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/calls/authn/scope"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 )

@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/server"
+	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/member/internal/acmeport"
-	"countersign.io/countersign/server/mtls"
 )
 
 // acmePort lets the port for ACME clients be bound before there is a server. Its Port is set before it runs.

@@ -34,7 +34,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/member/internal/leaktest"
 )
 

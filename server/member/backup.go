@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store/seal"
 )

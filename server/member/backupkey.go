@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/keyfile"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/member/sealkey"
-	"countersign.io/countersign/server/peers"
 	"countersign.io/countersign/store/featurelevel"
 	"countersign.io/countersign/store/seal"
 )

@@ -22,11 +22,11 @@ import (
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/mesh/meshoff"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/memberfiles"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store/pages"
 )
 

@@ -17,8 +17,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/keys/hsm"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/server/checks"
-	"countersign.io/countersign/server/peers"
 )
 
 func TestFirstMemberWithoutPeersIsReported(t *testing.T) {

@@ -23,10 +23,10 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/raft"
+	"countersign.io/countersign/server/calls/mtls"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/member/sealkey"
-	"countersign.io/countersign/server/mtls"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 )
 
 // dial connects to the member id or, if id is empty, to any member at the address.

@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/api"
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/membership"
+	"countersign.io/countersign/server/cluster/membership"
 	"countersign.io/countersign/store/seal"
 )
 

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/raft"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
 	"countersign.io/countersign/store"
 )
 

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/raft/disk"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/sealkey"
 )

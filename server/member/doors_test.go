@@ -27,7 +27,7 @@ import (
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/calls/authn"
 )
 
 // withdrawals are the ways to take access from one tenant. The first takes nothing.

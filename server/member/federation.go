@@ -12,8 +12,8 @@ import (
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/federations"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/identities/federations"
 	"countersign.io/countersign/server/member/internal/exports"
 	"countersign.io/countersign/server/member/internal/publish"
 )

@@ -27,9 +27,9 @@ import (
 	"countersign.io/countersign/internal/network/resolve"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/datadir"
-	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/store"
 )
 

@@ -28,9 +28,9 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/member/control"
 	"countersign.io/countersign/server/member/datadir"
-	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/store/seal"
 )
 

@@ -18,10 +18,10 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/network/failover"
 	"countersign.io/countersign/internal/parse/textfile"
+	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/checks/kubesettings"
 	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/server/member/sealkey"
-	"countersign.io/countersign/server/mtls"
 	"countersign.io/countersign/store/seal"
 )
 

@@ -9,8 +9,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task/retry"
+	"countersign.io/countersign/server/kube/owncluster"
 	"countersign.io/countersign/server/member/control"
-	"countersign.io/countersign/server/owncluster"
 )
 
 // newHome makes the client of the kube cluster that this member lives in; nil if none is configured.

@@ -3,7 +3,7 @@ package member
 import (
 	"testing"
 
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
 )
 
 func TestMemberReportsItsLifetimes(t *testing.T) {

@@ -22,9 +22,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/server/backup"
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/server/member/datadir"
+	"countersign.io/countersign/server/member/firststart"
 	"countersign.io/countersign/store"
 )
 

@@ -7,7 +7,7 @@ import (
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretexpiry"
-	"countersign.io/countersign/server/databases"
+	"countersign.io/countersign/server/secrets/databases"
 )
 
 func secretMetrics() []metrics.Def {

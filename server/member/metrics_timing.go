@@ -7,7 +7,7 @@ import (
 
 	"countersign.io/countersign/internal/telemetry/metrics"
 	"countersign.io/countersign/internal/telemetry/metrics/timed"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 func timingMetrics() []metrics.Def {

@@ -23,9 +23,9 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task/retry"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/server/member/datadir"
+	"countersign.io/countersign/server/member/firststart"
 )
 
 // This file keeps a member without data from creating a second CA by accident. Such a CA would look healthy, although

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member/firststart"
 )
 
 // firstMachine is the machine of a first member, whose settings are in a file.

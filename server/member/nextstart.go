@@ -18,11 +18,11 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/telemetry/redact"
 	"countersign.io/countersign/internal/text/shellword"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
 	"countersign.io/countersign/server/member/sealkey"
-	"countersign.io/countersign/server/rpc"
 )
 
 // examineNextStart warns if the settings on disk would keep the member from starting. A member reads them only once, so

@@ -15,12 +15,12 @@ import (
 	"countersign.io/countersign/raft"
 	"countersign.io/countersign/server"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/clock"
+	"countersign.io/countersign/server/calls/mtls"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/cluster/clock"
 	"countersign.io/countersign/server/member/datadir"
 	"countersign.io/countersign/server/member/sealkey"
-	"countersign.io/countersign/server/mtls"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
 	"countersign.io/countersign/store"
 )
 

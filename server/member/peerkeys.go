@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
 )
 
 const (

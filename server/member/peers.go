@@ -8,10 +8,10 @@ import (
 	"sync"
 
 	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/calls/mtls"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/mtls"
 )
 
 // checkNoCluster keeps a member without data and without a join token from creating a second CA while its cluster

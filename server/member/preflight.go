@@ -21,8 +21,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/hsm"
-	"countersign.io/countersign/server/backup/bucket"
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/cluster/backup/bucket"
+	"countersign.io/countersign/server/member/firststart"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store/seal"
 )

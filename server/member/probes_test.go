@@ -26,7 +26,7 @@ import (
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/testing/idptest"
 	"countersign.io/countersign/internal/testing/roottest"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 )
 
 // probedPair is a leader and a follower whose probes run a hundred times as often as usual.

@@ -9,7 +9,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/calls/mtls"
 )
 
 // TestMembersUseNoProxy: HTTPS_PROXY leads out of the network, and the other members are within.

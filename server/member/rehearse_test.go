@@ -15,8 +15,8 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/backup"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 	"countersign.io/countersign/server/member/backups"
 )
 

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/server/member/backups"
 	"countersign.io/countersign/store/seal"
 )

@@ -17,10 +17,10 @@ import (
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/databases"
+	"countersign.io/countersign/server/calls/authn"
 	"countersign.io/countersign/server/secrets"
-	"countersign.io/countersign/server/vaultapi"
+	"countersign.io/countersign/server/secrets/databases"
+	"countersign.io/countersign/server/secrets/vaultapi"
 	"countersign.io/countersign/store"
 )
 

@@ -6,9 +6,9 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/secrets/vaultapi"
 	"countersign.io/countersign/server/servertest"
-	"countersign.io/countersign/server/vaultapi"
 )
 
 func TestVaultTokenCapsLogins(t *testing.T) {

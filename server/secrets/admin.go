@@ -13,11 +13,11 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretexpiry"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/write"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/finding"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/rpc"
 )
 
 // Package rpc has checked the admin's role, which package access raises for what a guard covers. No policy applies to

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/server/access"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // What a call counts against its agent's limit, in reads. With the default limit, an agent writes 100 times a second.

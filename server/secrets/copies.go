@@ -12,7 +12,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
-	"countersign.io/countersign/server/internal/copies"
+	"countersign.io/countersign/server/secrets/copies"
 )
 
 // judgeCopies returns the state of each copy, to a principal that may read the name. It records its refusals.

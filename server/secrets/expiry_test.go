@@ -11,12 +11,12 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/authn/scope"
+	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/change/effects"
 	"countersign.io/countersign/server/checks"
 	"countersign.io/countersign/server/checks/place"
-	"countersign.io/countersign/server/internal/copies"
-	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/secrets/copies"
 	"countersign.io/countersign/store/storetest"
 )
 

@@ -11,7 +11,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // A read needs a pod's token to be verified, which may need its API server. Taking a secret away must not wait for

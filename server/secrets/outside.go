@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // WithRequest returns the context for a request that came outside gRPC. Its audit records name id and who.

@@ -15,9 +15,9 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/change/effects"
+	"countersign.io/countersign/server/change/write"
 	"countersign.io/countersign/store/txn"
 )
 

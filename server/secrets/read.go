@@ -20,8 +20,8 @@ import (
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/text/shellword"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/issuance"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/identities/issuance"
 )
 
 // This file holds the only path from a workload's identities to a value:

@@ -16,14 +16,14 @@ import (
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/intentions"
-	"countersign.io/countersign/server/internal/copies"
-	"countersign.io/countersign/server/internal/effects"
-	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/internal/write"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
-	"countersign.io/countersign/server/state"
+	"countersign.io/countersign/server/audit/logsearch"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/calls/state"
+	"countersign.io/countersign/server/change/effects"
+	"countersign.io/countersign/server/change/write"
+	"countersign.io/countersign/server/mesh/intentions"
+	"countersign.io/countersign/server/secrets/copies"
 )
 
 // Config is what a Service needs.

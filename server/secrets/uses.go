@@ -19,9 +19,9 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/intentions"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/mesh/intentions"
 )
 
 const (

@@ -13,9 +13,9 @@ import (
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/intentions"
-	"countersign.io/countersign/server/internal/logsearch"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/audit/logsearch"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/mesh/intentions"
 	"countersign.io/countersign/server/servertest"
 )
 

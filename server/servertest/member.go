@@ -18,9 +18,9 @@ import (
 	"countersign.io/countersign/attestor/node"
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/peers"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/storetest"
 )

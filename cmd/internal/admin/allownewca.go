@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/text/shellword"
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member/firststart"
 	"countersign.io/countersign/server/member/sealkey"
 )
 

@@ -19,7 +19,7 @@ import (
 	"countersign.io/countersign/cmd/internal/exit"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 // recordTime is what each record adds to --timeout, which is meant for one change.

@@ -19,7 +19,7 @@ import (
 // sampleWriter returns "sample FILE", which writes the file with every kind and field. Its hosts become a closed port
 // on loopback, because members fetch from them.
 func sampleWriter(t *testing.T) clitest.Command {
-	raw, err := os.ReadFile("../../../server/manifest/testdata/all.yaml")
+	raw, err := os.ReadFile("../../../server/change/manifest/testdata/all.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}

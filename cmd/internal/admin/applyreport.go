@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/errtext"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 // reportFaults returns an error with a line for each fault. cause decides the exit code.

@@ -10,7 +10,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"countersign.io/countersign/internal/testing/cloudtest"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 )
 
 // startClouds is "clouds SUBJECT". It sets $OIDC to a member's settings for a public bucket, and $STS to the URL of a

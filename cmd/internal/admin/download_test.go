@@ -14,7 +14,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 // slowAnswer is a connection with one stream, which pauses before each of its empty messages.

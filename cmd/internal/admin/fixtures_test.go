@@ -30,9 +30,9 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/integration/cluster"
-	"countersign.io/countersign/server/backup"
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/server/member"
+	"countersign.io/countersign/server/member/firststart"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/seal"
 )

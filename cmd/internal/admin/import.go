@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/parse/yamlfile"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 // The limits of the files that import reads. An export of SPIRE has about 800 bytes for each entry.

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/rulefile"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 const ruleFileHelp = `The file is YAML or JSON, as list and show print it. An intention with the id of an existing one

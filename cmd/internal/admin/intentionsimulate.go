@@ -13,8 +13,8 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/text/prose"
 	"countersign.io/countersign/mesh/rulefile"
-	"countersign.io/countersign/server/manifest"
-	"countersign.io/countersign/server/simulate"
+	"countersign.io/countersign/server/change/manifest"
+	"countersign.io/countersign/server/mesh/simulate"
 )
 
 // simulation holds the flags of intention simulate.

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"countersign.io/countersign/cmd/internal/clitest/clidoc"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // withoutWarnings are the changes that print no warning, whatever the member answers.

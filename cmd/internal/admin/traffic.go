@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/callers"
-	"countersign.io/countersign/server/simulate"
+	"countersign.io/countersign/server/mesh/simulate"
 )
 
 // trafficTimeout replaces the default of --timeout, because members read a day of their audit logs.

@@ -9,7 +9,7 @@ import (
 	"countersign.io/countersign/cmd/internal/auditwords"
 	"countersign.io/countersign/cmd/internal/cli"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/simulate"
+	"countersign.io/countersign/server/mesh/simulate"
 )
 
 // trafficTable has a row for each count.

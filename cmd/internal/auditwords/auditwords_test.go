@@ -17,7 +17,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 var update = flag.Bool("update", false, "rewrite calls.txt and the table of actions in docs/reference/audit-log.md")
@@ -97,7 +97,8 @@ func rowsOf(service protoreflect.ServiceDescriptor) (rows []rpc.Row) {
 func TestEveryActionIsKnown(t *testing.T) {
 	known := newCatalogue()
 	named, n := regexp.MustCompile(`\bAction(?: +=|:) +"([a-z_.0-9]+)"`), 0
-	for _, pattern := range []string{"audit/*", "server/*", "server/*/*", "server/*/*/*", "server/*/*/*/*"} {
+	patterns := []string{"audit/*", "server/*", "server/*/*", "server/*/*/*", "server/*/*/*/*", "server/*/*/*/*/*"}
+	for _, pattern := range patterns {
 		files, _ := filepath.Glob("../../../" + pattern + ".go")
 		for _, file := range files {
 			raw, err := os.ReadFile(file)

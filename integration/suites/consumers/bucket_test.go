@@ -15,7 +15,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/server/backup/bucket"
+	"countersign.io/countersign/server/cluster/backup/bucket"
 )
 
 // TestBackupsInS3: members make their backups in a real server's bucket, and report its refusals. A restore from the

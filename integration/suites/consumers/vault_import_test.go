@@ -18,7 +18,7 @@ import (
 
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 // randomVaultPolicy has few different segments, so that its rules often compete for a path.

@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 )
 
 // TestManualOnMachines runs the plans that need machines of their own. Each plan has its own network, with no route

@@ -18,7 +18,7 @@ import (
 
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
-	"countersign.io/countersign/server/mtls"
+	"countersign.io/countersign/server/calls/mtls"
 )
 
 // shaking has a workload at each of two agents shake hands with the other's all the time, until stop is called.

@@ -17,7 +17,7 @@ import (
 	"countersign.io/countersign/integration/cluster"
 	"countersign.io/countersign/integration/internal/harness"
 	"countersign.io/countersign/secrets/dblogin"
-	"countersign.io/countersign/server/vaultapi"
+	"countersign.io/countersign/server/secrets/vaultapi"
 )
 
 // vaultServer is a real Vault or a member's port.

@@ -8,7 +8,7 @@ import (
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
 	"countersign.io/countersign/mesh/rulefile"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 const rule = "from: spiffe://a/web, to: spiffe://a/db, action: allow"

@@ -15,7 +15,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/revocation"
 	"countersign.io/countersign/internal/text/prose"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 )
 
 // maxClockSkew is how much members' clocks may differ without their backups contradicting each other.

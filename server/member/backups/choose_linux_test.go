@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 )
 
 // saved describes a file in a directory of backups.

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/server/backup/bucket"
+	"countersign.io/countersign/server/cluster/backup/bucket"
 )
 
 // FindAny returns the path of a backup in backup.dir that may be of the configuration's trust domain, or "" if there is

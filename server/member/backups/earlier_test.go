@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 )
 
 func TestFindAnyTellsMissingFromUnreadable(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/store/seal"
 )
 

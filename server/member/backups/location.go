@@ -18,8 +18,8 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/parse/certfile"
 	"countersign.io/countersign/internal/parse/input"
-	"countersign.io/countersign/server/backup"
-	"countersign.io/countersign/server/backup/bucket"
+	"countersign.io/countersign/server/cluster/backup"
+	"countersign.io/countersign/server/cluster/backup/bucket"
 )
 
 // Source is a folder or a bucket from which backups are read. A backup gets its name only when it is complete.

@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/server/backup"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 )
 
 // The schedule keeps the configured number of backups in a bucket. It reports refusals without revealing the secret

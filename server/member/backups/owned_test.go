@@ -14,8 +14,8 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/backup"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 	"countersign.io/countersign/store/seal"
 )
 

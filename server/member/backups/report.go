@@ -1,6 +1,6 @@
 package backups
 
-import "countersign.io/countersign/server/backup"
+import "countersign.io/countersign/server/cluster/backup"
 
 // Report describes a backup to the operator.
 type Report struct {

@@ -16,7 +16,7 @@ import (
 	"countersign.io/countersign/internal/task/idle"
 	"countersign.io/countersign/internal/task/probe"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 )
 
 // Schedule makes backups periodically and on request, and keeps the newest. Each member runs its own schedule.

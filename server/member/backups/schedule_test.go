@@ -19,7 +19,7 @@ import (
 
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/store/seal"
 )
 

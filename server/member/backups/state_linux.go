@@ -10,7 +10,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/secrets/secret"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/seal"
 )

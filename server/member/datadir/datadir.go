@@ -19,8 +19,8 @@ import (
 	"countersign.io/countersign/internal/durable"
 	"countersign.io/countersign/internal/durable/dryrun"
 	"countersign.io/countersign/internal/keys/vault"
-	"countersign.io/countersign/server/firststart"
 	"countersign.io/countersign/server/member/backups"
+	"countersign.io/countersign/server/member/firststart"
 	"countersign.io/countersign/server/member/sealkey"
 	"countersign.io/countersign/store/seal"
 )

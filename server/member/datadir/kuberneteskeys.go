@@ -8,7 +8,7 @@ import (
 	"countersign.io/countersign/secrets/secret"
 	"countersign.io/countersign/secrets/secretcopy"
 	"countersign.io/countersign/secrets/transit"
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/store/seal"
 )
 

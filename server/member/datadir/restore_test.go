@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"countersign.io/countersign/server/backup"
+	"countersign.io/countersign/server/cluster/backup"
 	"countersign.io/countersign/store"
 	"countersign.io/countersign/store/featurelevel"
 )

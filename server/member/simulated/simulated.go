@@ -9,7 +9,7 @@ import (
 
 	"countersign.io/countersign/secrets/dblogin"
 	"countersign.io/countersign/server/authority"
-	"countersign.io/countersign/server/databases"
+	"countersign.io/countersign/server/secrets/databases"
 )
 
 // Machine is what a member uses in place of the operating system's. All fields but Upstream are required.

@@ -18,7 +18,7 @@ import (
 	"countersign.io/countersign/api/callmeta"
 	"countersign.io/countersign/audit"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 	"countersign.io/countersign/server/servertest"
 )
 

@@ -13,8 +13,8 @@ import (
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/manifest"
-	"countersign.io/countersign/server/peers"
+	"countersign.io/countersign/server/calls/peers"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 // ApplyOptions is short for the options of an apply.

@@ -21,7 +21,7 @@ import (
 	adminv1 "countersign.io/countersign/api/admin/v1"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/server"
-	"countersign.io/countersign/server/federations"
+	"countersign.io/countersign/server/identities/federations"
 	"countersign.io/countersign/server/servertest"
 	"countersign.io/countersign/store/storetest"
 )

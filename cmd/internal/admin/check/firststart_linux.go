@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/config"
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member/firststart"
 )
 
 // examineFirstStart reports a first member on this machine that has started without data, and may not create a CA. It

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	adminv1 "countersign.io/countersign/api/admin/v1"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // adminMethods returns the methods of the admin API by their full names.

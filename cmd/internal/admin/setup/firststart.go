@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member/firststart"
 )
 
 // grantFirstStart lets a first member create its CA. It runs only just before init writes new settings, because a

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"countersign.io/countersign/server/firststart"
+	"countersign.io/countersign/server/member/firststart"
 	"countersign.io/countersign/store/seal"
 )
 

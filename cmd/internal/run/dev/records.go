@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/durable"
-	"countersign.io/countersign/server/manifest"
+	"countersign.io/countersign/server/change/manifest"
 )
 
 const (

@@ -16,8 +16,8 @@ import (
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/rootcert"
-	"countersign.io/countersign/server/internal/distinct"
-	"countersign.io/countersign/server/state"
+	"countersign.io/countersign/server/authority/distinct"
+	"countersign.io/countersign/server/calls/state"
 )
 
 // Settings are the parts of a member's configuration that put names into certificates.

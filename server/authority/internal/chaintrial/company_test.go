@@ -20,7 +20,7 @@ import (
 
 	"countersign.io/countersign/ca"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/state"
+	"countersign.io/countersign/server/calls/state"
 )
 
 const trustDomain = "prod.example.org"

@@ -33,8 +33,8 @@ import (
 
 	memberv1 "countersign.io/countersign/api/member/v1"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/authn"
-	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/calls/authn"
+	"countersign.io/countersign/server/identities/issuance"
 )
 
 // Config is what a Port needs. Only Network's fields are optional.
@@ -50,7 +50,7 @@ type Config struct {
 	Log      *slog.Logger
 }
 
-// Accounts are the replicated accounts. Package server/internal/acmeaccounts documents this and the next two
+// Accounts are the replicated accounts. Package server/identities/acmeaccounts documents this and the next two
 // interfaces.
 type Accounts interface {
 	AccountOf(ctx context.Context, name, client string) (*identity.ACMEAccount, error)

@@ -22,7 +22,7 @@ import (
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/identity/origin"
 	"countersign.io/countersign/internal/testing/acmetest"
-	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/calls/authn"
 )
 
 // Package member tests the protocol, with real members and another client library.

@@ -13,7 +13,7 @@ import (
 
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/internal/telemetry/redact"
-	"countersign.io/countersign/server/rpc"
+	"countersign.io/countersign/server/calls/rpc"
 )
 
 // problem returns a problem document (RFC 8555, section 6.7). Status 0 stands for the type's usual one.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/smallstep/certificates/api/render"
 
-	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/calls/authn"
 )
 
 // maxCertID bounds the identifier of a certificate (RFC 9773, section 4.1). Ours have 55 characters.

@@ -10,7 +10,7 @@ import (
 	"github.com/smallstep/certificates/acme"
 
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/issuance"
+	"countersign.io/countersign/server/identities/issuance"
 )
 
 // The limits of one member. An order that is over makes room for a new one; an open order does not.

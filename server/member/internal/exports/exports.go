@@ -21,7 +21,7 @@ import (
 	"countersign.io/countersign/ca/federation"
 	"countersign.io/countersign/identity"
 	"countersign.io/countersign/mesh/imports"
-	"countersign.io/countersign/server/authn"
+	"countersign.io/countersign/server/calls/authn"
 )
 
 // Path is followed by the name of a kube cluster. The query's "after" is the version that the client has.

@@ -27,7 +27,7 @@ import (
 	"countersign.io/countersign/internal/parse/input"
 	"countersign.io/countersign/internal/task"
 	"countersign.io/countersign/internal/task/retry"
-	"countersign.io/countersign/server/backup/bucket"
+	"countersign.io/countersign/server/cluster/backup/bucket"
 )
 
 const (

@@ -20,7 +20,7 @@ import (
 
 	"countersign.io/countersign/config"
 	"countersign.io/countersign/identity"
-	"countersign.io/countersign/server/backup/bucket/standin"
+	"countersign.io/countersign/server/cluster/backup/bucket/standin"
 )
 
 // rig is one member's publisher, whose passes the test makes itself.

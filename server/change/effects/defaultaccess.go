@@ -1,0 +1,260 @@
+package effects
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"countersign.io/countersign/api/warning"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/secrets/secret"
+	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/store/txn"
+)
+
+// This file finds the secret policies and intentions that stop applying to pods when a change of an entry takes their
+// default ID. Policies apply to all IDs of a pod, but intentions only to the first, which its proxy presents. Policies
+// and intentions are read as they will be after the change, so files that also move the access to the new ID get no
+// warning.
+
+// affectedRecords lists some records that stop applying.
+type affectedRecords struct {
+	names      []string
+	hidden     bool // there are some that the caller may not see
+	unsearched bool // there may be some, because a search stopped at its limit
+}
+
+func (a *affectedRecords) add(name string, visible bool) {
+	if !visible {
+		a.hidden = true
+	} else if !slices.Contains(a.names, name) {
+		a.names = append(a.names, name)
+	}
+}
+
+func (a *affectedRecords) any() bool { return len(a.names) > 0 || a.hidden || a.unsearched }
+
+// full reports whether a warning has no room for further names. They are then not looked for, because each costs a
+// search, and files may have thousands of entries.
+func (a *affectedRecords) full() bool { return len(a.names) > maxNamed }
+
+func (a *affectedRecords) String() string {
+	switch {
+	case a.full():
+		return Some(a.names[:maxNamed]) + " and others"
+	case len(a.names) == 0 && !a.hidden:
+		return fmt.Sprintf("possibly some of more than %d related records, which are too many to compare", maxCompared)
+	case !a.hidden:
+		return Some(a.names)
+	case len(a.names) == 0:
+		return "records outside your scope"
+	}
+	return Some(a.names) + ", and records outside your scope"
+}
+
+// defaultLoss collects what one change of an entry takes from pods.
+type defaultLoss struct {
+	*plan
+	// mayRefuse is unset for a change that only takes access away. That must not wait for a complete search either.
+	mayRefuse bool
+
+	ids     []identity.Pattern // the default IDs that are taken
+	entries []string           // the IDs of the entries that the pods have afterwards
+
+	allowPolicies, allowRules, liftedPolicies, liftedRules affectedRecords
+}
+
+// compareDefaultAccess warns if the replacement of old by e takes the default ID from pods, and they then lose access.
+// It refuses the change if they escape a deny. Either entry may be nil.
+func (p *plan) compareDefaultAccess(old, e *identity.Entry) {
+	onlySelectorsMatter := old != nil && e != nil && !old.Expired(p.now) && old.KeepDefault == e.KeepDefault &&
+		!p.endsExclusion(old, e)
+	if onlySelectorsMatter && slices.Equal(old.Selectors, e.Selectors) {
+		return
+	}
+
+	// The selectors of these entries stand for the pods that may be affected.
+	var affected []*identity.Entry
+	if e != nil && !e.Expired(p.now) && !keepsFirst(e) {
+		affected = append(affected, e)
+	}
+	if old != nil && old.KeepDefault != "" {
+		affected = append(append(affected, old), p.narrower(old)...)
+	}
+
+	// Deleting an entry, or making it match fewer pods, must work in an emergency.
+	narrows := onlySelectorsMatter && identity.Subset(old.Selectors, e.Selectors) &&
+		old.ProcessesOnly() == e.ProcessesOnly()
+	loss := &defaultLoss{plan: p, mayRefuse: e != nil && !narrows}
+	for _, x := range affected {
+		for _, d := range p.defaultEntries(x) {
+			pods := &defaultPods{plan: p, entry: d, known: map[identity.Pattern]podChange{}}
+			loss.comparePolicies(pods)
+			loss.compareRules(pods)
+		}
+	}
+	loss.report()
+}
+
+// defaultEntries returns the default IDs that the pods of an entry have today, as entries. An entry that selects only
+// agents is taken to be for host processes, unless it says that the agents are on Kubernetes nodes.
+func (p *plan) defaultEntries(e *identity.Entry) []*identity.Entry {
+	clusters := p.view.Before.KubeClusters()
+	onNodes := slices.ContainsFunc(e.Selectors, func(s identity.Selector) bool {
+		return s == "agent:kind:kube" || strings.HasPrefix(string(s), "agent:kube-")
+	})
+	if a, ok := p.cfg.State.Agent(valueOf(e.Selectors, "agent:id")); ok && a.KubeCluster != "" {
+		onNodes = true
+		clusters = slices.DeleteFunc(slices.Clone(clusters), func(k identity.KubeCluster) bool {
+			return k.Name != a.KubeCluster
+		})
+	}
+	if !onNodes && !namesPods(e) {
+		return nil
+	}
+	return scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: clusters}.Entries(e)
+}
+
+// policiesOf returns the policies that share an ID with the pods' default ID.
+func (l *defaultLoss) policiesOf(pods *defaultPods) []*secret.Policy {
+	id := scope.PatternOf(pods.entry)
+	var related []*secret.Policy
+	if !l.onlyRefusals {
+		related, _ = l.policiesOverlapping(secret.Root, id)
+	}
+	if !l.mayRefuse {
+		return related
+	}
+
+	denies, complete := l.denyPolicies(id)
+	if !complete && pods.namedBy(id).losesID {
+		l.liftedPolicies.unsearched = true
+		l.note(pods, pods.namedBy(id))
+	}
+	return append(denies, slices.DeleteFunc(related, func(x *secret.Policy) bool { return x.Deny })...)
+}
+
+func (l *defaultLoss) comparePolicies(pods *defaultPods) {
+	for _, x := range l.policiesOf(pods) {
+		records := &l.allowPolicies
+		if x.Deny {
+			records = &l.liftedPolicies
+		}
+
+		change := pods.namedBy(x.ID)
+		if !change.losesID || records.full() || l.policyFollows(x, change.ids) {
+			continue
+		}
+		records.add(x.Key(), l.seesPolicy(x))
+		l.note(pods, change)
+	}
+}
+
+// policyFollows reports whether all that a policy allows, or denies, also applies to one of the IDs.
+func (p *plan) policyFollows(x *secret.Policy, ids []identity.Pattern) bool {
+	missing := x.Can
+	for _, id := range ids {
+		if x.ID.Matches(string(id)) {
+			return true
+		}
+
+		related, _ := p.policiesOverlapping(x.Prefix, id)
+		for _, o := range related {
+			rest := without(missing, o.Can)
+			counts := o.Deny || o.Guarded || !x.Guarded
+			if o.Deny != x.Deny || !counts || !spans(o, x.Prefix, id) || len(rest) == len(missing) {
+				continue
+			}
+			missing = rest
+			if !p.view.PolicyChanged(o) {
+				p.restOn(txn.SecretPolicy, o.Key(), o.Revision)
+			}
+		}
+	}
+	return len(missing) == 0
+}
+
+func (l *defaultLoss) compareRules(pods *defaultPods) {
+	id := scope.PatternOf(pods.entry)
+
+	for _, r := range l.rulesBetween(pods, id, anybody) {
+		if change := pods.namedBy(r.From); change.presentsOther {
+			l.compareRule(pods, change, r, change.ids[0], r.To)
+		}
+	}
+
+	for _, r := range l.rulesBetween(pods, anybody, id) {
+		if change := pods.namedBy(r.To); change.presentsOther {
+			l.compareRule(pods, change, r, r.From, change.ids[0])
+		}
+	}
+}
+
+// rulesBetween returns the intentions that share a source and a destination with the patterns, one of which is the
+// pods' default ID.
+func (l *defaultLoss) rulesBetween(pods *defaultPods, from, to identity.Pattern) []*identity.Intention {
+	var related []*identity.Intention
+	if !l.onlyRefusals {
+		related, _ = l.rulesOverlapping(from, to)
+	}
+	if !l.mayRefuse {
+		return related
+	}
+
+	denies, complete := l.denyRules(from, to)
+	if id := scope.PatternOf(pods.entry); !complete && pods.namedBy(id).presentsOther {
+		l.liftedRules.unsearched = true
+		l.note(pods, pods.namedBy(id))
+	}
+	return append(denies,
+		slices.DeleteFunc(related, func(r *identity.Intention) bool { return r.Action == identity.Deny })...)
+}
+
+// compareRule notes an intention, unless its calls get the same decision under their new names.
+func (l *defaultLoss) compareRule(pods *defaultPods, change podChange, r *identity.Intention,
+	from, to identity.Pattern) {
+	records := &l.allowRules
+	if r.Action == identity.Deny {
+		records = &l.liftedRules
+	}
+	if !records.full() && !l.ruleFollows(r, from, to) {
+		records.add(ruleName(r), l.seesRule(r))
+		l.note(pods, change)
+	}
+}
+
+func (l *defaultLoss) note(pods *defaultPods, change podChange) {
+	if id := scope.PatternOf(pods.entry); !slices.Contains(l.ids, id) {
+		l.ids = append(l.ids, id)
+	}
+	l.entries = append(l.entries, without(change.entries, l.entries)...)
+}
+
+// report gives every sentence the same remedy, because an entry has only one position for the default ID.
+func (l *defaultLoss) report() {
+	position := identity.DefaultLast
+	if l.allowRules.any() || l.liftedRules.any() {
+		position = identity.DefaultFirst
+	}
+
+	for _, found := range []struct {
+		records        *affectedRecords
+		format, action string
+	}{
+		{&l.allowPolicies, "lose it, and with it the access that these secret policies give: %s", "allow"},
+		{&l.liftedPolicies, "lose it, so these secret policies no longer deny them access: %s", "deny"},
+		{&l.allowRules, "stop presenting it, so these intentions no longer allow calls from or to them: %s", "allow"},
+		{&l.liftedRules, "stop presenting it, so these intentions no longer deny calls from or to them: %s", "deny"},
+	} {
+		if !found.records.any() {
+			continue
+		}
+		l.add(Warning{
+			Kind: Caution, Name: warning.DefaultIDLost, Concerns: l.entries,
+			Refuses: l.mayRefuse && found.action == "deny",
+			Text: sentence("matching pods with the default ID %s "+found.format+". Either %s the same for their new "+
+				"ID first, or keep the default ID by giving their entry --keep-default %s (keep_default in a file, "+
+				"keepDefaultID in a WorkloadIdentity)", Some(l.ids), found.records.String(), found.action, position),
+		})
+	}
+}

@@ -1,0 +1,164 @@
+package effects
+
+import (
+	"errors"
+	"fmt"
+	"iter"
+	"slices"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/api/warning"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/calls/authn/scope"
+	"countersign.io/countersign/server/change/view"
+	"countersign.io/countersign/store"
+	"countersign.io/countersign/store/idindex"
+	"countersign.io/countersign/store/storetest/randomrecords"
+)
+
+// These tests compare each search that uses an index with one that reads all records.
+
+// forRandomPlans runs a test on plans whose views change stored entries, and add ACME accounts and scopes.
+func forRandomPlans(t *testing.T, test func(*plan, randomrecords.Source)) {
+	for seed := range uint64(12) {
+		random := randomrecords.New(seed)
+		w := newWorld(t, store.Level, "cluster main /a/{k8s:ns}/{k8s:sa}", "cluster north /{k8s:cluster}/{k8s:ns}")
+		entry := func(i int) *identity.Entry {
+			e := random.Entry(fmt.Sprint("e", i))
+			e.FederatesWith = strings.Fields(random.Pick("", "one.example", "one.example two.example"))
+			return e
+		}
+		for i := range 10 {
+			if err := w.write(t.Context(), Change{PutEntry: entry(i)}); !errors.Is(err, identity.ErrExists) {
+				w.state.Must(err)
+			}
+		}
+
+		v := w.view(Change{DeleteEntry: "e0"}, Change{PutEntry: entry(1)}, Change{PutEntry: entry(10)})
+		for i := range 6 {
+			name := fmt.Sprint("r", i)
+			v.Changes = append(v.Changes,
+				view.ChangeOf(nil, random.Account(name)), view.ChangeOf(nil, random.Scope(name)))
+		}
+		test(w.planFor(t.Context(), v, true), random)
+	}
+}
+
+func TestIDSetAgreesWithEachTemplate(t *testing.T) {
+	for seed := range uint64(100) {
+		random, set := randomrecords.New(seed), newIDSet()
+		var all []string
+		for range 1 + random.IntN(12) {
+			id := randomrecords.Home + random.Path()
+			all = append(all, id)
+			set.add(id)
+		}
+		for range 50 {
+			pattern := random.Pattern()
+			want := slices.ContainsFunc(all, func(template string) bool { return fitsTemplate(pattern, template) })
+			if got := set.fit(pattern); got != want {
+				t.Fatalf("%s fits one of %q = %t, want %t", pattern, all, got, want)
+			}
+		}
+	}
+}
+
+func TestFederatesAgreesWithEachEntry(t *testing.T) {
+	forRandomPlans(t, func(p *plan, random randomrecords.Source) {
+		all, _ := p.view.Entries("", 0)
+		for range 100 {
+			ids, partner := random.Pattern(), random.Pick("one.example", "two.example", "three.example")
+			want := slices.ContainsFunc(all, func(e *identity.Entry) bool {
+				return slices.Contains(e.FederatesWith, partner) && identity.MayGive(e.SPIFFEID, e.Selectors, ids)
+			})
+			if got := (Obstacles{Entries: p.federatingWith}).federates(ids, partner); got != want {
+				t.Fatalf("%s federates with %s = %t, want %t", ids, partner, got, want)
+			}
+		}
+	})
+}
+
+// countingState counts the searches through all entries.
+type countingState struct {
+	view.State
+	scans *int
+}
+
+func (s countingState) EntriesFor(wanted func(string) bool) iter.Seq[*identity.Entry] {
+	*s.scans++
+	return s.State.EntriesFor(wanted)
+}
+
+func TestObstaclesReadTheEntriesOnce(t *testing.T) {
+	w, scans := newWorld(t, store.Level, "entry e web k8s:ns:a"), 0
+	p := w.planFor(t.Context(), view.New(countingState{w.state, &scans}), true)
+	for _, partner := range []string{"one.example", "two.example", "one.example"} {
+		if (Obstacles{Entries: p.federatingWith}).federates(home+"web", partner) {
+			t.Errorf("web federates with %s, want with nobody", partner)
+		}
+	}
+	if scans != 1 {
+		t.Errorf("the entries were read %d times, want once", scans)
+	}
+}
+
+func TestGivenAgreesWithEachAccountAndCluster(t *testing.T) {
+	forRandomPlans(t, func(p *plan, random randomrecords.Source) {
+		onlyEntries := *p
+		onlyEntries.sources = new(idindex.Index[string])
+		for range 100 {
+			name := random.Pattern()
+			byAccount := slices.ContainsFunc(p.view.ACMEAccounts(), func(a identity.ACMEAccount) bool {
+				return name.Matches(a.SPIFFEID)
+			})
+			byCluster := slices.ContainsFunc(p.view.KubeClusters(), func(k identity.KubeCluster) bool {
+				return identity.MayGive(randomrecords.Home+k.DefaultID, nil, name)
+			})
+			if got, want := p.given(name), byAccount || byCluster || onlyEntries.given(name); got != want {
+				t.Fatalf("%s is given = %t, want %t", name, got, want)
+			}
+		}
+	})
+}
+
+func TestScopeDefaultsAgreeWithEachScope(t *testing.T) {
+	warned := 0
+	forRandomPlans(t, func(p *plan, random randomrecords.Source) {
+		for range 10 {
+			old, _ := p.view.Before.KubeCluster(random.Pick("main", "north"))
+			k := *old
+			k.DefaultID = "/elsewhere" + random.Path()
+			v := view.New(p.view.Before, append(slices.Clip(p.view.Changes), view.ChangeOf(old, &k))...)
+			defaults := func(clusters ...identity.KubeCluster) scope.Defaults {
+				return scope.Defaults{TrustDomain: p.cfg.TrustDomain, Clusters: clusters}
+			}
+
+			all := scope.SetOf(v.Scopes())
+			affected := slices.DeleteFunc(slices.Clone(all), func(s *identity.Scope) bool {
+				return len(scope.ForeignDefaults(s, defaults(k))) == 0
+			})
+			var stranded []string
+			entries, _ := v.Entries("", 0)
+			for _, e := range entries {
+				if affected.Manages(e, defaults(v.Before.KubeClusters()...)) &&
+					!all.Manages(e, defaults(v.KubeClusters()...)) {
+					stranded = append(stranded, Describe(e))
+				}
+			}
+			var want Report
+			want.WarnStranded(stranded)
+			warned += len(want.Warnings)
+
+			x := p.planFor(t.Context(), v, true)
+			x.compareScopeDefaults(old, &k)
+			got := x.texts(func(w Warning) bool { return w.Name == warning.ScopeStrands })
+			if !slices.Equal(got, want.Texts()) {
+				t.Fatalf("the default ID %s gives the warnings %q, want %q", k.DefaultID, got, want.Texts())
+			}
+		}
+	})
+	if warned == 0 {
+		t.Error("no change orphaned an entry, want some")
+	}
+}

@@ -1,0 +1,58 @@
+package admission
+
+import (
+	"context"
+
+	"countersign.io/countersign/attestor/node"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/server/access"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/checks/refused"
+)
+
+// attestJoin spends the token. The same write stores the agent and its persistent key, so a crash cannot waste the
+// token.
+func (s *Service) attestJoin(ctx context.Context, r node.Request) (identity.Agent, error) {
+	secret, lasting := r.Begin.GetJoinToken(), r.Begin.LastingKey
+	if err := node.CheckSecret(secret); err != nil {
+		return identity.Agent{}, err
+	}
+	if len(lasting) > 0 {
+		if _, err := identity.ParseLastingKey(lasting); err != nil {
+			return identity.Agent{}, err
+		}
+	}
+	now, hash := s.cfg.Now(), node.HashSecret(secret)
+	token, ok := s.cfg.State.JoinToken(hash)
+	if !ok { // this member may not have heard of it yet
+		if err := s.cfg.ReadBarrier(ctx); err != nil {
+			return identity.Agent{}, err
+		}
+		if token, ok = s.cfg.State.JoinToken(hash); !ok {
+			return identity.Agent{}, access.ErrNoToken
+		}
+	}
+	if a, err := node.JoinAgent(s.cfg.TrustDomain, token, now); err == nil {
+		rpc.About(ctx, a.ID) // a second use of its token belongs to that agent's story
+	}
+	// this refusal is final, so it needs no leader, write or attempt record
+	if err := token.Admits(identity.JoinAgent, now); err != nil {
+		return identity.Agent{}, err
+	}
+	a, err := node.JoinAgent(s.cfg.TrustDomain, token, now)
+	if err != nil {
+		return identity.Agent{}, err
+	}
+	refused.Accepted(ctx, a)
+	details := audit.Details{{Key: "join_token", Value: token.ID}}
+	if len(lasting) > 0 {
+		a.Key = lasting
+		details = append(details, keyDetail(lasting))
+	}
+	s.describe(ctx, &a, r)
+	if err := s.auditAdmission(ctx, &a, details...); err != nil {
+		return identity.Agent{}, err
+	}
+	return s.cfg.State.AdmitAgent(ctx, now, hash, a)
+}

@@ -1,0 +1,34 @@
+package revocations
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/server/authority/holders"
+	"countersign.io/countersign/server/authority/usage"
+	"countersign.io/countersign/server/calls/authn/scope"
+)
+
+func TestScopedReportNamesNothingOutside(t *testing.T) {
+	f := &findings{
+		record:      &revocation.Record{ID: "spiffe://example.org/shop"},
+		history:     &history{seen: true},
+		enforcers:   usage.Enforcers{Behind: []usage.Laggard{{Name: "private-agent"}}},
+		downstreams: []holders.Status{{Holder: holders.Holder{Name: "private-cluster"}}},
+		outsiders:   []holders.Status{{Holder: holders.Holder{Name: "private-partner"}}},
+		exposed:     exposure{secrets: []string{"private-key", "shop/key"}},
+		sameKey:     []string{"private-id"},
+	}
+	if got := fmt.Sprint(f.toWire(), f.warnings()); strings.Count(got, "private-") != 5 {
+		t.Errorf("the whole report is %s, want all 5 private names", got)
+	}
+	f.restrictTo(scope.Set{{Secrets: []string{"shop/"}}})
+	got := fmt.Sprint(f.toWire(), f.warnings())
+	for _, want := range []string{"shop/key", "1 of 1", "other IDs", "1 secret outside your scopes"} {
+		if !strings.Contains(got, want) || strings.Contains(got, "private-") {
+			t.Errorf("the scoped report is %s, want %q and no private name", got, want)
+		}
+	}
+}

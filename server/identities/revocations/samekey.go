@@ -1,0 +1,239 @@
+package revocations
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	adminv1 "countersign.io/countersign/api/admin/v1"
+	"countersign.io/countersign/audit"
+	"countersign.io/countersign/identity"
+	"countersign.io/countersign/identity/revocation"
+	"countersign.io/countersign/internal/times"
+	"countersign.io/countersign/server/calls/rpc"
+	"countersign.io/countersign/server/calls/skipmembers"
+	"countersign.io/countersign/server/change/effects"
+	"countersign.io/countersign/server/change/write"
+	"countersign.io/countersign/store/txn"
+)
+
+// An agent asks for all X.509-SVIDs of a workload with one key, and certificates are public. So whoever has stolen the
+// key of one ID can use the certificates of the others. After a revocation is written, each other certificate with one
+// of its keys, a sibling, is revoked by its serial number. Proxies of every release enforce such a record, and it
+// neither blocks the sibling's ID nor affects that ID's other holders.
+
+const (
+	// maxSiblings leaves most of revocation.Max to later revocations.
+	maxSiblings = 10_000
+	// sameRequest is how far apart the audit records of one request may be.
+	sameRequest = time.Second
+	// siblingsTime bounds the search and the writes, which go on if the caller hangs up.
+	siblingsTime = 2 * time.Minute
+	// siblingWriters lets the writes share the log's syncs.
+	siblingWriters = 32
+	// maxListedInAudit keeps the call's audit record short. The list of revocations has all siblings.
+	maxListedInAudit = 16
+	// acmeAccount begins the workload in the audit record of an ACME certificate.
+	acmeAccount = "acme:account:"
+)
+
+// certificate is what an audit record says about an X.509-SVID.
+type certificate struct {
+	serial, id       string
+	key              string // empty if a member of release 0.10.0 has issued it
+	member, workload string // see workloadKey
+	issued, expires  time.Time
+	revision         uint64
+}
+
+// certificateOf returns false for a record that is not of a workload's X.509-SVID.
+func certificateOf(e *audit.Record) (certificate, bool) {
+	return certificate{
+		serial: e.Serial, id: e.Subjects[0], key: e.Details.Get(audit.PublicKeyDetail), member: e.Member,
+		workload: workloadKey(e), issued: e.Time, expires: e.NotAfter, revision: e.Revision,
+	}, e.Action == audit.IssueX509 || e.Action == audit.MintX509
+}
+
+// cameWith reports whether one request of a workload has got both certificates, which then have one key.
+func (c certificate) cameWith(other certificate) bool {
+	return c.workload != "" && c.workload == other.workload && c.member == other.member && c.id != other.id &&
+		c.issued.Sub(other.issued).Abs() <= sameRequest
+}
+
+// sibling is a certificate that has the key of a revoked one.
+type sibling struct {
+	certificate
+	sameWorkload bool
+}
+
+// leakedKeys are the certificates that a revocation covers. The zero value has none.
+type leakedKeys struct {
+	byKey, byWorkload map[string][]certificate
+	first             time.Time
+	count             int
+	chosen            bool // one of them was minted, or ordered by ACME
+}
+
+func (l *leakedKeys) add(e *audit.Record) {
+	c, ok := certificateOf(e)
+	if !ok || l.count == maxServed {
+		return
+	}
+	if l.count == 0 {
+		l.byKey, l.byWorkload, l.first = map[string][]certificate{}, map[string][]certificate{}, c.issued
+	}
+	l.count++
+	l.chosen = l.chosen || e.Action == audit.MintX509 || strings.Contains(c.workload, acmeAccount)
+	if c.issued.Before(l.first) {
+		l.first = c.issued
+	}
+	if c.key != "" {
+		l.byKey[c.key] = append(l.byKey[c.key], c)
+	} else {
+		l.byWorkload[c.workload] = append(l.byWorkload[c.workload], c)
+	}
+}
+
+// siblingOf returns false unless the certificate has a leaked key, and can still be used at now. An expired one can, in
+// an open connection, but counts only if it is as old as a revoked one.
+func (l *leakedKeys) siblingOf(c certificate, now time.Time) (sibling, bool) {
+	if slices.ContainsFunc(l.byWorkload[c.workload], c.cameWith) {
+		return sibling{c, true}, true
+	}
+	same := l.byKey[c.key]
+	usable := c.expires.After(now) || slices.ContainsFunc(same, c.cameWith)
+	ofWorkload := func(other certificate) bool { return c.workload != "" && c.workload == other.workload }
+	return sibling{c, slices.ContainsFunc(same, ofWorkload)}, len(same) > 0 && usable
+}
+
+// siblings returns those of a revocation that are not revoked yet, and what the search may have missed.
+func (s *Service) siblings(ctx context.Context, r *revocation.Record, h *history) (_ []sibling, gaps []string) {
+	if kind := kindOf(r); (kind != ofSerial && kind != ofID) || h.leaked.count == 0 {
+		return nil, nil
+	}
+
+	found := map[string]sibling{}
+	gaps = s.cfg.Logs.Search(ctx, func(e *audit.Record) {
+		c, ok := certificateOf(e)
+		if !ok || c.serial == r.Key() || c.id == r.Key() || len(found) == maxSiblings {
+			return
+		}
+		if match, ok := h.leaked.siblingOf(c, r.CreatedAt); ok && !s.isRevoked(c) {
+			found[c.serial] = match
+		}
+	}, siblingQueries(h)...)
+	if len(found) == maxSiblings || h.leaked.count == maxServed {
+		gaps = append(gaps, "too many certificates have the revoked keys. Revoke the workloads' other SPIFFE IDs")
+	}
+	return slices.Collect(maps.Values(found)), gaps
+}
+
+// siblingQueries keeps the search short for the usual case. Agents and sidecars make a key for each request, so no
+// older certificate has it. Whoever mints, or orders by ACME, chooses the key and may have used it before.
+func siblingQueries(h *history) []*adminv1.AuditQuery {
+	from := h.leaked.first.Add(-sameRequest)
+	issues, mints := []audit.Action{audit.IssueX509}, []audit.Action{audit.MintX509}
+
+	var all []*adminv1.AuditQuery
+	if len(h.workloads.keys) > 0 {
+		ofWorkloads := query(from, "", issues)
+		ofWorkloads.Who = h.workloads.filter()
+		all = append(all, ofWorkloads)
+	}
+	if !h.leaked.chosen {
+		return append(all, query(from, "", mints))
+	}
+	ordered := query(from.Add(-identity.MaxACMETTL), "", issues)
+	ordered.Who = acmeAccount
+	return append(all, ordered, query(from.Add(-identity.MaxX509TTL), "", mints))
+}
+
+func (s *Service) isRevoked(c certificate) bool {
+	if r, ok := s.cfg.State.Revocation(c.serial); ok && !r.Deleted {
+		return true
+	}
+	r, ok := s.cfg.State.Revocation(c.id)
+	return ok && !r.Deleted && c.revision < r.LogIndex()
+}
+
+// revokeSiblings follows the write of a revocation, and a revocation that is repeated after a crash catches up on it.
+// It first revokes what the members that answer at once know of. silent says that a search stayed incomplete.
+//
+// It returns no error, because the revocation is in force. The report names the siblings that are left.
+func (s *Service) revokeSiblings(ctx context.Context, r *revocation.Record) (warnings []string, silent bool) {
+	if kind := kindOf(r); r.ID == "" || (kind != ofSerial && kind != ofID) {
+		return nil, false
+	}
+	ctx = effects.AfterVerdict(txn.Require(context.WithoutCancel(ctx), nil))
+	ctx, cancel := context.WithTimeout(ctx, siblingsTime)
+	defer cancel()
+
+	var failure error
+	for _, asking := range []context.Context{skipmembers.Begin(ctx, skipmembers.BriefTime), ctx} {
+		h := s.history(asking, r)
+		found, gaps := s.siblings(asking, r, h)
+		failure = s.revokeEach(ctx, r, found)
+		if silent = len(gaps)+len(h.gaps) > 0; !silent || len(found) == maxSiblings {
+			break
+		}
+	}
+	if failure != nil {
+		warnings = append(warnings, fmt.Sprintf("not every certificate with the same key was revoked: %v", failure))
+	}
+	return warnings, silent
+}
+
+func (s *Service) revokeEach(ctx context.Context, r *revocation.Record, found []sibling) error {
+	var writers errgroup.Group
+	writers.SetLimit(siblingWriters)
+	for i, c := range found {
+		writers.Go(func() error {
+			err := s.revokeSibling(ctx, r, c)
+			if err == nil && i < maxListedInAudit {
+				rpc.About(ctx, c.serial)
+			}
+			return err
+		})
+	}
+	return writers.Wait()
+}
+
+// revokeSibling needs no further role for a certificate of the same workload, which loses nothing by it: its agent
+// replaces all of its SVIDs as soon as one is revoked. Any other is authorized like a revocation of its own, because
+// minting takes no proof of the key. An admin could otherwise mint for a stranger's key, and so revoke that stranger.
+func (s *Service) revokeSibling(ctx context.Context, of *revocation.Record, c sibling) error {
+	serial, err := revocation.ParseSerial(c.serial)
+	if err != nil {
+		return err
+	}
+	now := times.Later(of.CreatedAt, s.cfg.Now()).UTC().Truncate(time.Second)
+	next := revocation.Record{
+		Serial: serial, ID: c.id, CreatedAt: now, ExpiresAt: times.Later(c.expires, now).Add(revocation.Leeway),
+		By: rpc.CallOf(ctx).Name(), Reason: fmt.Sprintf("it has a key that was revoked with %.200s", of.Key()),
+	}
+	if c.sameWorkload {
+		_, err = s.cfg.State.Revoke(ctx, next)
+		return err
+	}
+
+	_, _, err = write.Commit(ctx, s.cfg.Writes, s.kind(nil), nil, &next)
+	if errors.Is(err, identity.ErrDenied) { // the error could name an ID outside the caller's scope
+		return errors.New("your role does not cover one of them. Ask an admin with the role security")
+	}
+	return err
+}
+
+// idsOf returns the siblings' SPIFFE IDs, sorted.
+func idsOf(siblings []sibling) (ids []string) {
+	for _, c := range siblings {
+		ids = append(ids, c.id)
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}
